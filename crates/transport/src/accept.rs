@@ -1,12 +1,11 @@
-//! Accepting connections so that idle, slow and foreign ones stay cheap and harmless.
+//! Accepts connections and bounds the cost of idle, slow and unknown clients.
 //!
-//! A connection is counted from its first moment to its last; beyond the limit it is closed at
-//! once. It is handed to the server only when its first bytes are those of a protocol that is
-//! spoken there: who connects and says nothing, or something else, is hung up on after a while and
-//! costs a socket until then.
+//! A connection counts against the limit from accept to close; excess connections are closed at
+//! once. The server gets a connection only after its first bytes match an accepted protocol. Other
+//! bytes close it; a silent client costs one socket until the greeting timeout.
 //!
-//! What a connection writes in small pieces leaves when it is flushed, or with the next large one:
-//! an answer of HTTP/2 is several frames, and those of many answers make one packet.
+//! Small writes are buffered until a flush or the next large write. An HTTP/2 response has several
+//! frames, and this puts the frames of many responses into one packet.
 //!
 //! With certificates ([`Tls`]) all this happens inside of TLS.
 
@@ -29,39 +28,39 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::tls::{Callers, Tls, TlsIdentity};
 
-/// How every HTTP/2 connection begins (RFC 9113, 3.4).
+/// The HTTP/2 connection preface (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// How requests of HTTP/1 begin.
+/// Prefixes of HTTP/1 requests.
 const HTTP1: [&[u8]; 7] =
     [b"GET ", b"HEAD ", b"POST ", b"PUT ", b"DELETE ", b"OPTIONS ", b"PATCH "];
-/// How a link from another node begins (`crate::link`).
+/// The preface of a peer link (`crate::link`).
 pub(crate) const LINK: &[u8] = b"ATOLL LINK 1\r\n";
-/// How long a connection by HTTP/1 may live: who asks for longer connects again.
+/// Maximum lifetime of an HTTP/1 connection; the client then reconnects.
 const GET_LIFE_MAX: Duration = Duration::from_secs(60);
-/// When first words that came in part are looked at again.
+/// Delay before peeking at an incomplete preface again.
 const PEEK_AGAIN: Duration = Duration::from_millis(20);
 
-/// A piece that is written by itself.
+/// Writes of this size bypass the buffer.
 const LARGE: usize = 4 << 10;
-/// Bytes that wait for a flush at most.
+/// Capacity of the write buffer, in bytes.
 const HELD_MAX: usize = 16 << 10;
 
 /// Bounds of one listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AcceptLimits {
-    /// Connections at a time.
+    /// Maximum number of open connections.
     pub connections_max: usize,
-    /// How long a connection may take to say its first words.
+    /// How long a client may take to send its preface.
     pub greeting_timeout: Duration,
-    /// What those may be.
+    /// The accepted protocols.
     pub spoken: AcceptedProtocols,
 }
 
-/// The protocols that a listener takes.
+/// The protocols that a listener accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AcceptedProtocols {
-    /// HTTP/2 alone.
+    /// HTTP/2 only.
     Http2,
     /// HTTP/2 and HTTP/1.
     Http2AndGet,
@@ -69,10 +68,10 @@ pub enum AcceptedProtocols {
     Http2AndLink,
 }
 
-/// What a connection speaks, by its first words.
+/// The protocol of a connection, detected from its first bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Protocol {
-    /// HTTP/2: keep-alive sees who is silent.
+    /// HTTP/2, whose keepalive detects dead clients.
     Http2,
     /// HTTP/1.
     Get,
@@ -80,15 +79,15 @@ pub enum Protocol {
     Link,
 }
 
-/// What the first bytes of a connection tell.
+/// The result of protocol detection.
 enum Begun {
     Known(Protocol),
-    /// Too little to tell.
+    /// More bytes are needed.
     Something,
 }
 
 impl AcceptedProtocols {
-    /// What these first bytes begin; `None` for what is not spoken.
+    /// Detects the protocol from the first bytes; `None` if no accepted protocol matches.
     fn begun_by(self, bytes: &[u8]) -> Option<Begun> {
         let (prefixes, other): (&[&[u8]], _) = match self {
             Self::Http2 => (&[], Protocol::Http2),
@@ -124,23 +123,23 @@ enum Socket {
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-/// A connection that counts until it is dropped.
+/// A connection that counts against the limit until it is dropped.
 #[derive(Debug)]
 pub struct Accepted {
     stream: Socket,
     identity: TlsIdentity,
-    /// First words that were taken out of TLS to be looked at.
+    /// Bytes read from TLS for protocol detection, which the next read returns.
     unread: BytesMut,
-    /// What was written and not yet sent.
+    /// The write buffer.
     held: BytesMut,
     protocol: Protocol,
-    /// When a connection that no keep-alive watches is hung up on.
+    /// When to close a connection whose protocol has no keepalive.
     ends: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Connections of a listener, for `serve_with_incoming`; with certificates, encrypted ones from
-/// such callers. Ends when dropped.
+/// Returns the listener's connections, for `serve_with_incoming`. With `tls` they are encrypted and
+/// restricted to the given callers. Dropping the stream stops accepting.
 pub fn accept(
     listener: TcpListener,
     limits: AcceptLimits,
@@ -167,7 +166,7 @@ async fn accept_all(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // Out of descriptors, or the connection is gone already: others may still come.
+                // Out of file descriptors, or the client disconnected: keep accepting.
                 tracing::warn!(%error, "a connection could not be accepted");
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
@@ -194,7 +193,7 @@ async fn accept_all(
     }
 }
 
-/// Ready when the first words have come whole and are those of a protocol that is spoken.
+/// Waits for the complete preface of an accepted protocol.
 async fn greet(
     stream: TcpStream,
     spoken: AcceptedProtocols,
@@ -231,14 +230,14 @@ fn not_spoken() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "not a protocol that is spoken here")
 }
 
-/// The first words of a plain connection; they stay unread.
+/// Detects the protocol of a plain connection without consuming any bytes.
 async fn greeting(stream: &TcpStream, spoken: AcceptedProtocols) -> io::Result<Protocol> {
     let mut first = [0; PREFACE.len()];
     loop {
         let n = stream.peek(&mut first).await?;
         match spoken.begun_by(&first[..n]) {
             Some(Begun::Known(protocol)) => return Ok(protocol),
-            // A socket with unread bytes is always ready: there is nothing else to wait for.
+            // A socket with unread bytes is always readable, so poll on a timer.
             Some(Begun::Something) => tokio::time::sleep(PEEK_AGAIN).await,
             None => return Err(not_spoken()),
         }
@@ -267,13 +266,13 @@ impl Accepted {
         self.connect_info().remote_addr
     }
 
-    /// What it speaks.
+    /// Returns the detected protocol.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
 
-    /// Sends what is held.
+    /// Sends the write buffer.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.held.is_empty() {
             let sent = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.held))?;
@@ -282,7 +281,7 @@ impl Accepted {
         Poll::Ready(Ok(()))
     }
 
-    /// Forgets what was sent of what is held.
+    /// Removes `sent` bytes from the front of the write buffer.
     fn sent(&mut self, sent: usize) -> io::Result<()> {
         if sent == 0 {
             return Err(io::ErrorKind::WriteZero.into());
@@ -409,7 +408,7 @@ impl AsyncWrite for Accepted {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
-    /// HTTP/2 then puts small frames together itself instead of sending each.
+    /// False makes HTTP/2 coalesce small frames itself.
     fn is_write_vectored(&self) -> bool {
         false
     }
@@ -438,7 +437,7 @@ mod tests {
             stream.write_all(says).await.unwrap();
             strangers.push(stream);
         }
-        // Words that come in two parts are words.
+        // A preface that arrives in two parts is accepted.
         let mut slow = TcpStream::connect(address).await.unwrap();
         slow.write_all(&PREFACE[..10]).await.unwrap();
         slow.flush().await.unwrap();
@@ -453,7 +452,7 @@ mod tests {
         assert!(second.ends.is_some(), "HTTP/1 has an end");
         for mut stranger in strangers {
             let read = tokio::time::timeout(LONG, stranger.read(&mut [0; 8])).await;
-            // A reset is as good as an end.
+            // Either EOF or a reset.
             assert!(matches!(read.unwrap(), Ok(0) | Err(_)), "it was hung up on");
         }
     }

@@ -15,8 +15,7 @@ use tower::service_fn;
 
 use crate::tls::{H2, Tls};
 
-/// Connects to `endpoint`, which must belong to the cluster of these certificates, if there are
-/// any.
+/// Connects to `endpoint`. With `tls`, verifies the server's certificate.
 ///
 /// # Errors
 /// When it can't be reached, or its certificate is not valid for its address.

@@ -2,12 +2,12 @@
 //! core types.
 //!
 //! - [`stub`]: generated services and clients.
-//! - [`link`]: what one node sends to its peers and hears from them.
-//! - [`outbox`]: bytes that many tasks write to one connection.
-//! - [`call`]: calls, answers and what is in them.
-//! - [`status`]: refusals as gRPC statuses and back.
-//! - [`accept`](accept()): connections, counted and checked before they cost anything.
-//! - [`limits`]: sizes and times that both ends hold to.
+//! - [`link`]: connections between a node and its peers.
+//! - [`outbox`]: a write buffer that many tasks share for one connection.
+//! - [`call`]: encoding and decoding of requests and responses.
+//! - [`status`]: conversions between failures and gRPC statuses.
+//! - [`accept`](accept()): connection limits and protocol detection for listeners.
+//! - [`limits`]: size limits and timeouts for both ends of a connection.
 
 pub mod accept;
 pub mod call;
@@ -34,23 +34,23 @@ pub use tls::{Callers, Tls, TlsError, TlsIdentity};
     reason = "generated; documented in the schema"
 )]
 pub mod stub {
-    /// Of package `atoll.v1`.
+    /// Package `atoll.v1`.
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/atoll.v1.rs"));
     }
-    /// Of package `atoll.peer.v1`.
+    /// Package `atoll.peer.v1`.
     pub mod peer_v1 {
         include!(concat!(env!("OUT_DIR"), "/atoll.peer.v1.rs"));
     }
-    /// Of etcd's package `etcdserverpb`.
+    /// etcd's package `etcdserverpb`.
     pub mod etcdserverpb {
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
     }
-    /// Of etcd's package `v3lockpb`.
+    /// etcd's package `v3lockpb`.
     pub mod v3lockpb {
         include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
     }
-    /// Of etcd's package `v3electionpb`.
+    /// etcd's package `v3electionpb`.
     pub mod v3electionpb {
         include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
     }

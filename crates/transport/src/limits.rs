@@ -1,23 +1,23 @@
-//! Sizes and times that both ends of a connection hold to.
+//! Size limits and timeouts for both ends of a connection.
 
 use std::time::Duration;
 
 use tonic::transport::{Endpoint, Server};
 
-/// The header in which a node tells a session how large a message it takes: a larger one would end
-/// the session and every other call on it.
+/// The header in which a node reports its maximum message size to a client. A larger message would
+/// end the session stream and fail every other call on it.
 pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
 
-/// What a connection may carry and how long it may be silent.
+/// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WireLimits {
     /// The largest message accepted and sent, bytes.
     pub message_bytes_max: usize,
     /// Bytes in flight on one stream and on one connection before the sender must wait.
     pub window_bytes: u32,
-    /// A connection that is silent for so long is asked for a keepalive.
+    /// Idle time after which a keepalive ping is sent.
     pub keepalive_interval: Duration,
-    /// Without an answer for so long it counts as broken.
+    /// Time without a response to a ping after which the connection is closed.
     pub keepalive_timeout: Duration,
     /// How long opening a connection may take.
     pub connect_timeout: Duration,
@@ -39,7 +39,7 @@ impl Default for WireLimits {
 }
 
 impl WireLimits {
-    /// A server that holds to these limits.
+    /// Returns a server builder with these limits.
     #[must_use]
     pub fn server(&self) -> Server {
         Server::builder()
@@ -52,10 +52,10 @@ impl WireLimits {
             .http2_max_header_list_size(16 << 10)
     }
 
-    /// A way to `address` (`host:port`, no TLS) that holds to these limits.
+    /// Returns an endpoint for `address` (`host:port`, no TLS) with these limits.
     ///
     /// # Errors
-    /// When the address is not one; the error says why.
+    /// If the address is invalid.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
         Ok(Endpoint::from_shared(format!("http://{address}"))?
             .tcp_nodelay(true)

@@ -1,34 +1,33 @@
 //! Links between nodes.
 //!
 //! Every node opens, to each peer, one connection for consensus and, once it has a snapshot to
-//! send, a second one, so that gigabytes of chunks never stand in the way of a heartbeat. A third
-//! one, for publish-subscribe, has an [`Outbox`](crate::outbox::Outbox) instead of a queue. A link
-//! may lose messages (a full queue, a broken connection), since every protocol above it resends; it
-//! never reorders within one connection and never blocks who sends.
+//! send, a second one, so that gigabytes of chunks never delay a heartbeat. A third one, for
+//! publish-subscribe, has an [`Outbox`](crate::outbox::Outbox) instead of a queue. A link may lose
+//! messages (a full queue, a broken connection), since every protocol above it resends; it never
+//! reorders within one connection and never blocks the sender.
 //!
 //! ```text
-//!  lane, log thread --send--> Queue (bounded) --written by who sends, or by the owner task--.
+//!  lane, log thread --send--> Queue (bounded) --written by the sender or by the owner task---.
 //!                                                                                           |
 //!                    PeerSink <-- the peer's Receiver <------------------------------- TCP -'
-//!                                     owner task: connect, hello, back off, again
+//!                                     owner task: connect, hello, back off, retry
 //! ```
 //!
-//! On a connection follow, from who opened it: the words `ATOLL LINK 1`, CR, LF, then frames, each
-//! a `PeerFrame` of the schema behind its length (four bytes, the highest first). The first says
-//! hello. Back come bytes of zero now and then, as a sign that somebody hears, or the reason of a
-//! refusal before the end. All other calls are gRPC; by it a lone message takes several times the
-//! instructions, and only one task could send (ADR 0010).
+//! The connecting node sends the preface `ATOLL LINK 1`, CR, LF, then frames. Each frame is a
+//! `PeerFrame` with a four-byte big-endian length prefix; the first holds the hello. The receiver
+//! sends back zero bytes as keepalives, or the reason for a refusal before it closes. Links do not
+//! use gRPC: a single message would cost several times the instructions, and only one task could
+//! send (ADR 0010).
 //!
 //! Invariants:
-//! - **LINK-1** Queues are bounded in messages and bytes. A message that finds its queue full is
-//!   dropped and counted; while there is no connection only the newest few messages wait.
-//! - **LINK-2** Whatever is queued when one may write leaves in one frame, up to the frame size.
-//! - **LINK-3** Nothing from a peer is delivered before its hello was checked: same cluster, meant
-//!   for this node, from a node that this one knows, in a cluster format that this build supports.
-//! - **LINK-4** A peer counts as alive while both directions stand: we reached it, and it reached
-//!   us and is heard. Who has nothing to say sends empty frames, so that a node that stands still
-//!   while its connections stay open (stopped, hung, its power gone) is known to be gone within
-//!   `silence_max`.
+//! - **LINK-1** Queues are bounded in messages and bytes. A full queue drops and counts new
+//!   messages; while disconnected it keeps only the newest few.
+//! - **LINK-2** A writer sends all queued messages in one frame, up to the frame size.
+//! - **LINK-3** No message is delivered before the peer's hello is checked: same cluster, addressed
+//!   to this node, from a known node, in a cluster format that this build supports.
+//! - **LINK-4** A peer is alive while both directions are up: this node is connected to it and
+//!   receives frames from it. An idle sender sends empty frames, so a node that stalls with open
+//!   connections (stopped, hung, powered off) is reported down within `silence_max`.
 
 mod founding;
 mod node_token;
@@ -52,10 +51,10 @@ use atoll_replica::PeerMessage;
 
 use crate::limits::WireLimits;
 
-/// What a receiver sends back while it hears.
+/// The keepalive byte that a receiver sends back.
 const SIGN: u8 = 0;
 
-/// Who this node is among its peers.
+/// The ids with which a node identifies itself to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The cluster; peers of another one are refused.
@@ -64,24 +63,23 @@ pub struct Identity {
     pub node: NodeId,
 }
 
-/// Bounds and times of a node's links.
+/// Limits and timeouts of a node's links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LinkSettings {
-    /// Messages that wait for one peer.
+    /// Maximum queued messages per peer.
     pub queue_messages_max: usize,
-    /// Bytes of messages that wait for one peer; snapshot chunks count apart, against the same
-    /// bound.
+    /// Maximum queued bytes per peer. Snapshot chunks have a separate queue of the same size.
     pub queue_bytes_max: usize,
-    /// Bytes that one frame gathers before it leaves (a larger message leaves alone).
+    /// Target size of a frame; a larger message gets its own frame.
     pub frame_bytes: usize,
-    /// The first pause after a failed connection; doubles up to `backoff_max`, with jitter.
+    /// The initial delay after a failed connection; doubles up to `backoff_max`, with jitter.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The maximum delay between connection attempts.
     pub backoff_max: Duration,
-    /// A peer that is not heard for so long counts as gone. A link with nothing to carry carries
-    /// eight keepalives in that time, or more.
+    /// A peer that sends nothing for this long is reported down. An idle link sends at least eight
+    /// keepalives in that time.
     pub silence_max: Duration,
-    /// What connections may carry.
+    /// Size limits and timeouts of connections.
     pub wire: WireLimits,
 }
 
@@ -100,23 +98,23 @@ impl Default for LinkSettings {
 }
 
 impl LinkSettings {
-    /// A link that carried nothing for so long carries an empty frame.
+    /// Idle time after which a link sends an empty frame.
     fn keepalive_after(&self) -> Duration {
         (self.silence_max / 8).min(self.wire.keepalive_interval)
     }
 
-    /// Who is not heard for so long, on either side, is gone: who hears gives a sign back with the
-    /// first bytes after every `keepalive_interval`, and bytes come as often at least.
+    /// Time without received bytes after which either side closes the link. The sender writes at
+    /// least once per `keepalive_interval`; the receiver responds to the first bytes after each.
     fn idle_timeout(&self) -> Duration {
         self.wire.keepalive_interval * 2 + self.wire.keepalive_timeout
     }
 }
 
-/// Who hears what peers say. Called from network tasks: must not block.
+/// Receives peer messages and liveness changes. Called from network tasks: must not block.
 pub trait PeerSink: Send + Sync + 'static {
-    /// Messages of one frame, in the order of the sender.
+    /// Delivers the messages of one frame, in send order.
     fn deliver(&self, from: NodeId, messages: Vec<PeerMessage>);
-    /// The peer can (no longer) be talked with.
+    /// Reports that a peer became reachable or unreachable.
     fn liveness(&self, node: NodeId, alive: bool);
 }
 

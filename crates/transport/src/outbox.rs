@@ -1,13 +1,11 @@
-//! Bytes that wait for one connection, and how they get there.
+//! A write buffer that many tasks share for one connection.
 //!
 //! A publisher appends messages to the buffers of many connections and then writes each buffer
-//! itself, without waiting ([`Outbox::flush`]): no other task has to wake up for a small one. What
-//! the network does not take at once is left to the task that owns the connection
-//! ([`Outbox::carry`]).
+//! inline, without blocking ([`Outbox::flush`]), so a small write wakes no other task. The task
+//! that owns the connection writes the remainder ([`Outbox::carry`]).
 //!
 //! Invariants:
-//! - One task writes at a time, and what is left over of a write goes first, so that bytes stay in
-//!   order.
+//! - One task writes at a time, and a partial write is finished first, so bytes stay in order.
 //! - The caller that gets [`Appended::First`] flushes soon; others rely on it.
 
 use std::future::poll_fn;
@@ -21,12 +19,12 @@ use tokio::task::coop::consume_budget;
 
 use crate::shared_stream::SharedStream;
 
-/// A buffer up to this size is neither counted nor refused because of others.
+/// A buffer up to this size is exempt from the node-wide limit.
 const FREE_BYTES: usize = 64 << 10;
-/// An empty buffer that is kept for the next bytes is not larger.
+/// Maximum capacity of an empty buffer kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
-/// How much may wait.
+/// Limits on buffered bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxLimits {
     /// Bytes for one connection.
@@ -41,7 +39,7 @@ impl Default for OutboxLimits {
     }
 }
 
-/// What all outboxes of a node hold together.
+/// Accounts for the bytes in all outboxes of a node.
 #[derive(Debug, Default)]
 pub struct Buffered {
     limits: OutboxLimits,
@@ -49,13 +47,13 @@ pub struct Buffered {
 }
 
 impl Buffered {
-    /// Nothing yet.
+    /// Starts with a total of zero.
     #[must_use]
     pub fn new(limits: OutboxLimits) -> Self {
         Self { limits, bytes: AtomicUsize::new(0) }
     }
 
-    /// Bytes that wait in large buffers.
+    /// Returns the total bytes in buffers above 64 KiB.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
@@ -69,7 +67,7 @@ impl Buffered {
         held <= one_bytes_max && (held <= FREE_BYTES || self.bytes() + size <= all_bytes_max)
     }
 
-    /// How full a buffer of so many bytes is.
+    /// Returns the fill level of a buffer that holds `bytes`.
     #[must_use]
     pub fn fill(&self, bytes: usize) -> Fill {
         let OutboxLimits { one_bytes_max, all_bytes_max } = self.limits;
@@ -83,7 +81,7 @@ impl Buffered {
         }
     }
 
-    /// Counts a buffer that holds so many bytes now.
+    /// Updates the total for a buffer that now holds `bytes`.
     pub fn hold(&self, counted: &mut Held, bytes: usize) {
         let bytes = Some(bytes).filter(|bytes| *bytes > FREE_BYTES).unwrap_or(0);
         if bytes != counted.0 {
@@ -93,16 +91,16 @@ impl Buffered {
     }
 }
 
-/// What a buffer counts in [`Buffered`]. Set it to nothing before it is dropped.
+/// A buffer's share of the total in [`Buffered`]. Set it to zero before dropping it.
 #[derive(Debug, Default)]
 pub struct Held(usize);
 
-/// What became of appended bytes.
+/// The result of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Appended {
-    /// They wait, and the caller has to flush.
+    /// Buffered; the caller must flush.
     First,
-    /// They wait behind others, and will be flushed with them.
+    /// Buffered after other bytes, and flushed with them.
     Behind,
     /// The buffer is full: nothing was appended.
     Full,
@@ -115,13 +113,13 @@ pub enum Appended {
 pub enum Fill {
     /// Below three quarters.
     Low,
-    /// Whoever writes more should slow down.
+    /// Writers should slow down.
     High,
     /// Full.
     Full,
 }
 
-/// A bounded buffer and the connection that empties it.
+/// A bounded buffer and the connection that drains it.
 #[derive(Debug)]
 pub struct Outbox {
     all: Arc<Buffered>,
@@ -134,21 +132,21 @@ pub struct Outbox {
 struct State {
     connection: Option<Arc<SharedStream>>,
     waiting: Vec<u8>,
-    /// What a write left over, and how much of it was sent.
+    /// A partly written buffer, and the number of bytes sent.
     unsent: (Vec<u8>, usize),
-    /// An empty buffer, kept for its memory.
+    /// An empty buffer, kept for reuse.
     spare: Vec<u8>,
-    /// Bytes that a task writes at this moment; then it is the only one.
+    /// Size of the write in progress, which excludes other writers.
     writing: Option<usize>,
     held: Held,
     is_flush_due: bool,
     /// A publisher waits for space.
     is_awaited: bool,
-    /// The task that owns the connection, where it waits for something to write.
+    /// Wakes the task that owns the connection while it is idle.
     owner: Option<Waker>,
 }
 
-/// Bytes that one task writes. What it has not written when this is dropped is next.
+/// The data of one write. On drop, the unwritten remainder returns to the front of the outbox.
 struct Chunk<'a> {
     outbox: &'a Outbox,
     connection: Arc<SharedStream>,
@@ -167,7 +165,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes go to this connection from now on, behind its first ones.
+    /// Attaches a connection; `first` is written before any other bytes.
     pub fn connected(&self, connection: Arc<SharedStream>, first: Vec<u8>) {
         let mut state = self.lock();
         state.waiting = first;
@@ -176,7 +174,7 @@ impl Outbox {
         state.wake_owner();
     }
 
-    /// The connection ended: what waits is dropped.
+    /// Detaches the connection and drops the buffered bytes.
     pub fn disconnected(&self) {
         let mut state = self.lock();
         state.connection = None;
@@ -187,7 +185,7 @@ impl Outbox {
         self.has_space.notify_waiters();
     }
 
-    /// Appends `size` bytes, more or less, if they fit.
+    /// Appends about `size` bytes, if they fit.
     pub fn append(&self, size: usize, write: impl FnOnce(&mut Vec<u8>)) -> Appended {
         let mut state = self.lock();
         if !self.all.fits(state.bytes(), size) {
@@ -196,19 +194,19 @@ impl Outbox {
         state.append(write)
     }
 
-    /// Appends without regard to limits: for what is small, or whose sender then waits for
+    /// Appends regardless of limits. For small writes, or callers that then await
     /// [`Self::has_space`].
     pub fn append_always(&self, write: impl FnOnce(&mut Vec<u8>)) -> Appended {
         self.lock().append(write)
     }
 
-    /// Writes what waits as far as the network takes it at once. Never blocks.
+    /// Writes as many buffered bytes as the socket accepts. Never blocks.
     pub fn flush(&self) -> Fill {
         let mut state = self.lock();
         state.is_flush_due = false;
         if let Some(mut chunk) = self.take_chunk(&mut state) {
             drop(state);
-            // The task that owns the connection will meet the error, too.
+            // The task that owns the connection will get the same error and handle it.
             chunk.sent += chunk.connection.try_write(chunk.rest()).unwrap_or(0);
             drop(chunk);
             state = self.lock();
@@ -217,7 +215,7 @@ impl Outbox {
         self.all.fill(state.bytes())
     }
 
-    /// What is next to write, unless another task writes.
+    /// Takes the next bytes to write, unless a write is in progress.
     fn take_chunk(&self, state: &mut State) -> Option<Chunk<'_>> {
         let connection = state.connection.clone().filter(|_| state.writing.is_none())?;
         let (bytes, sent) = state.take_next()?;
@@ -257,7 +255,7 @@ impl Outbox {
         }
     }
 
-    /// Writes all that waits. For the task that owns the connection, before it ends it.
+    /// Writes all buffered bytes. The task that owns the connection calls it before closing.
     ///
     /// # Errors
     /// When the connection breaks.
@@ -289,7 +287,7 @@ impl Outbox {
 
     fn poll_chunk(&self, cx: &Context<'_>) -> Poll<Chunk<'_>> {
         let mut state = self.lock();
-        // Whoever is to flush is about to do it.
+        // If a flush is due, leave the write to the publisher.
         if !state.is_flush_due
             && let Some(chunk) = self.take_chunk(&mut state)
         {
@@ -323,7 +321,7 @@ impl State {
         }
     }
 
-    /// What was left over, or else what waits.
+    /// Takes the remainder of the last write, or else the buffered bytes.
     fn take_next(&mut self) -> Option<(Vec<u8>, usize)> {
         if !self.unsent.0.is_empty() {
             return Some(std::mem::take(&mut self.unsent));
@@ -333,7 +331,7 @@ impl State {
         Some((waiting, 0)).filter(|(bytes, _)| !bytes.is_empty())
     }
 
-    /// Keeps the node's sum right.
+    /// Updates the node-wide total.
     fn count(&mut self, all: &Buffered) {
         let bytes = self.bytes();
         all.hold(&mut self.held, bytes);

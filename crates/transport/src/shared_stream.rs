@@ -1,4 +1,4 @@
-//! A connection that any thread may write to without waiting, plain or encrypted.
+//! A connection that any thread may write to without blocking, plain or encrypted.
 
 use std::io::{self, Read, Write};
 use std::sync::{Mutex, PoisonError};
@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 
 use crate::tls::{Callers, LINK, Tls, TlsIdentity, explain};
 
-/// Bytes that wait encrypted at most.
+/// Maximum encrypted bytes buffered.
 const ENCRYPTED_BYTES_MAX: usize = 64 << 10;
 
-/// A connection whose writers share it. Each write begins where the one before ended.
+/// A connection shared by several writers. Each write continues where the previous one ended.
 #[derive(Debug)]
 pub struct SharedStream {
     tcp: TcpStream,
@@ -22,8 +22,8 @@ pub struct SharedStream {
 #[derive(Debug)]
 struct Session {
     rustls: Connection,
-    /// The last byte of a write was encrypted, and told to be left over, since not all encrypted
-    /// bytes could be sent. So the writer comes back, and all are sent.
+    /// The last byte of a write was encrypted but reported as unwritten, because encrypted bytes
+    /// are still buffered. This makes the writer call again, which sends them.
     holds_last_byte: bool,
 }
 
@@ -34,14 +34,13 @@ impl SharedStream {
         Self { tcp, tls: None }
     }
 
-    /// The connection below, to close it.
+    /// Returns the underlying socket.
     #[must_use]
     pub fn into_inner(self) -> TcpStream {
         self.tcp
     }
 
-    /// Takes a new connection to a node over; with certificates, once both sides have accepted each
-    /// other's.
+    /// Wraps a new connection to a node. With `tls`, first performs a mutual handshake.
     pub(crate) async fn to_node(tcp: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
         let Some(tls) = tls else { return Ok(Self::plain(tcp)) };
         let address = tcp.peer_addr()?;
@@ -52,7 +51,7 @@ impl SharedStream {
         Ok(Self::encrypted(stream.into_inner()))
     }
 
-    /// Takes over a connection from a client, after the handshake if there are certificates.
+    /// Wraps a connection from a client. With `tls`, first performs the handshake.
     ///
     /// # Errors
     /// As [`Tls::accept`].
@@ -72,21 +71,21 @@ impl SharedStream {
         Self { tcp, tls: Some(Mutex::new(Session { rustls, holds_last_byte: false })) }
     }
 
-    /// Writes what can be taken at once and gives its length. What is left over must come first in
-    /// the next write.
+    /// Writes without blocking and returns the number of bytes written. The next write must start
+    /// with the remainder.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing can be taken now; others when the connection broke.
+    /// `WouldBlock` when nothing can be written now; others when the connection broke.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &self.tls else { return self.tcp.try_write(bytes) };
         let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
         session.write(bytes, &self.tcp)
     }
 
-    /// Reads what has come; 0 at the end.
+    /// Reads the available bytes; returns 0 at EOF.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing has come; others when the connection broke.
+    /// `WouldBlock` when no bytes are available; others when the connection broke.
     pub fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(session) = &self.tls else { return self.tcp.try_read(buffer) };
         let session = &mut session.lock().unwrap_or_else(PoisonError::into_inner).rustls;
@@ -101,7 +100,7 @@ impl SharedStream {
         }
     }
 
-    /// Appends what has come to `buffer`; 0 at the end.
+    /// Appends the available bytes to `buffer`; returns 0 at EOF.
     ///
     /// # Errors
     /// As [`SharedStream::try_read`].
@@ -119,9 +118,9 @@ impl SharedStream {
     /// Ready when a read may succeed. Cancel safe: yes.
     ///
     /// # Errors
-    /// When the connection can't be watched.
+    /// If the socket can't be polled.
     pub async fn readable(&self) -> io::Result<()> {
-        // Decrypted bytes may wait although the socket is empty.
+        // Decrypted bytes may be buffered although the socket is empty.
         if let Some(session) = &self.tls
             && !session.lock().unwrap_or_else(PoisonError::into_inner).rustls.wants_read()
         {
@@ -133,7 +132,7 @@ impl SharedStream {
     /// Ready when a write may succeed. Cancel safe: yes.
     ///
     /// # Errors
-    /// When the connection can't be watched.
+    /// If the socket can't be polled.
     pub async fn writable(&self) -> io::Result<()> {
         self.tcp.writable().await
     }
@@ -158,7 +157,7 @@ impl Session {
     }
 }
 
-/// Sends what is encrypted; false when the network does not take all of it now.
+/// Sends the buffered encrypted bytes; returns false if some remain.
 fn send(session: &mut Connection, tcp: &TcpStream) -> io::Result<bool> {
     while session.wants_write() {
         match session.write_tls(&mut Socket(tcp)) {
@@ -181,7 +180,7 @@ fn receive(session: &mut Connection, tcp: &TcpStream) -> io::Result<()> {
     taken.map_err(|error| explain(io::Error::new(io::ErrorKind::InvalidData, error)))
 }
 
-/// A socket for rustls, which must not wait.
+/// A non-blocking `Read` and `Write` adapter for rustls.
 struct Socket<'a>(&'a TcpStream);
 
 impl Read for Socket<'_> {

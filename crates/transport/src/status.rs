@@ -1,8 +1,8 @@
-//! Refusals on the wire: as a message inside sessions, as a gRPC status outside.
+//! Failures on the wire: a message in session streams, a gRPC status elsewhere.
 //!
 //! A status carries the whole [`Failure`] in the binary metadata `atoll-failure-bin`; its gRPC code
-//! is the nearest one for clients that look no further. A code that generic clients retry on their
-//! own (`UNAVAILABLE`) is only used where the thing did not happen.
+//! is the nearest one for clients that ignore the metadata. A code that generic clients retry on
+//! their own (`UNAVAILABLE`) is only used if the request had no effect.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub const FAILURE_METADATA: &str = "atoll-failure-bin";
 /// Longest message text put into a status; statuses travel in headers.
 const STATUS_TEXT_BYTES_MAX: usize = 2048;
 
-/// The wire form of a failure.
+/// Encodes a failure.
 #[must_use]
 pub fn encode_failure(failure: &Failure) -> pb::Failure {
     let happened = match failure.happened {
@@ -40,8 +40,8 @@ pub fn encode_failure(failure: &Failure) -> pb::Failure {
     }
 }
 
-/// The failure in its wire form. A code of a newer server becomes `internal` and keeps its name in
-/// the text; its three answers survive.
+/// Decodes a failure. An unknown code from a newer server becomes `internal`, with its name in the
+/// message; the outcome, retry advice and leader hint are preserved.
 #[must_use]
 pub fn decode_failure(wire: pb::Failure) -> Failure {
     let known = u16::try_from(wire.code).ok().and_then(Code::from_u16);
@@ -66,7 +66,7 @@ pub fn decode_failure(wire: pb::Failure) -> Failure {
     }
 }
 
-/// The status that says it.
+/// Converts a failure to a gRPC status.
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
     let mut detail = encode_failure(failure);
@@ -80,7 +80,7 @@ pub fn to_status(failure: &Failure) -> Status {
     Status::with_metadata(grpc_code(failure.code), detail.message, metadata)
 }
 
-/// What the status says; for one that no Atoll node made, what is true of every such status.
+/// Extracts the failure from a status. Without Atoll's metadata, derives it from the gRPC code.
 #[must_use]
 pub fn from_status(status: &Status) -> Failure {
     let detail = status
@@ -100,7 +100,7 @@ pub fn from_status(status: &Status) -> Failure {
         Grpc::DeadlineExceeded => Code::DeadlineExceeded,
         Grpc::ResourceExhausted => Code::Overloaded,
         Grpc::Internal | Grpc::DataLoss => Code::Internal,
-        // The connection or the call broke: nobody says whether before or after.
+        // The connection or the call broke, before or after the request was applied.
         _ => Code::Indeterminate,
     };
     Failure::new(code, status.message())

@@ -1,4 +1,4 @@
-//! Answers.
+//! Encoding and decoding of responses.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use super::stream;
 use super::watch::{decode_watch_answer, encode_watch_events};
 use crate::status::{decode_failure, encode_failure};
 
-/// The wire form of an answer.
+/// Encodes a response.
 #[must_use]
 pub fn encode_answer(answer: ShardResponse) -> pb::Response {
     let body = answer
@@ -83,7 +83,7 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
     })
 }
 
-/// The call's id and what came of it.
+/// Decodes a response into the call's id and its result.
 pub fn decode_answer(wire: pb::Response) -> (u64, Result<ResponseBody, Failure>) {
     (wire.id, decode_body(wire.id, wire.body))
 }
@@ -158,7 +158,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
     })
 }
 
-/// The wire form of a replica's state.
+/// Encodes a replica's status.
 #[must_use]
 pub fn encode_status(status: ReplicaStatus) -> pb::StatusResponse {
     pb::StatusResponse {
@@ -221,7 +221,7 @@ fn decode_status(wire: pb::StatusResponse) -> Result<ReplicaStatus, Failure> {
     })
 }
 
-/// States are words for people; one of a newer server has none here.
+/// Maps a state name to a static string. The names are for display; a newer server may have more.
 fn known_state(name: &str) -> &'static str {
     const STATES: [&str; 15] = [
         "leader",
@@ -234,7 +234,7 @@ fn known_state(name: &str) -> &'static str {
         "rebuilding",
         "installing",
         "removed",
-        // As nodes of the first release say it.
+        // The first release's name for `removed`.
         "left",
         "quarantined",
         "probe",

@@ -1,11 +1,10 @@
-//! The names of requests.
+//! Encoding and decoding of command ids.
 
 use atoll_base::{ClientId, Sequence};
 use atoll_state_machine::CommandId;
 use atoll_wire::v1 as pb;
 
-/// The name that a client gave its request. One that does not say what was answered has no answer
-/// yet: sequences begin at 1.
+/// Decodes a command id. An unset `first_unacknowledged` becomes 1, the first sequence number.
 #[must_use]
 pub fn command_id(wire: pb::CommandId) -> CommandId {
     CommandId {

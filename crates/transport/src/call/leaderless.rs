@@ -1,4 +1,4 @@
-//! Calls that only shards of leaderless keyspaces take.
+//! Encoding and decoding of calls to leaderless shards.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use pb::leaderless_write::Change;
 use super::malformed;
 use super::read::{decode_page, decode_range, encode_end, encode_page, encode_range, range_end};
 
-/// The wire form of a version's name.
+/// Encodes a version id.
 #[must_use]
 pub fn encode_version_id(id: VersionId) -> pb::VersionId {
     pb::VersionId {
@@ -28,14 +28,14 @@ pub fn encode_version_id(id: VersionId) -> pb::VersionId {
     }
 }
 
-/// The name of a version.
+/// Decodes a version id.
 #[must_use]
 pub fn decode_version_id(wire: pb::VersionId) -> VersionId {
     let (node, incarnation) = (NodeId(wire.node), Incarnation(wire.incarnation));
     VersionId { origin: ReplicaId { node, incarnation }, number: wire.number, part: wire.part }
 }
 
-/// The wire form of a version.
+/// Encodes a version.
 #[must_use]
 pub fn encode_version(version: Version) -> pb::Version {
     let Version { id, stamp, value } = version;
@@ -108,7 +108,7 @@ pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessReques
     wire
 }
 
-/// A request to a leaderless shard.
+/// Decodes a request to a leaderless shard.
 ///
 /// # Errors
 /// `InvalidArgument` naming what is malformed.
@@ -135,7 +135,7 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
     Ok(LeaderlessRequest { op, copies, after: decode_vector(wire.token)? })
 }
 
-/// The wire form of a leaderless shard's response.
+/// Encodes a leaderless shard's response.
 #[must_use]
 pub fn encode_response(response: LeaderlessResponse) -> pb::LeaderlessResponse {
     let body = match response.result {

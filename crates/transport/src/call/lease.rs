@@ -1,4 +1,4 @@
-//! Leases.
+//! Encoding and decoding of lease calls.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,29 +15,29 @@ use super::id::encode_id;
 use super::malformed;
 use super::read::{lease, millis};
 
-/// A lease that must be named: 0 stands for none, and would not be readable in the log.
+/// Decodes a required lease id. 0 means no lease and could not be decoded from the log.
 pub(super) fn named(id: u64, what: &str) -> Result<LeaseId, Failure> {
     lease(id).ok_or_else(|| malformed(format!("{what} 0 names no lease")))
 }
 
-/// What a request for a lease asks for.
+/// Decodes a lease grant request.
 #[must_use]
 pub fn decode_lease_grant(wire: &pb::LeaseGrantRequest) -> LeaseOp {
     LeaseOp::Grant { id: lease(wire.lease), ttl_ms: wire.ttl_ms, lock_delay_ms: wire.lock_delay_ms }
 }
 
-/// What a revocation asks for.
+/// Decodes a lease revoke request.
 ///
 /// # Errors
-/// `InvalidArgument` when it names no lease.
+/// `InvalidArgument` if the lease id is 0.
 pub fn decode_lease_revoke(wire: &pb::LeaseRevokeRequest) -> Result<LeaseOp, Failure> {
     Ok(LeaseOp::Revoke { id: named(wire.lease, "revocation refused: lease")? })
 }
 
-/// The leases that a keep-alive names.
+/// Decodes the lease ids of a keepalive request.
 ///
 /// # Errors
-/// `InvalidArgument` when one of them is none.
+/// `InvalidArgument` if an id is 0.
 pub fn decode_keep_alive(wire: pb::KeepAliveRequest) -> Result<Vec<LeaseId>, Failure> {
     wire.leases.into_iter().map(|id| named(id, "keep-alive refused: lease")).collect()
 }
@@ -55,7 +55,7 @@ pub(super) fn decode_list(wire: &pb::LeaseListRequest) -> RequestBody {
     RequestBody::Leases { after: lease(wire.after), limit }
 }
 
-/// `None` for what clients cannot ask for.
+/// Returns `None` for operations that only the leader proposes.
 pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<Asked> {
     let command = id.map(encode_id);
     match *op {
@@ -113,7 +113,7 @@ pub(super) fn decode_ended(wire: &pb::LeaseRevokeResponse) -> Reply {
     Reply::Lease(LeaseReply::Ended { revision, deleted: wire.deleted })
 }
 
-/// The wire form of what came of a keep-alive.
+/// Encodes the results of a keepalive.
 #[must_use]
 pub fn encode_kept_alive(kept: Vec<KeepAliveResponse>) -> pb::KeepAliveResponse {
     let one = |kept: KeepAliveResponse| pb::keep_alive_response::Kept {
@@ -134,7 +134,7 @@ pub(super) fn decode_kept_alive(mut wire: pb::KeepAliveResponse) -> ResponseBody
     with_extent(ResponseBody::KeptAlive(wire.leases.into_iter().map(one).collect()), wire.extent)
 }
 
-/// The wire form of a lease's state.
+/// Encodes a lease's status.
 #[must_use]
 pub fn encode_lease_status(status: LeaseStatus) -> pb::LeaseShowResponse {
     pb::LeaseShowResponse {

@@ -1,4 +1,4 @@
-//! Locks, semaphores, elections, and guards.
+//! Encoding and decoding of guards and of lock, semaphore and election calls.
 
 use atoll_base::{Code, Failure, Happened, KeyspaceId};
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -34,10 +34,10 @@ fn encode_mode(mode: Mode) -> pb::LockMode {
     pb::LockMode { kind: kind as i32, permits }
 }
 
-/// What a request for a lock asks for.
+/// Decodes an acquire request.
 ///
 /// # Errors
-/// `InvalidArgument` when it names no session, or a mode that is not known.
+/// `InvalidArgument` if the session is 0 or the mode is unknown.
 pub fn decode_acquire(wire: pb::AcquireRequest) -> Result<AcquireOp, Failure> {
     let session = named(wire.session, "acquire refused: session")?;
     let wait = match (wire.wait_forever, wire.wait_ms) {
@@ -49,41 +49,41 @@ pub fn decode_acquire(wire: pb::AcquireRequest) -> Result<AcquireOp, Failure> {
     Ok(AcquireOp { claim, mode: decode_mode(wire.mode)?, wait, value: wire.value })
 }
 
-/// What a release asks for.
+/// Decodes a release request.
 ///
 /// # Errors
-/// `InvalidArgument` when it names no session.
+/// `InvalidArgument` if the session is 0.
 pub fn decode_release(wire: pb::ReleaseRequest) -> Result<LockOp, Failure> {
     let session = named(wire.session, "release refused: session")?;
     Ok(LockOp::Release { lock: wire.lock, session, token: Token(wire.token) })
 }
 
-/// What a request to call an acquire back asks for.
+/// Decodes a request to cancel an acquire.
 ///
 /// # Errors
-/// `InvalidArgument` when it names no session.
+/// `InvalidArgument` if the session is 0.
 pub fn decode_cancel(wire: pb::CancelAcquireRequest) -> Result<LockOp, Failure> {
     let session = named(wire.session, "cancellation refused: session")?;
     Ok(LockOp::Cancel(LockRequestId { lock: wire.lock, session, request: wire.request }))
 }
 
-/// What a proclamation asks for.
+/// Decodes a proclaim request.
 ///
 /// # Errors
-/// `InvalidArgument` when it names no session.
+/// `InvalidArgument` if the session is 0.
 pub fn decode_proclaim(wire: pb::ProclaimRequest) -> Result<LockOp, Failure> {
     let session = named(wire.session, "proclamation refused: session")?;
     let token = Token(wire.token);
     Ok(LockOp::Proclaim { lock: wire.lock, session, token, value: wire.value })
 }
 
-/// What a request for permits of a semaphore asks for.
+/// Decodes a request to set a semaphore's limit.
 #[must_use]
 pub fn decode_set_semaphore(wire: pb::SetSemaphoreRequest) -> LockOp {
     LockOp::SetSemaphore { lock: wire.lock, limit: wire.limit }
 }
 
-/// The operation under its guards, if it has any. Their keyspaces are named by number.
+/// Wraps the operation in its guards, if any. Guards must carry keyspace ids.
 ///
 /// # Errors
 /// `InvalidArgument` for a guard without a keyspace.
@@ -115,7 +115,7 @@ pub(super) fn encode_guards(guards: Vec<Guard>) -> Vec<pb::Guard> {
     guards.into_iter().map(guard).collect()
 }
 
-/// `None` for what clients cannot ask for.
+/// Returns `None` for operations that only the leader proposes.
 pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked> {
     let id = id.map(encode_id);
     let keyspace = String::new();
@@ -123,7 +123,7 @@ pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked>
         LockOp::Acquire(AcquireOp { claim, mode, wait, value }) => {
             let (wait_ms, wait_forever) = match wait {
                 Wait::No => (0, false),
-                // Nothing is shorter on the wire, except not to wait.
+                // On the wire, 0 means "do not wait".
                 Wait::For(ms) => (ms.max(1), false),
                 Wait::Forever => (0, true),
             };
@@ -208,10 +208,10 @@ fn decode_busy(wire: pb::LockBusy) -> Result<Busy, Failure> {
     Ok(Busy { holders, held: wire.held, waiting: wire.waiting })
 }
 
-/// The wire form of what a command about locks answers.
+/// Encodes the reply to a lock command.
 ///
 /// # Errors
-/// `Internal` for a reply that is none: that a request waits is not told, its grant is.
+/// `Internal` for a queued request: its client gets no response while it waits.
 pub(super) fn encode_lock_reply(reply: LockReply) -> Result<Answered, Failure> {
     Ok(match reply {
         LockReply::Acquired { token } => {
@@ -253,7 +253,7 @@ fn decode_leadership(wire: pb::Leadership) -> Result<Leadership, Failure> {
     Ok(Leadership { session, token: Token(wire.token), value: wire.value })
 }
 
-/// The wire form of a lock's state.
+/// Encodes a lock's state.
 #[must_use]
 pub fn encode_lock_info(info: Option<LockInfo>) -> pb::LockResponse {
     let state = |info: LockInfo| pb::LockState {
@@ -299,7 +299,7 @@ pub(super) fn decode_lock_list(wire: pb::LockListResponse) -> Result<ResponseBod
     wire.locks.into_iter().map(decode).collect::<Result<_, _>>().map(ResponseBody::Locks)
 }
 
-/// The wire form of a piece of news about an election.
+/// Encodes a change of an election's leader.
 #[must_use]
 pub fn encode_observed(leadership: Option<Leadership>) -> pb::ObserveResponse {
     pb::ObserveResponse { leadership: leadership.map(encode_leadership) }

@@ -1,9 +1,9 @@
-//! Calls and answers between the wire and the cores, in both directions: a client encodes requests
-//! and decodes answers, a server does the reverse.
+//! Conversions between wire messages and core types. A client encodes requests and decodes
+//! responses; a server does the reverse.
 //!
-//! What a client sends is checked here for form only (a number that names nothing, a missing body);
-//! whether it may be done is for the shard to say. Deadlines travel as "so long from now", since
-//! clocks differ, and stand as points on the receiver's clock.
+//! Decoding checks only the form of a request (unknown enum values, a missing body); the shard
+//! decides whether it is allowed. Because clocks differ, a deadline is sent as a timeout and
+//! converted back to a time on the receiver's clock.
 
 mod answer;
 mod id;
@@ -42,7 +42,7 @@ pub use watch::{decode_watch, encode_watch_events};
 
 use atoll_base::{Code, Failure};
 
-/// A request that is not well formed.
+/// The error for a malformed request.
 fn malformed(message: impl Into<String>) -> Failure {
     Failure::new(Code::InvalidArgument, message)
 }

@@ -22,10 +22,10 @@ use super::read::{
 };
 use super::stream;
 
-/// Transactions inside transactions, at most so deep; the decoder recurses.
+/// Maximum nesting depth of transactions; bounds the decoder's recursion.
 const TXN_DEPTH_MAX: usize = 8;
 
-/// What a put asks for.
+/// Decodes a put request.
 #[must_use]
 pub fn decode_put(wire: pb::PutRequest) -> PutOp {
     PutOp {
@@ -52,7 +52,7 @@ pub(super) fn encode_put(op: PutOp) -> pb::PutRequest {
     }
 }
 
-/// What a delete asks for.
+/// Decodes a delete request.
 #[must_use]
 pub fn decode_delete(wire: pb::DeleteRequest) -> DeleteOp {
     DeleteOp { end: range_end(&wire.start, wire.end), key: wire.start, prev_kv: wire.prev_kv }
@@ -69,11 +69,10 @@ pub(super) fn encode_delete(op: DeleteOp) -> pb::DeleteRequest {
     }
 }
 
-/// What a transaction asks for.
+/// Decodes a transaction request.
 ///
 /// # Errors
-/// [`Code::InvalidArgument`] for a compare or step that names nothing known, and for transactions
-/// nested too deep.
+/// [`Code::InvalidArgument`] for an unknown compare or step, or for too deep nesting.
 pub fn decode_txn(wire: pb::TxnRequest) -> Result<TxnOp, Failure> {
     decode_nested(wire, 1)
 }
@@ -102,7 +101,7 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         Some(Step::Txn(txn)) => &txn.guards,
         Some(Step::Range(_) | Step::Publish(_) | Step::Ack(_)) | None => &[],
     };
-    // To pass over a guard would be to let through what it is there to stop.
+    // Ignoring the guard would allow the write that it must prevent.
     if !guards.is_empty() {
         return Err(malformed("transaction refused: a step has guards of its own"));
     }
@@ -196,10 +195,10 @@ pub(super) fn encode_compare(compare: Compare) -> pb::Compare {
     wire
 }
 
-/// The wire form of a reply.
+/// Encodes a reply.
 ///
 /// # Errors
-/// The failure that the reply is, if it is one.
+/// The failure in the reply, if the command failed.
 pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
     use pb::response::Body;
     Ok(match reply {

@@ -1,8 +1,8 @@
-//! Pages of a range, written and read in one pass.
+//! Single-pass encoding and decoding of range pages.
 //!
-//! A page holds most of the bytes that an answer may have, in many small messages. Generated code
-//! would build a second list of them, and measure each at every level of nesting. These two write
-//! and read the same bytes (tests compare them with the generated code).
+//! Pages are the largest responses and consist of many small messages. Generated code would copy
+//! them to a second list and compute each length at every level of nesting. Tests check that this
+//! codec and the generated one use the same bytes.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const MOD_REVISION: u32 = 4;
 const VERSION: u32 = 5;
 const LEASE: u32 = 6;
 
-/// The bytes of a `RangeResponse`.
+/// Encodes a page as a `RangeResponse`.
 pub(super) fn encode_page_bytes(page: &RangePage, newest: Revision, staleness: Duration) -> Bytes {
     let pairs: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 48).sum();
     let mut out = BytesMut::with_capacity(pairs + 64);
@@ -66,7 +66,7 @@ fn pair_len(kv: &KeyValue) -> usize {
         + number_len(kv.lease.unwrap_or_default().0)
 }
 
-/// Bytes of a field with a number below 16; what is empty is left out.
+/// Encoded length of a field with a number below 16. Empty fields are omitted.
 fn bytes_len(bytes: &Bytes) -> usize {
     match bytes.len() {
         0 => 0,
@@ -99,12 +99,11 @@ fn put_number(field: u32, number: u64, out: &mut BytesMut) {
     }
 }
 
-/// The page, the newest revision that the replica knew, and the page's staleness. Keys and values
-/// share `wire`.
+/// Decodes a page, the replica's newest revision and the page's staleness. Keys and values share
+/// the buffer of `wire`.
 ///
 /// # Errors
-/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for bytes that are no
-/// `RangeResponse`.
+/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for an invalid `RangeResponse`.
 pub(super) fn decode_page_bytes(
     mut wire: Bytes,
 ) -> Result<(RangePage, Revision, Duration), Failure> {
@@ -123,7 +122,7 @@ pub(super) fn decode_page_bytes(
             _ => {}
         }
     }
-    // A node of an older build says nothing of it; what was read is the best known then.
+    // Older builds omit this field; fall back to the revision that was read.
     let newest = newest.max(page.revision);
     Ok((page, newest, staleness))
 }
@@ -147,7 +146,7 @@ fn decode_pair(mut wire: Bytes) -> Result<KeyValue, Failure> {
 enum Field {
     Number(u64),
     Bytes(Bytes),
-    /// Of a type that this message has no field of.
+    /// A wire type that this message does not use.
     Other,
 }
 
@@ -232,7 +231,7 @@ mod tests {
         longer.extend_from_slice(&[0xbd, 0x06, 1, 2, 3, 4]);
         assert_eq!(decode_page_bytes(longer.freeze()), decode_page_bytes(whole.clone()));
         for len in 0..whole.len().min(400) {
-            // Cut anywhere, bytes are a shorter page or refused; nothing panics.
+            // Truncated input gives a shorter page or an error, never a panic.
             let _ = decode_page_bytes(whole.slice(..len));
         }
         let refused = decode_page_bytes(Bytes::from_static(&[0x0a, 0x05, 0x00])).unwrap_err();

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::malformed;
 
-/// The wire form of a key's version.
+/// Encodes a key-value pair.
 #[must_use]
 pub fn key_value(kv: KeyValue) -> pb::KeyValue {
     pb::KeyValue {
@@ -39,7 +39,7 @@ pub(super) fn lease(id: u64) -> Option<LeaseId> {
     (id != 0).then_some(LeaseId(id))
 }
 
-/// Where a range ends, as the wire says it.
+/// Decodes the end of a range.
 #[must_use]
 pub fn range_end(start: &Bytes, end: Option<pb::RangeEnd>) -> KeyEnd {
     use pb::range_end::End;
@@ -73,7 +73,7 @@ pub(super) fn consistency(wire: i32, max_staleness_ms: u64) -> Result<Consistenc
     }
 }
 
-/// The consistency's number and the oldest age accepted, in milliseconds (at least 1, 0 for any).
+/// Returns the enum value and the maximum staleness in milliseconds (0 only for unbounded).
 pub(super) fn encode_consistency(consistency: Consistency) -> (i32, u64) {
     match consistency {
         Consistency::Linearizable => (pb::Consistency::Linearizable as i32, 0),
@@ -92,11 +92,10 @@ pub(super) fn at_revision(wire: u64) -> Option<Revision> {
     (wire != 0).then_some(Revision(wire))
 }
 
-/// What a range request asks for, and how fresh.
+/// Decodes a range request into the query and its consistency level.
 ///
 /// # Errors
-/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for a consistency that is not
-/// known.
+/// [`Code::InvalidArgument`](atoll_base::Code::InvalidArgument) for an unknown consistency level.
 pub fn decode_range(wire: pb::RangeRequest) -> Result<(RangeQuery, Consistency), Failure> {
     let consistency = consistency(wire.consistency, wire.max_staleness_ms)?;
     let query = RangeQuery {
@@ -131,7 +130,7 @@ pub(super) fn encode_range(query: RangeQuery, consistency: Consistency) -> pb::R
     }
 }
 
-/// The wire form of a page.
+/// Encodes a page.
 #[must_use]
 pub fn encode_page(page: RangePage, staleness: Duration, shard: ShardId) -> pb::RangeResponse {
     pb::RangeResponse {

@@ -1,4 +1,4 @@
-//! Calls.
+//! Encoding and decoding of requests.
 
 use std::time::Duration;
 
@@ -32,13 +32,13 @@ use super::snapshot::{
 use super::watch::{decode_watch, encode_watch};
 use super::{malformed, stream};
 
-/// The longest that a call may wait; also what one that gives no timeout gets.
+/// The maximum and default timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
-/// The request in a call that arrived at `now`.
+/// Decodes a call that arrived at `now`.
 ///
 /// # Errors
-/// [`Code::InvalidArgument`] when the call has no body that this build knows, or a malformed one.
+/// [`Code::InvalidArgument`] if the body is missing, unknown or malformed.
 pub fn decode_call(call: pb::Call, origin: CallerId, now: Time) -> Result<ShardRequest, Failure> {
     let timeout = match call.timeout_ms {
         0 => TIMEOUT_MAX,
@@ -164,7 +164,7 @@ pub(super) fn decode_member(wire: pb::Member) -> Result<Member, Failure> {
     Ok(Member { node: NodeId(wire.node), role })
 }
 
-/// The wire form of a member.
+/// Encodes a member.
 #[must_use]
 pub fn encode_member(member: Member) -> pb::Member {
     let role = match member.role {
@@ -175,11 +175,11 @@ pub fn encode_member(member: Member) -> pb::Member {
     pb::Member { node: member.node.0, role: role as i32 }
 }
 
-/// The call that asks for the request, sent at `now`.
+/// Encodes a request that is sent at `now`.
 ///
 /// # Errors
 /// [`Code::DeadlineExceeded`] (did not happen) when the deadline has passed, and
-/// [`Code::Unsupported`] for a command that clients can't give.
+/// [`Code::Unsupported`] for a command that clients may not send.
 pub fn encode_call(request: ShardRequest, now: Time) -> Result<pb::Call, Failure> {
     let left = request.deadline.since(now);
     if left.is_zero() {

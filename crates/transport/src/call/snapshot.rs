@@ -1,4 +1,4 @@
-//! Questions about snapshots of several shards, and conditions that are only checked.
+//! Encoding and decoding of cross-shard snapshot queries and read-only condition checks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Streams: commands, questions and their answers.
+//! Encoding and decoding of stream commands, queries and responses.
 
 use atoll_base::{Code, Failure, LeaseId, Timestamp};
 use atoll_cluster::{
@@ -20,7 +20,7 @@ fn some(value: u64) -> Option<u64> {
     (value != 0).then_some(value)
 }
 
-/// How much a stream is to keep.
+/// Decodes a stream's retention options.
 #[must_use]
 pub fn decode_stream_options(wire: Option<pb::StreamOptions>) -> StreamOptions {
     let wire = wire.unwrap_or_default();
@@ -49,7 +49,7 @@ fn decode_headers(wire: Vec<pb::MessageHeader>) -> Vec<Header> {
     wire.into_iter().map(|header| (header.name, header.value)).collect()
 }
 
-/// Messages that are to be published.
+/// Decodes the messages of a publish request.
 #[must_use]
 pub fn decode_new_messages(wire: Vec<pb::NewStreamMessage>) -> Vec<NewMessage> {
     let message = |wire: pb::NewStreamMessage| NewMessage {
@@ -74,7 +74,7 @@ fn encode_new_message(message: NewMessage) -> pb::NewStreamMessage {
     }
 }
 
-/// The wire form of a message.
+/// Encodes a message.
 #[must_use]
 pub fn encode_message(message: Message) -> pb::StreamMessage {
     pb::StreamMessage {
@@ -159,7 +159,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
     })
 }
 
-/// `None` for what clients cannot ask for.
+/// Returns `None` for operations that only the leader proposes.
 pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
     let keyspace = String::new();
     let command = match op {
@@ -205,7 +205,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
     Some(pb::StreamCommand { command: Some(command) })
 }
 
-/// The wire form of where published messages are.
+/// Encodes the offsets of published messages.
 #[must_use]
 pub fn encode_published(all: Vec<Appended>) -> pb::StreamPublishResponse {
     let one = |Appended { offset, duplicate }| pb::PublishedMessage { offset, duplicate };
@@ -277,7 +277,7 @@ pub(super) fn decode_reply(wire: pb::StreamReply) -> Result<ResponseBody, Failur
     Ok(ResponseBody::Command(Reply::Stream(reply)))
 }
 
-/// Which messages a request wants to read.
+/// Decodes a stream read request.
 #[must_use]
 pub fn decode_read(wire: pb::StreamReadRequest) -> MessagesQuery {
     MessagesQuery {
@@ -341,7 +341,7 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
     pb::StreamQuery { query: Some(query) }
 }
 
-/// The wire form of a page of messages.
+/// Encodes a page of messages.
 #[must_use]
 pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse {
     pb::StreamReadResponse {
@@ -363,7 +363,7 @@ fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
     Ok(Delivery { token: Token(wire.token), failures: wire.failures, message })
 }
 
-/// The wire form of a stream's state.
+/// Encodes a stream's state.
 #[must_use]
 pub fn encode_stream_info(info: StreamInfo) -> pb::StreamInfoResponse {
     let consumer = |info: ConsumerInfo| pb::ConsumerInfo {

@@ -181,7 +181,7 @@ fn coordination() -> Vec<RequestBody> {
     ]
 }
 
-/// What would not be readable in the log, or would be passed over, is refused at the door.
+/// The decoder rejects fields that would be undecodable in the log or silently ignored.
 #[test]
 fn missing_ids_are_refused() {
     let bad = [
@@ -215,7 +215,7 @@ fn missing_ids_are_refused() {
     }
 }
 
-/// What only a leader may say has no wire form.
+/// Commands that only the leader proposes have no wire encoding.
 #[test]
 fn what_runs_out_is_not_for_clients() {
     let (lock, term) = (Bytes::from("m"), Term(1));

@@ -1,4 +1,4 @@
-//! Watches.
+//! Encoding and decoding of watch requests and events.
 
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{Include, WatchEvents, WatchSpec};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::read::{at_revision, decode_key_value, encode_end, key_value, range_end};
 
-/// What a watch asks for.
+/// Decodes a watch request.
 #[must_use]
 pub fn decode_watch(wire: pb::WatchRequest) -> WatchSpec {
     WatchSpec {
@@ -41,7 +41,7 @@ pub(super) fn encode_watch(spec: WatchSpec) -> pb::WatchRequest {
     }
 }
 
-/// The wire form of a batch of events.
+/// Encodes a batch of events.
 #[must_use]
 pub fn encode_watch_events(batch: WatchEvents) -> pb::WatchResponse {
     pb::WatchResponse {

@@ -1,4 +1,4 @@
-//! The question that a node with a new data folder asks before it helps to found a cluster.
+//! The check that a node with a new data folder makes before it bootstraps a cluster.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::limits::WireLimits;
 use crate::stub::peer_v1::peer_client::PeerClient;
 use crate::tls::Tls;
 
-/// Whether nothing of the cluster was ever written on this node.
+/// Returns whether this node has never stored data of the cluster.
 pub type IsNew = Arc<dyn Fn() -> Pin<Box<dyn Future<Output = bool> + Send>> + Send + Sync>;
 
-/// Asks the peer at `address` (`host:port`) whether nothing of the cluster was ever written there.
-/// Cancel safe: yes.
+/// Asks the peer at `address` (`host:port`) whether it has never stored data of the cluster. Cancel
+/// safe: yes.
 ///
 /// # Errors
 /// When it can't be reached within `timeout`, or belongs to another cluster.

@@ -1,8 +1,9 @@
 //! How a node without TLS identifies itself on the client port of another node.
 //!
-//! It sends [`NODE_CLAIM`] as its token, which is enough while users are off. Otherwise the refusal
-//! names the peer port, and that hands out a random token that is valid until its node stops. So a
-//! node needs no catalog to prove what it is, and only the peer port has to be protected.
+//! The node sends [`NODE_CLAIM`] as its token, which is enough while authentication is off.
+//! Otherwise the refusal names the peer port, which issues a random token that is valid until its
+//! node stops. So a node authenticates without the catalog, and only the peer port needs
+//! protection.
 
 use atoll_base::{Code, Failure};
 use atoll_wire::peer_v1::NodeTokenRequest;
@@ -12,7 +13,7 @@ use crate::limits::WireLimits;
 use crate::stub::peer_v1::peer_client::PeerClient;
 use crate::tls::Tls;
 
-/// The token of a node that has no other yet.
+/// The token that a node sends until it has been issued one.
 pub const NODE_CLAIM: &str = "node";
 /// The metadata in which a refusal of [`NODE_CLAIM`] names the peer port.
 pub const PEER_ADDRESS_METADATA: &str = "atoll-peer-address";

@@ -25,15 +25,15 @@ use crate::accept::LINK;
 use crate::shared_stream::SharedStream;
 use crate::tls::Tls;
 
-/// Bytes of a refusal that are read.
+/// Maximum bytes read of a refusal's reason.
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
 
-/// A node to talk to.
+/// A node to connect to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     /// The node.
     pub node: NodeId,
-    /// Where it listens for its peers, `host:port`.
+    /// Its peer address, `host:port`.
     pub address: String,
 }
 
@@ -49,7 +49,7 @@ pub struct Links {
     format: watch::Sender<ClusterFormat>,
     subjects: OnceLock<Arc<dyn SubjectSink>>,
     stop: watch::Sender<bool>,
-    /// Cut off from all peers on purpose.
+    /// Set by `isolate`, cleared by `rejoin`.
     isolated: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -60,14 +60,14 @@ struct Link {
     bulk: Arc<Queue>,
 }
 
-/// Which of the connections to a peer, with what empties into it.
+/// The kind of a connection to a peer, with the source of its messages.
 #[derive(Clone)]
 enum Traffic {
     /// Opened at once and kept.
     Consensus(Arc<Queue>),
     /// Opened when there is something to send.
     Bulk(Arc<Queue>),
-    /// Opened at once and kept, once there is publish-subscribe.
+    /// Opened once publish-subscribe is enabled, and kept.
     Subjects(SubjectLink),
 }
 
@@ -97,7 +97,7 @@ impl Traffic {
 }
 
 impl Links {
-    /// Links of `identity`; connections live on `runtime`, changes of liveness go to `sink`.
+    /// Creates a node's links. Connection tasks run on `runtime`; liveness changes go to `sink`.
     #[must_use]
     pub fn new(
         identity: Identity,
@@ -121,7 +121,7 @@ impl Links {
         }
     }
 
-    /// Encrypts links, and takes those alone whose other end proves to be a node.
+    /// Encrypts links and requires a node certificate from each peer.
     #[must_use]
     pub fn with_tls(mut self, tls: Option<Tls>) -> Self {
         self.tls = tls;
@@ -133,20 +133,20 @@ impl Links {
         self.tls.as_ref()
     }
 
-    /// Who this node is.
+    /// Returns this node's identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// The cluster's format, as hellos name it.
+    /// Returns the cluster format sent in hellos.
     #[must_use]
     pub fn format(&self) -> ClusterFormat {
         *self.format.borrow()
     }
 
-    /// Sets the cluster's format, which hellos name; the first one before. Links connect again when
-    /// it changes, so that builds that don't support it refuse them.
+    /// Sets the cluster format sent in hellos, initially 1. Links reconnect when it changes, so
+    /// that builds that don't support it refuse them.
     pub fn set_format(&self, format: ClusterFormat) {
         self.format.send_if_modified(|known| std::mem::replace(known, format) != format);
     }
@@ -165,10 +165,10 @@ impl Links {
         &self.settings
     }
 
-    /// Begins publish-subscribe: opens a connection for it to every peer, and takes theirs. Only
-    /// once every node of the cluster knows such connections. A second call changes nothing.
+    /// Enables publish-subscribe connections to and from every peer. Call it only once every node
+    /// of the cluster supports them. Idempotent.
     pub fn carry_subjects(&self, sink: Arc<dyn SubjectSink>) {
-        // Under the lock, so that a peer that comes now gets its connection once.
+        // Under the lock, so that a peer added concurrently gets exactly one connection.
         let peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         if self.subjects.set(sink.clone()).is_ok() {
             for (node, link) in &*peers {
@@ -203,17 +203,17 @@ impl Links {
     }
 
     /// Cuts this node off from its peers: connections in both directions are closed, new ones are
-    /// refused, until [`Links::rejoin`]. For trying out what a cluster does then.
+    /// refused, until [`Links::rejoin`]. Simulates a network partition.
     pub fn isolate(&self) {
         self.isolated.send_replace(true);
     }
 
-    /// Ends what [`Links::isolate`] began.
+    /// Undoes [`Links::isolate`].
     pub fn rejoin(&self) {
         self.isolated.send_replace(false);
     }
 
-    /// Whether this node is cut off on purpose, and changes of that.
+    /// Subscribes to whether this node is isolated.
     pub(super) fn isolation(&self) -> watch::Receiver<bool> {
         self.isolated.subscribe()
     }
@@ -257,7 +257,7 @@ impl Links {
         peers.insert(peer.node, link);
     }
 
-    /// Queues messages for a peer, in order; drops what does not fit and what is for nobody known.
+    /// Queues messages for a peer, in order. Drops them if the queue is full or the peer unknown.
     pub fn send(&self, to: NodeId, messages: Vec<PeerMessage>) {
         let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
         let queues = peers.get(&to).map(|link| (link.consensus.clone(), link.bulk.clone()));
@@ -290,7 +290,7 @@ impl Links {
     }
 }
 
-/// Who can be talked with: both directions stand (LINK-4).
+/// Tracks which peers are alive: connected in both directions (LINK-4).
 pub(super) struct Liveness {
     sink: Arc<dyn PeerSink>,
     peers: Mutex<BTreeMap<NodeId, Directions>>,
@@ -299,7 +299,7 @@ pub(super) struct Liveness {
 #[derive(Clone, Copy, Default)]
 struct Directions {
     outbound: bool,
-    /// Open streams from the peer that are heard; an old one may overlap with its successor.
+    /// Inbound connections that are not silent; an old one may overlap with its replacement.
     inbound: u32,
     told: bool,
 }
@@ -332,7 +332,7 @@ impl Liveness {
         let alive = directions.outbound && directions.inbound > 0;
         if alive != directions.told {
             directions.told = alive;
-            // Told under the lock, so that two changes are never told in the wrong order.
+            // Report under the lock, so that the sink sees changes in order.
             self.sink.liveness(node, alive);
         }
     }
@@ -359,7 +359,7 @@ struct Owner {
     isolated: watch::Receiver<bool>,
 }
 
-/// Whatever ends the task: nobody writes to its connection any more, and that ends, too.
+/// Detaches and closes the connection, however the task ends.
 impl Drop for Owner {
     fn drop(&mut self) {
         self.traffic.disconnected();
@@ -395,7 +395,7 @@ impl Owner {
             if began.elapsed() > self.settings.backoff_max {
                 pause = self.settings.backoff_min;
             }
-            // Once per reason: a peer that is down for an hour is one line.
+            // Log only when the reason changes, not on every attempt.
             let text = error.to_string();
             if told != text {
                 let traffic = self.traffic.name();
@@ -420,7 +420,7 @@ impl Owner {
         }
     }
 
-    /// Connects and feeds the connection until it breaks; `None` when the node stops.
+    /// Connects and writes until the connection breaks; `None` when the node stops.
     async fn connection(&mut self, address: &str) -> Option<LinkError> {
         let patience = self.settings.wire.connect_timeout;
         let connected = tokio::select! {
@@ -446,7 +446,7 @@ impl Owner {
             }
         };
         tokio::select! {
-            // The reason for an end before its effect.
+            // Prefer the peer's reason for closing to the write error that it causes.
             biased;
             error = hear_back(&stream, self.settings.idle_timeout(), is_heard) => Some(error),
             error = self.traffic.carry(&self.settings) => Some(error.into()),
@@ -457,7 +457,7 @@ impl Owner {
         }
     }
 
-    /// How a link begins.
+    /// Encodes the preface and the hello frame.
     fn first_words(&mut self, format: ClusterFormat) -> Bytes {
         let subjects = match &mut self.traffic {
             Traffic::Subjects(link) => link.next_connection().0,
@@ -477,7 +477,7 @@ impl Owner {
     }
 }
 
-/// Connects to the first address that answers; each has its share of the time.
+/// Tries the resolved addresses in order, each with a share of the timeout.
 async fn connect(address: &str, tls: Option<&Tls>, patience: Duration) -> io::Result<SharedStream> {
     let addresses: Vec<_> = timeout(patience, lookup_host(address)).await??.collect();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
@@ -494,8 +494,8 @@ async fn connect(address: &str, tls: Option<&Tls>, patience: Duration) -> io::Re
     Err(failure)
 }
 
-/// Tells when the peer gives a sign. Ready with the reason why the connection ends: what the peer
-/// says, or that it says nothing for too long.
+/// Reads the peer's keepalives and reports them to the callback. Returns why the connection ended,
+/// such as the peer's refusal or the idle timeout.
 pub(super) async fn hear_back(
     stream: &SharedStream,
     patience: Duration,

@@ -1,11 +1,11 @@
 //! The send queue of one peer connection.
 //!
-//! Who has something to say writes it to the connection itself, without waiting: a lone message
-//! is on its way before another thread could be woken for it. What is much, or what the network
-//! does not take at once, is the business of the task that owns the connection.
+//! A sender writes to the connection inline, without blocking, which for a single message is faster
+//! than waking another thread. Large batches and the remainder of a partial write are left to the
+//! task that owns the connection.
 //!
-//! Invariant: one writes at a time, and what is left over of a frame goes before the next one, so
-//! that frames stay whole and in order.
+//! Invariant: there is one writer at a time, and a partly written frame is finished before the next
+//! one, so frames stay intact and in order.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -28,7 +28,7 @@ use crate::shared_stream::SharedStream;
 /// Messages kept while there is no connection: enough for an election to begin, too few to be
 /// stale.
 const DOWN_MESSAGES_MAX: usize = 64;
-/// Who sends writes so much at once at most; more is the owner task's.
+/// Maximum bytes that a sender writes inline; the owner task writes larger batches.
 const AT_ONCE_BYTES_MAX: usize = 16 << 10;
 
 /// Bounds of one queue.
@@ -38,11 +38,11 @@ pub(super) struct QueueBounds {
     pub(super) bytes_max: usize,
     pub(super) frame_bytes: usize,
     pub(super) message_bytes_max: usize,
-    /// A link that carried nothing for so long carries an empty frame.
+    /// Idle time after which an empty frame is sent.
     pub(super) keepalive_after: Duration,
 }
 
-/// A bounded queue for one peer, and the connection that empties it.
+/// A bounded queue for one peer, and the connection that drains it.
 #[derive(Debug)]
 pub(super) struct Queue {
     bounds: QueueBounds,
@@ -55,23 +55,23 @@ struct State {
     messages: VecDeque<PeerMessage>,
     bytes: usize,
     connection: Option<Connection>,
-    /// The owner task, where it waits for something to do.
+    /// Wakes the owner task while it is idle.
     owner: Option<Waker>,
 }
 
-/// Where messages go.
+/// The current connection and its write state.
 #[derive(Debug)]
 struct Connection {
     stream: Arc<SharedStream>,
-    /// Somebody writes at this moment.
+    /// A write is in progress.
     is_writing: bool,
-    /// What the network did not take yet of the last frame.
+    /// The unwritten remainder of the last frame.
     unsent: Bytes,
-    /// Messages were written since the owner task looked last.
+    /// Messages were written since the last keepalive check.
     is_used: bool,
 }
 
-/// What one is to write, who then is the only one.
+/// The exclusive right to write, and the data to write.
 struct Turn {
     stream: Arc<SharedStream>,
     what: What,
@@ -91,7 +91,7 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds what fits, and sends it if that takes no waiting. Never blocks.
+    /// Queues the messages that fit and writes them inline if possible. Never blocks.
     pub(super) fn push(&self, messages: impl IntoIterator<Item = PeerMessage>) {
         let mut state = self.lock();
         let (mut full, mut down, mut large) = (0, 0, 0);
@@ -124,7 +124,7 @@ impl Queue {
             drop(state);
             let Turn { stream, what } = turn;
             let frame = self.frame(what);
-            // What is wrong with the connection its owner will meet, too.
+            // The owner task will get the same error and handle it.
             let sent = stream.try_write(&frame).unwrap_or(0);
             state = self.lock();
             state.wrote(&stream, frame.slice(sent..));
@@ -136,7 +136,7 @@ impl Queue {
         }
     }
 
-    /// The bytes that are to be written.
+    /// Encodes the data of a write.
     fn frame(&self, what: What) -> Bytes {
         match what {
             What::Rest(bytes) => bytes,
@@ -149,13 +149,13 @@ impl Queue {
         }
     }
 
-    /// Messages go to this connection from now on, behind its first words.
+    /// Attaches a connection; `first` is written before any message.
     pub(super) fn connected(&self, stream: Arc<SharedStream>, first: Bytes) {
         let connection = Connection { stream, is_writing: false, unsent: first, is_used: true };
         self.lock().connection = Some(connection);
     }
 
-    /// The connection is gone: what waits beyond a few messages is dropped.
+    /// Detaches the connection and drops all but the newest few messages.
     pub(super) fn disconnected(&self) {
         let mut state = self.lock();
         state.connection = None;
@@ -167,7 +167,7 @@ impl Queue {
         add(&self.stats.dropped_down, dropped);
     }
 
-    /// Writes what others leave to the owner task, and keepalives, until the connection breaks.
+    /// Writes keepalives and the data not written inline, until the connection breaks.
     pub(super) async fn carry(&self) -> io::Error {
         loop {
             let turn = timeout(self.bounds.keepalive_after, poll_fn(|cx| self.poll_turn(cx))).await;
@@ -202,7 +202,7 @@ impl Queue {
         Poll::Pending
     }
 
-    /// Ready once something waits. Only for the owner task, while there is no connection.
+    /// Ready once a message is queued. Only for the owner task, while disconnected.
     pub(super) fn poll_waiting(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
         if !state.messages.is_empty() {
@@ -220,7 +220,7 @@ impl State {
         }
     }
 
-    /// Lets one write what is next, if there is something and nobody does.
+    /// Starts the next write, if there is data and no write is in progress.
     fn turn(&mut self, bounds: &QueueBounds) -> Option<Turn> {
         let connection = self.connection.as_mut().filter(|c| !c.is_writing)?;
         if connection.unsent.is_empty() && self.messages.is_empty() {
@@ -237,7 +237,7 @@ impl State {
         Some(Turn { stream, what })
     }
 
-    /// One wrote to `stream`, all but this.
+    /// Ends a write to `stream` and stores its unwritten remainder.
     fn wrote(&mut self, stream: &Arc<SharedStream>, unsent: Bytes) {
         let connection = self.connection.as_mut().filter(|c| Arc::ptr_eq(&c.stream, stream));
         if let Some(connection) = connection {
@@ -245,17 +245,17 @@ impl State {
         }
     }
 
-    /// Puts an empty frame on its way if there was no other for long.
+    /// Queues an empty frame if the link was idle since the last call.
     fn sign(&mut self) {
         let Some(connection) = &mut self.connection else { return };
         let is_used = std::mem::take(&mut connection.is_used);
-        // A rest that another one left a moment ago is to be written, not lost.
+        // Do not overwrite the remainder of another writer's frame.
         if !is_used && !connection.is_writing && connection.unsent.is_empty() {
             connection.unsent = framed(&PeerFrame::default());
         }
     }
 
-    /// The owner task, if something is left to write and nobody does.
+    /// Returns the owner task's waker if data is pending and no write is in progress.
     fn owner_to_wake(&mut self) -> Option<Waker> {
         let has_work = match &self.connection {
             Some(c) if c.is_writing => false,
@@ -281,7 +281,7 @@ impl State {
     }
 }
 
-/// A frame behind its length.
+/// Encodes a frame with its length prefix.
 pub(super) fn framed(frame: &PeerFrame) -> Bytes {
     let length = frame.encoded_len();
     let mut bytes = BytesMut::with_capacity(4 + length);

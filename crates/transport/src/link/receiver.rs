@@ -34,17 +34,17 @@ use crate::limits::WireLimits;
 use crate::stub::peer_v1::peer_server::{Peer, PeerServer};
 use crate::tls::Callers;
 
-/// How long a peer may take for its hello, and for hearing why it is refused.
+/// Timeout for reading a peer's hello, and for sending it the reason for a refusal.
 const GREETING_MAX: Duration = Duration::from_secs(10);
 
 /// A hello is far smaller.
 const HELLO_BYTES_MAX: usize = 1 << 10;
-/// Bytes of a buffer, where no large frame asks for more.
+/// Size of the read buffer, unless a frame needs more.
 const READ_BYTES: usize = 8 << 10;
-/// The same where many small messages come together.
+/// The same for publish-subscribe, where many small messages arrive together.
 const SUBJECTS_READ_BYTES: usize = 64 << 10;
 
-/// Hears what peers say and hands it to the node's [`PeerSink`](super::PeerSink).
+/// Receives peer messages and passes them to the node's [`PeerSink`](super::PeerSink).
 #[derive(Clone)]
 pub struct Receiver {
     links: Arc<Links>,
@@ -53,26 +53,26 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Hears for the node of these links.
+    /// Creates the receiver for the node that owns `links`.
     #[must_use]
     pub fn new(links: Arc<Links>) -> Self {
         Self { links, is_new: None, node_token: Secret::default() }
     }
 
-    /// Hands this token to peers that request it.
+    /// Sets the token returned to peers that request one.
     #[must_use]
     pub fn with_node_token(self, node_token: Secret) -> Self {
         Self { node_token, ..self }
     }
 
-    /// Tells initial members that ask whether this node has anything of the cluster.
+    /// Responds to the bootstrap checks of initial members with the result of `is_new`.
     #[must_use]
     pub fn telling(mut self, is_new: IsNew) -> Self {
         self.is_new = Some(is_new);
         self
     }
 
-    /// Hears all who come to `listener`. Dropped, it ends all links.
+    /// Serves all connections of `listener`. Dropping the future closes all inbound links.
     pub async fn serve(self, listener: TcpListener) {
         let limits =
             AcceptLimits { spoken: AcceptedProtocols::Http2AndLink, ..AcceptLimits::default() };
@@ -106,11 +106,11 @@ impl Receiver {
         }
     }
 
-    /// Hears one link until it ends, and says why if it is this side that ends it.
+    /// Serves one link until it ends. If this side closes it, sends the peer the reason.
     async fn hear(self, mut link: Accepted) {
         let mut isolation = self.links.isolation();
         let ended = tokio::select! {
-            // First, or the frames that arrive with a new connection would get through.
+            // Check isolation first, or the first frames of a new connection would get through.
             biased;
             _ = isolation.wait_for(|isolated| *isolated) => return,
             ended = self.take_all(&mut link) => ended,
@@ -131,7 +131,7 @@ impl Receiver {
         if hello.subjects != 0 {
             return self.take_subjects(link, frames, hello).await;
         }
-        // Chunks of snapshots are no keepalive.
+        // The connection for snapshot chunks does not count for liveness.
         let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.liveness().clone(), from));
         let mut sign_at = Instant::now();
         loop {
@@ -157,7 +157,7 @@ impl Receiver {
         }
     }
 
-    /// Takes what a peer says on its connection for publish-subscribe.
+    /// Reads the frames of a peer's publish-subscribe connection.
     async fn take_subjects(
         &self,
         link: &mut Accepted,
@@ -180,7 +180,7 @@ impl Receiver {
                     peer.take(subjects);
                 }
             }
-            // It may have to wait for slow subscribers; the peer is then read more slowly.
+            // May wait for slow subscribers, which applies backpressure to the peer.
             peer.end_batch().await;
             if Instant::now() >= sign_at {
                 link.write_all(&[SIGN]).await?;
@@ -193,7 +193,7 @@ impl Receiver {
         }
     }
 
-    /// Hears who speaks, and of what.
+    /// Reads the preface and the hello.
     async fn greet(&self, link: &mut Accepted) -> Result<(Frames, Hello), Ended> {
         link.read_exact(&mut [0; LINK.len()]).await?;
         let mut frames = Frames::new(HELLO_BYTES_MAX);
@@ -221,7 +221,7 @@ impl Receiver {
             match decode(message) {
                 Ok(message) => messages.push(checked(message, from)?),
                 Err(error) => {
-                    // A newer peer's message: the rest of the frame is still good.
+                    // A message of a newer build: skip it and keep the rest of the frame.
                     add(&stats.unreadable, 1);
                     tracing::debug!(peer = %from, %error, "a message from a peer was skipped");
                 }
@@ -233,7 +233,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// LINK-3: who may speak.
+    /// Checks a peer's hello (LINK-3).
     fn check(&self, hello: Hello) -> Result<(), Ended> {
         let us = self.links.identity();
         let (format, newest) = (ClusterFormat(hello.format.into()), ClusterFormat::NEWEST);
@@ -268,7 +268,7 @@ impl Receiver {
     }
 }
 
-/// What came on a link, as frames.
+/// Splits the bytes of a link into frames.
 struct Frames {
     codec: LengthDelimitedCodec,
     held: BytesMut,
@@ -282,7 +282,7 @@ impl Frames {
         Self { codec, held: BytesMut::new(), read_bytes: READ_BYTES }
     }
 
-    /// Reads what has come; the number of bytes, 0 at the end. Cancel safe: yes.
+    /// Reads into the buffer and returns the number of bytes, 0 at EOF. Cancel safe: yes.
     async fn read(&mut self, link: &mut Accepted) -> io::Result<usize> {
         if self.held.capacity() - self.held.len() < self.read_bytes / 4 {
             self.held.reserve(self.read_bytes);
@@ -290,7 +290,7 @@ impl Frames {
         link.read_buf(&mut self.held).await
     }
 
-    /// The next frame, if it is whole.
+    /// Returns the next frame, if it is complete.
     fn next(&mut self) -> io::Result<Option<PeerFrame>> {
         let Some(frame) = self.codec.decode(&mut self.held)? else { return Ok(None) };
         Ok(Some(PeerFrame::decode(frame.freeze())?))
@@ -308,7 +308,7 @@ enum Ended {
     Silent(#[from] Elapsed),
 }
 
-/// A consensus message names its sender itself; it must be the node that said hello.
+/// Checks that the sender in a Raft message is the node that sent the hello.
 fn checked(message: PeerMessage, from: NodeId) -> Result<PeerMessage, Ended> {
     if let PeerBody::Raft(raft) = &message.body
         && raft.from != from

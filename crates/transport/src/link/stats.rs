@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Counts what links do; shared by all links of a node. Reading is cheap and not exact.
+/// Counters shared by all links of a node. Reading them is cheap but not atomic as a whole.
 #[derive(Default, Debug)]
 pub struct LinkStats {
     pub(crate) frames_sent: AtomicU64,
@@ -16,31 +16,31 @@ pub struct LinkStats {
     pub(crate) connects: AtomicU64,
 }
 
-/// What was counted up to now.
+/// The values of the counters.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LinkTotals {
-    /// Frames handed to the network.
+    /// Frames sent.
     pub frames_sent: u64,
-    /// Messages in them.
+    /// Messages sent.
     pub messages_sent: u64,
-    /// Frames heard.
+    /// Frames received.
     pub frames_received: u64,
-    /// Messages in them.
+    /// Messages received.
     pub messages_received: u64,
     /// Messages dropped because a queue was full.
     pub dropped_full: u64,
     /// Messages dropped because there was no connection.
     pub dropped_down: u64,
-    /// Messages dropped because no frame may hold them.
+    /// Messages dropped because they exceed the size limit.
     pub dropped_too_large: u64,
-    /// Messages heard that this build can't read.
+    /// Received messages that this build can't decode.
     pub unreadable: u64,
     /// Connections opened.
     pub connects: u64,
 }
 
 impl LinkStats {
-    /// The counts up to now.
+    /// Returns the current values.
     #[must_use]
     pub fn totals(&self) -> LinkTotals {
         LinkTotals {

@@ -1,7 +1,7 @@
 //! The connection to a peer that carries publish-subscribe.
 //!
-//! Its bytes come from many publishers, so they are written by an [`Outbox`] of the
-//! [`SubjectSink`], which here gets and loses its connections.
+//! Many publishers write to it, so it uses an [`Outbox`] of the [`SubjectSink`]. This module
+//! attaches connections to that outbox and detaches them.
 
 use std::io;
 use std::pin::Pin;
@@ -17,15 +17,14 @@ use tokio::time::interval;
 use crate::outbox::{Appended, Outbox};
 use crate::shared_stream::SharedStream;
 
-/// An empty frame: its length.
+/// An empty frame: a length prefix of zero.
 const KEEPALIVE: [u8; 4] = [0; 4];
 
-/// The publish-subscribe of a node, as its links need it. Called from network tasks: must not
-/// block.
+/// The interface from links to publish-subscribe. Called from network tasks: must not block.
 pub trait SubjectSink: Send + Sync + 'static {
-    /// The buffer whose bytes go to this peer.
+    /// Returns the write buffer for this peer.
     fn outbox(&self, peer: NodeId) -> Arc<Outbox>;
-    /// The outbox has a connection to this peer, which has to be sent all interests of this node.
+    /// The outbox is connected to this peer; the sink must send it all interests of this node.
     fn link_opened(&self, peer: NodeId, connection: ConnectionNumber);
     /// The connection ended, or could not be opened.
     fn link_closed(&self, peer: NodeId);
@@ -33,15 +32,15 @@ pub trait SubjectSink: Send + Sync + 'static {
     fn peer_opened(&self, peer: NodeId, connection: ConnectionNumber) -> Box<dyn PeerSubjects>;
 }
 
-/// Takes the frames of one connection of a peer.
+/// Handles the frames of one inbound connection.
 pub trait PeerSubjects: Send {
-    /// Takes a frame.
+    /// Handles a frame.
     fn take(&mut self, frame: SubjectsFrame);
-    /// The last frame of a batch was taken. Ready when the next one may come.
+    /// Ends a batch of frames. The next batch is read once the future is ready.
     fn end_batch(&mut self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
-/// The connections to one peer, one after the other.
+/// The publish-subscribe link to one peer, across reconnects.
 #[derive(Clone)]
 pub(super) struct SubjectLink {
     peer: NodeId,
@@ -56,7 +55,7 @@ impl SubjectLink {
         Self { peer, sink, outbox, connection: ConnectionNumber(0) }
     }
 
-    /// The number of the connection that is about to begin.
+    /// Assigns the number of the next connection.
     pub(super) fn next_connection(&mut self) -> ConnectionNumber {
         self.connection = new_connection_number();
         self.connection

@@ -39,7 +39,7 @@ struct Node {
 }
 
 async fn node(cluster: u64, id: u64) -> Node {
-    // Far more patient than a busy machine is slow.
+    // Long enough not to expire on a busy host.
     node_with(cluster, id, Duration::from_secs(60)).await
 }
 
@@ -187,7 +187,7 @@ fn queue(messages_max: usize, bytes_max: usize) -> (queue::Queue, Arc<LinkStats>
 async fn full_queue_drops_and_counts() {
     let (queue, stats) = queue(100, 100_000);
     let (near, _far) = connection().await;
-    // What waits for the owner task keeps others from writing; none runs here.
+    // Data left for the owner task stops inline writes, and no owner task runs here.
     let mut taken = 0;
     while let Ok(sent) = near.try_write(&[0; 65_536]) {
         taken += sent;
@@ -208,7 +208,7 @@ async fn full_queue_drops_and_counts() {
 #[tokio::test]
 async fn silent_peer_is_reported_down() {
     let mut listens = node_with(1, 1, Duration::from_millis(100)).await;
-    // Its keepalives come every few minutes: its connections stand, and it is silent.
+    // Its keepalives are minutes apart, so it is connected but silent.
     let silent = node_with(1, 2, Duration::from_secs(3600)).await;
     listens.knows(&silent);
     silent.knows(&listens);
@@ -218,7 +218,7 @@ async fn silent_peer_is_reported_down() {
         listens.hears_alive(false).await;
     }
     assert_eq!(listens.links.stats().totals().connects, 1, "no connection was lost");
-    // The other one is told of by the signs alone.
+    // Keepalives alone make the silent node report this one as alive.
     assert!(listens.links.stats().totals().frames_sent == 0, "nothing but signs was sent");
     let mut silent = silent;
     silent.hears_alive(true).await;
@@ -228,7 +228,7 @@ async fn silent_peer_is_reported_down() {
     }
 }
 
-/// Signs every millisecond at least, and patience without them for so long.
+/// Settings with a keepalive every millisecond and the given timeout.
 fn lively(keepalive_timeout: Duration) -> LinkSettings {
     let keepalive_interval = Duration::from_millis(1);
     let wire = WireLimits { keepalive_interval, keepalive_timeout, ..WireLimits::default() };
@@ -304,7 +304,7 @@ async fn missing_keepalive_causes_reconnect() {
     let _first = listener.accept().await.unwrap();
     let (mut second, _) = listener.accept().await.unwrap();
     node.links.stop().await;
-    // Who stops disconnects, although somebody still has the links.
+    // Stopping closes the connection, although the links are not dropped.
     second.read_to_end(&mut Vec::new()).await.unwrap();
 }
 
@@ -314,7 +314,7 @@ async fn refusal_reason_survives_other_errors() {
     near.try_write(&[7; 1000]).unwrap();
     far.readable().await.unwrap();
     far.write_all(&[SIGN, b'n', b'o', SIGN]).await.unwrap();
-    // What was not read makes this a reset.
+    // Closing with unread bytes causes a reset.
     drop(far);
     let heard = std::cell::Cell::new(0);
     let is_heard = || heard.set(heard.get() + 1);
@@ -327,7 +327,7 @@ async fn what_one_leaves_of_a_frame_another_finishes() {
     let (queue, _) = queue(100_000, 100 << 20);
     let (near, mut far) = connection().await;
     queue.connected(near, Bytes::new());
-    // Nobody reads: at some point the network takes a part of a frame.
+    // Without a reader, the socket eventually accepts only part of a frame.
     let count = 4000;
     (0..count).for_each(|_| queue.push([append(7000)]));
     let reads = async {

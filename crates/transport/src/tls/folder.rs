@@ -19,7 +19,7 @@ use super::{H2, HTTP1, LINK, RELOAD_INTERVAL, TlsError};
 /// Sessions that a port remembers for resumption.
 const SESSIONS_MAX: usize = 4096;
 
-/// What the files must be good for.
+/// The use that the files must be valid for.
 pub(super) enum Purpose {
     /// Connecting; `ca.crt` is enough.
     Client,
@@ -42,7 +42,7 @@ struct State {
     error: Option<String>,
 }
 
-/// What rustls needs, made from one valid set of files.
+/// The rustls configurations built from one valid set of files.
 pub(super) struct Configs {
     files: Files,
     pub(super) client: Arc<ClientConfig>,
