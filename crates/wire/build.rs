@@ -37,9 +37,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Makes a message field, named with its package and message, appear in the generated code as its
-/// bytes, which are the same on the wire: who fills it encodes once, and nobody measures it again
-/// at each level of nesting. Reflection tells the schema as it is written.
+/// Generates a message field as `bytes`, which has the same wire format. The sender can then encode
+/// it once, and its length is not recomputed at each level of nesting. Reflection still serves the
+/// original schema.
 fn keep_encoded(
     descriptors: &mut FileDescriptorSet,
     (package, message, field): (&str, &str, &str),

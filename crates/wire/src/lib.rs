@@ -1,12 +1,12 @@
-//! The protobuf schema: what travels between clients and nodes ([`v1`]), between nodes
-//! ([`peer_v1`], converted by [`peer`], and by [`subjects`] for publish-subscribe), and between
-//! etcd's clients and nodes ([`etcd`]).
+//! The protobuf schema: messages between clients and nodes ([`v1`]), between nodes ([`peer_v1`],
+//! converted by [`peer`], and by [`subjects`] for publish-subscribe), and between etcd's clients
+//! and nodes ([`etcd`]).
 //!
 //! Messages only; the services' stubs need an async runtime and live in the transport. Every
 //! `bytes` field is a [`bytes::Bytes`], so decoding from a shared buffer copies no value.
 //!
 //! Compatibility: fields are only ever added, numbers never reused, unknown fields ignored; the
-//! golden bytes in [`peer`]'s tests fail when somebody forgets.
+//! golden bytes in [`peer`]'s tests catch incompatible changes.
 
 pub mod peer;
 pub mod subjects;
@@ -23,7 +23,7 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/atoll.v1.rs"));
 }
 
-/// What nodes say to each other, package `atoll.peer.v1`, as generated from
+/// The protocol between nodes, package `atoll.peer.v1`, as generated from
 /// `proto/atoll/peer/v1/peer.proto`.
 #[allow(
     missing_docs,
@@ -37,7 +37,7 @@ pub mod peer_v1 {
 }
 
 /// etcd's client API, as generated from `proto/etcd`: etcd's packages, messages and field numbers,
-/// declared by us from what its documentation says of the wire.
+/// redeclared from its API documentation.
 pub mod etcd {
     /// Package `mvccpb`: keys and events.
     #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
@@ -50,10 +50,11 @@ pub mod etcd {
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 
         impl WatchResponse {
-            /// The events, which the message keeps encoded because one goes to many watchers.
+            /// Decodes the events, which the message keeps encoded because one goes to many
+            /// watchers.
             ///
             /// # Errors
-            /// When they are no events.
+            /// If an event is malformed.
             pub fn decoded_events(&self) -> Result<Vec<super::mvccpb::Event>, prost::DecodeError> {
                 self.events.iter().map(|event| prost::Message::decode(event.clone())).collect()
             }

@@ -1,8 +1,8 @@
-//! Peer messages to and from their wire form.
+//! Encoding and decoding of peer messages.
 //!
-//! Encoding moves (a payload is shared, never copied); decoding checks everything that the receiver
-//! relies on, since the bytes come from outside: an unknown kind, a missing body or a broken
-//! membership is a [`WireError`], never a panic.
+//! Encoding never copies a payload. Decoding checks everything that the receiver relies on, since
+//! the bytes are untrusted: an unknown kind, a missing body or a malformed membership is a
+//! [`WireError`], never a panic.
 
 use atoll_base::codec::DecodeError;
 use atoll_base::{Entry, EntryKind, Epoch, LogIndex, NodeId, ShardId, Term, VersionVector};
@@ -16,36 +16,36 @@ use crate::peer_v1 as pb;
 /// Why a frame from a peer can't be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
-    /// A message has nothing in it that this build knows.
+    /// The body is missing or unknown to this build.
     #[error("peer message for shard {shard} has no known body")]
     NoBody {
-        /// The shard that it is for.
+        /// The destination shard.
         shard: ShardId,
     },
-    /// A number that names no kind.
+    /// An unknown enum value.
     #[error("peer message for shard {shard} has unknown {what} {number}")]
     UnknownKind {
-        /// The shard that it is for.
+        /// The destination shard.
         shard: ShardId,
-        /// What the number should have named.
+        /// The name of the enum.
         what: &'static str,
-        /// The number.
+        /// The unknown value.
         number: u32,
     },
     /// A snapshot's membership can't be read.
     #[error("snapshot message for shard {shard} has an unreadable membership: {reason}")]
     Membership {
-        /// The shard that it is for.
+        /// The destination shard.
         shard: ShardId,
-        /// What the decoder said.
+        /// The decoder's error.
         reason: String,
     },
     /// A version vector can't be read.
     #[error("message for shard {shard} has an unreadable version vector: {reason}")]
     Vector {
-        /// The shard that it is for.
+        /// The destination shard.
         shard: ShardId,
-        /// What the decoder said.
+        /// The decoder's error.
         reason: String,
     },
 }
@@ -72,7 +72,7 @@ mod kind {
     pub(super) const OWED: u32 = 18;
 }
 
-/// The wire form of a peer message.
+/// Encodes a peer message.
 #[must_use]
 pub fn encode(message: PeerMessage) -> pb::PeerMessage {
     use pb::peer_message::Body as Wire;
@@ -97,7 +97,7 @@ pub fn encode(message: PeerMessage) -> pb::PeerMessage {
     pb::PeerMessage { shard: message.shard.0, epoch: message.epoch.0, body: Some(body) }
 }
 
-/// The peer message in its wire form.
+/// Decodes a peer message.
 ///
 /// # Errors
 /// [`WireError`] when the message holds something that this build can't read.
@@ -128,7 +128,7 @@ pub fn decode(message: pb::PeerMessage) -> Result<PeerMessage, WireError> {
     Ok(PeerMessage { shard, epoch: Epoch(message.epoch), body })
 }
 
-/// About how many bytes the message takes on the wire; cheap, never less than its payloads.
+/// Estimates the encoded size of a message; cheap, and never less than its payloads.
 #[must_use]
 pub fn size_hint(message: &PeerMessage) -> usize {
     let payload = match &message.body {
@@ -328,7 +328,8 @@ fn decode_raft(shard: ShardId, wire: pb::RaftMessage) -> Result<Message, WireErr
     Ok(Message { from: NodeId(wire.from), to: NodeId(wire.to), term: Term(wire.term), body })
 }
 
-/// Flag and context. A build that knows nothing of log loss takes such a ballot for a refusal.
+/// Returns `flag` and `context`. Builds without log loss recovery read `GrantedTermOnly` as
+/// refused.
 fn encode_ballot(ballot: VoteDecision) -> (bool, u64) {
     (ballot == VoteDecision::Granted, u64::from(ballot == VoteDecision::GrantedTermOnly))
 }
@@ -356,8 +357,8 @@ fn decode_entries(shard: ShardId, entries: Vec<pb::Entry>) -> Result<Vec<Entry>,
             .ok()
             .and_then(EntryKind::from_u8)
             .ok_or(WireError::UnknownKind { shard, what: "entry kind", number: e.kind })?;
-        // Entries stay in memory for a while; as they came they would keep the network's buffers,
-        // which are half as large again.
+        // Copy, because entries stay in memory for a while and would pin the network buffers, which
+        // are 50% larger.
         let payload = Bytes::copy_from_slice(&e.payload);
         Ok(Entry { term: Term(e.term), index: LogIndex(e.index), kind, payload })
     };

@@ -1,7 +1,7 @@
 //! Frames of the link for publish-subscribe.
 //!
-//! A message is written straight into the buffer of its connection, in the schema's form: most are
-//! small, and there are up to a million a second. What comes back is decoded as any other frame.
+//! Messages are encoded directly into the connection's buffer, since most are small and there are
+//! up to a million per second. The receiver decodes them with the generated code.
 
 use prost::{encode_length_delimiter, length_delimiter_len};
 
@@ -10,9 +10,9 @@ use crate::peer_v1::{PeerFrame, SubjectsFrame};
 /// The parts of a message.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageParts<'a> {
-    /// Where it goes.
+    /// The subject to publish on.
     pub subject: &'a str,
-    /// Where responses go; empty for none.
+    /// The subject for responses; empty for none.
     pub reply: &'a str,
     /// The block of headers; empty for none.
     pub headers: &'a [u8],
@@ -22,12 +22,12 @@ pub struct MessageParts<'a> {
     pub queues: &'a [&'a str],
 }
 
-/// The key of a field with a length (wire type 2).
+/// The key of a length-delimited field (wire type 2).
 const fn key(number: u8) -> u8 {
     number << 3 | 2
 }
 
-/// Bytes of a field with a length, its key included.
+/// Encoded size of a length-delimited field, including its key.
 fn field_len(length: usize) -> usize {
     1 + length_delimiter_len(length) + length
 }
@@ -37,11 +37,11 @@ fn put_header(buffer: &mut Vec<u8>, number: u8, length: usize) {
     encode_length_delimiter(length, buffer).expect("a vector grows");
 }
 
-/// Appends a frame with one message, behind its length.
+/// Appends a length-prefixed frame with one message.
 pub fn write_message(buffer: &mut Vec<u8>, message: &MessageParts<'_>) {
     let parts: [&[u8]; 4] =
         [message.subject.as_bytes(), message.reply.as_bytes(), message.headers, message.payload];
-    // As protobuf has it, an empty field is left out, but not an element of a list.
+    // Protobuf omits empty fields, but not empty elements of a repeated field.
     let present = |part: &&[u8]| !part.is_empty();
     let length = parts.iter().filter(|p| present(p)).map(|p| field_len(p.len())).sum::<usize>()
         + message.queues.iter().map(|q| field_len(q.len())).sum::<usize>();
@@ -60,7 +60,7 @@ pub fn write_message(buffer: &mut Vec<u8>, message: &MessageParts<'_>) {
     }
 }
 
-/// Appends a frame, behind its length.
+/// Appends a length-prefixed frame.
 pub fn write_frame(buffer: &mut Vec<u8>, frame: SubjectsFrame) {
     let frame = PeerFrame { subjects: Some(frame), ..PeerFrame::default() };
     let length = prost::Message::encoded_len(&frame);
