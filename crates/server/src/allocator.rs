@@ -2,25 +2,25 @@
 
 use std::ffi::{c_int, c_long};
 
-/// A sixth of the CPU time under writes went to the system's allocator.
+/// The system allocator takes a sixth of the CPU time under write load.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// `mi_option_purge_delay` of `mimalloc.h`, which the bindings don't name: for how many
 /// milliseconds free memory is kept for reuse.
 const PURGE_DELAY: c_int = 15;
-/// What it is where nobody sets it.
+/// The allocator's default delay.
 const USUAL_MS: c_long = 1_000;
-/// A flush lets go of tens of MiB at once: a server that is asked for nothing but reads for a while
-/// has an eighth less memory with this. With no delay at all ranges took half as much CPU again.
+/// A flush frees tens of MiB at once, so this delay saves an eighth of the memory during a
+/// read-only period. Without any delay, range reads need 50% more CPU.
 pub(crate) const SOON_MS: c_long = 200;
 
-/// Sets that delay, unless the environment (`MIMALLOC_PURGE_DELAY`) says otherwise. To be called
-/// first, before there are other threads.
+/// Sets the purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it. Must be called before other
+/// threads start.
 #[allow(unsafe_code, reason = "the allocator's options are set by a foreign function")]
 pub(crate) fn set_purge_delay(delay_ms: c_long) {
-    // SAFETY: both take numbers only and are called from the one thread there is. Another version
-    // of the allocator that numbers its options otherwise does not have this default there.
+    // SAFETY: both functions take only integers, and no other thread exists yet. The comparison
+    // with the default guards against a version that numbers its options differently.
     unsafe {
         if libmimalloc_sys::mi_option_get(PURGE_DELAY) == USUAL_MS {
             libmimalloc_sys::mi_option_set(PURGE_DELAY, delay_ms);

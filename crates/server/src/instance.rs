@@ -21,12 +21,12 @@ pub(crate) enum InstanceError {
     Start(#[from] StartError),
 }
 
-/// Where a node listens.
+/// A node's bound sockets.
 pub(crate) struct Listeners {
     pub(crate) client: TcpListener,
     pub(crate) peer: TcpListener,
     pub(crate) http: TcpListener,
-    /// For clients of NATS, if they are wanted.
+    /// `None` if NATS is disabled.
     pub(crate) nats: Option<TcpListener>,
 }
 
@@ -52,7 +52,7 @@ impl Listeners {
     }
 }
 
-/// Where a running node can be reached.
+/// The listen addresses of a running node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Addresses {
     pub(crate) client: SocketAddr,
@@ -66,13 +66,13 @@ pub(crate) struct Instance {
     node: Node,
     addresses: Addresses,
     gateways: Gateways,
-    /// Follows the catalog while no replica here does.
+    /// Follows the catalog through other nodes while there is no current local replica.
     following: JoinHandle<()>,
     shutdown_timeout: Duration,
 }
 
 impl Instance {
-    /// Starts a node, in the order of `drive`'s module docs.
+    /// Starts a node, in the order given in the driver's module docs.
     pub(crate) async fn start(
         config: &NodeConfig,
         listeners: Listeners,
@@ -94,28 +94,26 @@ impl Instance {
         Ok(Self { node, addresses, gateways, following, shutdown_timeout })
     }
 
-    /// Where the node can be reached.
     pub(crate) fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// What its threads share.
     pub(crate) fn ctx(&self) -> &Arc<NodeContext> {
         self.node.ctx()
     }
 
-    /// Ready with the reason when the node can't continue and must be stopped.
+    /// Waits for an error that requires stopping the node, and returns it.
     pub(crate) async fn is_doomed(&self) -> String {
         self.node.ctx().is_doomed().await
     }
 
-    /// Stops the node, in the order of `drive`'s module docs.
+    /// Stops the node, in the order given in the driver's module docs.
     pub(crate) async fn stop(self) {
         self.node.transfer_leaderships().await;
         self.stop_without_transfer().await;
     }
 
-    /// Stops the node without telling the others before, as if it had been killed.
+    /// Stops the node without transferring leaderships; to its peers this looks like a crash.
     pub(crate) async fn stop_without_transfer(self) {
         self.following.abort();
         self.node.withdraw();

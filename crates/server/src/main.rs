@@ -51,13 +51,13 @@ fn main() -> ExitCode {
         Ok(code) => code,
         Err(error) => {
             note!("atoll: {}", told(&error));
-            // As for the client commands: 2 says that the call makes no sense.
+            // Exit code 2 means invalid usage, as in the client commands.
             if error.is::<config::ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
         }
     }
 }
 
-/// An error with its causes, each said once: some already say what caused them.
+/// Formats an error with its causes, skipping those that its text already contains.
 fn told(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {

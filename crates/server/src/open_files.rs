@@ -11,8 +11,8 @@ const OWN_FILES: u64 = 400;
 /// A limit below this many client connections gets a warning.
 const FEW_CONNECTIONS: usize = 1000;
 
-/// Raises the soft limit, often 1,024, to the hard one. The limit that is then in force; `None`
-/// without one.
+/// Raises the soft limit, often 1,024, to the hard limit. Returns the resulting limit; `None` if
+/// unlimited.
 pub(crate) fn raise_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -25,8 +25,7 @@ pub(crate) fn raise_limit() -> Option<u64> {
     }
 }
 
-/// Lowers the numbers of connections that the settings allow to what `limit` open files bear, with
-/// so many `nodes` in this process.
+/// Lowers the connection limits to fit `limit` open files, shared by the `nodes` in this process.
 pub(crate) fn fit(config: &mut NodeConfig, limit: Option<u64>, nodes: u64) {
     let Some(limit) = limit else { return };
     let left = (limit / nodes.max(1)).saturating_sub(OWN_FILES).max(16);

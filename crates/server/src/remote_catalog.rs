@@ -1,7 +1,7 @@
 //! Follows the catalog as a client while this node has no current replica of shard 1.
 //!
-//! For nodes without a current replica of shard 1: joining, removed or cut off. Both sources update
-//! one view, which never goes back.
+//! This applies to joining, removed and partitioned nodes. The local replica and this client update
+//! the same view, whose revision never decreases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +11,14 @@ use atoll_client::Client;
 use crate::config::NodeConfig;
 use crate::driver::{NodeContext, Readiness};
 
-/// How long a replica of shard 1 may be without a leader before others are asked.
+/// How long the local replica of shard 1 may lack a leader before other nodes are used.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How often the newest catalog is asked of shard 1's leader. The node that is watched may itself
-/// be behind without knowing.
+/// How often the catalog is fetched from shard 1's leader, since the watched node may be stale.
 const LOOK: Duration = Duration::from_secs(5);
 
 /// Runs until it is aborted.
 pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
-    // Whoever must not vote must not have replicas, so it must not hear where they belong either.
+    // The catalog would create replicas, which must not vote before the bootstrap check passes.
     ctx.may_take_part().await;
     let mut readiness = ctx.catalog.readiness();
     loop {
@@ -50,7 +49,7 @@ pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
     }
 }
 
-/// A replica of shard 1 here tells about the catalog, and would notice if it no longer did.
+/// Whether a local replica of shard 1 supplies the catalog and would detect losing its leader.
 fn hears(readiness: &Readiness) -> bool {
     readiness.has_leader && readiness.is_member
 }
@@ -79,7 +78,7 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
     }
 }
 
-/// Hands every newer catalog to the node.
+/// Applies each newer catalog to the node's view.
 async fn feed(client: &Client, ctx: &NodeContext) {
     let mut look = tokio::time::interval(LOOK);
     loop {

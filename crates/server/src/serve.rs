@@ -41,7 +41,7 @@ impl FromArgMatches for ServeArgs {
 /// Runs a node until Ctrl-C or SIGTERM.
 ///
 /// # Errors
-/// Settings that are not allowed, or a node that can't start.
+/// If the settings are invalid or the node cannot start.
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let mut config = config::load(&args.flags, |name| std::env::var(name).ok())?;
     start_logging(&config)?;
@@ -82,7 +82,7 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
     let node = Instance::start(&config, listeners)
         .await
         .with_context(|| format!("node {id} can't start"))?;
-    // Who hears that it is up may stop it at once.
+    // Install the handlers first: a signal may immediately follow the log line below.
     let signals = StopSignals::listen()?;
     let at = node.addresses();
     tracing::info!(node = id.0, client = %at.client, peer = %at.peer, http = %at.http,
@@ -90,12 +90,11 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
     Ok((node, signals))
 }
 
-/// The runtime of connections, on so many threads.
+/// Builds the runtime for connections.
 ///
-/// A single thread runs its tasks in the order in which they became ready: lanes that it turns take
-/// what all connections read before, and the answers of a turn are all written down before their
-/// connection sends them, at once. Several threads would run a connection as soon as its first
-/// answer is there, and wake each other for the rest.
+/// A single thread uses the current-thread scheduler, which runs tasks in wakeup order. That
+/// batches better: all responses of a turn are buffered before their connection sends them. The
+/// multi-thread scheduler would run a connection as soon as its first response arrives.
 pub(crate) fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = match threads {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -110,7 +109,7 @@ pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     use tracing_subscriber::util::SubscriberInitExt as _;
     let mut filter: tracing_subscriber::filter::Targets = config.log_level.parse()?;
     if !config.log_level.contains("fjall") {
-        // The engine's library tells about every file it finishes.
+        // The engine's library logs every file that it writes.
         let quiet = tracing::level_filters::LevelFilter::WARN;
         filter = filter.with_targets([("fjall", quiet), ("lsm_tree", quiet)]);
     }
@@ -125,7 +124,7 @@ pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The signals to stop. From the moment they are listened for they end nothing by themselves.
+/// Handlers for SIGINT and SIGTERM. Once installed, these signals no longer kill the process.
 pub(crate) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
@@ -137,7 +136,7 @@ impl StopSignals {
         Ok(Self { interrupt: signal(interrupt)?, terminate: signal(terminate)? })
     }
 
-    /// Waits for the first one and names it.
+    /// Waits for a signal and returns its name.
     pub(crate) async fn first(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",

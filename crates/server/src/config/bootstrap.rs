@@ -1,4 +1,4 @@
-//! The list of nodes that a cluster begins with: `1=host:7400/7401/7402,2=...`.
+//! The initial members of a cluster: `1=host:7400/7401/7402,2=...`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,28 +7,24 @@ use atoll_base::NodeId;
 
 use super::value;
 
-/// A node of the list and where the others and its clients reach it.
+/// An initial member and its advertised addresses, each `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Member {
-    /// The node.
     pub(crate) node: NodeId,
-    /// Where clients reach it, `host:port`.
     pub(crate) client: String,
-    /// Where the other nodes reach it.
     pub(crate) peer: String,
-    /// Where its HTTP surface is; empty when the list does not say.
+    /// Empty if the list has no HTTP port.
     pub(crate) http: String,
 }
 
-/// The nodes that the cluster begins with, by ascending id.
+/// The initial members, by ascending id.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Bootstrap {
-    /// The nodes.
     pub(crate) members: Vec<Member>,
 }
 
 impl Bootstrap {
-    /// A cluster id that every node computes alike from the list and the cluster's name.
+    /// Derives the cluster id from the list and the cluster name; all nodes get the same result.
     pub(crate) fn cluster_id(&self, name: &str) -> u64 {
         crate::fnv::fnv1a(format!("{name}\n{self}").as_bytes()).max(1)
     }

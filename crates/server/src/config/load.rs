@@ -1,4 +1,4 @@
-//! Gathering values from their sources.
+//! Loads settings from flags, the environment and the configuration file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,13 +14,9 @@ use super::{Bootstrap, Member};
 /// Where a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Source {
-    /// The command line.
     Flag,
-    /// The environment.
     Variable,
-    /// A file.
     File(PathBuf),
-    /// Nowhere else.
     Default,
 }
 
@@ -91,11 +87,10 @@ pub(crate) fn matches_of(command: Command) -> Command {
     command
 }
 
-/// The settings that flags, `environment` and the file give together.
+/// Merges flags, `environment` and the file, in this order of precedence.
 ///
 /// # Errors
-/// The first value that is not allowed, a setting that must be given and is not, or settings that
-/// contradict each other.
+/// The first invalid value, a missing required setting, or conflicting settings.
 pub(crate) fn load(
     flags: &ArgMatches,
     environment: impl Fn(&str) -> Option<String>,
@@ -158,7 +153,7 @@ fn gather(
     together(config)
 }
 
-/// The settings that flags and defaults give, whatever the environment and files say.
+/// Loads settings from flags and defaults only, ignoring the environment and files.
 ///
 /// # Errors
 /// As [`load`].
@@ -189,7 +184,7 @@ fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
     Ok(values)
 }
 
-/// What no setting can check alone.
+/// Checks constraints between settings and fills in derived values.
 fn together(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
     if config.heartbeat_interval * 3 > config.election_timeout {
         return Err(ConfigError::Together(format!(

@@ -1,10 +1,9 @@
 //! Settings of a node: flags, environment, `atoll.toml`, defaults, in this order of precedence.
 //!
-//! There is one table, `table::SETTINGS`; flags, variables, keys of the file, the help text and
-//! `docs/configuration.md` all come from it, so none can know a setting that another does not. A
-//! setting `peer_listen` is the flag `--peer-listen`, the variable `ATOLL_PEER_LISTEN` and the key
-//! `peer_listen`. Values are checked once, at start; an error names the setting, the value, where
-//! it came from and what is allowed.
+//! Flags, variables, file keys, the help text and `docs/configuration.md` are all generated from
+//! `table::SETTINGS`. The setting `peer_listen` is the flag `--peer-listen`, the variable
+//! `ATOLL_PEER_LISTEN` and the key `peer_listen`. Values are validated at startup; an error names
+//! the setting, the value, its source and the allowed values.
 
 mod bootstrap;
 mod deprecated;

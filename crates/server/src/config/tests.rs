@@ -114,7 +114,7 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
     }
 }
 
-/// `docs/configuration.md` as the table says it. `ATOLL_GOLDEN=write` writes it.
+/// `ATOLL_GOLDEN=write` regenerates `docs/configuration.md`.
 #[test]
 fn the_document_says_what_the_table_says() {
     let mut text = String::from(

@@ -1,9 +1,9 @@
-//! Values of settings as people write them.
+//! Parsers for the values of settings.
 
-/// What is wrong with a value; the setting and its source are added around it.
+/// Why a value is invalid. The caller adds the setting and its source.
 pub(crate) type Bad = String;
 
-/// `yes` or `no` in the spellings that files and shells have.
+/// Parses a boolean in any common spelling.
 pub(super) fn switch(text: &str) -> Result<bool, Bad> {
     match text {
         "true" | "yes" | "on" | "1" => Ok(true),
@@ -12,18 +12,18 @@ pub(super) fn switch(text: &str) -> Result<bool, Bad> {
     }
 }
 
-/// A whole number between `low` and `high`, both allowed.
+/// Parses an integer in `low..=high`.
 pub(super) fn number(text: &str, low: u64, high: u64) -> Result<u64, Bad> {
     let number: u64 = text.parse().map_err(|_| "it is not a whole number".to_owned())?;
     within(number, low, high).map_err(|()| format!("it is not in {low}..={high}"))
 }
 
-/// `value` when it lies between `low` and `high`, both allowed.
+/// Returns `value` if it is in `low..=high`.
 pub(super) fn within<T: PartialOrd>(value: T, low: T, high: T) -> Result<T, ()> {
     if value < low || value > high { Err(()) } else { Ok(value) }
 }
 
-/// Checks `host:port` and gives it back; a lone `:port` means `127.0.0.1:port`.
+/// Validates `host:port`. `:port` means `127.0.0.1:port`.
 pub(super) fn address(text: &str) -> Result<String, Bad> {
     let text = match text.strip_prefix(':') {
         Some(port) => format!("127.0.0.1:{port}"),
@@ -37,7 +37,7 @@ pub(super) fn address(text: &str) -> Result<String, Bad> {
     Ok(text)
 }
 
-/// An existing folder, or nothing.
+/// Accepts an existing folder or an empty string.
 pub(super) fn folder(text: &str) -> Result<std::path::PathBuf, Bad> {
     if !text.is_empty() {
         std::fs::metadata(text).map_err(|error| error.to_string())?;
@@ -45,7 +45,7 @@ pub(super) fn folder(text: &str) -> Result<std::path::PathBuf, Bad> {
     Ok(text.into())
 }
 
-/// A DNS name, in lower case. An IP address is none.
+/// Validates a DNS name and converts it to lower case. Rejects IP addresses.
 pub(super) fn dns_name(text: &str) -> Result<String, Bad> {
     let is_valid = text.contains(|c: char| c.is_ascii_alphabetic())
         && text.split('.').all(|label| {

@@ -19,18 +19,18 @@ use tokio::sync::watch;
 use super::supervisor::{Action, Supervisor};
 use crate::gateway::{console, http};
 
-/// How often the cluster's state is shown again: an election takes about a second.
+/// Refresh interval, short enough to show an election, which takes about a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECTIONS_MAX: usize = 256;
 
-/// Serves the console on `listener` until told to stop.
+/// Serves the console on `listener` until `stop` is set.
 pub(super) async fn serve(
     nodes: Arc<Supervisor>,
     listener: TcpListener,
     stop: watch::Receiver<bool>,
 ) {
     let addresses = nodes.addresses().map(|(_, at)| at.client.to_string()).collect::<Vec<_>>();
-    // The map reads the state as a node does. Data is accessed without any special rights.
+    // The cluster map is read with a node's privileges. Data is accessed without privileges.
     let client = match Client::builder().addresses(&addresses).as_node().start() {
         Ok(client) => client,
         Err(failure) => {
@@ -76,7 +76,7 @@ async fn act(
     Path(node): Path<u64>,
     Json(order): Json<Order>,
 ) -> Response {
-    // In a task of its own: a browser that leaves must not leave a node half stopped.
+    // Spawned, so that a browser disconnect cannot leave a node half stopped.
     let acting = tokio::spawn(async move { nodes.act(NodeId(node), order.action).await });
     match acting.await {
         Ok(Ok(state)) => Json(json!({ "node": node, "state": state })).into_response(),

@@ -1,4 +1,4 @@
-//! `atoll dev`: a whole cluster in one process, to try things with.
+//! `atoll dev`: a local development cluster in one process.
 
 mod console;
 mod control;
@@ -24,7 +24,7 @@ use crate::open_files;
 use crate::serve::{StopSignals, runtime, start_logging};
 use atoll_cli::output::{note, show};
 
-/// How long to wait for the first answer.
+/// Timeout for the first successful request.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Threads that serve the connections of all nodes.
 const NETWORK_THREADS: usize = 2;
@@ -41,12 +41,12 @@ pub(crate) struct DevArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// The first node's client port; each node takes three ports, one after the other, and the
-    /// console the next one. 0: any that are free
+    /// Client port of the first node. Each node uses three consecutive ports, the console the next
+    /// one. 0 picks free ports
     #[arg(long, default_value_t = 7400)]
     port: u16,
-    /// The first node's port for clients of NATS; each node takes the next one. 0: any that are
-    /// free. Without it there is none
+    /// NATS port of the first node; the others use the following ports. 0 picks free ports
+    /// [default: disabled]
     #[arg(long, value_name = "PORT")]
     nats_port: Option<u16>,
     /// Log level: error, warn, info, debug, trace
@@ -55,7 +55,7 @@ pub(crate) struct DevArgs {
 }
 
 impl DevArgs {
-    /// The level that is given, also by the variable's old name.
+    /// The log level, falling back to the deprecated `ATOLL_LOG`.
     fn log_level(&self) -> String {
         let old = || std::env::var("ATOLL_LOG").ok();
         self.log_level.clone().or_else(old).unwrap_or_else(|| "warn".to_owned())
@@ -106,15 +106,15 @@ pub(crate) fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// The console, while it is served.
+/// The running console.
 struct Console {
     address: Option<SocketAddr>,
     stop: watch::Sender<bool>,
 }
 
 impl Console {
-    /// Serves it on the port after those of the nodes. The cluster runs without a console where
-    /// another program has that port.
+    /// Serves the console on the port after the nodes' ports. If that port is in use, the cluster
+    /// runs without a console.
     async fn start(args: &DevArgs, nodes: &Arc<Supervisor>) -> Self {
         let (stop, stopped) = watch::channel(false);
         let port = if args.port == 0 { Some(0) } else { args.port.checked_add(args.nodes * 3) };
@@ -137,7 +137,7 @@ impl Console {
     }
 }
 
-/// A node's default settings, but for small sizes: several nodes share this machine.
+/// Default settings with smaller sizes, since several nodes share this host.
 fn defaults(log: &str) -> anyhow::Result<NodeConfig> {
     let command = config::matches_of(clap::Command::new("dev").no_binary_name(true));
     let flags = command.try_get_matches_from([
@@ -158,7 +158,7 @@ fn defaults(log: &str) -> anyhow::Result<NodeConfig> {
     Ok(config::load_flags(&flags)?)
 }
 
-/// Binds every node's ports first, since the list of nodes names them all.
+/// Binds all ports first, since the bootstrap list contains them.
 async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeConfig, Instance)>> {
     let mut bound = Vec::new();
     let mut members = Vec::new();
@@ -211,7 +211,7 @@ async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeCon
     Ok(nodes)
 }
 
-/// Waits until the cluster is founded and led everywhere; gives the reason where that can't be.
+/// Waits until every node sees a bootstrapped catalog with a leader, or returns a fatal error.
 async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
     for (_, node) in nodes {
         let mut readiness = node.ctx().catalog.readiness();
@@ -223,7 +223,7 @@ async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
     None
 }
 
-/// Waits until a request is answered: the shards elect their leaders after the catalog's.
+/// Waits until a request succeeds: data shards elect their leaders after the catalog's shard.
 async fn wait_served(nodes: &Supervisor) {
     let addresses = nodes.addresses().map(|(_, at)| at.client.to_string());
     let options = Options { timeout: SERVED_TIMEOUT, ..Options::default() };

@@ -1,4 +1,4 @@
-//! The nodes of `atoll dev`, which can be stopped, paused and cut off one by one.
+//! The nodes of `atoll dev`, which can be stopped, paused and isolated individually.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -12,19 +12,18 @@ use crate::config::NodeConfig;
 use crate::instance::{Addresses, Instance, Listeners};
 use atoll_cli::output::note;
 
-/// What a node does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum NodeState {
     Running,
-    /// It does nothing, but its connections to clients stand: a process that hangs.
+    /// Like a hung process: makes no progress, but client connections stay open.
     Paused,
-    /// It runs, cut off from the other nodes.
+    /// Running, but partitioned from the other nodes.
     Isolated,
     Stopped,
 }
 
-/// What can be done to a node.
+/// A state transition of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Action {
@@ -37,7 +36,7 @@ pub(super) enum Action {
 }
 
 impl Action {
-    /// The state in which this can be done.
+    /// The state that this action requires.
     fn needs(self) -> NodeState {
         match self {
             Self::Stop | Self::Pause | Self::Isolate => NodeState::Running,
@@ -48,7 +47,7 @@ impl Action {
     }
 }
 
-/// A node that may be stopped, with what it takes to start it again where it was.
+/// A node with the settings to restart it on the same addresses.
 struct DevNode {
     config: NodeConfig,
     addresses: Addresses,
@@ -58,7 +57,7 @@ struct DevNode {
 struct Running {
     state: NodeState,
     instance: Option<Instance>,
-    /// Waits for a reason why the instance can't continue.
+    /// Waits for a fatal error of the instance.
     watcher: Option<AbortHandle>,
 }
 
@@ -66,16 +65,16 @@ struct Running {
 pub(super) struct Supervisor {
     nodes: Vec<DevNode>,
     is_ending: AtomicBool,
-    /// Why the cluster can't continue.
+    /// The cluster's fatal error.
     failure: watch::Sender<Option<String>>,
 }
 
 impl Supervisor {
-    /// Takes over nodes that run, each with its settings.
+    /// Takes ownership of running nodes and their settings.
     pub(super) fn new(nodes: Vec<(NodeConfig, Instance)>) -> Arc<Self> {
         let nodes = nodes.into_iter().map(|(mut config, instance)| {
             let addresses = instance.addresses();
-            // The ports that it has now are those where the others look for it.
+            // A restart must bind the same ports, since the peers know them.
             config.listen = addresses.client.to_string();
             config.peer_listen = addresses.peer.to_string();
             config.http_listen = addresses.http.to_string();
@@ -95,7 +94,7 @@ impl Supervisor {
         supervisor
     }
 
-    /// Waits until the cluster can't continue, and says why.
+    /// Waits for a fatal error of the cluster and returns it.
     pub(super) async fn failure(&self) -> String {
         let mut failure = self.failure.subscribe();
         match failure.wait_for(Option::is_some).await {
@@ -104,7 +103,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops a node alone when it can't continue, as one that was removed from the cluster.
+    /// Stops only this node on a fatal error, such as its removal from the cluster.
     fn watch(self: &Arc<Self>, id: NodeId, running: &mut Running) {
         let Some(instance) = &running.instance else { return };
         let (supervisor, ctx) = (self.clone(), instance.ctx().clone());
@@ -124,18 +123,17 @@ impl Supervisor {
         }
         note!("{why}");
         let mut running = node.running.lock().await;
-        // This is the watcher's own task, which must not end itself.
+        // This runs in the watcher's task, which must not abort itself.
         running.watcher = None;
         running.stop_at_once().await;
         running.state = NodeState::Stopped;
     }
 
-    /// Where each node is reached while it runs.
+    /// The listen addresses of each node.
     pub(super) fn addresses(&self) -> impl Iterator<Item = (NodeId, Addresses)> {
         self.nodes.iter().map(|node| (node.config.node_id, node.addresses))
     }
 
-    /// What each node does.
     pub(super) async fn states(&self) -> Vec<(NodeId, NodeState)> {
         let mut states = Vec::new();
         for node in &self.nodes {
@@ -144,7 +142,7 @@ impl Supervisor {
         states
     }
 
-    /// Does something to a node, and gives its new state; refuses what makes no sense.
+    /// Applies an action to a node and returns its new state. Rejects invalid transitions.
     pub(super) async fn act(
         self: &Arc<Self>,
         id: NodeId,
@@ -178,7 +176,7 @@ impl Supervisor {
         Ok(running.state)
     }
 
-    /// Stops all nodes at the same time, each handing its leaderships over where it can.
+    /// Stops all nodes concurrently. Each tries to transfer its leaderships.
     pub(super) async fn stop_all(&self) {
         self.is_ending.store(true, Relaxed);
         let mut stopping = tokio::task::JoinSet::new();
@@ -216,7 +214,7 @@ impl Running {
         }
     }
 
-    /// Pauses, cuts off, or ends that.
+    /// Pauses, resumes, isolates or reconnects the node.
     fn hold(&mut self, action: Action) -> NodeState {
         let Some(instance) = &self.instance else { return NodeState::Stopped };
         let ctx = instance.ctx();

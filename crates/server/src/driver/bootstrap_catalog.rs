@@ -10,13 +10,13 @@ use atoll_state_machine::{Command, Op};
 
 use super::node_context::{Caller, NodeContext};
 
-/// How long one attempt may take.
+/// Timeout of one attempt.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before another attempt.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Waits until this node leads shard 1 or the cluster is founded; writes the first records in the
-/// first case. They say "if there is no cluster record", so it does not matter who else tries.
+/// Writes the initial records if this node leads shard 1 before the cluster is bootstrapped. The
+/// write requires that no cluster record exists, so concurrent attempts are safe.
 pub(crate) async fn found(ctx: Arc<NodeContext>, nodes: Vec<BootstrapNode>) {
     if nodes.is_empty() {
         return;

@@ -1,22 +1,19 @@
-//! Checks that a node with a new data folder may take part in bootstrapping its cluster.
+//! Checks that an initial member with a new data folder has not lost its data.
 //!
-//! The initial list makes whoever is on it a voter of shard 1 before any log entry. A node that
-//! lost its whole folder and is started with the same list looks exactly like one that was never
-//! started, and must not vote as such: what it once acknowledged is gone (trap T3). So a node whose
-//! folder is new asks the others on the list first, and until it knows it holds no replica, votes
-//! for nothing and follows no catalog:
+//! Every node on the bootstrap list is a voter of shard 1 before any log entry exists. A node that
+//! lost its folder looks like one that never started, but must not vote: it lost entries that it
+//! acknowledged (known failure T3). So a node with a new folder first probes the other initial
+//! members. Until the check passes it has no replicas, does not vote and follows no catalog.
 //!
-//! - **BOOT-1** Where a majority of the list (itself counted) has nothing of the cluster, and
-//!   nobody who answers has anything, there is nothing that could have been lost: the cluster is
-//!   founded.
-//! - **BOOT-2** Where somebody has something, the catalog of its leader decides. Every node marks
-//!   its own record there once it has been part of the cluster ([`Incarnation`] 1). Marked: this
-//!   node was there and lost its folder; it stops and says what to do. Not marked: it was never
-//!   there; it marks itself, *then* takes part.
-//! - **BOOT-3** Where neither is known (too few answer) it waits, and says so.
+//! - **BOOT-1** If a majority of the list (including this node) is empty and no responding peer has
+//!   data, nothing can have been lost: the cluster is bootstrapped.
+//! - **BOOT-2** If a peer has data, the leader's catalog decides. Every node marks its own record
+//!   once it has been a member ([`Incarnation`] 1). If marked, this node lost its folder and stops
+//!   with instructions. Otherwise it marks its record, and only then votes.
+//! - **BOOT-3** If too few peers respond, the node waits and logs the reason.
 //!
-//! What is left open: an initial member that loses its folder after its first vote and before its
-//! mark is in the catalog, which it writes as soon as the catalog is there.
+//! Not detected: an initial member that loses its folder after its first vote and before it marks
+//! its record, which it does as soon as the catalog exists.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,14 +28,14 @@ use tokio::task::JoinSet;
 use super::node_context::{Caller, NodeContext};
 use crate::config::{Member, NodeConfig};
 
-/// How long one look around may wait for one peer, or for the catalog.
+/// Timeout for probing one peer or fetching the catalog.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two looks.
+/// Delay between rounds of probes.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How many looks in vain until it is said (again) what is waited for.
+/// Inconclusive rounds between two log lines.
 const TELL_EVERY: u32 = 25;
 
-/// Why this node must not take part.
+/// Why this node must not vote.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LostData {
     #[error(
@@ -55,20 +52,20 @@ pub(crate) enum LostData {
     Removed { node: NodeId, cluster: u64, join: String },
 }
 
-/// What the others say.
+/// The result of probing the other initial members.
 enum Look {
     /// BOOT-1
     Nothing,
-    /// Somebody has something.
+    /// A peer has data (BOOT-2).
     Something,
-    /// Too few answer.
+    /// Too few peers responded (BOOT-3).
     Unknown(String),
 }
 
-/// Ready when this node may take part (BOOT-1, BOOT-2). Cancel safe: yes.
+/// Waits until this node may vote (BOOT-1, BOOT-2). Cancel safe: yes.
 ///
 /// # Errors
-/// [`LostData`]: it must never take part under this id.
+/// [`LostData`]: the node must never vote under this id.
 pub(super) async fn prove(config: &NodeConfig, ctx: &NodeContext) -> Result<(), LostData> {
     let me = config.node_id;
     let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
@@ -99,7 +96,7 @@ pub(super) async fn prove(config: &NodeConfig, ctx: &NodeContext) -> Result<(), 
     }
 }
 
-/// Asks all others at once.
+/// Probes all other initial members concurrently.
 async fn look(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Look {
     let identity = link::Identity { cluster: ctx.cluster, node: ctx.node };
     let mut asks = JoinSet::new();
@@ -125,7 +122,7 @@ async fn look(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Look 
     Look::Unknown(format!("an answer of {}", silent.join(", ")))
 }
 
-/// The newest catalog, as the others' leader has it.
+/// Fetches the latest catalog from the leader of shard 1.
 async fn catalog(
     client: &mut Option<Client>,
     config: &NodeConfig,
@@ -149,8 +146,8 @@ async fn catalog(
     }
 }
 
-/// What the catalog says of this node (BOOT-2): the record with its mark, or `None` where no
-/// cluster is founded yet.
+/// Checks this node's catalog record (BOOT-2). Returns the marked record, or `None` if the cluster
+/// is not bootstrapped yet.
 fn judge(
     config: &NodeConfig,
     cluster: u64,
@@ -179,9 +176,9 @@ fn judge(
     Ok(own.map(|member| record(member).with_format(ClusterFormat::NEWEST)))
 }
 
-/// How this node answers others that ask: it has nothing while it proves itself, or while its log
-/// of shard 1 has no entry. Connections of peers outlive the node for a moment; they must not keep
-/// its engine open.
+/// The handler for probes: this node is empty during its own check, or while its log of shard 1 has
+/// no entry. It holds a weak reference, because peer connections briefly outlive the node and must
+/// not keep its engine open.
 pub(super) fn is_new(ctx: &Arc<NodeContext>) -> IsNew {
     let ctx = Arc::downgrade(ctx);
     Arc::new(move || {

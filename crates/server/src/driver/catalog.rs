@@ -14,33 +14,33 @@ use tokio::sync::watch;
 
 use super::lanes::Lanes;
 
-/// What of the catalog others wait for.
+/// Catalog state that other tasks wait on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Readiness {
-    /// The cluster has its first records here.
+    /// This node has the cluster's initial records.
     pub(crate) is_founded: bool,
     /// This node leads shard 1.
     pub(crate) leads_system: bool,
-    /// Somebody leads shard 1, as this node's replica of it knows.
+    /// The local replica of shard 1 knows a leader.
     pub(crate) has_leader: bool,
-    /// This node is to have a replica of shard 1 that votes and has data, for all that it knows.
+    /// This node is a voter with data in shard 1, according to its own view.
     pub(crate) is_member: bool,
-    /// The catalog is followed from outside.
+    /// The catalog is watched through other nodes.
     pub(crate) is_followed: bool,
-    /// The cluster's format, as the catalog has it.
+    /// The cluster format in the catalog.
     pub(crate) format: ClusterFormat,
-    /// This node was in the cluster and is not any more.
+    /// This node was removed from the cluster.
     pub(crate) is_removed: bool,
 }
 
 impl Readiness {
-    /// Clients may be sent here: the catalog is there and kept up to date.
+    /// Whether the node can serve clients: it has the catalog and receives updates.
     pub(crate) fn is_ready(&self) -> bool {
         self.is_founded && (self.has_leader || self.is_followed)
     }
 }
 
-/// The catalog as this node has applied it, or as others told it.
+/// The catalog, as applied locally or fetched from other nodes.
 pub(crate) struct CatalogView {
     node: NodeId,
     state: Mutex<State>,
@@ -52,12 +52,12 @@ pub(crate) struct CatalogView {
 #[derive(Default)]
 struct State {
     catalog: Catalog,
-    /// The cluster has had this node in its catalog.
+    /// The catalog has listed this node at some point.
     was_listed: bool,
-    /// The lanes have the in-sync records up to here.
+    /// The lanes have received the in-sync records up to this revision.
     in_sync_sent: Revision,
     leaders: BTreeMap<ShardId, NodeId>,
-    /// Which lanes hold nothing any more of a dropped keyspace.
+    /// For each dropped keyspace, the lanes that have released its replicas.
     dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
 }
 
@@ -84,31 +84,31 @@ impl CatalogView {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows what others wait for.
+    /// Subscribes to readiness changes.
     pub(crate) fn readiness(&self) -> watch::Receiver<Readiness> {
         self.readiness.subscribe()
     }
 
-    /// Whether this node is to have a replica of shard 1, for all that it knows.
+    /// Whether this node is a voter in shard 1, according to its own view.
     pub(crate) fn is_member(&self) -> bool {
         self.readiness.borrow().is_member
     }
 
-    /// This node is one of those that the cluster began with: a catalog without it has removed it.
+    /// Marks this node as an initial member: a catalog that does not list it has removed it.
     pub(crate) fn expect_listed(&self) {
         self.lock().was_listed = true;
     }
 
-    /// Looks something up. Short: lanes wait meanwhile.
+    /// Reads the catalog under its lock. The closure must be fast, since it blocks the lanes.
     pub(crate) fn with<R>(&self, look: impl FnOnce(&Catalog) -> R) -> R {
         look(&self.lock().catalog)
     }
 
-    /// Takes in changes applied on this node, tells every lane, and connects to new nodes.
+    /// Applies events of the local replica, notifies all lanes, and connects to new nodes.
     pub(super) fn on_events(&self, events: Vec<Event>, links: &Links, lanes: &Lanes) {
         let mut changed: BTreeMap<ShardId, Descriptor> = BTreeMap::new();
         let mut state = self.lock();
-        // The view may be newer than this node's replica: what it has heard from outside counts.
+        // A catalog fetched from other nodes may be ahead of the local replica.
         let known = state.catalog.revision();
         for event in events.into_iter().filter(|e| e.revision > known) {
             match state.catalog.apply(&event) {
@@ -122,7 +122,7 @@ impl CatalogView {
         self.tell(state, changed, links, lanes);
     }
 
-    /// Takes in a catalog that others told, if it is newer.
+    /// Replaces the view with a catalog fetched from other nodes, if that is newer.
     pub(super) fn adopt(&self, catalog: Catalog, links: &Links, lanes: &Lanes) {
         let mut state = self.lock();
         if catalog.revision() > state.catalog.revision() {
@@ -138,7 +138,7 @@ impl CatalogView {
         self.readiness.send_if_modified(|r| !std::mem::replace(&mut r.is_followed, true));
     }
 
-    /// The catalog is not followed from outside any more.
+    /// Records that the catalog is no longer watched through other nodes.
     pub(crate) fn stop_following(&self) {
         self.readiness.send_if_modified(|r| std::mem::replace(&mut r.is_followed, false));
     }
@@ -165,8 +165,8 @@ impl CatalogView {
         state.was_listed |= is_listed;
         let is_removed = is_founded && state.was_listed && !is_listed;
         let system = state.catalog.shard(ShardId::SYSTEM).map(|s| &s.record.descriptor);
-        // A learner is not told that it was taken out of the group, and misses no leader; a witness
-        // has no catalog.
+        // Only voters count: a learner notices neither its removal nor a missing leader, and a
+        // witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == self.node && m.role == Role::Voter;
         let is_member = system.is_none_or(|d| d.members.iter().any(votes));
         let in_sync = state.catalog.in_sync_since(state.in_sync_sent);
@@ -182,7 +182,7 @@ impl CatalogView {
             let descriptors: Vec<Descriptor> = changed.into_values().collect();
             lanes.describe(&descriptors);
         }
-        // Also wakes who waits for something else in the catalog.
+        // Always notifies, since tasks also wait here for other catalog changes.
         self.readiness.send_modify(|r| {
             r.is_founded = is_founded;
             r.is_member = is_member;
@@ -191,8 +191,7 @@ impl CatalogView {
         });
     }
 
-    /// A lane holds nothing any more of these keyspaces; returns those of which all `lanes` said
-    /// so.
+    /// Records that `lane` released these keyspaces. Returns those that all `lanes` have released.
     pub(super) fn on_dropped(
         &self,
         lane: LaneId,
@@ -212,7 +211,7 @@ impl CatalogView {
         free
     }
 
-    /// Leadership moved; returns how many shards `node` leads now.
+    /// Records leader changes and returns how many shards `node` leads.
     pub(super) fn on_leaders(
         &self,
         leaders: Vec<(ShardId, Option<NodeId>)>,

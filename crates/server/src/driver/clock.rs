@@ -15,7 +15,7 @@ impl Clock {
         Self { start: Instant::now() }
     }
 
-    /// Nanoseconds since the node began.
+    /// Nanoseconds since the node started.
     pub(crate) fn now(&self) -> Time {
         Time::ZERO.after(self.start.elapsed())
     }
@@ -25,7 +25,7 @@ impl Clock {
         at.since(self.now())
     }
 
-    /// Wall-clock time for people; zero if the clock stands before 1970.
+    /// Wall-clock time; zero if the clock is before 1970.
     pub(crate) fn wall() -> Timestamp {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))

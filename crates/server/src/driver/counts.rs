@@ -1,7 +1,7 @@
 //! Collects the Raft counters of all lanes on request.
 //!
-//! A lane is asked by a flag and a nudge. It looks at the flag once per turn and at its replicas
-//! only when it is set, so that what nobody reads costs nothing.
+//! A request sets a flag and wakes the lane. The lane checks the flag once per turn and visits its
+//! replicas only if it is set, so counters cost nothing between scrapes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tokio::sync::watch;
 
 use super::lanes::Lanes;
 
-/// How long an asker waits. A lane that says nothing for so long counts as when it last spoke.
+/// How long to wait for reports. For a slower lane, its previous report is used.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// What the lanes told last.
+/// The last report of each lane.
 #[derive(Debug)]
 pub(crate) struct RaftCounts {
     lanes: Vec<LaneCounts>,
@@ -28,7 +28,6 @@ struct LaneCounts {
 }
 
 impl RaftCounts {
-    /// Nothing counted yet, for so many lanes.
     pub(super) fn new(lanes: u16) -> Self {
         let lane = |_| LaneCounts {
             is_asked: AtomicBool::new(false),
@@ -37,18 +36,18 @@ impl RaftCounts {
         Self { lanes: (0..lanes.max(1)).map(lane).collect() }
     }
 
-    /// Whether a caller waits for this lane to tell; asking it again says no.
+    /// Returns and clears the lane's request flag.
     pub(super) fn is_asked(&self, lane: LaneId) -> bool {
         let is_asked = &self.lanes[usize::from(lane.0)].is_asked;
         is_asked.load(Ordering::Relaxed) && is_asked.swap(false, Ordering::AcqRel)
     }
 
-    /// Takes in what the cores of a lane counted.
+    /// Stores a lane's counters.
     pub(super) fn tell(&self, lane: LaneId, counters: Counters) {
         self.lanes[usize::from(lane.0)].told.send_replace(counters);
     }
 
-    /// Has every lane tell, and waits a moment for it.
+    /// Requests a report from every lane and waits up to `WAIT_MAX`.
     pub(crate) async fn gather(&self, lanes: &Lanes) {
         let mut told: Vec<_> = self.lanes.iter().map(|lane| lane.told.subscribe()).collect();
         for lane in &self.lanes {
@@ -57,14 +56,14 @@ impl RaftCounts {
         lanes.nudge();
         let all = async {
             for lane in &mut told {
-                // The sender is here, so that it can't be gone.
+                // Cannot fail: `self` owns the sender.
                 let _ = lane.changed().await;
             }
         };
         let _ = tokio::time::timeout(WAIT_MAX, all).await;
     }
 
-    /// The sum of what all lanes told last. It never goes back: nor does any lane's.
+    /// The sum of the last reports. Monotonic, because each lane's counters are.
     pub(crate) fn sum(&self) -> Counters {
         let mut sum = Counters::default();
         for lane in &self.lanes {
@@ -74,7 +73,7 @@ impl RaftCounts {
     }
 }
 
-/// Every counter with its metric's name and what it means.
+/// Name, help text and value of each counter.
 pub(crate) fn described(all: &Counters) -> [(&'static str, &'static str, u64); 21] {
     let c = all;
     [
@@ -110,7 +109,7 @@ pub(crate) fn described(all: &Counters) -> [(&'static str, &'static str, u64); 2
     ]
 }
 
-/// Names that counters had before, each with its new one.
+/// Deprecated names, each with its replacement.
 const RENAMED: [(&str, &str); 7] = [
     ("raft_changes", "raft_membership_changes"),
     ("raft_damaged", "raft_log_corruptions"),
@@ -121,7 +120,7 @@ const RENAMED: [(&str, &str); 7] = [
     ("raft_transfers_given_up", "raft_transfers_timed_out"),
 ];
 
-/// The counters that have an old name too, by that.
+/// The renamed counters under their deprecated names.
 pub(crate) fn deprecated(
     all: &Counters,
 ) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
@@ -190,7 +189,7 @@ mod tests {
         let (counts, lanes) = (RaftCounts::new(2), Lanes::new(2, 10));
         assert!(!counts.is_asked(LaneId(0)));
         counts.tell(LaneId(1), Counters { campaigns: 4, ..Counters::default() });
-        // Lane 1 stands still.
+        // Lane 1 does not report.
         let lane = async {
             while !counts.is_asked(LaneId(0)) {
                 tokio::task::yield_now().await;

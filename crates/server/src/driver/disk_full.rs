@@ -1,4 +1,4 @@
-//! Whether the disk takes new data, as two observers see it.
+//! The disk-full state, combined from two observers.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,16 +7,15 @@ use atoll_node::Input;
 
 use super::lanes::Lanes;
 
-/// Who noticed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Observer {
-    /// The log thread: a write found no space.
+    /// A log write failed for lack of space.
     Log,
-    /// A look at the disk: the reserve was given up.
+    /// The free-space check released the reserve.
     Maintenance,
 }
 
-/// What the observers said last; lanes are told when the sum changes.
+/// The last report of each observer.
 #[derive(Debug, Default)]
 pub(crate) struct DiskFullState {
     failures: Mutex<[Option<Failure>; 2]>,
@@ -29,7 +28,7 @@ impl DiskFullState {
         failures.iter().any(Option::is_some)
     }
 
-    /// Notes what `observer` sees and tells every lane if that changes whether there is space.
+    /// Records an observer's report and notifies all lanes if the combined state changes.
     pub(crate) fn set(&self, observer: Observer, failure: Option<Failure>, lanes: &Lanes) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         let before = failures.iter().any(Option::is_some);

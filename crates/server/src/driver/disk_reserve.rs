@@ -1,8 +1,8 @@
 //! Reserved disk space, so that accepted writes can be finished on a full disk.
 //!
-//! A file of `disk_reserve_bytes` lies in the data folder. When free space runs low the file is
-//! deleted, which makes space for the writes in progress, and new data is refused until the file
-//! fits again. The log thread checks before every commit, the maintenance thread periodically.
+//! The data folder contains a file of `disk_reserve_bytes`. When free space runs low, the file is
+//! deleted to make space for writes in progress, and new data is rejected until the file fits
+//! again. The log thread checks before every commit, the maintenance thread periodically.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -16,7 +16,7 @@ use atoll_storage::{Disk, RealDisk};
 /// The file's name.
 const RESERVE: &str = "RESERVE";
 
-/// The space kept for a node.
+/// A node's reserved space.
 #[derive(Debug)]
 pub(crate) struct DiskReserve {
     folder: PathBuf,
@@ -26,35 +26,33 @@ pub(crate) struct DiskReserve {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kept {
-    /// The file is there.
+    /// The reserve file exists.
     File,
-    /// The file system keeps no space for files; free space is counted instead.
+    /// The file system does not preallocate, so free space is counted instead.
     Count,
     /// There is too little space: new data is refused.
     Nothing,
 }
 
-/// What a look found.
+/// The result of a free-space check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Look {
-    /// Free bytes of the disk.
     pub(crate) free_bytes: u64,
-    /// What this look changed.
     pub(crate) change: Option<Change>,
 }
 
-/// Whether new data is taken from now on.
+/// A transition of the disk-full state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
-    /// It is refused with this.
+    /// New data is rejected with this error.
     Full(Failure),
-    /// It is taken again.
+    /// New data is accepted again.
     Free,
 }
 
 impl DiskReserve {
-    /// Space in a data folder. Gives up an earlier run's file where it is needed, so that the
-    /// engine and the log can be opened.
+    /// Opens the reserve in a data folder. Deletes an existing reserve file if space is low, so
+    /// that the engine and the log can be opened.
     pub(crate) fn open(folder: &Path, reserve_bytes: u64) -> Self {
         let file = folder.join(RESERVE);
         let held = is_allocated(&file, reserve_bytes) && reserve_bytes > 0;
@@ -75,13 +73,13 @@ impl DiskReserve {
         this
     }
 
-    /// What is the case before anything changes: a refusal where there is too little space.
+    /// The error for new data if the disk is full, as of the last check.
     pub(crate) fn refusal(&self) -> Option<Failure> {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         (*kept == Kept::Nothing).then(|| self.full(self.free()))
     }
 
-    /// Looks, and gives the file up or takes it back.
+    /// Checks free space, and deletes or recreates the reserve file.
     pub(crate) fn look(&self) -> Look {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let free_bytes = self.free();
@@ -105,17 +103,17 @@ impl DiskReserve {
         Look { free_bytes, change }
     }
 
-    /// With less than this beside the file, it is given up.
+    /// The file is deleted below this much free space.
     fn low(&self) -> u64 {
         self.reserve_bytes / 4
     }
 
-    /// With so much, the file is made again; some distance, so that the answer does not flicker.
+    /// The file is recreated at this much free space. The margin prevents flapping.
     fn enough(&self) -> u64 {
         self.reserve_bytes + self.reserve_bytes / 2
     }
 
-    /// Free bytes; as many as can be where the system does not say.
+    /// Free bytes, or `u64::MAX` if unknown.
     fn free(&self) -> u64 {
         RealDisk.free_bytes(&self.folder).unwrap_or(u64::MAX)
     }

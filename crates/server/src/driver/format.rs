@@ -11,16 +11,16 @@ use super::node_context::NodeContext;
 use super::subjects::SubjectLinks;
 
 impl NodeContext {
-    /// The cluster's format as this node writes it.
+    /// The format that this node writes.
     pub(crate) fn format(&self) -> ClusterFormat {
         self.links.format()
     }
 
-    /// Writes this format from now on. The data folder must have it.
+    /// Switches to `format`, which the data folder must already record.
     pub(super) fn set_format(&self, format: ClusterFormat) {
         self.links.set_format(format);
         if format >= ClusterFormat::V2 {
-            // Older builds would take these connections for others.
+            // Older builds would misinterpret these connections.
             self.links.carry_subjects(Arc::new(SubjectLinks(self.subjects.clone())));
         }
         self.lanes.broadcast(|| Input::Format(format));

@@ -1,19 +1,17 @@
-//! The engine as the node trusts it: damage is never served, and never lives long.
+//! An engine wrapper that stops the node instead of serving corrupt data.
 //!
-//! What the engine holds can be had again, from the log and from the other replicas; what its files
-//! say after a failed checksum can't be trusted, and a table that is damaged stays so. Therefore:
+//! The engine's contents can be rebuilt from the log and the other replicas. Its files cannot be
+//! trusted after a checksum failure, and a damaged table stays damaged. Therefore:
 //!
-//! * **DAMAGE-1** The first read or write that meets damage notes it in `ENGINE-SUSPECT` and ends
-//!   the process. No answer is made of what was read.
-//! * **DAMAGE-2** A start that finds the engine damaged, by that note or by itself, sets it aside
-//!   as `engine.damaged` and begins with an empty one. The replicas replay their logs, or where
-//!   those were cut take part only to be rebuilt by a snapshot. Votes and promises lie in the log
-//!   and stay.
-//! * **DAMAGE-3** An engine that refuses writes after an earlier failure (a full disk, or a
-//!   background thread that met damage) ends the process too, and is read through before the next
-//!   start trusts it.
-//! * **DAMAGE-4** A node without peers has nobody to be rebuilt by: it tells the error to who
-//!   asked, continues, and sets nothing aside.
+//! - **DAMAGE-1** The first read or write that detects damage writes the marker `ENGINE-SUSPECT`
+//!   and aborts the process. No response uses the data.
+//! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
+//!   `engine.damaged` and replaced by an empty one. Replicas replay their logs, or wait for a
+//!   snapshot if those are compacted. Votes and acknowledged entries are in the log and survive.
+//! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
+//!   found by a background thread) also aborts the process. The next start verifies all of it.
+//! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
+//!   running and keeps its engine.
 
 use std::fs::File;
 use std::io;
@@ -31,19 +29,17 @@ use super::threads::abort;
 const ENGINE: &str = "engine";
 const SUSPECT: &str = "ENGINE-SUSPECT";
 const SET_ASIDE: &str = "engine.damaged";
-/// What a note of proven damage begins with; other notes ask for a check.
+/// Prefix of a marker for confirmed damage. Any other marker triggers a verification.
 const PROVEN: &str = "damaged";
 
-/// Whether somebody else holds what this node holds.
+/// Whether other nodes can rebuild this one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Peers {
-    /// The cluster has other nodes.
     Some,
-    /// This node is alone.
     None,
 }
 
-/// An engine whose failures end the process before anybody is told something wrong.
+/// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
     inner: FjallEngine,
     guard: Guard,
@@ -56,10 +52,10 @@ struct Guard {
 }
 
 impl GuardedEngine {
-    /// Opens the engine of a data folder, or a new one in place of what is damaged (DAMAGE-2).
+    /// Opens the engine of a data folder, replacing it if it is damaged (DAMAGE-2).
     ///
     /// # Errors
-    /// What kept it from being opened; damage only where the node has no peers.
+    /// If the engine cannot be opened. Damage is an error only on a node without peers.
     pub(crate) fn open(
         folder: &Path,
         options: &FjallOptions,
@@ -109,7 +105,7 @@ impl Guard {
         self.folder.join(SUSPECT)
     }
 
-    /// Makes space for a new engine. Keeps the newest damaged one only.
+    /// Renames the damaged engine, replacing any earlier damaged one.
     fn set_aside(&self) -> io::Result<PathBuf> {
         let aside = self.folder.join(SET_ASIDE);
         match std::fs::remove_dir_all(&aside) {
@@ -121,7 +117,7 @@ impl Guard {
         Ok(aside)
     }
 
-    /// Passes a result on, unless it shows that the engine can't be trusted.
+    /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
     fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         match &result {
             Err(EngineError::Damaged { .. }) if self.peers == Peers::Some => {
@@ -137,7 +133,7 @@ impl Guard {
     }
 
     fn end(&self, kind: &str, error: &str, what_then: &str) -> ! {
-        // Without the note the next run finds out by itself.
+        // Without the marker, the next run detects the failure again.
         let _ = std::fs::write(self.note(), format!("{kind}: {error}\n"));
         abort(&format!(
             "the engine in {} can't be trusted: {error}; this node stops rather than serve from \

@@ -1,9 +1,9 @@
-//! Whose data a folder holds, and that only one process has it open.
+//! The identity and the exclusive lock of a data folder.
 //!
-//! `IDENTITY` in the data folder names the node, the cluster and the format. It is written before
-//! anything else; later only the format grows, before anything of that format is written here.
-//! `LOCK` is held by the process for as long as it runs.
-//! `REMOVED` is there once the cluster has removed the node: it must not come back with this data.
+//! `IDENTITY` records the node, the cluster and the format. It is written first. Later only the
+//! format changes: it is raised before any data of that format is written. The running process
+//! holds `LOCK`. `REMOVED` marks a node that the cluster removed, which must not restart with this
+//! data.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -12,22 +12,22 @@ use std::path::{Path, PathBuf};
 use atoll_base::{ClusterFormat, NodeId};
 use atoll_storage::{Disk, RealDisk};
 
-/// What `IDENTITY` says.
+/// The contents of `IDENTITY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: u64,
     pub(crate) origin: Origin,
-    /// Nothing in the folder needs a newer one.
+    /// The newest format that the folder may contain.
     pub(crate) format: ClusterFormat,
 }
 
-/// How the node came into its cluster. Who joined one never founds it, however it is started later.
+/// How the node entered its cluster. A joined node never bootstraps, whatever its later settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
-    /// It is one of those that the cluster began with.
+    /// An initial member.
     Founded,
-    /// The cluster was there before.
+    /// Joined an existing cluster.
     Joined,
 }
 
@@ -73,7 +73,7 @@ pub(crate) enum FolderError {
 }
 
 impl DataFolder {
-    /// Makes the folder if need be and locks it.
+    /// Creates the folder if needed and locks it.
     pub(crate) fn open(path: &Path) -> Result<Self, FolderError> {
         let failed =
             |during| move |source| FolderError::Io { path: path.to_owned(), during, source };
@@ -95,7 +95,7 @@ impl DataFolder {
         &self.path
     }
 
-    /// What the folder says about itself; `None` for a new one.
+    /// Reads the identity; `None` for a new folder.
     pub(crate) fn identity(&self) -> Result<Option<Identity>, FolderError> {
         match std::fs::read_to_string(self.path.join("IDENTITY")) {
             Ok(text) => self.parse(&text).map(Some),
@@ -104,7 +104,7 @@ impl DataFolder {
         }
     }
 
-    /// What the folder says about itself, which must be this node's; `None` for a new one.
+    /// Reads the identity and checks that it belongs to `node`; `None` for a new folder.
     pub(crate) fn identity_of(&self, node: NodeId) -> Result<Option<Identity>, FolderError> {
         let found = self.identity()?;
         if let Some(found) = found.filter(|found| found.node != node) {
@@ -121,8 +121,7 @@ impl DataFolder {
         }
     }
 
-    /// Writes down that the cluster has removed this node; returns what is to be said of it, now
-    /// and whenever the node is started again.
+    /// Durably marks the node as removed. Returns the error to report, which later starts also get.
     pub(crate) fn mark_removed(&self, node: NodeId) -> Result<FolderError, FolderError> {
         let write = || {
             File::create(self.path.join("REMOVED"))?.sync_all()?;
@@ -132,8 +131,7 @@ impl DataFolder {
         Ok(FolderError::Removed { path: self.path.clone(), node })
     }
 
-    /// The identity under which the node runs: the folder's own, which must be this node's, or for
-    /// a new folder `new`, which is written down first.
+    /// Returns the stored identity, which must belong to this node. Stores `new` in a new folder.
     pub(crate) fn claim(&self, new: Identity) -> Result<Identity, FolderError> {
         if let Some(found) = self.identity_of(new.node)? {
             return Ok(found);
@@ -143,7 +141,7 @@ impl DataFolder {
         Ok(identity)
     }
 
-    /// Writes down that the folder holds what needs this format, unless it says so already.
+    /// Raises the recorded format to at least `format`.
     pub(crate) fn raise_format(&self, format: ClusterFormat) -> Result<(), FolderError> {
         match self.identity()? {
             Some(known) if known.format < format => self

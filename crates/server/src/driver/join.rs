@@ -24,7 +24,7 @@ pub(crate) enum JoinError {
     TooNew { format: ClusterFormat },
 }
 
-/// The id of the cluster that the settings say to join.
+/// Fetches the id of the cluster at the `join` addresses.
 pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<u64, JoinError> {
     let unreachable = |source| JoinError::Unreachable { join: config.join.join(","), source };
     let client = Client::builder().addresses(&config.join).tls(config.tls.clone()).as_node();

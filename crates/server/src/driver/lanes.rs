@@ -14,12 +14,11 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    /// Queues of `count` lanes that hold `queue_max` calls or messages each.
+    /// Creates `count` queues, each for `queue_max` requests or messages.
     pub(crate) fn new(count: u16, queue_max: usize) -> Self {
         Self { boxes: (0..count.max(1)).map(|_| Mailbox::new(queue_max)).collect() }
     }
 
-    /// How many lanes there are.
     pub(crate) fn count(&self) -> u16 {
         self.boxes.len() as u16
     }
@@ -49,14 +48,14 @@ impl Lanes {
         lanes
     }
 
-    /// Hands calls to their lanes, all or none.
+    /// Enqueues all requests for their lanes, or none.
     ///
     /// # Errors
     /// `Overloaded` when a lane's queue is full, `ShuttingDown` when the node stops.
     pub(crate) fn submit(&self, requests: Vec<ShardRequest>) -> Result<(), Failure> {
         let parts = self.split(requests, |r| r.shard);
         if let [(lane, _)] = parts[..] {
-            // One lane, the usual case: its own bound decides.
+            // Common case: with one lane, a single bounded push is atomic.
             let Some((_, requests)) = parts.into_iter().next() else { return Ok(()) };
             let weight = requests.len();
             let pushed =
@@ -70,21 +69,20 @@ impl Lanes {
             }
         }
         for (lane, part) in parts {
-            // Space was seen a moment ago; a little more than the bound is better than half a
-            // batch.
+            // Capacity was just checked. Slightly exceeding it is better than a partial batch.
             self.mailbox(lane).push(Input::Requests(part));
         }
         Ok(())
     }
 
-    /// Hands over what is bounded by its source.
+    /// Enqueues without a capacity check. The caller must bound these requests.
     pub(crate) fn submit_always(&self, requests: Vec<ShardRequest>) {
         for (lane, part) in self.split(requests, |r| r.shard) {
             self.mailbox(lane).push(Input::Requests(part));
         }
     }
 
-    /// Hands a peer's messages to their lanes; returns how many found no space.
+    /// Enqueues a peer's messages. Returns how many were dropped at full queues.
     pub(crate) fn deliver(&self, from: atoll_base::NodeId, messages: Vec<PeerMessage>) -> usize {
         let mut dropped = 0;
         for (lane, messages) in self.split(messages, |m| m.shard) {
@@ -97,29 +95,29 @@ impl Lanes {
         dropped
     }
 
-    /// Tells every lane.
+    /// Sends an input to every lane.
     pub(crate) fn broadcast(&self, input: impl Fn() -> Input) {
         for mailbox in &self.boxes {
             mailbox.push(input());
         }
     }
 
-    /// Tells every lane what the catalog says.
+    /// Sends shard descriptors to every lane.
     pub(crate) fn describe(&self, descriptors: &[Descriptor]) {
         self.broadcast(|| Input::Catalog(descriptors.to_vec()));
     }
 
-    /// Tells every lane that an origin is gone.
+    /// Notifies every lane that a caller disconnected.
     pub(crate) fn caller_gone(&self, origin: CallerId) {
         self.broadcast(|| Input::CallerGone(origin));
     }
 
-    /// Wakes every lane, so that it looks at what it is asked besides inputs.
+    /// Wakes every lane without an input, so that it checks its request flags.
     pub(crate) fn nudge(&self) {
         self.boxes.iter().for_each(Mailbox::nudge);
     }
 
-    /// Refuses what comes from now on; lanes end after what waits.
+    /// Rejects further inputs. Lanes exit after draining their queues.
     pub(crate) fn close(&self) {
         self.boxes.iter().for_each(Mailbox::close);
     }

@@ -1,13 +1,13 @@
 //! The input queue of one thread.
 //!
-//! Many threads push, one takes everything at once. The taker sleeps while there is nothing and is
-//! woken by the first push only, so that an idle node does nothing at all and a busy one hands over
-//! a batch per wake.
+//! Many producers push; one consumer drains the whole queue. The consumer sleeps while the queue is
+//! empty and only the first push wakes it, so an idle node uses no CPU and a busy one processes a
+//! batch per wakeup.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A queue with one taker.
+/// A multi-producer, single-consumer queue.
 #[derive(Debug)]
 pub(crate) struct Mailbox<T> {
     state: Mutex<State<T>>,
@@ -19,52 +19,43 @@ pub(crate) struct Mailbox<T> {
 struct State<T> {
     items: Vec<T>,
     weight: usize,
-    /// When the oldest of `items` came.
+    /// Arrival time of the oldest item.
     since: Option<Instant>,
-    /// The taker sleeps.
+    /// The consumer is asleep.
     is_asleep: bool,
     is_nudged: bool,
     is_closed: bool,
 }
 
-/// Whose space an item takes.
+/// Selects the capacity limit for an item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Urgency {
-    /// The ordinary space.
     Normal,
-    /// As much again, which ordinary items never take: clients can't crowd out consensus.
+    /// Twice the normal limit, so that client requests cannot starve consensus messages.
     Urgent,
 }
 
-/// A push that found no space, or nobody to take it.
+/// Why a push failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Refused {
-    /// So much waits already; the limit is reached.
-    Full {
-        /// What waits.
-        waiting: usize,
-        /// The most that may wait.
-        limit: usize,
-    },
-    /// The taker is gone.
+    Full { waiting: usize, limit: usize },
     Closed,
 }
 
-/// What a taker got.
+/// The result of `take`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Taken {
-    /// Items, the first of which waited for so long.
+    /// Items, with the queueing time of the oldest.
     Items(Duration),
-    /// Nothing waits, but a caller wants the taker awake.
+    /// Woken by `nudge` while empty.
     Nudged,
-    /// Nothing came in time.
     TimedOut,
-    /// Nothing waits and nothing will come.
+    /// Closed and empty.
     Closed,
 }
 
 impl<T> Mailbox<T> {
-    /// A queue that refuses optional items beyond `weight_max`.
+    /// Creates a queue whose `try_push` is limited by `weight_max`.
     pub(crate) fn new(weight_max: usize) -> Self {
         let state = State {
             items: Vec::new(),
@@ -81,7 +72,7 @@ impl<T> Mailbox<T> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds what must not be lost, whatever waits already; its producer bounds it.
+    /// Pushes an item that must not be lost, ignoring the limit. The producer must bound these.
     pub(crate) fn push(&self, item: T) {
         let state = self.lock();
         if !state.is_closed {
@@ -101,7 +92,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Makes the taker return from `take`, now or the next time, with nothing if nothing waits.
+    /// Makes the current or next `take` return, even if the queue is empty.
     pub(crate) fn nudge(&self) {
         let mut state = self.lock();
         state.is_nudged = true;
@@ -123,7 +114,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Why an ordinary item of this weight would be refused now, if it would.
+    /// The error that a normal push of this weight would return now.
     pub(crate) fn would_refuse(&self, weight: usize) -> Option<Refused> {
         self.refusal(&self.lock(), weight, Urgency::Normal)
     }
@@ -137,12 +128,11 @@ impl<T> Mailbox<T> {
             Urgency::Normal => self.weight_max,
             Urgency::Urgent => self.weight_max.saturating_mul(2),
         };
-        // A batch larger than the limit passes when nothing else waits: it would never fit.
+        // An empty queue accepts an oversized batch, which would otherwise never fit.
         (waiting > 0 && waiting + weight > limit).then_some(Refused::Full { waiting, limit })
     }
 
-    /// Swaps everything that waits into `out` (which must be empty); sleeps until something comes,
-    /// at most for `timeout`.
+    /// Swaps all items into `out`, which must be empty. Waits up to `timeout` for the first one.
     pub(crate) fn take(&self, out: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
         let end = timeout.map(|t| Instant::now() + t);
         let mut state = self.lock();
@@ -165,7 +155,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Refuses what comes from now on; what waits can still be taken.
+    /// Rejects further pushes. Queued items can still be taken.
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.is_closed = true;
@@ -174,7 +164,7 @@ impl<T> Mailbox<T> {
 }
 
 impl<T> State<T> {
-    /// Swaps everything that waits into `out`; `None` while nothing does.
+    /// Swaps all items into `out`; `None` if the consumer has to wait.
     fn take(&mut self, out: &mut Vec<T>) -> Option<Taken> {
         let is_nudged = std::mem::take(&mut self.is_nudged);
         if self.items.is_empty() && self.is_closed {

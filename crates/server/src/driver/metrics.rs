@@ -10,25 +10,25 @@ use prometheus_client::registry::Registry;
 
 /// Counters and stage timings of a node.
 ///
-/// A write passes these stages: `queue` (it waits for its lane), `log_write` and `fsync` (the
-/// leader's own log) beside `replicate` (until a majority has it), `apply`, `reply`.
+/// A write passes these stages: `queue` (waiting for its lane), `log_write` and `fsync` (the
+/// leader's log) in parallel with `replicate` (until a majority has it), `apply`, `reply`.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    /// From the first input that waits to the turn that takes it.
+    /// Queueing time of a turn's oldest input.
     pub(crate) queue: Histogram,
     /// Writing one group commit to the log's file.
     pub(crate) log_write: Histogram,
-    /// Making it durable.
+    /// Syncing one group commit.
     pub(crate) fsync: Histogram,
     /// From an entry's proposal to the turn in which its leader sees it committed.
     pub(crate) replicate: Histogram,
-    /// Applying what one turn found committed, engine batch included.
+    /// Applying a turn's committed entries, including the engine batch.
     pub(crate) apply: Histogram,
-    /// From an answer leaving its lane to being handed to the network.
+    /// From a response leaving its lane until it is passed to the network.
     pub(crate) reply: Histogram,
     /// One turn: step, apply, serve.
     pub(crate) lane_turn: Histogram,
-    /// Handing a turn's outputs on.
+    /// Processing a turn's outputs.
     pub(crate) lane_output: Histogram,
     /// From a lane's write to the log thread taking it.
     pub(crate) log_wait: Histogram,
@@ -46,7 +46,7 @@ pub(crate) struct Metrics {
     pub(crate) requests_rejected: Counter,
     /// Responses sent.
     pub(crate) responses: Counter,
-    /// Messages of peers that found a lane's queue full.
+    /// Peer messages dropped at a full lane queue.
     pub(crate) peer_dropped: Counter,
     /// Open sessions and in-process callers.
     pub(crate) callers: Gauge<i64, AtomicI64>,
@@ -69,7 +69,7 @@ fn counts() -> Histogram {
 }
 
 impl Metrics {
-    /// Metrics and the registry that names them.
+    /// Creates the metrics and their registry.
     pub(crate) fn new() -> (Self, Registry) {
         let this = Self {
             queue: times(),
@@ -118,7 +118,7 @@ impl Metrics {
             ("requests", "Requests accepted", &this.requests),
             ("requests_rejected", "Requests rejected on arrival", &this.requests_rejected),
             ("responses", "Responses sent", &this.responses),
-            // Names of earlier versions.
+            // Deprecated names.
             ("calls", "Requests accepted", &this.requests),
             ("calls_refused", "Requests rejected on arrival", &this.requests_rejected),
             ("answers", "Responses sent", &this.responses),

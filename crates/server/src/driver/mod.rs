@@ -4,58 +4,54 @@
 //!  sessions ──┐                        ┌──> peer links ──> other nodes
 //!  peers ─────┤   lane threads         │
 //!  catalog ───┼──> Mailbox ──> turn ───┼──> log thread ──> links (after), lanes (Written)
-//!  log done ──┤                        ├──> origins ──> sessions
+//!  log done ──┤                        ├──> router ──> sessions
 //!  persisted ─┘                        ├──> catalog view ──> every lane
-//!                                      └──> upkeep thread ──> Persisted to lanes
+//!                                      └──> maintenance thread ──> Persisted to lanes
 //! ```
 //!
-//! A lane is one OS thread that owns its replicas; the log has one thread, so that the writes of
-//! all lanes share one fsync; the engine's persist and the look at the disk have another. All of
-//! them sleep while there is nothing to do. Connections live on tokio, on one thread for two cores.
-//! Whoever hands something over pushes into a [`mailbox`], or writes to a link what that takes at
-//! once, and continues; no caller waits for anybody.
+//! A lane is an OS thread that owns its replicas. The log has one thread, so the writes of all
+//! lanes share an fsync. Another thread persists the engine and checks disk space. All of them
+//! sleep when idle. Connections run on tokio, with one thread per two cores. Senders never block:
+//! they push into a [`mailbox`], or write as much as a link accepts immediately.
 //!
 //! # Starting
 //!
-//! Each step needs the one before; what fails stops the start with an error that says what to do.
-//! 1. Listeners are bound: a port in use is known before anything is touched.
-//! 2. The data folder is locked and its identity checked. A node that joins asks the cluster first
-//!    who it is, then writes that into its new folder; one that founds does so in the end of
-//!    [`bootstrap_check`].
-//! 3. The engine is opened, then the log; the log says what it cut or found damaged.
-//! 4. Lanes are opened with what the log held and the initial description of shard 1; they tell
-//!    the catalog as far as the engine has it.
-//! 5. The log, maintenance and lane threads start.
-//! 6. Peers are heard and called.
-//! 7. An initial member with a new folder makes sure that it is no member that lost its data;
-//!    before that it has no replica.
-//! 8. Clients are served; `/ready` says yes once the catalog is there and shard 1 has a leader.
+//! Each step depends on the previous one. A failure ends startup with an actionable error.
+//! 1. Bind the listeners, so that a port conflict is found before any data is touched.
+//! 2. Lock the data folder and check its identity. A joining node first fetches the cluster id and
+//!    writes it to its new folder; an initial member writes it after [`bootstrap_check`].
+//! 3. Open the engine, then the log, which reports truncated or damaged records.
+//! 4. Open the lanes with the recovered log and the initial descriptor of shard 1. They load the
+//!    catalog from the engine.
+//! 5. Start the log, maintenance and lane threads.
+//! 6. Accept and open peer connections.
+//! 7. An initial member with a new folder runs the bootstrap check; until then it has no replica.
+//! 8. Serve clients. `/ready` succeeds once the catalog exists and shard 1 has a leader.
 //!
 //! # Stopping
 //!
-//! 1. Leadership is handed over where somebody can take it, for at most a moment.
-//! 2. New calls are refused with `shutting_down`, `/ready` says no.
-//! 3. Sessions and watches end, connections are told to; calls in flight get their answers for up
-//!    to `shutdown_timeout`. Who has nothing in flight and does not disconnect is left behind.
-//! 4. Peer links end.
-//! 5. Lanes take what waits, turn a last time and end.
-//! 6. The log writes what lanes left and ends.
-//! 7. The engine is persisted, so that the next start replays little.
-//! 8. The folder's lock is let go.
+//! 1. Transfer leaderships, with a short timeout.
+//! 2. Reject new requests with `shutting_down`; `/ready` fails.
+//! 3. End sessions and watches and shut connections down. Requests in flight get up to
+//!    `shutdown_timeout` to finish. Idle connections do not delay the shutdown.
+//! 4. Close peer links.
+//! 5. Lanes drain their queues, run a last turn and exit.
+//! 6. The log thread drains its queue and exits.
+//! 7. Persist the engine, so that the next start replays little.
+//! 8. Release the folder's lock.
 //!
-//! A kill at any point is safe; the order only makes the next start quick and the callers' answers
-//! true.
+//! A kill at any point is safe. The order only speeds up the next start and gives callers definite
+//! responses.
 //!
 //! # Failing
 //!
-//! * **FATAL-1** A failed fsync, or any failed log write but a full disk, aborts the process: what
-//!   the disk holds is unknown, and only a restart that reads it tells.
-//! * **FATAL-2** A panic of a lane, of the log or of the maintenance thread aborts the process; a
-//!   failed assertion in one replica is caught inside the lane and quarantines that replica only.
-//!   An engine that is damaged or refuses writes ends the process too; see [`guarded`].
-//! * **FATAL-3** Optional inputs (calls, peers' messages) are refused when a lane's queue is full;
-//!   what a lane must hear (written, persisted, catalog) is never refused and bounded by its
-//!   source.
+//! - **FATAL-1** A failed fsync, or a log write that fails other than by a full disk, aborts the
+//!   process: the disk's contents are unknown until a restart reads them.
+//! - **FATAL-2** A panic in a lane, log or maintenance thread aborts the process. A failed
+//!   assertion in one replica is caught in the lane and quarantines only that replica. An engine
+//!   that is damaged or rejects writes also aborts the process; see [`guarded`].
+//! - **FATAL-3** Requests and peer messages are rejected when a lane's queue is full. Mandatory
+//!   inputs (written, persisted, catalog) are never rejected; their producers bound them.
 
 mod balance;
 mod bootstrap_catalog;

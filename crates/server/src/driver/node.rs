@@ -41,11 +41,11 @@ use super::timed_disk::{SyncTime, TimedDisk};
 use super::work::{LogQueue, MaintenanceQueue};
 use crate::config::NodeConfig;
 
-/// How long a stopping leader waits for somebody to take over.
+/// How long a stopping node waits for its leadership transfers.
 const HANDOVER: Duration = Duration::from_millis(300);
 
-/// Requests, and messages of peers, that wait for one lane; more requests are rejected, more messages
-/// dropped, since they are resent.
+/// Queue capacity of a lane. Beyond it, requests are rejected and peer messages, which are resent,
+/// are dropped.
 const LANE_QUEUE_MAX: usize = 65_536;
 
 /// Batches of responses that wait for one connection; a client that does not read them is
@@ -84,7 +84,7 @@ pub(crate) struct Node {
     format: tokio::task::JoinHandle<()>,
 }
 
-/// What the folder gave.
+/// The storage of an opened data folder.
 struct Opened {
     engine: Arc<dyn Engine>,
     writer: LogWriter,
@@ -93,9 +93,8 @@ struct Opened {
 }
 
 impl Node {
-    /// Steps 2 to 6 of the module's module docs; also gives the metrics that the node names. Blocks
-    /// while files are read; call it where that is fine. The current tokio runtime carries its
-    /// connections.
+    /// Runs startup steps 2 to 6 (see the driver's module docs) and returns the node with its
+    /// metrics registry. Blocks on file reads. Connections run on the current tokio runtime.
     pub(crate) async fn start(
         config: &NodeConfig,
         peers: TcpListener,
@@ -144,7 +143,6 @@ impl Node {
         Ok((node, registry))
     }
 
-    /// What its threads share.
     pub(crate) fn ctx(&self) -> &Arc<NodeContext> {
         &self.ctx
     }
@@ -154,7 +152,7 @@ impl Node {
         hand_over(&self.ctx).await;
     }
 
-    /// Step 2 of stopping: refuses new calls.
+    /// Step 2 of stopping: rejects new requests.
     pub(crate) fn withdraw(&self) {
         self.ctx.stopping.store(true, Relaxed);
         self.founding.abort();
@@ -187,16 +185,15 @@ fn serve_peers(ctx: &Arc<NodeContext>, listener: TcpListener) -> tokio::task::Jo
     tokio::spawn(receiver.telling(is_new(ctx)).serve(listener))
 }
 
-/// Who this node is.
+/// This node's identity at startup.
 struct Identified {
     identity: Identity,
-    /// The folder says so, or nothing can have been lost. If not, it is written down when the node
-    /// has proven that it may take part.
+    /// No bootstrap check is needed. Otherwise the identity is stored after the check passes.
     is_proven: bool,
 }
 
-/// Who this node is: as its folder says, or, with a new folder, as the settings or the cluster that
-/// it joins say.
+/// Reads the identity from the folder. For a new folder, derives it from the settings or from the
+/// cluster to join.
 async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified, StartError> {
     let node = config.node_id;
     if let Some(identity) = folder.identity_of(node)? {
@@ -226,8 +223,7 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
     Ok(Identified { identity: folder.claim(new)?, is_proven: true })
 }
 
-/// Takes part as an initial member, if this node is one: proves first that it may, then writes down
-/// that it did.
+/// On an initial member: runs the bootstrap check, stores the identity and starts voting.
 async fn begin(
     config: NodeConfig,
     ctx: Arc<NodeContext>,
@@ -250,7 +246,7 @@ async fn begin(
     leave(&ctx, &folder).await;
 }
 
-/// Waits until the cluster has removed this node, writes that down, and lets it stop.
+/// Waits until the cluster removes this node, marks its folder, and triggers shutdown.
 async fn leave(ctx: &NodeContext, folder: &DataFolder) {
     if ctx.catalog.readiness().wait_for(|r| r.is_removed).await.is_err() {
         return;
@@ -299,7 +295,7 @@ pub(super) fn ctx(
     let lanes = Arc::new(Lanes::new(count, LANE_QUEUE_MAX));
     let identity = link::Identity { cluster, node: config.node_id };
     let settings = LinkSettings {
-        // As long as followers wait for a leader that says nothing.
+        // A silent peer counts as down after the same time as a silent leader.
         silence_max: config.election_timeout,
         ..LinkSettings::default()
     };
@@ -413,7 +409,7 @@ fn founders(config: &NodeConfig) -> Vec<BootstrapNode> {
     config.bootstrap.members.iter().map(founder).collect()
 }
 
-/// Asks the replicas that lead here to hand over; does not wait long, since others elect anyway.
+/// Transfers this node's leaderships. The timeout is short, since followers elect a leader anyway.
 async fn hand_over(ctx: &Arc<NodeContext>) {
     let led = ctx.catalog.led_by(ctx.node);
     let mut caller = Caller::new(ctx.clone());

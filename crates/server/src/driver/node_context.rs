@@ -54,30 +54,28 @@ pub(crate) struct NodeContext {
     pub(crate) pause: Pause,
     pub(crate) stream_stats: StreamStats,
     pub(super) stopping: AtomicBool,
-    /// This node does not know yet whether it may take part.
+    /// The bootstrap check has not passed yet.
     pub(super) probation: tokio::sync::watch::Sender<bool>,
-    /// Why this node can't continue.
+    /// The error that stops this node.
     pub(super) verdict: tokio::sync::watch::Sender<Option<String>>,
 }
 
 impl NodeContext {
-    /// Whether the node is on its way down.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Relaxed)
     }
 
-    /// Whether the node does not know yet whether it may take part.
     pub(super) fn is_on_probation(&self) -> bool {
         *self.probation.borrow()
     }
 
-    /// Ready when the node may take part.
+    /// Waits until the bootstrap check has passed.
     pub(crate) async fn may_take_part(&self) {
-        // The sender is here, so that it can't be gone.
+        // Cannot fail: `self` owns the sender.
         let _ = self.probation.subscribe().wait_for(|on| !on).await;
     }
 
-    /// Ready with the reason when the node can't continue and must be stopped.
+    /// Waits for an error that requires stopping the node, and returns it.
     pub(crate) async fn is_doomed(&self) -> String {
         let mut verdict = self.verdict.subscribe();
         loop {
@@ -93,7 +91,7 @@ impl NodeContext {
         self.clock.now()
     }
 
-    /// Looks at the disk's free space and tells every lane when new data is refused or taken again.
+    /// Checks free disk space and notifies all lanes if the disk-full state changes.
     pub(super) fn check_disk_space(&self) {
         let look = self.room.look();
         self.metrics.disk_free.set(look.free_bytes);
@@ -116,7 +114,7 @@ impl NodeContext {
         self.engine.disk_bytes().unwrap_or(0) + log
     }
 
-    /// Takes in a catalog that other nodes told.
+    /// Applies a catalog fetched from other nodes.
     pub(crate) fn adopt(&self, catalog: Catalog) {
         self.catalog.adopt(catalog, &self.links, &self.lanes);
         self.catalog.with(|catalog| self.subjects.set_feeds(catalog.stream_subjects()));
@@ -129,32 +127,32 @@ impl NodeContext {
         attached
     }
 
-    /// Forgets a caller and its watches.
+    /// Unregisters a caller and cancels its watches.
     pub(crate) fn detach(&self, origin: CallerId) {
         self.origins.detach(origin);
         self.metrics.callers.set(self.origins.len() as i64);
         self.lanes.caller_gone(origin);
     }
 
-    /// Gives watches leave to continue. Never refused: a watch holds a few credits at most.
+    /// Submits flow-control credits. Never rejected, since a watch has only a few credits.
     pub(crate) fn credit(&self, credits: Vec<ShardRequest>) {
         self.lanes.submit_always(credits);
     }
 
-    /// The catalog changed as far as this node has it.
+    /// Applies catalog events of the local replica.
     pub(super) fn on_catalog(&self, events: Vec<Event>) {
         self.catalog.on_events(events, &self.links, &self.lanes);
         self.catalog.with(|catalog| self.subjects.set_feeds(catalog.stream_subjects()));
     }
 
-    /// A lane holds nothing any more of these keyspaces; when all say so, their data goes.
+    /// Records that `lane` released these keyspaces. Their data is deleted once all lanes have.
     pub(super) fn on_dropped(&self, lane: LaneId, keyspaces: Vec<KeyspaceId>) {
         for keyspace in self.catalog.on_dropped(lane, keyspaces, self.lanes.count()) {
             self.maintenance.drop_keyspace(keyspace);
         }
     }
 
-    /// Leadership of shards moved.
+    /// Records leader changes.
     pub(super) fn on_leaders(&self, leaders: Vec<(ShardId, Option<NodeId>)>) {
         for (shard, leader) in &leaders {
             tracing::debug!(shard = shard.0, leader = leader.map(|node| node.0), "leader");
@@ -163,7 +161,7 @@ impl NodeContext {
         self.metrics.leader_replicas.set(leading as i64);
     }
 
-    /// Hands calls to their lanes, all or none.
+    /// Enqueues all requests for their lanes, or none.
     ///
     /// # Errors
     /// `Overloaded` or `ShuttingDown`; nothing happened.
@@ -182,7 +180,7 @@ impl NodeContext {
     }
 }
 
-/// The way in for what peers say.
+/// Receives messages from peers.
 pub(super) struct PeerInbox {
     pub(super) lanes: Arc<Lanes>,
     pub(super) metrics: Metrics,
@@ -205,7 +203,7 @@ impl PeerSink for PeerInbox {
     }
 }
 
-/// An in-process caller that waits for one answer at a time.
+/// An in-process caller with one request in flight at a time.
 pub(crate) struct Caller {
     ctx: Arc<NodeContext>,
     attached: Attached,
@@ -218,8 +216,8 @@ impl Caller {
         Self { ctx, attached, next: 1 }
     }
 
-    /// Asks this node's replica of `shard` and waits for the answer. Cancel safe: the answer is
-    /// then dropped when it comes.
+    /// Sends a request to the local replica of `shard` and waits for the response. Cancel safe:
+    /// yes; a late response is dropped.
     pub(crate) async fn call(
         &mut self,
         shard: ShardId,
@@ -246,7 +244,7 @@ impl Caller {
                     .with_happened(atoll_base::Happened::Maybe),
             )
         };
-        // The lane answers by the deadline; this is for the case that it does not.
+        // A fallback in case the lane does not respond by the deadline.
         match tokio::time::timeout(timeout * 2, wait).await {
             Ok(answer) => answer,
             Err(_) => failed(Failure::new(

@@ -2,7 +2,7 @@
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
-/// Whether the lanes of a node may work. They may at first.
+/// The pause flag of a node's lanes, initially clear.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     is_paused: Mutex<bool>,
@@ -10,7 +10,7 @@ pub(crate) struct Pause {
 }
 
 impl Pause {
-    /// Lets no lane begin another turn.
+    /// Stops lanes before their next turn.
     pub(crate) fn begin(&self) {
         *self.is_paused.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }

@@ -1,8 +1,8 @@
 //! Routes responses to the callers on this node.
 //!
-//! Every connection and in-process caller is an origin with a bounded queue. A lane hands over one
-//! batch per origin and turn. Who lets the queue fill up is hung up on: to wait would let one slow
-//! reader stop a lane, to drop one answer would be a lie.
+//! Every connection and in-process caller has a bounded queue. A lane pushes one batch per caller
+//! and turn. A caller whose queue is full is disconnected: waiting would let one slow reader stall
+//! a lane, and responses must not be dropped silently.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,7 +12,7 @@ use std::time::Instant;
 use atoll_cluster::{CallerId, ShardResponse};
 use tokio::sync::mpsc;
 
-/// Answers on their way to one origin.
+/// Responses for one caller.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) answers: Vec<ShardResponse>,
@@ -21,13 +21,13 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    /// Answers that leave now.
+    /// Stamps the batch with the current time.
     pub(crate) fn now(answers: Vec<ShardResponse>) -> Self {
         Self { answers, left_at: Instant::now() }
     }
 }
 
-/// The registered origins.
+/// The registered callers.
 #[derive(Debug)]
 pub(crate) struct ResponseRouter {
     queues: RwLock<HashMap<CallerId, mpsc::Sender<Batch>>>,
@@ -35,7 +35,7 @@ pub(crate) struct ResponseRouter {
     batches_max: usize,
 }
 
-/// An origin with both ends of its queue; the gateway puts refusals of its own into it.
+/// A caller with both ends of its queue. The gateway uses the sender for its own rejections.
 pub(crate) struct Attached {
     pub(crate) origin: CallerId,
     pub(crate) sender: mpsc::Sender<Batch>,
@@ -43,12 +43,12 @@ pub(crate) struct Attached {
 }
 
 impl ResponseRouter {
-    /// Origins whose queues hold `batches_max` batches each.
+    /// Each caller's queue holds `batches_max` batches.
     pub(crate) fn new(batches_max: usize) -> Self {
         Self { queues: RwLock::default(), next: AtomicU64::new(1), batches_max }
     }
 
-    /// A new origin.
+    /// Registers a caller.
     pub(crate) fn attach(&self) -> Attached {
         let origin = CallerId(self.next.fetch_add(1, Relaxed));
         let (sender, answers) = mpsc::channel(self.batches_max);
@@ -57,23 +57,23 @@ impl ResponseRouter {
         Attached { origin, sender, answers }
     }
 
-    /// Forgets an origin; false when it was forgotten before.
+    /// Unregisters a caller. Returns whether it was registered.
     pub(crate) fn detach(&self, origin: CallerId) -> bool {
         let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
         queues.remove(&origin).is_some()
     }
 
-    /// How many there are.
+    /// The number of callers.
     pub(crate) fn len(&self) -> usize {
         self.queues.read().unwrap_or_else(PoisonError::into_inner).len()
     }
 
-    /// Forgets all, so that every connection ends.
+    /// Unregisters all callers, which closes their connections.
     pub(crate) fn hang_up(&self) {
         self.queues.write().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Hands a turn's answers to who asked, in order. Returns who did not read and was hung up on.
+    /// Delivers a turn's responses in order. Returns the callers disconnected for a full queue.
     pub(crate) fn route(&self, answers: &mut Vec<ShardResponse>) -> Vec<CallerId> {
         let Some(first) = answers.first().map(|a| a.origin) else { return Vec::new() };
         let mut slow = Vec::new();

@@ -1,5 +1,5 @@
-//! Transactions over several shards that their coordinators abandoned: the leader of any shard that
-//! holds something of one reports it, and its node brings it to its end.
+//! Resolves cross-shard transactions that their coordinators abandoned. The leader of any
+//! participating shard reports such a transaction, and its node settles it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,9 +9,9 @@ use tokio::task::JoinSet;
 
 use super::node_context::NodeContext;
 
-/// Reports that wait. One that finds no space comes again a second later.
+/// Queue capacity. A dropped report is repeated a second later.
 const QUEUE_MAX: usize = 1024;
-/// Transactions that are settled at once.
+/// Transactions settled concurrently.
 const PARALLEL: usize = 16;
 
 /// Reports of lanes.
@@ -26,7 +26,7 @@ impl Reports {
         Self { sender, receiver: Mutex::new(Some(receiver)) }
     }
 
-    /// Takes reports in, as many as there is space for.
+    /// Enqueues reports, dropping those that do not fit.
     pub(super) fn push(&self, found: Vec<Unsettled>) {
         for one in found {
             if self.sender.try_send(one).is_err() {
@@ -37,7 +37,7 @@ impl Reports {
 }
 
 impl NodeContext {
-    /// Settles what is reported, until it is dropped.
+    /// Settles reported transactions until the future is dropped.
     pub(crate) async fn settle_reported(self: Arc<Self>, client: Client) {
         let queue = self.unsettled.receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(mut queue) = queue else { return };

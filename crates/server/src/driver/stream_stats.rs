@@ -13,10 +13,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use super::catalog::CatalogView;
 use super::clock::Clock;
 
-/// Streams that are told of: each adds lines to every scrape.
+/// Limit on reported streams, since each adds lines to every scrape.
 const STREAMS_MAX: usize = 1000;
 
-/// What the lanes said last.
+/// The last report of each lane.
 #[derive(Debug)]
 pub(crate) struct StreamStats {
     lanes: Vec<Mutex<Vec<StreamReport>>>,
@@ -33,7 +33,7 @@ impl StreamStats {
         self.lanes[lane].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in the streams of a lane.
+    /// Stores a lane's report.
     pub(super) fn tell(&self, lane: LaneId, streams: Vec<StreamReport>) {
         *self.lane(usize::from(lane.0)) = streams;
     }

@@ -20,7 +20,7 @@ pub(super) struct LogJob {
 
 impl LogQueue {
     pub(crate) fn new() -> Self {
-        // Lanes bound what they have in flight themselves.
+        // Each lane bounds its own writes in flight.
         Self { mailbox: Mailbox::new(usize::MAX) }
     }
 
@@ -29,7 +29,7 @@ impl LogQueue {
         self.mailbox.push(LogJob { lane, write });
     }
 
-    /// Ends the thread after what waits.
+    /// Makes the thread exit after draining the queue.
     pub(crate) fn close(&self) {
         self.mailbox.close();
     }
@@ -41,7 +41,6 @@ pub(crate) struct MaintenanceQueue {
     pub(super) mailbox: Mailbox<MaintenanceJob>,
 }
 
-/// Something to do in the background.
 #[derive(Debug)]
 pub(super) enum MaintenanceJob {
     Persist { lane: LaneId, request: u64 },
@@ -54,17 +53,17 @@ impl MaintenanceQueue {
         Self { mailbox: Mailbox::new(usize::MAX) }
     }
 
-    /// Answers `Persisted` once everything in the engine survives power loss.
+    /// Sends `Persisted` to the lane once the engine's contents are durable.
     pub(crate) fn persist(&self, lane: LaneId, request: u64) {
         self.mailbox.push(MaintenanceJob::Persist { lane, request });
     }
 
-    /// Deletes a keyspace's data, of which no lane holds a replica.
+    /// Deletes a keyspace's data. No lane may still hold a replica of it.
     pub(crate) fn drop_keyspace(&self, keyspace: KeyspaceId) {
         self.mailbox.push(MaintenanceJob::Drop(keyspace));
     }
 
-    /// Ends the thread after what waits.
+    /// Makes the thread exit after draining the queue.
     pub(crate) fn close(&self) {
         self.mailbox.close();
     }

@@ -1,5 +1,5 @@
-//! Removes what finished jobs left. It goes by what is on the disk and in the catalog, so it also
-//! covers jobs that ended while this node was down.
+//! Removes the leftovers of finished jobs. It scans the disk and the catalog, so it also covers
+//! jobs that ended while this node was down.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -12,7 +12,7 @@ use atoll_cluster::job::{JobId, Jobs, Phase, Task};
 /// How long printed output is kept after it was written or last read.
 const OUTPUT_KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// Keeps what belongs to the jobs `in_use`. What cannot be removed now is left for the next call.
+/// Skips the jobs `in_use`. Failed removals are retried by the next call.
 pub(super) async fn sweep(client: &Client, results: PathBuf, jobs: &Jobs, in_use: BTreeSet<JobId>) {
     for info in client.known_keyspaces() {
         let name = &info.keyspace.name;

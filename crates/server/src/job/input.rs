@@ -23,7 +23,7 @@ pub(super) struct PreparedJob {
     pub(super) limits: JobLimits,
     /// Why this node cannot run one of the map tasks.
     pub(super) obstacle: Option<String>,
-    /// How well it suits each of them.
+    /// How well this node suits each map task.
     fits: Vec<Fit>,
     /// Keeps the history of input keyspaces, also after the client has left.
     _snapshot: Option<Snapshot>,
@@ -181,7 +181,7 @@ async fn hold_history(client: &Client, splits: &[Split]) -> Result<Option<Snapsh
     }
 }
 
-/// The end of a log, for a record.
+/// The tail of a log, truncated to fit in a record.
 pub(super) fn log_text(lines: impl IntoIterator<Item = String>) -> String {
     const BYTES_MAX: usize = 16 << 10;
     let mut text: String = lines.into_iter().flat_map(|line| [line, "\n".to_owned()]).collect();

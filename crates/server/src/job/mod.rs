@@ -36,13 +36,13 @@ use worker::Worker;
 /// The pause after the keyspace of jobs was dropped.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a node does for jobs.
+/// This node's settings for jobs.
 #[derive(Clone, Debug)]
 struct JobLimits {
     slots: usize,
     /// Bytes per slot.
     memory: usize,
-    /// Where results are that go to no shared folder.
+    /// The local folder for results of jobs without a shared folder.
     results: PathBuf,
     /// Folders that jobs may read and write.
     folders: Vec<PathBuf>,
@@ -63,7 +63,7 @@ pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
     let mut catalog = ctx.catalog.readiness();
     loop {
         let has_jobs = |_: &_| ctx.catalog.with(|catalog| catalog.keyspace(KEYSPACE).is_some());
-        // Every change of the catalog wakes its followers.
+        // Every catalog change wakes this wait.
         if catalog.wait_for(has_jobs).await.is_err() {
             return;
         }

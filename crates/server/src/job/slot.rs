@@ -31,7 +31,7 @@ pub(super) struct Slot {
     pub(super) claim: ClaimRecord,
     /// Results of other tasks that this one reads.
     inputs: Vec<ResultLocation>,
-    /// Records that they left out.
+    /// Records that those tasks skipped.
     skipped: Vec<String>,
     cuts: Vec<Bytes>,
     pub(super) progress: Arc<Progress>,
@@ -63,12 +63,12 @@ impl Slot {
         }
     }
 
-    /// Starts the thread. The receiver gets what came of it.
+    /// Starts the thread. The receiver gets the attempt's result.
     pub(super) fn start(self) -> std::io::Result<oneshot::Receiver<Result<DoneRecord, JobError>>> {
         let (sender, receiver) = oneshot::channel();
         let name = format!("job {}/{}", self.job.id, self.task);
         std::thread::Builder::new().name(name).spawn(move || {
-            // Where priorities are not allowed, it runs with the usual one.
+            // If this is not permitted, the attempt runs at normal priority.
             let _ = rustix::process::nice(NICE);
             let result = self.run();
             // No caller waits if the node stops.
@@ -173,7 +173,7 @@ impl Slot {
         }
     }
 
-    /// Gives the output its name. Printed output needs none.
+    /// Renames the output to its final name. Printed output needs none.
     fn publish(&self) -> Result<(), JobError> {
         if let (Some(name), [filled]) = (self.job.record.job.output_keyspace(), &self.inputs[..]) {
             let (jobs, hidden) = (self.client.jobs(), self.job.id.hidden_keyspace(filled.attempt));
@@ -197,7 +197,7 @@ pub(super) fn attempt_file(job: &PreparedJob, task: Task, attempt: u64) -> PathB
     job.folder().join(task.file_name(attempt))
 }
 
-/// Removes what an attempt left whose result is not needed.
+/// Removes the result file of an attempt that is no longer needed.
 pub(super) fn remove_file(job: &PreparedJob, task: Task, claim: ClaimRecord) {
     let _ = fs::remove_file(attempt_file(job, task, claim.attempt));
 }

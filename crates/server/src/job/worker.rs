@@ -22,15 +22,15 @@ use super::slot::{Slot, remove_file};
 
 /// How long the claims of a node outlive it.
 const LEASE_TTL: Duration = Duration::from_secs(3);
-/// How often a node with a free slot looks for slow tasks, while there are jobs.
+/// How often a node with a free slot checks for stragglers, while there are jobs.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// After what time a node looks again whether it sees the files of a job.
+/// How often a node rechecks the files of a blocked job.
 const BLOCKED_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a node leaves a task that failed on it to the others.
+/// Backoff before a node retries a task that failed on it.
 const FAILED_INTERVAL: Duration = Duration::from_millis(400);
-/// How often the leftovers of finished jobs are looked for, besides when one finishes.
+/// Interval of the cleanup, which also runs when a job finishes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// Jobs that a node holds the input of; younger ones wait.
+/// Limit on prepared jobs per node; newer jobs wait.
 const PREPARED_MAX: usize = 100;
 /// The pause between tries while the keyspace is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -66,7 +66,7 @@ pub(super) struct Worker<'a> {
     blocked: BTreeMap<JobId, Instant>,
     /// Until when a task, or all tasks of a job, are left to other nodes.
     backoff: BTreeMap<(JobId, Option<Task>), Instant>,
-    /// When the last sweep was, and the jobs that it spared.
+    /// The time of the last sweep and the jobs that it skipped.
     swept: Option<(Instant, BTreeSet<JobId>)>,
     running: BTreeMap<u64, Running>,
     ended: JoinSet<Ended>,
@@ -131,7 +131,7 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Stops attempts whose result is not needed any more, and forgets jobs that are over.
+    /// Cancels attempts that are no longer needed, and drops finished jobs.
     fn drop_finished(&mut self) {
         let jobs = self.feed.jobs();
         let is_needed = |job: JobId, task| {
@@ -147,7 +147,7 @@ impl<'a> Worker<'a> {
         self.prepared.retain(|id, job| {
             let is_over = !is_open(*id) && !is_running(*id);
             if is_over && matches!(jobs.phase(*id), Some(Phase::Failed | Phase::Cancelled)) {
-                // Other nodes do the same: what is removed is removed.
+                // Other nodes remove the folder too, so errors are expected.
                 let _ = std::fs::remove_dir_all(job.folder());
             }
             !is_over
@@ -174,7 +174,7 @@ impl<'a> Worker<'a> {
         self.feed.jobs().iter().filter(|(_, job)| !job.record.phase.is_final()).map(|(id, _)| id)
     }
 
-    /// Loads new jobs, looks at blocked ones again, and records what keeps this node from them.
+    /// Loads new jobs, rechecks blocked ones, and records why this node cannot run them.
     async fn prepare_jobs(&mut self) -> Result<(), Failure> {
         let is_due = |id: &JobId| match self.blocked.get(id) {
             Some(since) => since.elapsed() >= BLOCKED_INTERVAL,
@@ -238,7 +238,7 @@ impl<'a> Worker<'a> {
             Ok(true) => {}
             Ok(false) => return Ok(false),
             Err(failure) => {
-                // The claim may stand, and nobody would run the task: it ends with the lease.
+                // The claim may have committed with no attempt running. Drop the lease to end it.
                 self.lease = None;
                 return Err(failure);
             }
@@ -259,7 +259,7 @@ impl<'a> Worker<'a> {
         Ok(true)
     }
 
-    /// Commits a result, or notes a failure. Tries until the job no longer needs it.
+    /// Commits a result or records a failure. Retries until the job no longer needs it.
     async fn on_ended(&mut self, attempt: u64, result: Result<DoneRecord, JobError>) {
         let Some(running) = self.running.remove(&attempt) else { return };
         let id = running.job.id;
@@ -280,7 +280,7 @@ impl<'a> Worker<'a> {
             };
             match self.transact(txn).await {
                 Ok(true) => return,
-                // The view was old.
+                // The view was stale.
                 Ok(false) => {}
                 Err(failure) => {
                     tracing::debug!(%failure, job = id.0, "the end of an attempt can't be written");
@@ -322,20 +322,20 @@ impl<'a> Worker<'a> {
         Outcome::Failed(FailRecord { node: self.node, error: error.to_string(), log })
     }
 
-    /// Carries a transaction out and waits until the view has it. False if a compare failed.
+    /// Runs a transaction and waits until the view includes it. False if a comparison failed.
     async fn transact(&mut self, txn: TxnOp) -> Result<bool, Failure> {
         let done = self.keyspace.transact(txn).await?;
         if done.succeeded
             && let Err(failure) = self.feed.reach(done.revision).await
         {
-            // It happened all the same; the next look reads everything.
+            // The transaction committed anyway; the next turn reloads the view.
             tracing::debug!(%failure, "jobs can't be followed");
         }
         Ok(done.succeeded)
     }
 }
 
-/// A number that no other attempt of the cluster has drawn: hashed with random keys.
+/// A random attempt id.
 fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }

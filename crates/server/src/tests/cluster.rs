@@ -134,7 +134,7 @@ async fn a_put_moves_the_histogram_of_every_stage() {
         for config in &cluster.configs {
             sum += observations(&config.http_listen, &format!("stage_{stage}")).await;
         }
-        // One caller, one put at a time: each is a batch of its own everywhere.
+        // The puts are sequential, so each is its own batch in every stage.
         assert!(sum >= before + 20, "{stage} was observed {} times by 20 puts", sum - before);
     }
     drop(client);

@@ -98,7 +98,7 @@ async fn any_node_answers_unary_calls() {
     cluster.stop_all().await;
 }
 
-/// A page ends where its bytes do, and its count may be that of the whole range.
+/// Pages respect the byte limit, and `count_total` counts the whole range.
 async fn pages_and_counts(kv: &mut KvClient<Channel>) {
     let request = pb::RangeRequest { max_bytes: 1, count_total: true, ..all(0) };
     let mut at = request.clone();

@@ -19,7 +19,7 @@ use super::feed::Feed;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 
-/// Subjects whose matches a connection remembers.
+/// Size of a connection's match cache, in subjects.
 const REMEMBERED: usize = 512;
 /// How long a connection is not read when a subscriber's buffer is three quarters full, or full.
 const PAUSE_HIGH: Duration = Duration::from_millis(2);
@@ -34,14 +34,14 @@ pub(crate) struct SubjectConnection {
     published: u64,
 }
 
-/// The matches of recent subjects, each in the place that its hash gives it.
+/// A direct-mapped cache of the matches of recent subjects.
 struct Found {
     hasher: RandomState,
     places: Vec<Option<Place>>,
 }
 
 struct Place {
-    /// Of the table in which they were found.
+    /// The table version at the time of the lookup.
     version: u64,
     subject: Box<str>,
     targets: Arc<Targets>,
@@ -53,12 +53,12 @@ struct Targets {
     feeds: Vec<Arc<Feed>>,
 }
 
-/// Where messages of the present batch went.
+/// The recipients of the current batch.
 #[derive(Default)]
 struct Outgoing {
     peers: Vec<(NodeId, Arc<Outbox>)>,
     peers_version: Option<u64>,
-    /// Whose subscriptions get no messages of this connection.
+    /// A subscriber that receives no messages from this connection.
     muted: Option<Arc<dyn Subscriber>>,
     subscribers_due: Vec<Arc<dyn Subscriber>>,
     peers_due: Vec<Arc<Outbox>>,
@@ -81,7 +81,7 @@ impl SubjectConnection {
         self.outgoing.muted = subscriber;
     }
 
-    /// Adds a subscription. `name` is what `subscriber` knows it by.
+    /// Adds a subscription. `name` is the subscriber's id for it.
     pub(crate) fn subscribe(
         &mut self,
         pattern: Pattern,
@@ -99,9 +99,9 @@ impl SubjectConnection {
         self.subjects.unsubscribe(ids, &mut self.outgoing.peers_due);
     }
 
-    /// Publishes a message of this connection. Returns how many subscriptions, peers and streams
-    /// take it; none take one to an invalid subject. Call [`Self::end_batch`] soon.
-    /// `may_store` checks the publisher's permission for a stream.
+    /// Publishes a message. Returns how many subscriptions, peers and streams accept it: zero for
+    /// an invalid subject. Call [`Self::end_batch`] soon. `may_store` checks the publisher's
+    /// permission for a stream.
     pub(crate) fn publish(
         &mut self,
         message: &Message<'_>,
@@ -127,8 +127,8 @@ impl SubjectConnection {
         self.outgoing.full_feed.is_some()
     }
 
-    /// Counts what became of a message for a stream, and responds if there is a reply subject. No
-    /// stream takes the response.
+    /// Counts the result of a stream append, and responds if there is a reply subject. The response
+    /// is never stored in a stream.
     pub(super) fn report_stored(
         &mut self,
         feed: &Feed,
@@ -146,7 +146,7 @@ impl SubjectConnection {
         self.unsubscribe_ended();
     }
 
-    /// Hands on a message that came from a peer.
+    /// Delivers a peer's message to local subscriptions.
     pub(super) fn deliver_from_peer(&mut self, message: &Message<'_>, queues: &[String]) {
         let Some(matches) = self.matches(message.subject) else { return };
         let queues = queues.iter().map(String::as_str);
@@ -155,7 +155,7 @@ impl SubjectConnection {
         self.unsubscribe_ended();
     }
 
-    /// Gives a message to the subscription of `subscriber` that matches, and to no other.
+    /// Delivers a message only to a matching subscription of `subscriber`.
     pub(crate) fn respond(&mut self, subscriber: &Arc<dyn Subscriber>, message: &Message<'_>) {
         let Some(matches) = self.matches(message.subject) else { return };
         let mut own =
@@ -212,14 +212,13 @@ impl SubjectConnection {
         }
     }
 
-    /// `subscriber` has something in its buffer that is to be flushed with the batch.
+    /// Schedules a flush of `subscriber` at the end of the batch.
     pub(crate) fn flush_due(&mut self, subscriber: &Arc<dyn Subscriber>) {
         self.outgoing.subscribers_due.push(subscriber.clone());
     }
 
-    /// Writes what the messages since the last call left in buffers. Ready when the connection may
-    /// be read again: after a pause when a subscriber reads too slowly, and only when peers have
-    /// space in their buffers, which drop nothing (SUBJECT-6).
+    /// Flushes the batch and applies backpressure: pauses if a subscriber is slow, and waits for
+    /// space in the peers' buffers, which never drop messages (SUBJECT-6).
     pub(crate) async fn end_batch(&mut self) {
         let pause = match self.flush() {
             Fill::Low => None,
@@ -237,7 +236,7 @@ impl SubjectConnection {
         }
     }
 
-    /// Writes all buffers; the fill of the fullest subscriber's.
+    /// Flushes all buffers. Returns the highest fill level of a subscriber.
     fn flush(&mut self) -> Fill {
         let Counters { published, delivered, lost, .. } = &self.subjects.counters;
         let counts = [
@@ -255,7 +254,7 @@ impl SubjectConnection {
 }
 
 impl Drop for SubjectConnection {
-    /// Others may rely on buffers being flushed by this one.
+    /// Other connections may rely on this one to flush shared buffers.
     fn drop(&mut self) {
         self.flush();
     }

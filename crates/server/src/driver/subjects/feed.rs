@@ -18,13 +18,13 @@ use tokio::task::JoinSet;
 
 use super::{SubjectConnection, Subjects};
 
-/// Publishers are not read while so many bytes wait for their stream.
+/// Reading from publishers pauses at this many queued bytes for their stream.
 const QUEUE_BYTES_HIGH: u64 = 4 << 20;
-/// Messages are refused while so many bytes wait for all streams.
+/// Messages are rejected at this many queued bytes for all streams.
 const NODE_BYTES_MAX: u64 = 256 << 20;
-/// What a queued message takes besides its content.
+/// Bytes counted per queued message, in addition to its content.
 const MESSAGE_OVERHEAD: u64 = 256;
-/// The header with the id against duplicates.
+/// The header with the deduplication id.
 const ID_HEADER: &str = "Nats-Msg-Id";
 
 /// The streams that have subjects.
@@ -43,7 +43,7 @@ struct Table {
     new: Vec<Arc<Feed>>,
 }
 
-/// The messages on their way to one stream.
+/// The message queue of one stream.
 #[derive(Default)]
 pub(super) struct Feed {
     pub(super) name: StreamName,
@@ -161,7 +161,7 @@ impl Feed {
         }
     }
 
-    /// What fits into one publish; `None` when no message will come any more.
+    /// Dequeues a batch for one publish; `None` once the queue is closed and empty.
     fn take(&self) -> Option<(Vec<NewMessage>, Vec<String>)> {
         let mut queue = lock(&self.queue);
         if queue.is_closed && queue.messages.is_empty() {
@@ -169,7 +169,7 @@ impl Feed {
         }
         let (mut count, mut bytes) = (0, 0);
         for queued in queue.messages.iter().take(MESSAGES_PER_PUBLISH_MAX as usize) {
-            // One that is too large goes alone, and is refused alone.
+            // An oversized message is sent alone, so that its rejection affects no others.
             if count > 0 && bytes + size(queued) > PUBLISH_BYTES_MAX {
                 break;
             }

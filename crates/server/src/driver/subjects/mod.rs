@@ -7,9 +7,9 @@
 //!                       '--end_batch: writes every buffer that got something
 //! ```
 //!
-//! Rules are those of [`atoll_cluster::subjects`]; here are locks, buffers and connections. Changes
-//! of the table are made, and peers told of them, under its lock, so that all peers hear of them in
-//! their order.
+//! [`atoll_cluster::subjects`] has the routing logic; this module adds locks, buffers and
+//! connections. Table changes are made and queued for peers under the table's lock, so all peers
+//! receive them in order.
 
 mod connection;
 mod feed;
@@ -37,21 +37,21 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interests in one frame.
 const INTERESTS_PER_FRAME: usize = 1000;
 
-/// The publish-subscribe of one node.
+/// The publish-subscribe state of one node.
 #[derive(Default)]
 pub(crate) struct Subjects {
     table: RwLock<Table<Arc<Subscription>>>,
-    /// Grows whenever the table or the peers change: what was found before is then looked up again.
+    /// Incremented when the table or the peers change, to invalidate cached matches.
     version: AtomicU64,
     peers: RwLock<Vec<(NodeId, Arc<Outbox>)>>,
     buffered: Arc<Buffered>,
-    /// Notified when a peer has confirmed something or is down.
+    /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
     pub(crate) counters: Counters,
 }
 
-/// What happened to messages.
+/// Message counters.
 #[derive(Default)]
 pub(crate) struct Counters {
     /// Published by clients of this node.
@@ -60,7 +60,7 @@ pub(crate) struct Counters {
     pub(crate) delivered: AtomicU64,
     /// Deliveries that a slow subscriber missed.
     pub(crate) lost: AtomicU64,
-    /// Messages that a stream took.
+    /// Messages stored in a stream.
     pub(crate) stored: AtomicU64,
     /// Messages that a stream refused or did not confirm.
     pub(crate) store_failures: AtomicU64,
@@ -149,14 +149,13 @@ impl Subjects {
         }
     }
 
-    /// The number that [`Self::confirmed`] has to be given so that it waits for all subscriptions
-    /// that exist now.
+    /// The argument for [`Self::confirmed`] that covers all current subscriptions.
     pub(crate) fn last_change(&self) -> u64 {
         self.read().changes()
     }
 
-    /// Ready when every peer that can be reached knows the subscriptions up to `change`, or after a
-    /// second. Cancel safe: yes.
+    /// Waits until every reachable peer has confirmed the subscriptions up to `change`, for at most
+    /// a second. Cancel safe: yes.
     pub(crate) async fn confirmed(&self, change: u64) {
         let all = async {
             loop {
@@ -174,7 +173,7 @@ impl Subjects {
         }
     }
 
-    /// A peer can, or can no longer, be talked with.
+    /// Records whether a peer is reachable.
     pub(crate) fn peer_alive(&self, peer: NodeId, is_alive: bool) {
         self.write().peer_alive(peer, is_alive);
         self.confirmed.notify_waiters();

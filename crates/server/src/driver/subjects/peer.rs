@@ -14,7 +14,7 @@ use atoll_wire::subjects::write_frame;
 
 use super::{INTERESTS_PER_FRAME, SubjectConnection, Subjects, encode_interest};
 
-/// The publish-subscribe of this node, as its links need it.
+/// Connects this node's publish-subscribe state to its peer links.
 pub(crate) struct SubjectLinks(pub(crate) Arc<Subjects>);
 
 impl SubjectSink for SubjectLinks {

@@ -12,8 +12,8 @@ pub(crate) trait Subscriber: Send + Sync + 'static {
     fn deliver(&self, name: &str, message: &Message<'_>) -> Appended;
     /// Writes the buffer.
     fn flush(&self) -> Fill;
-    /// Messages of this subscription were lost: so many for which there was no space, or an unknown
-    /// number because the connection to a peer broke.
+    /// Reports lost messages: `count` dropped at a full buffer, or an unknown number after a peer
+    /// connection broke.
     fn lost(&self, name: &str, count: Option<u64>);
 }
 
@@ -23,13 +23,13 @@ pub(crate) struct Subscription {
     subscriber: Arc<dyn Subscriber>,
     name: Box<str>,
     delivered: AtomicU64,
-    /// It ends after so many messages.
+    /// The subscription ends after this many messages.
     messages_max: AtomicU64,
 }
 
-/// What became of a message for a subscription.
+/// The result of a delivery.
 pub(super) enum Delivered {
-    /// It is in the buffer. The buffer is to be flushed, if so; the subscription ends, if so.
+    /// Buffered. `is_last`: the subscription has reached its message limit.
     Taken { flush_due: bool, is_last: bool },
     /// The subscription, or its connection, has ended.
     Ended,
@@ -48,7 +48,6 @@ impl Subscription {
         }
     }
 
-    /// Its number in the table.
     pub(crate) fn id(&self) -> SubscriptionId {
         self.id
     }
@@ -57,18 +56,18 @@ impl Subscription {
         &self.subscriber
     }
 
-    /// Whether `subscriber` reads it.
+    /// Whether it belongs to `subscriber`.
     pub(super) fn is_of(&self, subscriber: &Arc<dyn Subscriber>) -> bool {
         Arc::ptr_eq(&self.subscriber, subscriber)
     }
 
-    /// Ends it after so many messages, counted from its beginning. Returns whether that is now.
+    /// Limits the total number of messages. Returns whether the limit is already reached.
     pub(crate) fn end_after(&self, messages: u64) -> bool {
         self.messages_max.store(messages, Relaxed);
         self.has_ended()
     }
 
-    /// Whether it takes no more messages.
+    /// Whether the message limit is reached.
     pub(crate) fn has_ended(&self) -> bool {
         self.delivered.load(Relaxed) >= self.messages_max.load(Relaxed)
     }

@@ -1,16 +1,16 @@
-//! Ending the process, when going on would be worse (FATAL-1, FATAL-2).
+//! Aborts the process on fatal errors (FATAL-1, FATAL-2).
 
 use std::io::{self, Write};
 
-/// Ends the process, saying why on standard error even where logs go elsewhere. Not by `eprintln!`:
-/// what a test prints is kept back, and would go with the process.
+/// Logs the reason, writes it to standard error and aborts. Avoids `eprintln!`, whose output the
+/// test harness captures and would lose on abort.
 pub(crate) fn abort(why: &str) -> ! {
     tracing::error!("{why}");
     let _ = writeln!(io::stderr(), "atoll: {why}");
     std::process::abort();
 }
 
-/// Aborts when dropped by a panic: a thread that others wait for must not just vanish (FATAL-2).
+/// Aborts when dropped during a panic, since other threads would wait forever (FATAL-2).
 pub(super) struct AbortOnPanic(pub(super) &'static str);
 
 impl Drop for AbortOnPanic {

@@ -13,7 +13,7 @@ use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 
-/// Starts to turn `lane` until its queue is closed and empty.
+/// Starts a thread that runs `lane` until its queue is closed and empty.
 pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("lane-{}-{id}", ctx.node);
     let turner = LaneRunner { lane, id, ctx, inputs: Vec::new(), output: Output::default() };
@@ -41,17 +41,17 @@ impl LaneRunner {
         }
     }
 
-    /// How long the lane may be left alone.
+    /// The time until the lane's next deadline.
     fn patience(&self) -> Option<Duration> {
         self.lane.next_deadline().map(|at| self.ctx.clock.until(at))
     }
 
-    /// One turn with what was taken.
+    /// Runs one turn on the dequeued inputs.
     fn turn(&mut self, taken: Taken) -> Then {
         let _guard = AbortOnPanic("a lane");
         let Self { lane, id, ctx, inputs, output } = self;
         if ctx.raft_counts.is_asked(*id) {
-            // First: a caller that waits, waits for the counters.
+            // The Raft counters go last, because they wake the waiting scrape.
             ctx.stream_stats.tell(*id, lane.streams());
             ctx.replica_stats.report(*id, &lane.statuses());
             ctx.raft_counts.tell(*id, lane.counters());
@@ -84,8 +84,8 @@ enum Then {
     End,
 }
 
-/// Does what a turn wants done, in the order that `Output` asks for. Answers go first: sending
-/// takes this thread longer, and beside answers there is seldom more to send than news of a commit.
+/// Processes a turn's outputs in the order that `Output` requires. Responses go first: sending to
+/// peers is slower, and a turn with responses rarely sends more than a commit index.
 fn carry_out(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
     if !output.answers.is_empty() {
         ctx.metrics.responses.inc_by(output.answers.len() as u64);
@@ -125,6 +125,6 @@ fn carry_out(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
     if let Some(request) = output.persist.take() {
         ctx.maintenance.persist(lane, request);
     }
-    // What the log may forget stands in the lane's writes too; the log acts on those.
+    // The lane's log writes carry the same releases, and the log acts on those.
     output.release.clear();
 }

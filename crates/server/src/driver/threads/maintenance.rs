@@ -13,7 +13,7 @@ use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::work::MaintenanceJob;
 
-/// How often the free space is looked at.
+/// Interval of the free-space check.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// Starts the thread; it persists a last time when its queue is closed.
@@ -70,7 +70,7 @@ impl Maintenance {
         }
     }
 
-    /// True once it is done; false when this process is about to stop without it.
+    /// Persists the engine, with retries. Returns false if the node stops first.
     fn persist(&self) -> bool {
         let mut told = false;
         loop {

@@ -6,7 +6,6 @@ use std::thread::JoinHandle;
 pub(crate) struct Running(JoinHandle<()>);
 
 impl Running {
-    /// Starts it.
     pub(super) fn start(
         name: String,
         work: impl FnOnce() + Send + 'static,
@@ -14,7 +13,7 @@ impl Running {
         Ok(Self(std::thread::Builder::new().name(name).spawn(work)?))
     }
 
-    /// Ready when it has ended. A panic aborts the process before anybody could see it here.
+    /// Waits for the thread to exit. A panic aborts the process, so it is never observed here.
     pub(crate) async fn ended(self) {
         let _ = tokio::task::spawn_blocking(move || drop(self.0.join())).await;
     }

@@ -1,4 +1,4 @@
-//! The log's thread: one write and one fsync for whatever all lanes left meanwhile.
+//! The log thread: group commit, with one write and one fsync for the batches of all lanes.
 //!
 //! # Invariants
 //!
@@ -17,7 +17,7 @@ use crate::driver::node_context::NodeContext;
 use crate::driver::timed_disk::SyncTime;
 use worker::Worker;
 
-/// Starts to write until the queue is closed and empty.
+/// Starts the thread, which runs until the queue is closed and empty.
 pub(crate) fn start(
     writer: LogWriter,
     syncing: SyncTime,

@@ -22,10 +22,10 @@ const SHARD: ShardId = ShardId(7);
 const LANE: LaneId = LaneId(0);
 const LONG: Duration = Duration::from_secs(60);
 
-/// What goes wrong with a disk.
+/// Injected disk faults.
 #[derive(Default)]
 struct Faults {
-    /// So many writes find no space.
+    /// The number of writes that will fail with a full disk.
     writes_without_room: AtomicU64,
 }
 
@@ -118,7 +118,7 @@ fn open(disk: FaultyDisk) -> (LogWriter, u64) {
     (writer, last)
 }
 
-/// What a node's threads share, without the node.
+/// A context without a running node.
 fn ctx_in(folder: &Path) -> Arc<NodeContext> {
     let command = config::matches_of(clap::Command::new("t").no_binary_name(true));
     let data = format!("--data={}", folder.display());
@@ -138,7 +138,7 @@ impl Log {
         Self { disk, faults, ctx, running, last: 0, inbox: Vec::new(), _folder: folder }
     }
 
-    /// Hands the next write to the log, as a lane does.
+    /// Enqueues the next write, as a lane does.
     fn push(&mut self, bytes: usize) {
         self.last += 1;
         let entry = Entry {
@@ -152,7 +152,7 @@ impl Log {
         self.ctx.log.write(LANE, LogWrite { ticket, batch, ..LogWrite::default() });
     }
 
-    /// Waits until the last write is durable; everything before it must be told before it.
+    /// Waits until the last write is durable, and checks that writes are reported in order.
     fn written(&mut self) {
         let mailbox = self.ctx.lanes.mailbox(LANE);
         let (mut told, until) = (0, Instant::now() + LONG);

@@ -17,13 +17,13 @@ use crate::driver::threads::abort::{AbortOnPanic, abort};
 use crate::driver::timed_disk::SyncTime;
 use crate::driver::work::LogJob;
 
-/// After so long without writes the log does what is better done when nothing waits.
+/// Idle time before log maintenance runs.
 const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// How long until a write that found the disk full is tried again.
+/// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 
-/// Owns the log and is the only one that takes from its queue.
+/// Owns the log and consumes its queue.
 pub(super) struct Worker {
     ctx: Arc<NodeContext>,
     writer: LogWriter,
@@ -43,7 +43,7 @@ struct Group {
 }
 
 impl Group {
-    /// All that was taken.
+    /// Drains `jobs` into one group.
     fn of(jobs: &mut Vec<LogJob>) -> Self {
         let mut group = Self::default();
         for job in jobs.drain(..) {
@@ -58,7 +58,7 @@ impl Group {
     }
 }
 
-/// A write that found the disk full; nothing of it happened.
+/// A group that was not written because the disk is full.
 struct Full(Group);
 
 impl Worker {
@@ -84,7 +84,7 @@ impl Worker {
         }
     }
 
-    /// Writes until it is durable, and tells. A full disk is waited for.
+    /// Commits a group, retrying while the disk is full.
     fn commit(&mut self, mut group: Group) {
         while let Err(Full(unwritten)) = self.try_commit(group) {
             group = unwritten;
@@ -93,8 +93,8 @@ impl Worker {
         }
     }
 
-    /// Writes until it is durable, and tells. Errors but a full disk end the process, since what the
-    /// disk holds is unknown then.
+    /// Writes and syncs a group, then notifies lanes and peers. Any error except a full disk aborts
+    /// the process, since the disk's contents are then unknown.
     fn try_commit(&mut self, group: Group) -> Result<(), Full> {
         self.ctx.check_disk_space();
         self.syncing.take();
@@ -135,7 +135,7 @@ impl Worker {
         }
     }
 
-    /// Tells lanes, once, that the disk is full or that there is space again.
+    /// Notifies the lanes if the disk-full state changed.
     fn full(&mut self, error: Option<&LogError>) {
         if self.is_full == error.is_some() {
             return;
@@ -150,7 +150,7 @@ impl Worker {
         self.ctx.pressure.set(Observer::Log, failure, &self.ctx.lanes);
     }
 
-    /// Gives each write back to its lane, with the places of its own entries.
+    /// Reports each completed write to its lane, with the locations of its entries.
     fn tell(&self, group: Group, entries: Vec<WrittenEntry>) {
         let mut entries = entries.into_iter();
         for ((lane, ticket), batch) in group.lanes.into_iter().zip(group.tickets).zip(group.batches)
@@ -161,7 +161,7 @@ impl Worker {
         }
     }
 
-    /// Does what is better done when nothing waits.
+    /// Runs idle-time work, such as preallocating segments.
     fn maintain(&mut self) {
         self.wrote = false;
         match self.writer.maintain() {
