@@ -34,20 +34,20 @@ pub(crate) struct BalanceArgs {
     /// Spread the keyspace over this many shards; 0: split by size and load only
     #[arg(long, requires = "keyspace")]
     shards: Option<u32>,
-    /// Also balance the shards whose members or leader were chosen by command
+    /// Unpin shards whose members or leader were set manually, so that they are balanced again
     #[arg(long)]
     unpin: bool,
 }
 
 #[derive(Args)]
 struct Limits {
-    /// Split shards with more keys and values than this, as in 512MiB
+    /// Split shards larger than this, for example 512MiB
     #[arg(long, value_parser = bytes, value_name = "SIZE")]
     split_size: Option<u64>,
     /// Split shards with more requests per second than this
     #[arg(long, value_name = "RATE")]
     split_load: Option<u64>,
-    /// How long that load must last, as in 30s
+    /// Time that a shard must exceed --split-load before it splits, for example 30s
     #[arg(long, value_parser = duration, value_name = "TIME")]
     split_after: Option<Duration>,
     /// Merge shards that were small and idle for this long
@@ -70,7 +70,7 @@ pub(crate) struct DrainArgs {
     /// Seconds to wait; the drain continues afterwards. 0 only starts it [default: until done]
     #[arg(long, value_name = "SECONDS", conflicts_with = "cancel")]
     wait: Option<u64>,
-    /// Stop the drain and let the node get replicas again
+    /// Cancel the drain and allow new replicas on the node
     #[arg(long)]
     cancel: bool,
 }

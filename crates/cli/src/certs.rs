@@ -1,4 +1,4 @@
-//! `certs`: an authority of the cluster's own, and certificates that it signs.
+//! `certs`: creates a certificate authority (CA) for the cluster and issues certificates.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,9 +16,9 @@ use rcgen::{
 use super::exit::{Ended, Problem};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long the authority is valid.
+/// Validity of the CA certificate.
 const AUTHORITY_DAYS: u32 = 3650;
-/// How long the certificates that it signs are valid.
+/// Validity of node and user certificates.
 const VALID_DAYS: u32 = 825;
 const AUTHORITY_NAME: &str = "Atoll cluster authority";
 
@@ -31,23 +31,23 @@ pub struct CertsArgs {
 
 #[derive(Subcommand)]
 enum CertsCommand {
-    /// Create certificates, or renew them: one folder for each node and user, signed by ca.crt
+    /// Create or renew certificates, in one folder per node and user
     ///
-    /// The first call makes the authority, ca.crt and ca.key. Later calls use it again. Copy each
-    /// node's folder to that node and start it with --tls-dir; keep ca.key elsewhere.
+    /// The first run creates a certificate authority (ca.crt, ca.key), and later runs reuse it.
+    /// Copy each node's folder to that node and pass it as --tls-dir. Keep ca.key off the nodes.
     Create {
-        /// Where the certificates are kept
+        /// Output folder
         folder: PathBuf,
-        /// A node, by the name or address at which clients reach it; may be repeated
+        /// Host name or IP address of a node, as used by clients; may be repeated
         #[arg(long = "node", value_name = "HOST")]
         nodes: Vec<String>,
-        /// A user of the cluster; may be repeated
+        /// User to issue a client certificate for; may be repeated
         #[arg(long = "user", value_name = "NAME")]
         users: Vec<String>,
     },
 }
 
-/// Who a certificate is for.
+/// The subject of a certificate.
 #[derive(Clone, Copy)]
 enum Owner<'a> {
     Node(&'a str),
@@ -85,7 +85,7 @@ impl Owner<'_> {
         }
     }
 
-    /// The name becomes that of a folder.
+    /// Checks that the name is safe to use as a folder name.
     fn check(&self) -> Result<(), Problem> {
         let name = self.name();
         let fits = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
@@ -117,7 +117,7 @@ impl Owner<'_> {
     }
 }
 
-/// Names the owner, and makes the certificate valid from yesterday on: clocks differ.
+/// Sets the common name and the validity, backdated by a day to tolerate clock skew.
 fn valid_for(mut params: CertificateParams, name: &str, days: u32) -> CertificateParams {
     let now = SystemTime::now();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -127,14 +127,14 @@ fn valid_for(mut params: CertificateParams, name: &str, days: u32) -> Certificat
     params
 }
 
-/// Who signs.
+/// The certificate authority.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
 impl Authority {
-    /// The authority of a folder, made if there is none.
+    /// Loads the CA from `folder`, or creates one.
     fn open(folder: &Path) -> Result<Self, Problem> {
         let (certificate_path, key_path) = (folder.join("ca.crt"), folder.join("ca.key"));
         let mut params = valid_for(CertificateParams::default(), AUTHORITY_NAME, AUTHORITY_DAYS);
@@ -161,7 +161,7 @@ impl Authority {
         Ok(Self { issuer: Issuer::new(params, key), certificate })
     }
 
-    /// Writes a folder for `owner` and tells until when its certificate is valid.
+    /// Writes the certificate folder of `owner` and returns the expiry date.
     fn sign(&self, folder: &Path, owner: Owner<'_>) -> Result<String, Problem> {
         let what = format!("creation of a certificate for {}", owner.name());
         let failed = |error: rcgen::Error| Problem::local(&what, &error);
@@ -178,7 +178,7 @@ impl Authority {
     }
 }
 
-/// Replaces a file as a whole.
+/// Replaces a file atomically.
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), Problem> {
     let new = path.with_extension("new");
     let written = || {

@@ -25,7 +25,7 @@ enum ClusterCommand {
     Status {
         #[command(flatten)]
         connect: ConnectArgs,
-        /// Add peer addresses and commit indexes
+        /// Also show peer addresses and commit indexes
         #[arg(long)]
         wide: bool,
     },
@@ -35,41 +35,40 @@ enum ClusterCommand {
     Drain(DrainArgs),
     /// Show the moves, splits and merges in progress
     Moves(MovesArgs),
-    /// Let the cluster use what is new in the build that all its nodes have; there is no way back to
-    /// older builds afterwards
+    /// Finalize an upgrade once all nodes run the new version; this cannot be undone
     Upgrade {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Transfer a shard's leadership to another voter and prefer that one from then on
+    /// Transfer a shard's leadership to another voter and make it the preferred leader
     TransferLeader {
         #[command(flatten)]
         connect: ConnectArgs,
-        /// The shard
+        /// Shard id
         #[arg(long)]
         shard: u64,
-        /// New leader
+        /// Node id of the new leader
         #[arg(long, value_name = "NODE")]
         to: u64,
     },
-    /// Add replicas of all shards, or of one, to a node that joined
+    /// Add a joined node as a member of all shards, or of one
     Add {
         #[command(flatten)]
         change: ChangeArgs,
-        /// Add it as a learner, which receives data and does not vote
+        /// Add the node as a learner, which receives data but does not vote
         #[arg(long, conflicts_with = "witness")]
         learner: bool,
-        /// Add it as a witness, which votes and holds no data
+        /// Add the node as a witness, which votes but stores no data
         #[arg(long)]
         witness: bool,
     },
-    /// Make a learner a voter
+    /// Promote a learner to voter
     Promote(ChangeArgs),
     /// Remove a node from the cluster, or from one shard
     Remove(ChangeArgs),
 }
 
-/// Whose membership changes, and how.
+/// Arguments of a membership change.
 #[derive(Args)]
 struct ChangeArgs {
     #[command(flatten)]
@@ -136,7 +135,7 @@ enum Change {
 }
 
 impl ChangeArgs {
-    /// Each step is a line on standard error; the members that came of it go to standard output.
+    /// Prints each step to standard error and the resulting members to standard output.
     async fn carry_out(self, change: Change) -> Result<(), Problem> {
         let client = self.connect.client().await?;
         let mut told = None;

@@ -113,7 +113,7 @@ fn fit(mut table: Table, width: Width, optional: usize) -> Table {
     table
 }
 
-/// What is too long or too rare for a column.
+/// Notes printed below the node table, for details too long or too rare for a column.
 fn notes(status: &ClusterStatus, catalog: &Catalog) -> Vec<String> {
     let (mut notes, mut zones) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
     for node in &status.nodes {
@@ -154,14 +154,14 @@ fn wrap(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Bytes for people.
+/// Formats a size with a binary unit.
 pub(crate) fn size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let unit = (0..units.len() - 1).find(|u| bytes >> (10 * u) < 1024).unwrap_or(units.len() - 1);
     format!("{} {}", bytes >> (10 * unit), units[unit])
 }
 
-/// A time for people: its two largest units.
+/// Formats a duration with its two largest units.
 pub(crate) fn age(time: Duration) -> String {
     let seconds = time.as_secs();
     let parts = [(seconds / 86_400, "d"), (seconds / 3600 % 24, "h"), (seconds / 60 % 60, "m")];

@@ -13,7 +13,7 @@ use super::exit::{Ended, Problem};
 use super::output::{Format, Printer, note, say};
 use super::text::TextArgs;
 
-/// The flags of all these commands.
+/// Flags shared by `counter` and `set`.
 #[derive(Args)]
 struct Flags {
     #[command(flatten)]
@@ -39,7 +39,7 @@ enum CounterCommand {
         flags: Flags,
         /// Counter name
         key: OsString,
-        /// Amount, which may be negative
+        /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         amount: i64,
     },
@@ -50,7 +50,7 @@ enum CounterCommand {
         /// Counter name
         key: OsString,
     },
-    /// List the counters that are not zero
+    /// List non-zero counters
     List {
         #[command(flatten)]
         flags: Flags,
@@ -94,7 +94,7 @@ struct ElementArgs {
     flags: Flags,
     /// Set name
     key: OsString,
-    /// Element
+    /// Element to insert or remove
     #[arg(allow_negative_numbers = true)]
     element: OsString,
 }

@@ -4,15 +4,15 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 
 use super::exit::Problem;
 
-/// Whether there is somebody to ask.
+/// Whether an interactive prompt is possible.
 pub(crate) fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Asks on the terminal whether to do `what`.
+/// Prompts for confirmation of `what`.
 ///
 /// # Errors
-/// When the answer is anything but yes.
+/// Fails unless the user enters `y` or `yes`.
 pub(crate) fn confirm(what: &str) -> Result<(), Problem> {
     let failed = |e: io::Error| Problem::local("the question on the terminal", &e);
     let mut screen = io::stderr();

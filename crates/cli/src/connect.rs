@@ -1,4 +1,4 @@
-//! The flags that every client command has.
+//! Connection flags shared by all client commands.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -14,17 +14,17 @@ use super::output::Format;
 use super::password;
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
-/// How long one call may take, unless the user says so.
+/// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to look for a node that answers, unless the user says how long a call may take.
+/// Time to search for a reachable node when `--timeout` is not set.
 const SILENCE_MAX: Duration = Duration::from_millis(1200);
-/// How long one attempt to connect may take. With the limit above, below two seconds in all.
+/// Timeout of one connection attempt, chosen so that the search fails within two seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1600);
 
-/// Where the cluster is.
+/// Endpoints, credentials and timeout.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EndpointArgs {
-    /// Nodes to connect to, separated by commas; default: the current context, or 127.0.0.1:7400
+    /// Comma-separated node addresses [default: the current context, or 127.0.0.1:7400]
     #[arg(long, env = "ATOLL_ENDPOINTS", value_delimiter = ',', value_name = "HOST:PORT")]
     endpoints: Vec<String>,
     /// Use the connection settings of this context
@@ -39,21 +39,21 @@ pub(crate) struct EndpointArgs {
     /// Read the user's password from a file instead of prompting for it
     #[arg(long, env = "ATOLL_PASSWORD_FILE", value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// Connect with all rights, by a node's --tls-dir or, without TLS, through the peer ports
+    /// Authenticate as a node, with full access; needs a node's --tls-dir or, without TLS, access
+    /// to the peer ports
     #[arg(long, hide_short_help = true)]
     as_node: bool,
-    /// How long one call may take, retries included, in seconds; without this 10, and less than 2
-    /// to find that no node answers
+    /// Request timeout, including retries [default: 10, or 2 if no node is reachable]
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<f64>,
 }
 
-/// Where the cluster is and how to answer.
+/// Connection flags and output format.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ConnectArgs {
     #[command(flatten)]
     endpoints: EndpointArgs,
-    /// For people or for programs
+    /// Output format
     #[arg(long, short = 'o', value_enum, default_value_t = Format::Table)]
     pub(crate) output: Format,
 }
@@ -67,7 +67,7 @@ impl ConnectArgs {
         self.endpoints.client_with(options).await
     }
 
-    /// What a command that this one starts needs to find the same cluster.
+    /// Environment variables that connect a child process to the same cluster.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
         let Context { endpoints, tls_dir, user, password_file } =
             self.endpoints.resolve().unwrap_or_default();
@@ -152,7 +152,7 @@ impl EndpointArgs {
     }
 }
 
-/// Refuses etcdctl's form `NAME:PASSWORD` without repeating it.
+/// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.
 pub(crate) fn check_user_name(name: &str) -> Result<(), Problem> {
     if name.contains(':') {
         let text = "a user name has no colon: passwords are read from a prompt or a file";
@@ -172,7 +172,7 @@ fn password_of(user: &str, file: Option<PathBuf>) -> Result<Secret, Problem> {
     Ok(PASSWORD.get_or_init(|| read).clone())
 }
 
-/// A failure to connect, with what the user can do about it.
+/// Adds a hint to a connection error.
 fn explain(failure: Failure) -> Problem {
     match failure.code {
         Code::InvalidArgument => Problem::usage(format!("--endpoints: {}", failure.message)),
@@ -188,7 +188,7 @@ fn explain(failure: Failure) -> Problem {
 pub(crate) struct DataArgs {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-    /// Keyspace
+    /// Keyspace to use
     #[arg(long, short = 'k', env = "ATOLL_KEYSPACE", default_value = "default")]
     pub(crate) keyspace: String,
 }
@@ -202,7 +202,7 @@ impl DataArgs {
         self.connect.output
     }
 
-    /// What a command that this one starts needs to work on the same data.
+    /// Environment variables that select the same cluster and keyspace in a child process.
     pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
         let keyspace = ("ATOLL_KEYSPACE", self.keyspace.clone());
         self.connect.variables().chain([keyspace])

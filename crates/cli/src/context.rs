@@ -27,12 +27,12 @@ enum ContextCommand {
         #[command(flatten)]
         context: Context,
     },
-    /// Set the context of commands that have neither --context nor --endpoints
+    /// Set the current context, used when neither --context nor --endpoints is given
     Use {
         /// Name of the context
         #[arg(required_unless_present = "none")]
         name: Option<String>,
-        /// Use no context
+        /// Unset the current context
         #[arg(long, conflicts_with = "name")]
         none: bool,
     },
@@ -49,11 +49,11 @@ enum ContextCommand {
     },
 }
 
-/// How to connect to one cluster. It holds no secret.
+/// Connection settings of one cluster. Contains no secrets.
 #[derive(Args, Serialize, Deserialize, Clone, Default)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Context {
-    /// Nodes to connect to, separated by commas
+    /// Comma-separated node addresses
     #[arg(long, required = true, value_delimiter = ',', value_name = "HOST:PORT")]
     pub(crate) endpoints: Vec<String>,
     /// Folder with ca.crt and, for a client certificate, tls.crt and tls.key
@@ -158,7 +158,7 @@ fn path() -> Option<PathBuf> {
     variable("ATOLL_CONTEXTS_FILE").or_else(|| Some(folder?.join("atoll/contexts.toml")))
 }
 
-/// A context is used from other folders.
+/// Makes a path absolute, because a context is used from any working directory.
 fn absolute(path: &str) -> io::Result<PathBuf> {
     std::fs::metadata(path).and_then(|_| std::path::absolute(path))
 }

@@ -13,11 +13,10 @@ use super::output::{Format, note, say};
 
 #[derive(Args, Clone)]
 pub(crate) struct CopiesArgs {
-    /// Replicas of a leaderless keyspace that take part: one, quorum or all [default: one]
+    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: one]
     #[arg(long)]
     copies: Option<Copies>,
-    /// File that stores a session of a leaderless keyspace: commands that share it see each other's
-    /// writes on every replica
+    /// Session file for a leaderless keyspace; commands that share it see each other's writes
     #[arg(long, value_name = "PATH")]
     session: Option<PathBuf>,
 }

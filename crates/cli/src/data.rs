@@ -31,16 +31,16 @@ pub struct PutArgs {
     copies: CopiesArgs,
     #[command(flatten)]
     guards: GuardArgs,
-    /// Lease to attach the key to, which is deleted when the lease ends
+    /// Attach the key to this lease; the key is deleted when the lease ends
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
-    /// Delete the key after this time: seconds, or with a unit as in 30m, 12h, 7d
+    /// Delete the key after this time, for example 60 (seconds), 30m, 12h or 7d
     #[arg(long, value_name = "TIME", conflicts_with = "lease", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Key
+    /// Key to set
     #[arg(allow_negative_numbers = true)]
     key: OsString,
-    /// Value
+    /// Value to store
     #[arg(
         required_unless_present_any = ["stdin", "file"],
         conflicts_with_all = ["stdin", "file"],
@@ -118,13 +118,13 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     if ttl.is_zero() { Err("it must be more than 0".to_owned()) } else { Ok(ttl) }
 }
 
-/// How fresh a read is.
+/// Read consistency flags.
 #[derive(Args, Clone, Copy)]
 struct FreshnessArgs {
-    /// Read from any replica, which may be behind
+    /// Read from any replica; the result may be stale
     #[arg(long)]
     stale: bool,
-    /// Read from a replica that is behind by at most this many seconds
+    /// Allow a result that is stale by at most this many seconds
     #[arg(long, value_name = "SECONDS", conflicts_with = "stale")]
     max_age: Option<f64>,
     /// Read at this revision of the shard
@@ -146,7 +146,7 @@ impl FreshnessArgs {
     }
 }
 
-/// How old an answer may be, in milliseconds; `None` where its node does not know.
+/// The staleness bound in milliseconds; `None` if the node does not know it.
 fn age_ms(staleness: Duration) -> Option<u64> {
     u64::try_from(staleness.as_millis()).ok().filter(|ms| *ms < u64::MAX)
 }
@@ -162,15 +162,13 @@ pub struct GetArgs {
     copies: CopiesArgs,
     #[command(flatten)]
     fresh: FreshnessArgs,
-    /// Key
+    /// Key to read
     #[arg(allow_negative_numbers = true)]
     key: OsString,
-    /// Print the value's bytes and nothing else, also on a terminal; a file or a pipe gets them
-    /// anyway
+    /// Print the value as raw bytes; the default when output is not a terminal
     #[arg(long)]
     raw: bool,
-    /// Print every value that clients wrote without knowledge of each other, the one that a plain
-    /// get gives first; for leaderless keyspaces
+    /// Print all concurrent values of a key in a leaderless keyspace, the winning one first
     #[arg(long, conflicts_with_all = ["raw", "stale", "max_age", "at"])]
     versions: bool,
 }
@@ -242,7 +240,7 @@ impl GetArgs {
 /// A range of keys.
 #[derive(Args, Clone)]
 pub(crate) struct RangeArgs {
-    /// Keys with this prefix
+    /// Select keys with this prefix
     #[arg(long, conflicts_with_all = ["from", "to"], allow_negative_numbers = true)]
     prefix: Option<OsString>,
     /// Start of the range, inclusive
@@ -258,8 +256,7 @@ impl RangeArgs {
         self.prefix.is_some() || self.from.is_some() || self.to.is_some()
     }
 
-    /// Refuses an end of the range that is empty, as it is where a script's variable has no value:
-    /// the range would be larger than meant.
+    /// Rejects empty bounds, so that an unset shell variable cannot widen the range.
     fn check_for_delete(&self) -> Result<(), Problem> {
         let ends = [("--prefix", &self.prefix), ("--from", &self.from), ("--to", &self.to)];
         match ends.into_iter().find(|(_, given)| given.as_ref().is_some_and(|g| g.is_empty())) {
@@ -297,13 +294,13 @@ pub struct DeleteArgs {
     range: RangeArgs,
     #[command(flatten)]
     guards: GuardArgs,
-    /// Delete every key of the keyspace; asks first on a terminal
+    /// Delete all keys in the keyspace; prompts for confirmation on a terminal
     #[arg(long, conflicts_with_all = ["key", "prefix", "from", "to"])]
     all: bool,
-    /// Do not ask
+    /// Skip the confirmation prompt
     #[arg(long, requires = "all")]
     yes: bool,
-    /// Key
+    /// Key to delete
     #[arg(conflicts_with_all = ["prefix", "from", "to"], allow_negative_numbers = true)]
     key: Option<OsString>,
 }
@@ -417,7 +414,7 @@ impl ScanArgs {
         Ok(())
     }
 
-    /// One table per page, so that the memory it takes doesn't grow with the range.
+    /// Prints one table per page to bound memory use.
     async fn print_table(&self, mut scan: Scan) -> Result<(), Problem> {
         let encoding = self.text.encoding();
         let (mut count, mut shortened) = (0, 0);

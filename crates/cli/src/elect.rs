@@ -20,21 +20,20 @@ pub struct ElectArgs {
     text: TextArgs,
     /// Election name
     name: String,
-    /// What to proclaim when elected: campaigns, and leads until interrupted, or while a command
-    /// runs
+    /// Value to announce as leader; leadership is held until interrupted or until COMMAND exits
     #[arg(
         required_unless_present_any = ["leader", "observe"],
         conflicts_with_all = ["leader", "observe"],
         allow_negative_numbers = true
     )]
     value: Option<String>,
-    /// Show the leader
+    /// Show the current leader
     #[arg(long, conflicts_with = "observe")]
     leader: bool,
-    /// Show the leader and each later one
+    /// Watch for leader changes
     #[arg(long)]
     observe: bool,
-    /// With --observe: exit after this many leaders
+    /// With --observe: exit after this many updates
     #[arg(long, requires = "observe")]
     count: Option<u64>,
     /// Maximum seconds to campaign [default: no limit]

@@ -1,4 +1,4 @@
-//! How a command ends. The numbers are part of the interface; `docs/cli.md` lists them.
+//! Exit codes. They are a stable interface, listed in `docs/cli.md`.
 
 use std::fmt;
 use std::io;
@@ -6,20 +6,20 @@ use std::process::ExitCode;
 
 use atoll_client::{Code, Failure, Happened};
 
-/// A command's end without an error.
+/// The outcome of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ended {
-    /// 0: it did what was asked.
+    /// 0: success.
     Well,
-    /// 1: the key is not there.
+    /// 1: the key does not exist.
     NotFound,
     /// 3: the transaction's conditions did not hold.
     ConditionsFailed,
-    /// 7: a simulation found a defect.
+    /// 7: a simulation found a bug.
     Defect,
-    /// 8: a lock, permits or a lead were lost before the command under them was done.
+    /// 8: a lock, permits or leadership were lost before the child process exited.
     Lost,
-    /// What the command ended with that was run under a lock.
+    /// The exit code of the child process that ran under a lock.
     Command(u8),
 }
 
@@ -36,16 +36,16 @@ impl Ended {
     }
 }
 
-/// A command's end with an error.
+/// The error of a failed command.
 #[derive(Debug)]
 pub(crate) enum Problem {
-    /// The cluster refused, or cannot be reached.
+    /// The cluster rejected the request or is unreachable.
     Failure(Failure),
-    /// What was typed or given as input makes no sense.
+    /// Invalid arguments or input.
     Usage(String),
-    /// A file or a stream of this machine failed.
+    /// A local IO error or an interruption.
     Local(String),
-    /// Who read standard output has enough, as `head` does: no error, and nothing to be said.
+    /// Standard output was closed, for example by `head`. Exits silently with 0.
     ReaderLeft,
 }
 
@@ -54,7 +54,7 @@ impl Problem {
         Self::Local(format!("{what} failed: {error}"))
     }
 
-    /// A write to standard output failed.
+    /// Converts an error from writing to standard output.
     pub(crate) fn output(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Self::ReaderLeft,
@@ -62,7 +62,7 @@ impl Problem {
         }
     }
 
-    /// The same problem, with more to say of it.
+    /// Appends `more` to the message.
     #[must_use]
     pub(crate) fn with(mut self, more: &str) -> Self {
         match &mut self {
@@ -77,8 +77,8 @@ impl Problem {
         Self::Usage(what.into())
     }
 
-    /// 0 nobody reads on, 1 not found, 2 usage, 3 refused, 4 unavailable, 5 outcome unknown, 6 this machine, 7 a
-    /// defect.
+    /// 0 broken pipe, 1 not found, 2 usage, 3 rejected, 4 unavailable, 5 outcome unknown, 6 local
+    /// error, 7 internal error.
     fn number(&self) -> u8 {
         match self {
             Self::ReaderLeft => 0,

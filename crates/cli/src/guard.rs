@@ -1,4 +1,4 @@
-//! Writes under locks.
+//! `--guard`: writes that are conditional on a lock's fencing token.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -9,25 +9,25 @@ use clap::Args;
 use super::exit::Problem;
 use super::text::Encoding;
 
-/// The variable in which a command finds the guards of all locks that it runs under, one per line.
+/// Environment variable with the guards of all enclosing `atoll lock` commands, one per line.
 pub(crate) const GUARD: &str = "ATOLL_GUARD";
 
 /// Guards of a write.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GuardArgs {
-    /// Write only while this lock is held with this token; the store checks it. Adds to those that
-    /// `atoll lock` gives the command that it runs, in ATOLL_GUARD
+    /// Write only if the lock is still held with this fencing token; applies in addition to the
+    /// guards that `atoll lock` sets in ATOLL_GUARD
     #[arg(long, value_name = "LOCK=TOKEN[@KEYSPACE]")]
     guard: Vec<OsString>,
 }
 
 impl GuardArgs {
-    /// Whether there are any.
+    /// Whether `--guard` was given.
     pub(crate) fn is_given(&self) -> bool {
         !self.guard.is_empty()
     }
 
-    /// The keyspace, under the guards.
+    /// Attaches the guards from the flags and the environment to `keyspace`.
     pub(crate) async fn over(&self, keyspace: Keyspace) -> Result<Keyspace, Problem> {
         let inherited = std::env::var_os(GUARD).unwrap_or_default();
         let inherited = inherited.as_bytes().split(|byte| *byte == b'\n');
@@ -51,7 +51,7 @@ impl GuardArgs {
     }
 }
 
-/// What a command finds in [`GUARD`] that runs under one more lock.
+/// The value of [`GUARD`] for a child process: the inherited guards plus this one.
 pub(crate) fn with_guard(lock: &[u8], token: Token, keyspace: &str) -> OsString {
     let mut guards = std::env::var_os(GUARD).unwrap_or_default();
     if !guards.is_empty() {
@@ -61,8 +61,7 @@ pub(crate) fn with_guard(lock: &[u8], token: Token, keyspace: &str) -> OsString 
     guards
 }
 
-/// A guard as text. A lock's name may hold anything, also what a variable or a line can't: such a
-/// one is written as hexadecimal digits.
+/// Formats a guard. A lock name that contains NUL or a newline is hex-encoded.
 fn guard_text(lock: &[u8], token: Token, keyspace: &str) -> OsString {
     let is_plain = !lock.iter().any(|byte| matches!(byte, 0 | b'\n'));
     let (name, mark) = match is_plain {
@@ -80,7 +79,7 @@ struct Parts {
     of: Option<String>,
 }
 
-/// Tokens and keyspaces hold no `=`, so the last one ends the lock's name.
+/// Parses a guard. Tokens and keyspace names contain no `=`, so the last one ends the lock name.
 fn parts(text: &[u8]) -> Result<Parts, Problem> {
     let bad = || {
         let text = text.escape_ascii();

@@ -37,19 +37,19 @@ enum KeyspaceCommand {
         /// Keyspace name
         name: String,
     },
-    /// Split a shard of a keyspace while it is in use
+    /// Split a shard online
     Split {
         #[command(flatten)]
         connect: ConnectArgs,
         #[command(flatten)]
         text: TextArgs,
-        /// Its name
+        /// Keyspace name
         name: String,
-        /// The first key of the new shard; without it the middle of the shard with the most keys
+        /// First key of the new shard [default: the middle of the shard with the most keys]
         #[arg(long, value_name = "KEY")]
         at: Option<String>,
     },
-    /// Merge two neighboring shards of a keyspace while it is in use
+    /// Merge two adjacent shards online
     Merge {
         #[command(flatten)]
         connect: ConnectArgs,
@@ -57,7 +57,7 @@ enum KeyspaceCommand {
         text: TextArgs,
         /// Keyspace name
         name: String,
-        /// Key at which the two shards meet (see 'atoll keyspace describe')
+        /// Boundary key between the two shards (see 'atoll keyspace describe')
         #[arg(long, value_name = "KEY")]
         at: String,
     },
@@ -67,11 +67,11 @@ enum KeyspaceCommand {
         connect: ConnectArgs,
         /// Keyspace name
         name: String,
-        /// Do not ask; needed where there is no terminal to ask on
+        /// Skip the confirmation prompt; required without a terminal
         #[arg(long)]
         yes: bool,
     },
-    /// Restart a primary-backup shard that lost all in-sync replicas from an outdated replica
+    /// Recover a primary-backup shard from a stale replica after losing all in-sync replicas
     Recover(RecoverArgs),
 }
 
@@ -98,7 +98,7 @@ struct CreateArgs {
     connect: ConnectArgs,
     #[command(flatten)]
     text: TextArgs,
-    /// Name: 1 to 64 of a-z 0-9 . _ -
+    /// Keyspace name: 1 to 64 characters from a-z 0-9 . _ -
     name: String,
     /// Replication protocol: raft (strict), primary-backup (strict, fewer replicas) or leaderless
     /// (every replica accepts writes)
@@ -108,23 +108,23 @@ struct CreateArgs {
     /// nodes; 2 with primary-backup]
     #[arg(long)]
     replicas: Option<u32>,
-    /// In-sync replicas that a primary-backup shard needs to serve [default: 1]
+    /// Minimum number of in-sync replicas of a primary-backup shard [default: 1]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
-    /// Number of shards to spread the keys over, 1 to 256; the data decides their boundaries
-    /// [default: 1, or 16 for a leaderless keyspace]
+    /// Number of shards, 1 to 256; boundaries are derived from the data [default: 1, or 16 for a
+    /// leaderless keyspace]
     #[arg(long)]
     shards: Option<u32>,
-    /// First keys of shards, ascending, separated by commas
+    /// Comma-separated split keys, in ascending order
     #[arg(long, value_delimiter = ',', value_name = "KEYS")]
     split: Vec<String>,
-    /// Create all shards now, spaced evenly over the first two bytes: for random binary keys
+    /// Pre-split evenly by the first two key bytes; suits random binary keys
     #[arg(long, requires = "shards", conflicts_with = "split")]
     split_evenly: bool,
     /// Serve reads under a leader lease: faster, relies on bounded clock drift
     #[arg(long)]
     lease_reads: bool,
-    /// Revisions of history to keep per shard; 0: the nodes' setting history_revisions
+    /// Revisions of history to keep per shard; 0 uses the node setting history_revisions
     #[arg(long, default_value_t = 0)]
     history: u64,
 }

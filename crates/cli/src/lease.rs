@@ -25,11 +25,11 @@ enum LeaseCommand {
         at: AtArgs,
         /// Time to live in seconds, at least 2
         ttl: f64,
-        /// Lease id [default: a free one]
+        /// Lease id [default: generated]
         #[arg(long)]
         id: Option<u64>,
     },
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
         #[command(flatten)]
         at: AtArgs,
@@ -42,7 +42,7 @@ enum LeaseCommand {
         at: AtArgs,
         /// Lease id
         id: u64,
-        /// Renew it once
+        /// Renew once and exit
         #[arg(long)]
         once: bool,
     },
@@ -59,7 +59,7 @@ enum LeaseCommand {
         text: TextArgs,
         /// Lease id
         id: u64,
-        /// Show its keys too
+        /// Also list the attached keys
         #[arg(long)]
         keys: bool,
     },
@@ -70,7 +70,7 @@ enum LeaseCommand {
 struct AtArgs {
     #[command(flatten)]
     data: DataArgs,
-    /// A key of the shard that has the lease; needed where the keyspace has several shards
+    /// Any key in the lease's shard; required if the keyspace has several shards
     #[arg(long)]
     key: Option<String>,
 }
@@ -176,7 +176,7 @@ async fn show(
         "lease": id_json(id.0),
         "ttl_ms": ttl,
         "remaining_ms": left,
-        // The name of the first release.
+        // Deprecated alias of `remaining_ms`.
         "left_ms": left,
         "attached": status.attached,
         "keys": keys,

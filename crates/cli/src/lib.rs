@@ -1,8 +1,7 @@
 //! The client commands of the `atoll` binary. `docs/cli.md` describes them.
 //!
-//! Every command takes the same connection flags, prints tables for people or JSON for programs,
-//! and ends with a documented exit code. Data goes to standard output,
-//! everything else to standard error.
+//! All commands take the same connection flags, print tables or JSON, and return a documented exit
+//! code. Data goes to standard output, messages to standard error.
 
 mod auth;
 mod backup;
@@ -87,19 +86,19 @@ pub enum Command {
     Elect(elect::ElectArgs),
     /// Manage leases
     Lease(lease::LeaseArgs),
-    /// Publish, read and process durable messages
+    /// Manage durable streams, and publish and consume their messages
     Stream(stream::StreamArgs),
     /// Import records from a file
     Import(import::ImportArgs),
     /// Export records to a file
     Export(export::ExportArgs),
-    /// MapReduce over files
+    /// Run and manage MapReduce jobs
     Job(job::JobArgs),
     /// Manage keyspaces
     Keyspace(keyspace::KeyspaceArgs),
     /// Show cluster status and manage its members
     Cluster(cluster::ClusterArgs),
-    /// Back up all keyspaces at one moment, and restore them
+    /// Create, verify and restore backups
     Backup(backup::BackupArgs),
     /// Enable or disable access control
     Auth(auth::AuthArgs),
@@ -111,13 +110,13 @@ pub enum Command {
     Context(context::ContextArgs),
     /// Create or renew TLS certificates
     Certs(certs::CertsArgs),
-    /// Measure the performance of a cluster
+    /// Benchmark a cluster
     Bench(bench::BenchArgs),
-    /// Test simulated clusters under faults
+    /// Run deterministic cluster simulations with fault injection
     Sim(sim::SimArgs),
     /// Print a shell completion script
     Completions {
-        /// Shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }

@@ -19,17 +19,17 @@ pub struct LockArgs {
     text: TextArgs,
     /// Lock name
     name: String,
-    /// Acquire it in shared mode
+    /// Acquire the lock in shared mode
     #[arg(long)]
     shared: bool,
     /// Maximum seconds to wait [default: no limit]
     #[arg(long, value_name = "SECONDS")]
     wait: Option<f64>,
-    /// Do not wait; exit with 3 if it is held
+    /// Do not wait; exit with 3 if the lock is held
     #[arg(long = "try", conflicts_with = "wait")]
     attempt: bool,
-    /// Seconds to keep the lock closed after its holder's session expired, for resources that can't
-    /// check fencing tokens
+    /// Seconds to keep the lock unavailable after its holder's session expires, for resources that
+    /// cannot check fencing tokens
     #[arg(long = "lock-delay", alias = "delay", default_value_t = 0.0, value_name = "SECONDS")]
     delay: f64,
     /// Show holders and waiters
@@ -82,7 +82,7 @@ impl LockArgs {
     }
 }
 
-/// Says on standard error that it is held: standard output is the command's.
+/// Reports the grant on standard error, because standard output belongs to the child process.
 pub(super) fn tell(name: &str, token: u64, format: Format) {
     match format {
         Format::Json => note!("{}", json!({ "held": name, "token": token })),
@@ -110,7 +110,7 @@ fn busy_json(busy: &Busy) -> Value {
     json!({ "held": busy.held, "waiting": busy.waiting, "holders": holders })
 }
 
-/// Prints how a lock or semaphore stands.
+/// Prints the state of a lock or semaphore.
 pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Problem> {
     let Some(info) = info else {
         if format == Format::Json {

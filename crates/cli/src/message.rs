@@ -1,4 +1,4 @@
-//! Which stream a command is about, and how its messages are printed.
+//! Stream selection and message output for the `stream` commands.
 
 use std::ffi::OsString;
 
@@ -11,14 +11,14 @@ use super::exit::Problem;
 use super::output::{Format, Printer};
 use super::text::{Encoding, TextArgs};
 
-/// Which stream.
+/// Selects a stream.
 #[derive(Args)]
 pub(super) struct AtArgs {
     #[command(flatten)]
     pub(super) data: DataArgs,
     #[command(flatten)]
     pub(super) text: TextArgs,
-    /// The stream
+    /// Stream name
     name: OsString,
 }
 
@@ -33,7 +33,7 @@ impl AtArgs {
     }
 }
 
-/// Prints one message: the body alone for people, all of it as JSON.
+/// Prints one message: only the body in table format, all fields in JSON.
 pub(super) fn print(
     printer: &mut Printer,
     message: &Message,

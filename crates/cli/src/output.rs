@@ -13,7 +13,7 @@ use super::text::Encoding;
 /// Characters of a value that a table shows.
 const CELL_CHARS_MAX: usize = 100;
 
-/// For whom.
+/// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Format {
     /// Tables and plain values
@@ -22,41 +22,40 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Prints a line on standard error. Unlike `eprintln!` it does not panic when nobody reads it any
-/// more, as in `atoll scan 2>&1 | head`.
+/// Prints a line to standard error. Unlike `eprintln!`, it does not panic on a broken pipe, as in
+/// `atoll scan 2>&1 | head`.
 #[macro_export]
 macro_rules! note {
     ($($text:tt)*) => { $crate::output::write_note(format_args!($($text)*)) };
 }
 pub use crate::note;
 
-/// Prints a line on standard output. Unlike `println!` it does not panic when nobody reads it any
-/// more: for what continues all the same.
+/// Prints a line to standard output and ignores write errors, on which `println!` would panic.
 #[macro_export]
 macro_rules! show {
     ($($text:tt)*) => { $crate::output::write_shown(format_args!($($text)*)) };
 }
 pub use crate::show;
 
-/// What [`show!`] calls.
+/// Implementation of [`show!`].
 pub fn write_shown(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(io::stdout(), "{text}");
 }
 
-/// What [`note!`] calls.
+/// Implementation of [`note!`].
 pub fn write_note(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// A table for people.
+/// Creates a table with the common style.
 pub(crate) fn table<const N: usize>(header: [&str; N]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_BORDERS_ONLY).set_header(header);
     table
 }
 
-/// A value as a table shows it, and whether that is all of it: of a long one its beginning and its
-/// size.
+/// Formats a table cell and returns whether it is complete. A long value is truncated and followed
+/// by its size.
 pub(crate) fn cell(value: &[u8], encoding: Encoding) -> (String, bool) {
     // No character has more than four bytes.
     let mut start = &value[..value.len().min(4 * CELL_CHARS_MAX + 4)];
@@ -74,7 +73,6 @@ pub(crate) fn cell(value: &[u8], encoding: Encoding) -> (String, bool) {
     (format!("{shown}... ({} bytes)", value.len()), false)
 }
 
-/// Whether somebody looks at what is printed, and no file or program takes it.
 pub(crate) fn is_for_people() -> bool {
     io::stdout().is_terminal()
 }
@@ -123,8 +121,8 @@ pub(crate) fn kv_json(kv: &KeyValue, encoding: Encoding) -> Value {
     Value::Object(object)
 }
 
-/// The id of a lease or session as JSON. It has up to 63 bits, and many programs read numbers of
-/// more than 53 as others: it is text.
+/// A lease or session id as a JSON string: ids have up to 63 bits, and many parsers round numbers
+/// above 53 bits.
 pub(crate) fn id_json(id: u64) -> Value {
     Value::String(id.to_string())
 }

@@ -10,15 +10,15 @@ use super::output::{Format, Printer};
 use super::subscribe::message_json;
 use super::text::TextArgs;
 
-/// What is published.
+/// The message to publish.
 #[derive(Args)]
 struct MessageArgs {
-    /// The subject, for example orders.eu.created
+    /// Subject, for example orders.eu.created
     subject: String,
-    /// The message
+    /// Message payload
     #[arg(default_value = "", allow_negative_numbers = true)]
     message: OsString,
-    /// A header; may be given more than once
+    /// Message header; may be repeated
     #[arg(long = "header", short = 'H', value_name = "NAME:VALUE")]
     headers: Vec<String>,
 }
@@ -43,7 +43,7 @@ pub struct PublishArgs {
     text: TextArgs,
     #[command(flatten)]
     message: MessageArgs,
-    /// The subject for responses
+    /// Reply subject
     #[arg(long, value_name = "SUBJECT")]
     reply: Option<String>,
 }

@@ -1,11 +1,11 @@
-//! Sizes and times with units, as people write them in flags and settings.
+//! Parses sizes and durations with units, for flags and settings.
 
 use std::time::Duration;
 
 /// Parses a size: `64MiB`, `512KiB`, `2GiB`, or plain bytes.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// Fails on an invalid number, an unknown unit or overflow.
 pub fn bytes(text: &str) -> Result<u64, String> {
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit: u64 = match text[digits.len()..].trim() {
@@ -20,10 +20,10 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     number.checked_mul(unit).ok_or_else(|| "it is larger than 16 EiB".to_owned())
 }
 
-/// Parses a time: `200ms`, `10s`, `5m`, `1h`, `7d`.
+/// Parses a duration: `200ms`, `10s`, `5m`, `1h`, `7d`.
 ///
 /// # Errors
-/// What is wrong with the text.
+/// Fails on an invalid number, an unknown unit or overflow.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
     let number: u64 = digits.parse().map_err(|_| "it is not a duration".to_owned())?;

@@ -19,20 +19,20 @@ pub struct SemaphoreArgs {
     text: TextArgs,
     /// Semaphore name
     name: String,
-    /// Set the number of permits and exit; 0 closes it
+    /// Set the total number of permits and exit; 0 blocks new acquisitions
     #[arg(
         long,
         value_name = "PERMITS",
         conflicts_with_all = ["permits", "wait", "attempt", "command"]
     )]
     limit: Option<u64>,
-    /// Number of permits to hold
+    /// Number of permits to acquire
     #[arg(long, short = 'n', default_value_t = 1)]
     permits: u64,
     /// Maximum seconds to wait [default: no limit]
     #[arg(long, value_name = "SECONDS")]
     wait: Option<f64>,
-    /// Do not wait; exit with 3 if there are not enough
+    /// Do not wait; exit with 3 if too few permits are available
     #[arg(long = "try", conflicts_with = "wait")]
     attempt: bool,
     /// Show permits, holders and waiters

@@ -1,8 +1,7 @@
 //! `atoll sim`: runs whole clusters under the deterministic simulator.
 //!
-//! What goes to standard output is a function of the arguments: one line per run, in the order of
-//! the seeds, and a summary. Rates and progress, which depend on the machine, go to standard
-//! error.
+//! Standard output is deterministic: one line per run in seed order, then a summary. Rates and
+//! progress depend on the host and go to standard error.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,34 +17,34 @@ use indicatif::ProgressBar;
 use super::exit::{Ended, Problem};
 use super::output::{note, show};
 
-/// Failing runs after which no more are begun.
+/// No new run starts after this many failures.
 const FAILURES_MAX: usize = 10;
-/// Runs from which on branches that none of them took are told.
+/// Minimum number of runs for which unreached coverage marks are reported.
 const RUNS_TELLING: u64 = 50;
-/// Lines of the trace that a failure's report ends with.
+/// Trace lines in a failure report.
 const REPORT_LINES: usize = 40;
 
-/// Run clusters in virtual time, with faults, and check what they promise
+/// Run deterministic cluster simulations with fault injection
 #[derive(Args)]
 pub struct SimArgs {
     /// Seed to run
     #[arg(long, default_value_t = 1, conflicts_with = "seeds")]
     seed: u64,
-    /// Seeds to run, without B
+    /// Range of seeds to run; B is exclusive
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
     seeds: Option<std::ops::Range<u64>>,
-    /// Simulate only this component, with faults of its own
+    /// Run the separate simulation of this component
     #[arg(long, value_enum, conflicts_with_all = [
         "nodes", "faults", "script", "steps", "jobs", "plant", "lines", "trace"
     ])]
     only: Option<Component>,
-    /// Number of nodes, 1 to 7 [default: by seed]
+    /// Number of nodes, 1 to 7 [default: derived from the seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=7))]
     nodes: Option<u64>,
-    /// Kinds of faults, separated by commas, or none [default: all]
+    /// Comma-separated fault kinds, or none [default: all]
     #[arg(long, value_name = "KINDS", value_parser = parse_faults)]
     faults: Option<Faults>,
-    /// Script that fixes the cluster and its faults
+    /// Script that defines the cluster and its faults
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "faults"])]
     script: Option<PathBuf>,
     /// Maximum number of events of a run
@@ -54,7 +53,7 @@ pub struct SimArgs {
     /// Number of parallel runs
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=256))]
     jobs: u64,
-    /// Bug to inject, to see that it is found
+    /// Inject a known bug to verify that the checkers detect it
     #[arg(long = "inject-bug", alias = "plant", value_name = "BUG", value_parser = parse_injected_bug)]
     plant: Option<ShellBug>,
     /// Trace lines to print before a failure
@@ -65,7 +64,7 @@ pub struct SimArgs {
     trace: bool,
 }
 
-/// What has a simulation of its own.
+/// A component with a separate simulation.
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Component {
     Leaderless,
@@ -143,7 +142,7 @@ impl SimArgs {
         Ok(if failures == 0 { Ended::Well } else { Ended::Defect })
     }
 
-    /// What all runs have in common.
+    /// The options shared by all runs.
     fn options(&self) -> Result<Options, Problem> {
         let mut options = Options::new(self.seed);
         options.nodes = self.nodes.map(|nodes| nodes as usize);
@@ -163,7 +162,7 @@ impl SimArgs {
         Ok(options)
     }
 
-    /// Runs a seed again to print how it ended, and says how to see it again.
+    /// Reruns a seed to print its trace and the command that replays it.
     fn report(&self, outcome: &Outcome, options: &Options) {
         let mut options = Options { seed: outcome.seed, ..options.clone() };
         options.lines_max = if self.trace { usize::MAX } else { self.lines };
@@ -191,7 +190,7 @@ impl SimArgs {
     }
 }
 
-/// Runs the seeds on as many threads as wanted; by seed. Ends early after many failures.
+/// Runs the seeds on `jobs` threads. Stops early after `FAILURES_MAX` failures.
 fn run_all(options: &Options, seeds: &std::ops::Range<u64>, jobs: u64) -> BTreeMap<u64, Outcome> {
     let next = AtomicU64::new(seeds.start);
     let (sender, receiver) = mpsc::sync_channel::<Outcome>(1024);

@@ -1,5 +1,4 @@
-//! `stream`: durable messages and the work on them. Running a command for each message is in
-//! `work.rs`.
+//! `stream`: manages, writes and reads durable streams. `stream consume` is in `consume.rs`.
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, Read as _};
@@ -47,14 +46,14 @@ enum StreamCommand {
     Publish(PublishArgs),
     /// Print messages in order
     Read(ReadArgs),
-    /// Take messages, each once: run a command for each, or print them
+    /// Consume messages: run a command for each, or print them
     Consume(ConsumeArgs),
-    /// How much a stream holds, and how its consumers are
+    /// Show the size of a stream and the status of its consumers
     Info {
         #[command(flatten)]
         at: AtArgs,
     },
-    /// The names of all streams
+    /// List streams
     List {
         #[command(flatten)]
         data: DataArgs,
@@ -75,16 +74,16 @@ enum StreamCommand {
 struct CreateArgs {
     #[command(flatten)]
     at: AtArgs,
-    /// Keep each message until every consumer has acknowledged it, and refuse messages when full
+    /// Work queue: keep messages until all consumers acknowledge them; reject new ones when full
     #[arg(long, conflicts_with = "max_age")]
     work: bool,
-    /// Remove messages of this age, for example 12h or 7d
+    /// Maximum age of retained messages, for example 12h or 7d
     #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
     max_age: Option<Duration>,
-    /// Keep at most so many bytes, for example 10GiB
+    /// Maximum size of the stream, for example 10GiB
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = quantity::bytes)]
     max_bytes: u64,
-    /// Keep at most so many messages
+    /// Maximum number of retained messages
     #[arg(long, value_name = "COUNT")]
     max_messages: Option<u64>,
     /// Append the messages published to these subjects, for example 'orders.>'
@@ -96,25 +95,25 @@ struct CreateArgs {
 struct PublishArgs {
     #[command(flatten)]
     at: AtArgs,
-    /// The message; without it, standard input is one message
+    /// Message body [default: read from standard input]
     #[arg(conflicts_with = "lines")]
     body: Option<OsString>,
-    /// Each line of standard input is a message
+    /// Publish each line of standard input as a message
     #[arg(long, conflicts_with = "id")]
     lines: bool,
-    /// A message with an id that was published within the last two minutes is not appended again
+    /// Deduplication id; a message with the same id within two minutes is not appended again
     #[arg(long)]
     id: Option<OsString>,
-    /// Messages of one key can be processed in order
+    /// Ordering key, used by consumers with --by-key
     #[arg(long)]
     key: Option<OsString>,
-    /// What it is about
+    /// Message subject
     #[arg(long)]
     subject: Option<OsString>,
-    /// A header, NAME=VALUE; may be repeated
+    /// Message header; may be repeated
     #[arg(long = "header", short = 'H', value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// Deliver it to consumers only after this time, for example 30s or 2h
+    /// Delay delivery to consumers, for example 30s or 2h
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     delay: Option<Duration>,
 }
@@ -123,19 +122,19 @@ struct PublishArgs {
 struct ReadArgs {
     #[command(flatten)]
     at: AtArgs,
-    /// Begin at this offset; without this, at the first message
+    /// Start at this offset [default: the first message]
     #[arg(long, value_name = "OFFSET", conflicts_with = "since")]
     from: Option<u64>,
-    /// Begin at the first message that is at most so old, for example 30m or 1h
+    /// Start at the first message newer than this, for example 30m or 1h
     #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
     since: Option<Duration>,
-    /// Begin at the first message appended at this time or later (RFC 3339)
+    /// Start at the first message appended at or after this time (RFC 3339)
     #[arg(long, value_name = "TIME", value_parser = rfc3339, conflicts_with_all = ["from", "since"])]
     since_time: Option<SystemTime>,
-    /// Continue as messages arrive
+    /// Wait for new messages
     #[arg(long, short = 'f')]
     follow: bool,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<u64>,
 }
@@ -271,7 +270,7 @@ async fn publish_lines(
         if batch.len() >= LINES || bytes >= BYTES || (is_last && !batch.is_empty()) {
             count += batch.len() as u64;
             bytes = 0;
-            // One that is too large by itself is named by the refusal.
+            // Publish one by one, so that only an oversized message is rejected.
             if batch.iter().map(NewMessage::cost).sum::<u64>() > BYTES * 2 {
                 for message in std::mem::take(&mut batch) {
                     stream.publish(message).await?;

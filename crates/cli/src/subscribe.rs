@@ -16,12 +16,12 @@ pub struct SubscribeArgs {
     connect: ConnectArgs,
     #[command(flatten)]
     text: TextArgs,
-    /// The subject, where * stands for one token and > at the end for one or more
+    /// Subject pattern; * matches one token, a trailing > matches one or more
     pattern: String,
-    /// Join a queue group: one of its members gets each message
+    /// Join a queue group; each message is delivered to one member
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, value_name = "MESSAGES")]
     count: Option<u64>,
 }
@@ -68,7 +68,7 @@ fn show(message: &SubjectMessage, format: Format, encoding: Encoding) -> String 
     format!("{}  {}{headers}{reply}", message.subject, encoding.show(&message.payload))
 }
 
-/// Headers without what a terminal would act on.
+/// Escapes control characters, which a terminal would interpret.
 fn encoding_safe(text: String) -> String {
     Encoding::Plain.show(text.as_bytes())
 }

@@ -1,9 +1,9 @@
-//! A command that runs under something that is held, and ends when that is lost.
+//! Runs a child process while a lock, permits or leadership are held.
 //!
-//! The command's process group gets what this process is told (`TERM`, `HUP`, `USR1`, `USR2`, and
-//! `INT` and `QUIT` unless a terminal sends them to both anyway). When the holding is lost, it gets
-//! `TERM`, and `KILL` after a grace. On a terminal the command stays in the group of its shell, so
-//! that reading and job control work; then only the command itself is ended, not what it started.
+//! `TERM`, `HUP`, `USR1` and `USR2` are forwarded to the child's process group, as are `INT` and
+//! `QUIT` unless a terminal already delivers them. If the lock is lost, the group gets `TERM`, then
+//! `KILL` after a grace period. On a terminal the child stays in this process's group, so that
+//! input and job control work; signals then reach only the child, not its descendants.
 
 use std::ffi::OsStr;
 use std::io::IsTerminal as _;
@@ -23,13 +23,13 @@ use super::exit::{Ended, Problem};
 use super::guard::{GUARD, with_guard};
 use super::output::note;
 
-/// How the command is treated.
+/// The child process and its supervision flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SupervisedCommandArgs {
-    /// Seconds without a keepalive after which the cluster releases it, at least 2
+    /// Session TTL: seconds without a keepalive until the lock is released, at least 2
     #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
     ttl: f64,
-    /// Seconds between TERM and KILL for the command when the lock was lost
+    /// Seconds between sending TERM and KILL to the command if the lock is lost
     #[arg(long, default_value_t = 5.0, value_name = "SECONDS")]
     grace: f64,
     /// Command to run [default: hold until interrupted]
@@ -48,7 +48,7 @@ impl SupervisedCommandArgs {
         seconds("--ttl", self.ttl)
     }
 
-    /// Runs the command, or waits to be interrupted; then lets go.
+    /// Runs the command, or waits for a signal if there is none, then releases the lock.
     pub(crate) async fn run(&self, held: HeldLock, data: &DataArgs) -> Result<Ended, Problem> {
         let grace = seconds("--grace", self.grace)?;
         let ended = match self.command.split_first() {
@@ -86,8 +86,7 @@ fn shown(held: &HeldLock) -> String {
     held.name().escape_ascii().to_string()
 }
 
-/// What the command finds in its environment: what is held, the guards of this lock and of those that
-/// this process runs under itself, and where the cluster is.
+/// Passes the lock, its guard, inherited guards and the connection settings to the child.
 fn tell(command: &mut Command, held: &HeldLock, data: &DataArgs) {
     let token = held.token();
     command.envs(data.variables());
@@ -102,13 +101,13 @@ fn tell(command: &mut Command, held: &HeldLock, data: &DataArgs) {
     }
 }
 
-/// Waits for the user to have enough.
+/// Waits for any of the handled signals.
 pub(crate) async fn interrupted() {
     let mut told = signals();
     let _ = told.recv().await;
 }
 
-/// What this process is told.
+/// Installs signal handlers and yields the received signals.
 fn signals() -> mpsc::Receiver<Signal> {
     let (sender, told) = mpsc::channel(8);
     let all = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
@@ -126,7 +125,7 @@ fn signals() -> mpsc::Receiver<Signal> {
     told
 }
 
-/// The command while it runs.
+/// A running child process.
 struct SupervisedCommand {
     pid: Pid,
     has_terminal: bool,
@@ -188,21 +187,21 @@ impl SupervisedCommand {
         }
     }
 
-    /// Ends the command: what protected it is gone.
+    /// Terminates the child after the lock was lost.
     async fn end(mut self) -> Result<Ended, Problem> {
         self.send(Signal::TERM);
         if tokio::time::timeout(self.grace, &mut self.ended).await.is_err() {
             self.send(Signal::KILL);
             let _ = self.ended.await;
         } else if !self.has_terminal {
-            // What it started and left behind.
+            // Kill its remaining descendants.
             self.send(Signal::KILL);
         }
         Ok(Ended::Lost)
     }
 }
 
-/// As shells do it: the exit code, or 128 and the signal.
+/// The exit code, or 128 plus the signal number, as in shells.
 fn code(
     ended: Result<std::io::Result<ExitStatus>, oneshot::error::RecvError>,
 ) -> Result<Ended, Problem> {

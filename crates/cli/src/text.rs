@@ -1,4 +1,4 @@
-//! Keys and values as text: as they are, hexadecimal, or base64.
+//! Text encodings of keys and values: plain, hexadecimal or base64.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::exit::Problem;
 
-/// How keys and values are written on the command line and in what is printed.
+/// The encoding of keys and values in arguments and output.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct TextArgs {
     /// Read and print keys and values in hexadecimal
@@ -25,7 +25,7 @@ pub(crate) struct TextArgs {
 /// How bytes are written as text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Encoding {
-    /// As they are.
+    /// Unencoded.
     Plain,
     /// Hexadecimal.
     Hex,
@@ -44,7 +44,7 @@ impl TextArgs {
 }
 
 impl Encoding {
-    /// Reads what was given; what is written as it is need not be text.
+    /// Decodes an argument. Plain arguments need not be UTF-8.
     pub(crate) fn decode(self, given: impl AsRef<OsStr>) -> Result<Bytes, Problem> {
         let given = given.as_ref();
         let text = given.to_string_lossy();
@@ -71,7 +71,7 @@ impl Encoding {
         }
     }
 
-    /// Writes text for people: what is no text is escaped.
+    /// Formats bytes for display, escaping control characters and invalid UTF-8.
     pub(crate) fn show(self, bytes: &[u8]) -> String {
         match self {
             Self::Hex => bytes.iter().map(|b| format!("{b:02x}")).collect(),
@@ -83,7 +83,8 @@ impl Encoding {
         }
     }
 
-    /// Puts bytes into a JSON object under `name`; what is no text under `name_base64`.
+    /// Inserts bytes into a JSON object as `name`, or as `name_hex` or `name_base64` if encoded.
+    /// Invalid UTF-8 is always encoded.
     pub(crate) fn put_json(self, object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
         match (self, std::str::from_utf8(bytes)) {
             (Self::Plain, Ok(text)) => object.insert(name.to_owned(), Value::from(text)),

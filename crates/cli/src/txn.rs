@@ -27,7 +27,7 @@ pub struct TxnArgs {
     data: DataArgs,
     #[command(flatten)]
     guards: GuardArgs,
-    /// Transaction [default: read from standard input]
+    /// Transaction as text or JSON [default: read from standard input]
     #[arg(conflicts_with = "file")]
     transaction: Option<String>,
     /// Read the transaction from a file
@@ -130,7 +130,7 @@ impl TxnArgs {
             false => txn_text::build(&text, &keyspace)?,
         };
         let done = txn.commit().await;
-        // Other transactions need not wait for its locks.
+        // Finish the cleanup, so that other transactions do not wait for this one's locks.
         keyspace.client().close().await;
         let done = done.map_err(|failure| match TxnTicket::of(&failure) {
             Some(_) => Problem::from(failure).with(" for atoll txn --outcome"),
@@ -177,7 +177,7 @@ impl TxnArgs {
 }
 
 impl Script {
-    /// Keys are of the keyspace `keyspace` where nothing else is said.
+    /// Builds the transaction, with `keyspace` as the default keyspace.
     fn build(self, keyspace: &Keyspace) -> Result<Txn, Problem> {
         let (home, mut txn) = (keyspace.name(), keyspace.txn());
         for condition in self.compare {

@@ -1,4 +1,4 @@
-//! Transactions as people write them: a line for each condition and each step.
+//! The text format of transactions: one line per condition or step.
 //!
 //! ```text
 //! compare
@@ -13,10 +13,9 @@
 //!   get stock
 //! ```
 //!
-//! A line `keyspace NAME` says which keyspace the lines after it are about, up to the next part.
-//! Words are separated by spaces; one that contains a space, a quote or a `#` stands in double
-//! quotes, where `\"`, `\\`, `\n`, `\t` and `\xNN` mean what they mean elsewhere. A word that
-//! begins with `#` begins a comment.
+//! `keyspace NAME` selects the keyspace for the rest of the section. Words are separated by spaces.
+//! Words with spaces, quotes or a leading `#` need double quotes, which support the escapes `\"`,
+//! `\\`, `\n`, `\t` and `\xNN`. An unquoted word that starts with `#` starts a comment.
 
 use atoll_client::{
     Bytes, Compare, CompareTarget, KeyEnd, Keys, Keyspace, NewMessage, Relation, Revision, Txn,
@@ -24,7 +23,7 @@ use atoll_client::{
 
 use super::exit::Problem;
 
-/// What `atoll txn --help` says of it.
+/// The syntax summary in `atoll txn --help`.
 pub(super) const HELP: &str = "\
 A transaction is text, or one JSON object (see docs/cli.md). As text:
 
@@ -54,7 +53,7 @@ A word with spaces stands in double quotes, with \\\", \\\\, \\n, \\t and \\xNN;
 Exit code: 0 when the conditions held, 3 when the else part was done, 5 when the outcome is unknown.
 With --outcome also 1, when the transaction was aborted.";
 
-/// Which part of a transaction a line belongs to.
+/// A section of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     Compare,
@@ -175,8 +174,7 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
     }
 }
 
-/// Refuses a range with an empty end, as it is where a script's variable has no value: it would be
-/// larger than meant.
+/// Rejects empty bounds, so that an unset shell variable cannot widen the range.
 pub(super) fn check_delete(range: &[Bytes]) -> Result<(), String> {
     match range.iter().any(Bytes::is_empty) {
         true => Err("delete has an empty key, prefix or end; atoll delete --all deletes every key"

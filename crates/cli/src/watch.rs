@@ -17,12 +17,12 @@ use super::output::{Format, Printer, note};
 use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
 
-/// Where a watch begins.
+/// The starting point of a watch.
 #[derive(Clone, PartialEq, Debug)]
 enum Since {
     /// At this revision of the only shard.
     Revision(Revision),
-    /// Where another watch stood.
+    /// At the position of an earlier watch.
     Position(WatchPosition),
 }
 
@@ -49,11 +49,11 @@ pub struct WatchArgs {
     /// Key to watch [default: all keys]
     #[arg(conflicts_with_all = ["prefix", "from", "to"], allow_negative_numbers = true)]
     key: Option<OsString>,
-    /// Begin here, which may lie in the past: at a position that an earlier watch printed, or, where
-    /// the keys lie in one shard, at a revision
+    /// Start at a position printed by an earlier watch, or at a revision if the keys are in one
+    /// shard
     #[arg(long, value_name = "POSITION")]
     since: Option<Since>,
-    /// Also show what was there before
+    /// Also print previous values
     #[arg(long)]
     previous: bool,
     /// Exit after this many changes
@@ -107,11 +107,11 @@ impl WatchArgs {
         Ok(Ended::Well)
     }
 
-    /// One revision says where to begin in one shard only: each counts its own.
+    /// Rejects a single revision for a watch over several shards, since revisions are per shard.
     fn check_revision(&self, watch: &Watch) -> Result<(), Problem> {
         let shards = watch.from().len();
         match self.since {
-            // Everything there is.
+            // Revisions 0 and 1 mean the same in every shard.
             Some(Since::Revision(Revision(0 | 1))) | Some(Since::Position(_)) | None => Ok(()),
             Some(Since::Revision(_)) if shards <= 1 => Ok(()),
             Some(Since::Revision(since)) => Err(Problem::usage(format!(
@@ -145,8 +145,7 @@ impl WatchArgs {
     }
 }
 
-/// Where a watch continues behind the event at `place`. The changes of one revision belong
-/// together: behind all but the last of them it begins with them again.
+/// The revision to resume at after the given event. A partly printed revision is repeated in full.
 fn next_revision(changes: &WatchResponse, place: usize) -> Revision {
     let revision = changes.events[place].revision;
     match changes.events.get(place + 1) {
@@ -156,7 +155,7 @@ fn next_revision(changes: &WatchResponse, place: usize) -> Revision {
     }
 }
 
-/// Why a watch ended, and where another one can continue.
+/// Adds the resume position to a watch error.
 fn stopped(failure: Failure, position: &WatchPosition) -> Problem {
     Problem::Failure(failure).with(&format!("; the watch had come to --since {position}"))
 }

@@ -1,8 +1,8 @@
-//! `stream consume`: takes messages and runs a command for each.
+//! `stream consume`: runs a command for each message of a consumer.
 //!
-//! The message is the command's standard input. Exit code 0 acknowledges it; any other, or a
-//! signal, is a failure, and the message comes again after a pause. The command is ended when this
-//! process receives a signal to end, and its message goes to another worker.
+//! The command reads the message from standard input. Exit code 0 acknowledges it; after any other
+//! exit, the message is redelivered with backoff. If this process is interrupted, it terminates the
+//! command and the message goes to another worker.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
@@ -28,34 +28,32 @@ use crate::quantity;
 pub(super) struct ConsumeArgs {
     #[command(flatten)]
     at: AtArgs,
-    /// The consumer: each message goes to one worker of each consumer
+    /// Consumer name; each message is delivered to one worker of each consumer
     #[arg(long = "as", value_name = "CONSUMER")]
     consumer: OsString,
     /// Process messages of one key one at a time, in order; fixed when the consumer is created
     #[arg(long)]
     by_key: bool,
-    /// After so many failures a message goes to the stream NAME.dead; 0: never. 5 for a new
-    /// consumer
+    /// Move a message to the stream NAME.dead after this many failures; 0 retries forever [default:
+    /// 5 for a new consumer]
     #[arg(long, value_name = "COUNT")]
     tries: Option<u64>,
-    /// Work on at most so many messages at a time [default: 1 with a command, else 16]
+    /// Maximum number of messages in flight [default: 1 with a command, otherwise 16]
     #[arg(long, value_name = "COUNT")]
     prefetch: Option<u64>,
-    /// A message that is not acknowledged for so long has failed, for example 10m
+    /// Acknowledgement timeout, after which a delivery counts as failed, for example 10m
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     hold: Option<Duration>,
-    /// Where a new consumer begins [default: at the first message of a work stream, else at the
-    /// end]
+    /// Start offset of a new consumer [default: the start of a work stream, otherwise the end]
     #[arg(long, value_name = "OFFSET")]
     from: Option<u64>,
-    /// How long the cluster waits for a keepalive before others get this worker's messages, in
-    /// seconds, at least 2
+    /// Seconds without a keepalive until this worker's messages are redelivered, at least 2
     #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
     ttl: f64,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<u64>,
-    /// The command to run for each message; without one, messages are printed and acknowledged
+    /// Command to run for each message [default: print and acknowledge the message]
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -98,7 +96,7 @@ impl ConsumeArgs {
     async fn work(&self, worker: &mut Consumer) -> Result<Ended, Problem> {
         let mut left = self.limit.unwrap_or(u64::MAX);
         let runner = Arc::new(Runner { stream: self.at.shown(), command: self.command.clone() });
-        // As many as the worker may have at a time.
+        // Bounded by the prefetch limit.
         let mut tasks: JoinSet<Result<(), Problem>> = JoinSet::new();
         loop {
             tokio::select! {
@@ -109,7 +107,7 @@ impl ConsumeArgs {
                     let Some(delivery) = next.transpose()? else { break };
                     left -= 1;
                     if self.command.is_empty() {
-                        // Here, so that messages are printed in order.
+                        // Print before spawning the task, to keep the order.
                         self.print(&delivery)?;
                     }
                     let runner = Arc::clone(&runner);
@@ -132,10 +130,10 @@ impl ConsumeArgs {
     }
 }
 
-/// Works on messages.
+/// Runs the command for a delivery and reports the result to the stream.
 struct Runner {
     stream: String,
-    /// Empty: nothing is to be done.
+    /// If empty, messages are only acknowledged.
     command: Vec<OsString>,
 }
 
@@ -176,7 +174,7 @@ impl Runner {
         command.env("ATOLL_OFFSET", message.offset.to_string());
         command.env("ATOLL_FAILURES", delivery.failures().to_string());
         for (name, value) in [("ATOLL_SUBJECT", &message.subject), ("ATOLL_KEY", &message.key)] {
-            // An environment can't hold it.
+            // Environment variables cannot contain NUL.
             match value.contains(&0) {
                 true => command.env_remove(name),
                 false => command.env(name, OsStr::from_bytes(value)),
@@ -190,7 +188,7 @@ impl Runner {
     }
 }
 
-/// A command while it runs. Dropped before it has ended, it gets `TERM`.
+/// A running child process. Dropping it sends `TERM` unless it has exited.
 struct Running {
     pid: Pid,
     ended: Option<oneshot::Receiver<std::io::Result<ExitStatus>>>,
@@ -204,7 +202,7 @@ impl Running {
         let stdin = child.stdin.take();
         std::thread::spawn(move || {
             if let Some(mut stdin) = stdin {
-                // A command need not read it.
+                // The command may exit without reading its input.
                 let _ = stdin.write_all(&input);
             }
             let _ = sender.send(child.wait());

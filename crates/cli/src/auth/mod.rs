@@ -23,9 +23,9 @@ pub struct AuthArgs {
 
 #[derive(Subcommand)]
 enum AuthCommand {
-    /// Require users and enforce their permissions; creates the user root if it is missing
+    /// Enable access control; creates the user root if it is missing
     Enable {
-        /// Only log the calls that would be refused
+        /// Log unauthorized requests instead of rejecting them
         #[arg(long)]
         observe: bool,
         #[command(flatten)]
@@ -33,7 +33,7 @@ enum AuthCommand {
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Allow every client everything; users and roles are kept
+    /// Disable access control; users and roles are kept
     Disable(ConnectArgs),
     /// Print the mode: off, observe or on
     Status(ConnectArgs),
@@ -45,7 +45,7 @@ struct NewPasswordArgs {
     /// Read the new password from a file instead of prompting for it
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
-    /// Set no password: the user needs a certificate
+    /// Set no password; the user authenticates with a certificate
     #[arg(long, conflicts_with = "new_password_file")]
     no_password: bool,
 }

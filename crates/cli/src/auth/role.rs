@@ -34,7 +34,7 @@ enum RoleCommand {
         #[command(flatten)]
         scope: ScopeArgs,
     },
-    /// Revoke a permission, named by the same keys as when it was granted
+    /// Revoke a permission; specify the same keys as in the grant
     Revoke {
         /// Name of the role
         role: String,
@@ -63,7 +63,7 @@ struct RoleName {
 /// The keys of a permission.
 #[derive(Args)]
 struct ScopeArgs {
-    /// One key, lock or stream
+    /// Key, lock name or stream name
     #[arg(conflicts_with_all = ["all", "prefix", "from", "to"])]
     key: Option<OsString>,
     /// All keys of the keyspace

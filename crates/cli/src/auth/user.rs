@@ -27,7 +27,7 @@ enum UserCommand {
         #[command(flatten)]
         password: NewPasswordArgs,
     },
-    /// Change a user's password and end its logins
+    /// Change a user's password and invalidate their logins
     #[command(visible_alias = "passwd")]
     Password {
         #[command(flatten)]

@@ -19,12 +19,12 @@ const END: &[u8] = b"\xff";
 /// One large sync at the end would stall the log of a node on the same disk.
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
-/// What a file holds.
+/// Key count, size and checksum of a file.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Summary {
     pub(super) keys: u64,
     pub(super) bytes: u64,
-    /// Of all block headers, which hold the checksums of the blocks.
+    /// Checksum of all block headers, which contain the checksums of the blocks.
     crc32c: u32,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct BlockWriter {
     synced_bytes: u64,
 }
 
-/// What an interrupted backup left in a file of pairs.
+/// The state of a data file after an interrupted backup.
 pub(super) enum Recovered {
     Complete(Summary),
     /// The writer continues after this key.

@@ -83,7 +83,7 @@ fn lock(folder: &Path) -> Result<File, Problem> {
     Ok(lock)
 }
 
-/// Takes the snapshot, and saves all that has no history to be read from later.
+/// Takes the snapshot and saves users and streams, which cannot be read at a past revision.
 async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
     let Transfer { client, folder, .. } = transfer;
     let mut manifest = Manifest { version: VERSION, ..Manifest::default() };
@@ -177,7 +177,7 @@ fn parts(manifest: &Manifest) -> Vec<SnapshotPart> {
     parts
 }
 
-/// Keyspaces are read by name, so the names must still mean what they did at the snapshot.
+/// Checks that cluster and keyspace ids are unchanged, because keyspaces are read by name.
 async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), Problem> {
     let refuse = |cause: &str| Problem::usage(format!("backup refused: {cause}: use --restart"));
     let catalog = client.newest_catalog().await?;

@@ -14,13 +14,13 @@ use crate::exit::Problem;
 const VALUES: &str = "values-";
 const COUNTERS: &str = "counters-";
 const SETS: &str = "sets-";
-/// What the names of the files start with.
+/// File name prefixes.
 pub(super) const FILES: [&str; 3] = [VALUES, COUNTERS, SETS];
 const REQUESTS_AT_ONCE: usize = 128;
 /// Per shard.
 const PAGE_BYTES: u64 = 64 << 10;
 
-/// Writes one of the files. Values continue with `keys`; the others have no order to continue in.
+/// Writes one file. Values resume at `keys`; counters and sets are unordered and start over.
 pub(super) async fn save(
     transfer: &Transfer,
     keyspace: &str,
@@ -58,7 +58,7 @@ pub(super) async fn save(
     block_in_place(|| writer.finish())
 }
 
-/// A scan shows only one of a key's concurrent values. That one is last here.
+/// Reads all concurrent values of a key. The one that a scan returns comes last.
 async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<(Bytes, Bytes)>, Problem> {
     let values = keyspace.versions(key.clone()).await?.values;
     Ok(values.into_iter().rev().map(|value| (key.clone(), value)).collect())

@@ -1,4 +1,4 @@
-//! `backup.json`, which describes a backup, and `progress.json`, its form until that is complete.
+//! The manifest of a backup: `progress.json` while it is written, then `backup.json`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -18,7 +18,7 @@ use crate::exit::Problem;
 pub(super) const VERSION: u32 = 1;
 pub(super) const COMPLETE: &str = "backup.json";
 pub(super) const IN_PROGRESS: &str = "progress.json";
-/// Either of them before its rename.
+/// The manifest's name before the atomic rename.
 pub(super) const TEMPORARY: &str = "manifest.tmp";
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
@@ -39,7 +39,7 @@ pub(super) struct SavedKeyspace {
     pub(super) protocol: String,
     pub(super) replicas: u32,
     pub(super) shards: u32,
-    /// Of a primary-backup keyspace.
+    /// Primary-backup keyspaces only.
     pub(super) min_in_sync: Option<u32>,
     pub(super) history_revisions: u64,
     pub(super) lease_reads: bool,

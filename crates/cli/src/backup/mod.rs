@@ -1,4 +1,4 @@
-//! `atoll backup`: all keyspaces at one moment into a folder, and back into a cluster.
+//! `atoll backup`: point-in-time backup and restore of all keyspaces.
 //!
 //! `docs/formats/backup.md` describes the folder.
 
@@ -35,11 +35,11 @@ pub struct BackupArgs {
 
 #[derive(Subcommand)]
 enum BackupCommand {
-    /// Back up all keyspaces while writes continue, or continue an interrupted backup
+    /// Back up all keyspaces online, or resume an interrupted backup
     Create {
         #[command(flatten)]
         transfer: TransferArgs,
-        /// Folder to write: missing, empty, or an interrupted backup
+        /// Destination folder; must be new, empty, or contain an interrupted backup
         folder: PathBuf,
         /// Discard an interrupted backup in the folder and start over
         #[arg(long)]
@@ -50,7 +50,7 @@ enum BackupCommand {
         /// Folder of the backup
         folder: PathBuf,
     },
-    /// Restore all keyspaces of a backup atomically, or continue an interrupted restore
+    /// Restore all keyspaces of a backup atomically, or resume an interrupted restore
     Restore {
         #[command(flatten)]
         transfer: TransferArgs,

@@ -18,7 +18,7 @@ use crate::output::note;
 const HIDDEN: &str = "atoll.restore.";
 /// Covers what the original wrote after the backup, even if this machine's clock is behind.
 const REVISION_GAP: u64 = 1_000_000_000;
-/// Shards that a keyspace can be created with.
+/// Maximum number of shards of a new keyspace.
 const SHARDS_MAX: usize = 256;
 
 /// What to do with existing keyspaces that were written to.
@@ -28,7 +28,7 @@ pub(super) enum Existing {
     Replace,
 }
 
-/// Creates the keyspaces of a verified backup, or continues to.
+/// Restores the keyspaces of a verified backup, resuming an interrupted restore if there is one.
 pub(super) async fn restore(
     transfer: &Transfer,
     manifest: &Manifest,
@@ -117,7 +117,7 @@ async fn hidden_keyspaces(client: &Client) -> Result<Vec<String>, Failure> {
     Ok(names.filter(|name| name.starts_with(HIDDEN)).collect())
 }
 
-/// Returns the highest revision of the keyspaces that the restore replaces, if it may.
+/// Checks that existing keyspaces may be replaced and returns their highest revision.
 async fn check_existing(
     client: &Client,
     manifest: &Manifest,

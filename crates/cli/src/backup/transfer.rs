@@ -1,4 +1,4 @@
-//! What the concurrent parts of a backup or restore share: the folder, progress and rate limit.
+//! State shared by the tasks of a backup or restore: folder, progress bar and rate limit.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +34,7 @@ impl Transfer {
         Self { client, folder, bar, rate_limit, next_block_at }
     }
 
-    /// Shows the share of `bytes` that is done from now on.
+    /// Sets the total size, so that the progress bar shows a percentage.
     pub(super) fn expect_bytes(&self, bytes: u64) {
         self.bar.set_length(bytes);
         self.bar.set_style(style("{msg}  {percent} %  {bytes}  {bytes_per_sec}  {eta} left"));

@@ -1,5 +1,4 @@
-//! Counts of times in buckets whose width is a fixed share of their value: 64 buckets per doubling,
-//! so that a percentile is right to 1.6 %.
+//! A log-linear latency histogram: 64 buckets per power of two, so percentiles are within 1.6 %.
 
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ impl Histogram {
         Duration::from_nanos(self.max)
     }
 
-    /// The time that `per_mille` of a thousand are at or below.
+    /// The quantile `per_mille / 1000`.
     pub(super) fn quantile(&self, per_mille: u64) -> Duration {
         let rank = (self.total * per_mille).div_ceil(1000).max(1);
         let mut seen = 0;

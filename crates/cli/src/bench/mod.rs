@@ -22,7 +22,7 @@ const RANGE_KEYS: u64 = 100;
 /// Keys per batch while filling.
 const FILL_BATCH: u64 = 500;
 
-/// What the clients do.
+/// The workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum Work {
     /// Write random keys
@@ -31,7 +31,7 @@ enum Work {
     Get,
     /// Read ranges of 100 keys
     Range,
-    /// Nine reads for each write
+    /// 90% reads, 10% writes
     Mixed,
 }
 
@@ -55,10 +55,10 @@ pub struct BenchArgs {
     /// Size of a value in bytes
     #[arg(long, default_value_t = 256)]
     value_size: usize,
-    /// Write all keys first; needed once for reads
+    /// Write all keys first; required once before read workloads
     #[arg(long)]
     fill: bool,
-    /// Replicas of a leaderless keyspace that take part: one, quorum or all [default: one]
+    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: one]
     #[arg(long)]
     copies: Option<Copies>,
     /// Get and put through a warmed cache in this process, with a maximum age of 1 s
@@ -67,7 +67,7 @@ pub struct BenchArgs {
     /// Connections per node
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=4))]
     connections: u8,
-    /// Seed of the random numbers
+    /// Random seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }
@@ -76,7 +76,7 @@ fn client_count() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=100_000)
 }
 
-/// What one client saw.
+/// Latencies and errors of one client.
 struct Seen {
     times: Histogram,
     errors: u64,
@@ -148,7 +148,7 @@ impl BenchArgs {
         }
     }
 
-    /// Reads of keys that are not there are quick, and measure something else.
+    /// Checks that the keys exist: reads of missing keys are faster and would skew the result.
     async fn check_keys(&self, keyspace: &Keyspace) -> Result<(), Problem> {
         let all = Keys::between(key(0), key(self.keys));
         let there = keyspace.scan(all).count().await?;
@@ -164,7 +164,7 @@ impl BenchArgs {
         Ok(())
     }
 
-    /// Reads every key once, so that the measurement is that of a full cache.
+    /// Reads every key once to fill the cache before the measurement.
     async fn warm(&self, cached: &Cached) -> Result<(), Failure> {
         for first in (0..self.keys).step_by(FILL_BATCH as usize) {
             let gets = (first..self.keys.min(first + FILL_BATCH)).map(|i| {

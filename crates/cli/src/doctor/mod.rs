@@ -26,7 +26,7 @@ const RECHECK_AFTER: Duration = Duration::from_millis(1500);
 pub struct DoctorArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// Also check a node's settings file, and this host's disk and limits against it
+    /// Also validate a node's configuration file and check this host's disk and limits
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Do not connect to the cluster

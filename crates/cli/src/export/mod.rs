@@ -1,5 +1,4 @@
-//! `export`: writes keys of one or several keyspaces, as they are at one moment, to files that
-//! `import` reads.
+//! `export`: writes a snapshot of one or more keyspaces to files that `import` reads.
 
 mod target;
 
@@ -29,15 +28,15 @@ pub struct ExportArgs {
     text: TextArgs,
     #[command(flatten)]
     range: RangeArgs,
-    /// The file; without it, or with -, standard output. It appears when it is complete. With several
-    /// keyspaces (-k a,b) its name contains {keyspace}, and there is one for each
+    /// Output file, created when the export completes; must contain {keyspace} when exporting
+    /// several keyspaces (-k a,b) [default: -, standard output]
     file: Option<PathBuf>,
-    /// How it holds records; without it, as its name says, else JSON Lines
+    /// File format [default: from the file extension, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
 }
 
-/// Where the keyspace's name stands in the name of a file.
+/// Replaced by the keyspace name in a file name.
 const PLACE: &str = "{keyspace}";
 
 /// Writes records, and counts them.
@@ -46,7 +45,7 @@ struct Sink {
     format: FileFormat,
     encoding: Encoding,
     count: u64,
-    /// Rows whose key or value is no text.
+    /// Rows whose key or value is not UTF-8.
     binary: u64,
 }
 
@@ -71,7 +70,7 @@ impl ExportArgs {
         Ok(Ended::Well)
     }
 
-    /// The keyspaces, and where each goes.
+    /// The keyspaces to export and their output files.
     fn files(&self) -> Result<Vec<(String, Option<PathBuf>)>, Problem> {
         let names: Vec<&str> = self.data.keyspace.split(',').collect();
         if let [name] = names[..] {
@@ -90,7 +89,7 @@ impl ExportArgs {
         Ok(names.iter().map(file).collect())
     }
 
-    /// Writes one file; how many keys it has, and how many of them are no text in it.
+    /// Writes one file. Returns the number of keys and the number of rows that are not UTF-8.
     async fn write(&self, mut scan: Scan, file: Option<&Path>) -> Result<(u64, u64), Problem> {
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
         let target = Target::open(file)?;
@@ -105,7 +104,7 @@ impl ExportArgs {
                 }
             }
         } else {
-            // A signal ends this at once, even in the middle of a write that nobody reads.
+            // No signal handler, so that a signal ends the process even during a blocked write.
             sink.write_all(&mut scan).await?;
         }
         let Sink { target, count, binary, .. } = sink;

@@ -1,9 +1,9 @@
 //! The destination of an export: standard output, a pipe or device, or a file that is replaced
 //! atomically.
 //!
-//! A file is written beside the one that it replaces, so that nobody sees half an export. What stood
-//! there keeps what the user gave it: who may read it, whose it is, and the links that lead to it. A
-//! pipe, a device or a file behind `/dev/fd` is written to, never replaced.
+//! A file is first written under a temporary name in the same folder, so that readers never see a
+//! partial export. Permissions, owner and links of an existing file are preserved. Pipes, devices
+//! and `/dev/fd` paths are written directly.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufWriter, Write};
@@ -15,20 +15,19 @@ use tempfile::NamedTempFile;
 use crate::exit::Problem;
 use crate::output::note;
 
-/// Links that one path may lead over.
+/// Maximum number of symbolic links to follow.
 const LINKS_MAX: usize = 40;
-/// Who may read and write a new file, as far as the user's umask allows it.
+/// Mode of a new file, before the umask.
 const NEW_FILE_MODE: u32 = 0o666;
 
-/// Takes an export.
 pub(super) enum Target {
     StandardOutput(BufWriter<io::Stdout>),
-    /// Takes bytes as they come.
+    /// Written directly.
     Stream {
         out: BufWriter<File>,
         path: PathBuf,
     },
-    /// Appears when it is complete.
+    /// Written to a temporary file, which replaces `path` when complete.
     File {
         out: BufWriter<NamedTempFile>,
         path: PathBuf,
@@ -37,7 +36,7 @@ pub(super) enum Target {
 }
 
 impl Target {
-    /// Without a path, or with `-`, standard output.
+    /// Opens `path`; `None` and `-` mean standard output.
     pub(super) fn open(path: Option<&Path>) -> Result<Self, Problem> {
         let Some(path) = path.filter(|path| *path != Path::new("-")) else {
             return Ok(Self::StandardOutput(BufWriter::new(io::stdout())));
@@ -82,12 +81,12 @@ impl Target {
         }
     }
 
-    /// Whether something must be tidied up when the export is interrupted.
+    /// Whether an interrupted export must remove a temporary file.
     pub(super) fn is_temporary(&self) -> bool {
         matches!(self, Self::File { .. })
     }
 
-    /// The export is complete.
+    /// Flushes the output and moves a temporary file into place.
     pub(super) fn finish(self) -> Result<(), Problem> {
         match self {
             Self::StandardOutput(mut out) => out.flush().map_err(|e| Problem::output(&e)),
@@ -99,7 +98,7 @@ impl Target {
         }
     }
 
-    /// A write failed.
+    /// Adds the destination to a write error.
     pub(super) fn failed(&self, error: &io::Error) -> Problem {
         match self {
             Self::StandardOutput(_) => Problem::output(error),
@@ -130,7 +129,7 @@ fn failed(path: &Path, error: &io::Error) -> Problem {
     Problem::local(format!("write of {}", path.display()), error)
 }
 
-/// The file that a path leads to, which need not be there.
+/// Follows symbolic links. The target need not exist.
 fn behind_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
@@ -142,8 +141,7 @@ fn behind_links(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other(format!("more than {LINKS_MAX} links lead on from it")))
 }
 
-/// Replaces the old file, or gives it the new contents where a new file could not have its links and
-/// its owner.
+/// Renames `file` to `path`, or copies its contents if a rename would lose hard links or the owner.
 fn put_in_place(mut file: NamedTempFile, path: &Path, old: Option<&Metadata>) -> io::Result<()> {
     file.as_file().sync_all()?;
     let new = file.as_file().metadata()?;

@@ -1,7 +1,7 @@
 //! `import`: loads records from a file in parallel batches, and resumes after an interruption.
 //!
-//! Beside the input lies a progress file while the import runs (`<input>.atoll-import`). It says where
-//! the records go, and holds two places in the input, made durable before they are relied on:
+//! A running import keeps a progress file, `<input>.atoll-import`. It records the destination and
+//! two input offsets, which are synced before the import relies on them:
 //!
 //! ```text
 //!   0 ............ done ............ claimed ............ end
@@ -9,16 +9,16 @@
 //! ```
 //!
 //! - IMPORT-1 Every record before `done` is acknowledged.
-//! - IMPORT-2 No record behind `claimed` was ever sent: the claim is durable before they are.
+//! - IMPORT-2 No record after `claimed` was ever sent: the claim is durable before sending.
 //!
-//! So an import that is started again skips what lies before `done`, stores what lies behind
-//! `claimed` with plain puts, and between them puts a record only where the key does not have that
-//! value already. Nothing is lost, and no key is changed twice by one record.
+//! A resumed import skips records before `done` and writes those after `claimed` with plain puts.
+//! In between, it writes a record only if the key has a different value. So no record is lost or
+//! applied twice.
 //!
-//! What comes from standard input or a pipe can't be gone back in: there is no progress file, and the
-//! whole of it is doubtful. So the same input may be given again after an interruption.
+//! Standard input and pipes are not seekable and have no progress file. All their records are
+//! written conditionally, so the same input can be replayed after an interruption.
 //!
-//! Records of one key keep their order: one that is in progress makes the next of its key wait.
+//! Records with the same key are written one at a time, in input order.
 
 mod progress;
 mod read_ahead;
@@ -44,7 +44,7 @@ use super::record::{Charset, Fields, FileFormat, Pair, Place, Quotes, RecordRead
 use super::supervised_command::interrupted;
 use super::text::TextArgs;
 
-/// Bytes of input that one claim covers, and so at most what is compared after an interruption.
+/// Input bytes per claim. Bounds the conditional writes after an interruption.
 const CLAIM_BYTES: u64 = 8 << 20;
 /// How often the progress file is written while records are acknowledged.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,9 +58,9 @@ pub struct ImportArgs {
     text: TextArgs,
     #[command(flatten)]
     guards: GuardArgs,
-    /// File, or - for standard input
+    /// Input file, or - for standard input
     file: PathBuf,
-    /// File format [default: by the file's name]
+    /// File format [default: from the file extension]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Field or column with the key
@@ -69,21 +69,20 @@ pub struct ImportArgs {
     /// Field or column with the value
     #[arg(long, default_value = "value", conflicts_with = "whole")]
     value: String,
-    /// How the text was saved: a name like windows-1252 or shift_jis, or bytes to take it as it is;
-    /// without it UTF-8 or UTF-16
+    /// Character encoding, for example windows-1252 or shift_jis; bytes disables decoding [default:
+    /// detect UTF-8 or UTF-16]
     #[arg(long, value_name = "NAME")]
     encoding: Option<Charset>,
-    /// What a quote at the beginning of a CSV or TSV value is; without it, as the file shows
+    /// Handling of quotes in CSV and TSV values [default: detect]
     #[arg(long, value_enum)]
     quotes: Option<Quotes>,
-    /// What becomes of spaces around CSV and TSV values; without it, values keep them and keys with
-    /// some are refused
+    /// Handling of spaces around CSV and TSV values [default: keep in values, reject in keys]
     #[arg(long, value_enum)]
     spaces: Option<Spaces>,
-    /// Store each record as a JSON object
+    /// Store the whole record as a JSON object
     #[arg(long)]
     whole: bool,
-    /// Prefix for all keys
+    /// Prefix to add to all keys
     #[arg(long, default_value = "")]
     key_prefix: String,
     /// Number of concurrent writes
@@ -94,7 +93,7 @@ pub struct ImportArgs {
     restart: bool,
 }
 
-/// A record that is no longer in progress.
+/// The result of writing one record.
 struct Stored {
     key: Bytes,
     line: u64,
@@ -102,7 +101,7 @@ struct Stored {
     result: Result<Revision, Failure>,
 }
 
-/// A place in the input, and how many records lie before it.
+/// An input position and the number of records before it.
 #[derive(Clone, Copy)]
 struct Reached {
     place: Place,
@@ -117,14 +116,14 @@ struct Import {
     key_prefix: Bytes,
     bar: ProgressBar,
     running: JoinSet<Stored>,
-    /// Where each record in progress begins, by where it ends.
+    /// Start position of each unacknowledged record, keyed by its end offset.
     open: BTreeMap<u64, Reached>,
     keys: BTreeSet<Bytes>,
-    /// Where the last record that was sent ends.
+    /// End of the last record sent.
     sent: Reached,
-    /// Up to where records may have been sent by an earlier run.
+    /// Offset up to which an earlier run may have sent records.
     doubtful: u64,
-    /// Records that are known to be stored.
+    /// Number of acknowledged records.
     stored: u64,
     saved: Instant,
 }
@@ -220,13 +219,13 @@ impl ImportArgs {
         self.file.as_os_str() == "-"
     }
 
-    /// Whether the input can't be gone back in, like a pipe with a name.
+    /// Whether the input is not seekable, such as a named pipe.
     fn is_stream(&self) -> bool {
         self.is_standard_input()
             || std::fs::metadata(&self.file).is_ok_and(|found| !found.is_file())
     }
 
-    /// What an import must have in common with the one that it continues.
+    /// The options that must be unchanged for an import to resume.
     fn settings(&self, format: FileFormat) -> String {
         let value = if self.whole { "whole record" } else { self.value.as_str() };
         let (keyspace, prefix, encoding) =
@@ -244,7 +243,7 @@ fn place_of(progress: Progress) -> Place {
     Place { offset: progress.done, line: progress.line.max(1) }
 }
 
-/// Refuses to continue where the records that were stored before are not.
+/// Refuses to resume if the keyspace no longer has the first record of the earlier run.
 async fn check_witness(keyspace: &Keyspace, file: &ProgressFile) -> Result<(), Problem> {
     let Some(witness) = file.witness() else { return Ok(()) };
     let found = keyspace.get(witness.key.clone()).await?;
@@ -258,7 +257,7 @@ async fn check_witness(keyspace: &Keyspace, file: &ProgressFile) -> Result<(), P
     Err(file.refuse(&why))
 }
 
-/// An import that has sent nothing leaves no progress file behind.
+/// Removes the progress file if no record was sent, and returns the error.
 fn give_up(file: ProgressFile, problem: Problem) -> Problem {
     if file.progress().claimed > 0 {
         return problem;
@@ -277,7 +276,7 @@ fn progress_bar(length: u64, done: u64) -> ProgressBar {
     bar
 }
 
-/// For input whose length nobody knows.
+/// Progress display for input of unknown length.
 fn spinner() -> ProgressBar {
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} {bytes}  {bytes_per_sec}  {msg}") {
@@ -287,15 +286,15 @@ fn spinner() -> ProgressBar {
 }
 
 impl Import {
-    /// Stores every record; when interrupted, waits for those in progress and notes how far it
-    /// came.
+    /// Writes all records. On an error or signal, waits for writes in flight and saves the
+    /// progress.
     async fn run(&mut self) -> Result<(), Problem> {
         let stored = tokio::select! {
             stored = self.store_all() => stored,
             () = interrupted() => Err(Problem::Local(self.file.interrupted().to_owned())),
         };
         while let Some(done) = self.running.join_next().await {
-            // The first problem is the one that is told; here it only matters how far it came.
+            // Only the first error is reported; later results just advance the progress.
             let _ = self.finished(done);
         }
         if self.file.progress().claimed > 0 {
@@ -328,7 +327,7 @@ impl Import {
         Ok(())
     }
 
-    /// The next record. While the input gives none, the progress of those in progress is noted.
+    /// Waits for the next record and handles completed writes meanwhile.
     async fn next_record(&mut self) -> Option<Result<Pair, Problem>> {
         loop {
             tokio::select! {
@@ -373,7 +372,7 @@ impl Import {
         let done = done.map_err(|e| Problem::local("a record's task", &e))?;
         let Stored { key, line, end, result } = done;
         self.keys.remove(&key);
-        // A record that failed stays open, so that the place never moves behind it (IMPORT-1).
+        // A failed record stays in `open`, so that `done` never passes it (IMPORT-1).
         let revision = result.map_err(|mut failure| {
             failure.message = format!("line {line}: {}", failure.message);
             failure
@@ -388,7 +387,7 @@ impl Import {
         Ok(())
     }
 
-    /// Every record before this place is acknowledged.
+    /// The position before which all records are acknowledged.
     fn done(&self) -> Reached {
         self.open.values().next().copied().unwrap_or(self.sent)
     }

@@ -1,4 +1,4 @@
-//! How far an import came, in a file beside its input.
+//! The progress file of an import, stored next to its input.
 
 use std::fs::{self, File};
 use std::io::ErrorKind::{PermissionDenied, ReadOnlyFilesystem};
@@ -13,31 +13,31 @@ use crate::output::note;
 
 /// The format of the progress file.
 const VERSION: u32 = 2;
-/// Bytes of the input that tell it from another file of the same name.
+/// Length of the input prefix that is checksummed to detect a different file.
 const SAMPLE_BYTES: u64 = 64 << 10;
 
-/// How far an import came, in bytes of the input's text.
+/// The progress of an import. Offsets count bytes of decoded text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Progress {
-    /// Every record before it is acknowledged.
+    /// All records before this offset are acknowledged.
     pub(super) done: u64,
-    /// The line there.
+    /// Line number at `done`.
     pub(super) line: u64,
-    /// No record behind it was ever sent.
+    /// No record after this offset was ever sent.
     pub(super) claimed: u64,
-    /// Records acknowledged, for people.
+    /// Number of acknowledged records, for display.
     pub(super) records: u64,
 }
 
-/// Where records go: names are given again, these ids are not.
+/// The target cluster and keyspace. Stored by id, because names can be reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Destination {
     pub(super) cluster: u64,
     pub(super) keyspace: u64,
 }
 
-/// A record that was stored. A keyspace without it is not the one that the import began in: clusters
-/// that are founded again have the ids of their predecessors.
+/// A stored record that identifies the target keyspace. Ids are not enough: a cluster that is
+/// bootstrapped again has the same ids as before.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Witness {
     pub(super) key: Vec<u8>,
@@ -48,7 +48,7 @@ pub(super) struct Witness {
 #[derive(Serialize, Deserialize)]
 struct Contents {
     version: u32,
-    /// What the import was told to do.
+    /// The options of the import.
     settings: String,
     destination: Destination,
     input_bytes: u64,
@@ -58,15 +58,15 @@ struct Contents {
     witness: Option<Witness>,
 }
 
-/// The progress file of one import, or the knowledge that there can be none.
+/// The progress of one import, persisted if possible.
 pub(super) struct ProgressFile {
-    /// `None`: the input can't be gone back in, or its folder takes no file.
+    /// `None` if the input is not seekable or its folder is not writable.
     path: Option<PathBuf>,
     contents: Contents,
 }
 
 impl ProgressFile {
-    /// Without a file any record of the input may have been sent before.
+    /// Progress without a file: any record may have been sent by an earlier run.
     pub(super) fn none(destination: Destination) -> Self {
         let progress = Progress { claimed: u64::MAX, ..Progress::default() };
         let contents = Contents {
@@ -81,7 +81,7 @@ impl ProgressFile {
         Self { path: None, contents }
     }
 
-    /// What to say when the import is interrupted.
+    /// The error message for an interrupted import.
     pub(super) fn interrupted(&self) -> &'static str {
         match self.path {
             Some(_) => "interrupted; the same command goes on where this one stopped",
@@ -89,7 +89,7 @@ impl ProgressFile {
         }
     }
 
-    /// Opens or begins the progress of importing `input`.
+    /// Opens or creates the progress file of `input`.
     pub(super) fn open(
         input: &Path,
         settings: &str,
@@ -136,7 +136,7 @@ impl ProgressFile {
         Ok(Self { path: Some(path), contents: old })
     }
 
-    /// Begins a progress file; where the folder takes none, the import does without.
+    /// Creates the progress file, or continues without one if the folder is not writable.
     fn begin(path: PathBuf, contents: Contents) -> Result<Self, Problem> {
         let this = Self { path: Some(path.clone()), contents };
         match this.write(&path) {
@@ -153,27 +153,26 @@ impl ProgressFile {
         }
     }
 
-    /// How far the import came.
     pub(super) fn progress(&self) -> Progress {
         self.contents.progress
     }
 
-    /// A record that must be there if this import continues.
+    /// A record that must exist for the import to resume.
     pub(super) fn witness(&self) -> Option<&Witness> {
         self.contents.witness.as_ref()
     }
 
-    /// The first record was stored.
+    /// Remembers the first stored record; later calls have no effect.
     pub(super) fn set_witness(&mut self, witness: impl FnOnce() -> Witness) {
         self.contents.witness.get_or_insert_with(witness);
     }
 
-    /// Why this import can't continue where it stopped.
+    /// The error for an import that cannot resume.
     pub(super) fn refuse(&self, why: &str) -> Problem {
         refusal(self.path.as_deref().unwrap_or(Path::new("the progress file")), why)
     }
 
-    /// Makes progress durable, whole or not at all.
+    /// Saves the progress atomically and durably.
     pub(super) fn save(&mut self, progress: Progress) -> Result<(), Problem> {
         self.contents.progress = progress;
         let Some(path) = &self.path else { return Ok(()) };
@@ -191,7 +190,7 @@ impl ProgressFile {
         File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
     }
 
-    /// The import is complete.
+    /// Deletes the progress file.
     pub(super) fn remove(self) -> Result<(), Problem> {
         let Some(path) = &self.path else { return Ok(()) };
         match fs::remove_file(path) {
@@ -203,7 +202,7 @@ impl ProgressFile {
     }
 }
 
-/// What every version of the format has.
+/// The field common to all format versions.
 #[derive(Deserialize)]
 struct Version {
     version: u32,

@@ -1,5 +1,4 @@
-//! Reads the input on a thread of its own: an import that waits for more of a stream can be
-//! interrupted.
+//! Reads the input on a separate thread, so that a blocked read does not delay an interruption.
 
 use tokio::sync::mpsc;
 
@@ -9,10 +8,10 @@ use crate::record::{Pair, RecordReader};
 /// Records that were read and not yet sent.
 const RECORDS_AHEAD: usize = 16;
 
-/// The records of `reader`, until its end or its first problem.
+/// Yields the records of `reader` up to its end or first error.
 pub(super) fn read_ahead(mut reader: RecordReader) -> mpsc::Receiver<Result<Pair, Problem>> {
     let (sender, records) = mpsc::channel(RECORDS_AHEAD);
-    // No caller waits for it: it may be in the middle of a read that never returns.
+    // The thread is not joined: it may block in a read forever.
     std::thread::spawn(move || {
         while let Some(record) = reader.next().transpose() {
             let is_last = record.is_err();

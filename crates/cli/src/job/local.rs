@@ -20,13 +20,13 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct LocalArgs {
     #[command(flatten)]
     work: WorkArgs,
-    /// Tasks at a time; default: one per core
+    /// Number of concurrent tasks [default: one per core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     slots: Option<u32>,
     /// Memory per task for sorting and combining
     #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = memory)]
     job_memory: usize,
-    /// Run the simple sequential program that defines the result; it holds all pairs in memory
+    /// Use the sequential reference implementation, which keeps all pairs in memory
     #[arg(long)]
     plain: bool,
 }

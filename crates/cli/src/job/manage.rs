@@ -17,23 +17,23 @@ pub(super) struct ListArgs {
     connect: ConnectArgs,
 }
 
-/// Show how a job is
+/// Show the status of a job
 #[derive(Args)]
 pub(super) struct StatusArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// The job's number
+    /// Job id
     job: u64,
 }
 
-/// Print what the programs of a job wrote to standard error
+/// Print the standard error output of a job's tasks
 #[derive(Args)]
 pub(super) struct LogsArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// The job's number
+    /// Job id
     job: u64,
-    /// One task, for example m3 or r0; all when it is left out
+    /// Task, for example m3 or r0 [default: all tasks]
     #[arg(value_parser = parse_task)]
     task: Option<Task>,
 }
@@ -43,7 +43,7 @@ pub(super) struct LogsArgs {
 pub(super) struct CancelArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// The job's number
+    /// Job id
     job: u64,
 }
 

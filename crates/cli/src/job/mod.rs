@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::exit::{Ended, Problem};
 
-/// MapReduce over files
+/// Run and manage MapReduce jobs
 #[derive(Args)]
 pub struct JobArgs {
     #[command(subcommand)]
@@ -18,15 +18,15 @@ pub struct JobArgs {
 
 #[derive(Subcommand)]
 enum JobCommand {
-    /// Run a job on the cluster's nodes
+    /// Run a job on the cluster
     Run(run::RunArgs),
     /// Run a job in this process, without a cluster
     Local(local::LocalArgs),
     /// List jobs
     List(manage::ListArgs),
-    /// Show how a job is
+    /// Show the status of a job
     Status(manage::StatusArgs),
-    /// Print what the programs of a job wrote to standard error
+    /// Print the standard error output of a job's tasks
     Logs(manage::LogsArgs),
     /// Cancel a job
     Cancel(manage::CancelArgs),

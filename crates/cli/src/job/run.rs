@@ -12,21 +12,21 @@ use crate::output::Printer;
 
 use super::work::{Summary, WorkArgs};
 
-/// After what time without a running task the reason is shown.
+/// Time without a running task after which the reason is printed.
 const WAITING: Duration = Duration::from_secs(2);
 
-/// Run a job on the cluster's nodes
+/// Run a job on the cluster
 #[derive(Args)]
 pub(super) struct RunArgs {
     #[command(flatten)]
     endpoints: EndpointArgs,
     #[command(flatten)]
     work: WorkArgs,
-    /// Failures of one task after which the job fails
+    /// Fail the job after this many failures of one task
     #[arg(long, value_name = "N", default_value_t = atoll_client::ATTEMPTS_MAX,
         value_parser = clap::value_parser!(u32).range(1..=100))]
     attempts: u32,
-    /// Print the job's number and don't wait for its end
+    /// Print the job id and exit without waiting
     #[arg(long, requires = "output")]
     detach: bool,
 }
@@ -89,7 +89,7 @@ async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
     }
 }
 
-/// Tasks that are done, and all of them.
+/// Task counts as (done, total).
 pub(super) struct Progress {
     pub(super) maps: (u32, u32),
     pub(super) reduces: (u32, u32),
@@ -104,7 +104,7 @@ impl Progress {
     }
 }
 
-/// Why no task runs, if nodes said so.
+/// The reason why an unfinished job has no running task.
 pub(super) fn why_it_waits(job: &JobState) -> Option<String> {
     if job.record.phase.is_final() || !job.claims.is_empty() {
         return None;
@@ -131,7 +131,6 @@ async fn print_output(handle: &JobHandle, job: &JobState) -> Result<(), Problem>
     }
 }
 
-/// What a finished job did.
 pub(super) fn summary(job: &JobState) -> Summary {
     let part = |task: Task| Some(job.done.get(&task)?.0.part);
     Summary {

@@ -1,4 +1,4 @@
-//! The flags that describe a job, and what is printed about it.
+//! The flags that define a job, and its printed summary.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -9,42 +9,43 @@ use indicatif::HumanBytes;
 
 use crate::exit::Problem;
 
-/// What a job does, reads and writes.
+/// Functions, inputs and output of a job.
 #[derive(Args, Clone, Debug)]
 pub(super) struct WorkArgs {
-    /// wordcount, index, grep:REGEX, sort, sum, count, distinct, top:N or join
+    /// Built-in job: wordcount, index, grep:REGEX, sort, sum, count, distinct, top:N or join
     #[arg(value_name = "NAME", required_unless_present = "map", conflicts_with = "map")]
     name: Option<String>,
-    /// A command that reads lines and prints `key TAB value`; or FILE.wasm, words, lines, pairs
+    /// Mapper: a command that reads lines and prints `key TAB value`, or one of FILE.wasm, words,
+    /// lines, pairs
     #[arg(long, value_name = "COMMAND")]
     map: Option<String>,
-    /// A command that reads such lines sorted by key and prints the output; or sum, count,
-    /// distinct, top:N, FILE.wasm. Without it the output is that of --map
+    /// Reducer: a command that reads the map output sorted by key, or one of FILE.wasm, sum, count,
+    /// distinct, top:N [default: none, map only]
     #[arg(long, value_name = "COMMAND", requires = "map")]
     reduce: Option<String>,
-    /// A command that shrinks the sorted pairs of each map task; it reads and prints pairs
+    /// Combiner: a command that reads the sorted pairs of one map task and prints fewer pairs
     #[arg(long, value_name = "COMMAND", requires = "reduce")]
     combine: Option<String>,
     /// Number of tab-separated fields that make up the key
     #[arg(long, value_name = "N", default_value_t = 1)]
     key_fields: u32,
-    /// Keep keys that are equal in their first N fields in one part (secondary sort)
+    /// Partition by the first N key fields only (secondary sort)
     #[arg(long, value_name = "N")]
     part_fields: Option<u32>,
-    /// A file, a folder, a pattern, or keyspace:NAME; may be repeated
+    /// Input file, folder, glob pattern or keyspace:NAME; may be repeated
     #[arg(long = "input", value_name = "PATH", required = true, num_args = 1..)]
     inputs: Vec<String>,
-    /// A new or empty folder, or keyspace:NAME of a new keyspace; without it the output is printed
+    /// New or empty output folder, or keyspace:NAME for a new keyspace [default: standard output]
     #[arg(long, value_name = "PATH")]
     output: Option<String>,
-    /// Maximum number of output files; by default it follows from the size of the data
+    /// Maximum number of output files [default: based on the data size]
     #[arg(long, value_name = "N")]
     parts: Option<u32>,
-    /// Give every input file a map task of its own
+    /// Run one map task per input file
     #[arg(long)]
     whole: bool,
-    /// Records that a map task may leave out because its function fails with them; _SUCCESS in
-    /// the output folder lists them
+    /// Maximum number of failing records that a map task may skip; they are listed in _SUCCESS in
+    /// the output folder
     #[arg(long, value_name = "N", default_value_t = 0)]
     skip_bad: u32,
 }
@@ -72,7 +73,7 @@ impl WorkArgs {
     }
 }
 
-/// How a command ends for an error of a job.
+/// Converts a job error, which decides the exit code.
 pub(super) fn problem(error: JobError) -> Problem {
     match error {
         JobError::Refused(_) => Problem::Usage(error.to_string()),
@@ -80,21 +81,21 @@ pub(super) fn problem(error: JobError) -> Problem {
     }
 }
 
-/// What a finished job did.
+/// Statistics of a finished job.
 pub(super) struct Summary {
     pub(super) maps: usize,
     pub(super) reduces: usize,
     pub(super) input_bytes: u64,
     pub(super) output: Option<String>,
     pub(super) parts: Vec<PartSummary>,
-    /// Bad records that were left out.
+    /// Bad records that were skipped.
     pub(super) skipped: Vec<String>,
     /// Totals of programs' counters.
     pub(super) counters: BTreeMap<String, i64>,
 }
 
 impl Summary {
-    /// Prints it on standard error.
+    /// Prints the summary to standard error.
     pub(super) fn print(&self, since: Instant) {
         let Self { maps, reduces, .. } = self;
         // The size of keyspaces is not known.

@@ -1,12 +1,10 @@
-//! Tables as text: CSV and TSV, as programs and spreadsheets write them.
+//! CSV and TSV reader and writer.
 //!
-//! Read by the rules of RFC 4180, strictly: a quote that is never closed, or text behind the one that
-//! closes a value, would otherwise swallow the rows behind it unnoticed. The `csv` crate takes both
-//! without a word, which is why the reader is here.
+//! CSV is parsed strictly by RFC 4180: an unclosed quote, or text after a closing quote, could
+//! otherwise silently merge rows. The `csv` crate accepts both, so it is not used.
 //!
-//! TSV has no such rules: many programs write quotes that belong to the text, spreadsheets and
-//! `atoll export` write them around values that need them. Where a value can be meant either way,
-//! the reader asks.
+//! TSV has no quoting standard: many programs write literal quotes, while spreadsheets and
+//! `atoll export` quote values that need it. An ambiguous value is an error without `--quotes`.
 
 use std::io::{self, Write};
 
@@ -20,25 +18,25 @@ use crate::exit::Problem;
 use crate::output::note;
 use crate::text::Encoding;
 
-/// So many rows may stand above the header.
+/// Number of rows searched for the header.
 const ROWS_ABOVE_MAX: usize = 10;
 
-/// What a quote at the beginning of a value is.
+/// The meaning of a quote at the start of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Quotes {
-    /// It encloses the value, in which quotes are written twice
+    /// Quotes enclose values; a literal quote is doubled
     Csv,
-    /// Part of the value
+    /// Quotes are part of the value
     Text,
 }
 
-/// How the rows of a table are written.
+/// Separator and quoting rules of a file.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     separator: u8,
-    /// None: seen from each value, which must leave no doubt.
+    /// `None`: detected per value; an ambiguous value is an error.
     quotes: Option<Quotes>,
-    /// A space behind a separator belongs to the separator.
+    /// Whether spaces after a separator are ignored.
     skips_spaces: bool,
 }
 
@@ -46,7 +44,7 @@ struct Rules {
 #[derive(Default)]
 struct Row {
     text: Vec<u8>,
-    /// Where each value ends in `text`, and whether it stood in quotes.
+    /// The end offset of each value in `text`, and whether it was quoted.
     ends: Vec<(usize, bool)>,
     line: u64,
 }
@@ -62,7 +60,7 @@ impl Row {
         (0..self.ends.len()).filter_map(|column| self.get(column))
     }
 
-    /// How many values are more than spaces.
+    /// The number of non-blank values.
     fn filled(&self) -> usize {
         let is_filled = |(value, is_quoted): &(&[u8], bool)| {
             !value.is_empty() && *is_quoted || !value.trim_ascii().is_empty()
@@ -71,7 +69,7 @@ impl Row {
     }
 }
 
-/// A table whose header was found.
+/// The column layout, taken from the header.
 pub(super) struct Columns {
     rules: Rules,
     names: Vec<String>,
@@ -81,7 +79,7 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// Finds the header, and by it the separator. A title may stand above it.
+    /// Finds the header and detects the separator from it. Skips title rows above the header.
     pub(super) fn find(
         input: &mut TextInput,
         format: FileFormat,
@@ -141,7 +139,7 @@ impl Columns {
                 continue;
             };
             let line = row.line;
-            // More than a title may be a header with other names, and the rows below its data.
+            // A row with several values is not a title: it may be the real header.
             if above > 1 {
                 return Err(Problem::usage(format!(
                     "the header seems to be in line {line}: remove the lines above it"
@@ -214,7 +212,7 @@ impl Columns {
         let has_spaces = trimmed.len() < text.len() && !is_quoted;
         match fields.spaces {
             Some(Spaces::Trim) if has_spaces => Ok(Bytes::copy_from_slice(trimmed)),
-            // A key that nobody finds again.
+            // The space is probably unintended, and lookups would miss the key.
             None if has_spaces && what == "key" => Err(input.refuse(format!(
                 "the key \"{}\" begins or ends with a space: --spaces trim removes such spaces, \
                  --spaces keep stores them",
@@ -229,7 +227,7 @@ impl Columns {
         let mut object = Map::new();
         for (name, (value, _)) in self.names.iter().zip(row.values()) {
             input.check_text(value)?;
-            // Spreadsheets write a last column without a name where there is none.
+            // Spreadsheets may write an empty, unnamed last column.
             if !name.is_empty() || !value.is_empty() {
                 Encoding::Plain.put_json(&mut object, name, value);
             }
@@ -242,7 +240,7 @@ fn is_same(known: &str, wanted: &str) -> bool {
     known.trim().to_lowercase() == wanted.trim().to_lowercase()
 }
 
-/// The next row that isn't blank, which may be the header. Quotes that make no sense are text.
+/// Reads the next non-blank row as a header candidate. Malformed quotes are taken literally.
 fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, Problem> {
     loop {
         let mark = input.mark();
@@ -285,7 +283,7 @@ fn read_row(input: &mut TextInput, rules: Rules) -> Result<Option<Row>, Problem>
     Ok(Some(row))
 }
 
-/// Adds the next value to `text`; true if it stood in quotes.
+/// Appends the next value to `text` and returns whether it was quoted.
 fn read_value(input: &mut TextInput, rules: Rules, text: &mut Vec<u8>) -> Result<bool, Problem> {
     while rules.skips_spaces && input.peek()? == Some(b' ') {
         input.advance();
@@ -326,17 +324,17 @@ fn is_end(byte: u8, separator: u8) -> bool {
     byte == separator || matches!(byte, b'\r' | b'\n')
 }
 
-/// What a value is that begins with a quote.
+/// The result of parsing a value that starts with a quote.
 enum Quoted {
-    /// It could not stand without them.
+    /// The value requires quoting.
     Needed,
-    /// It could.
+    /// The value could be written without quotes.
     Needless,
-    /// Something else, and why.
+    /// The quoting is malformed, for this reason.
     Wrong(&'static str),
 }
 
-/// Reads from an opening quote to the one that closes it and adds what is between them.
+/// Reads a quoted value and appends its unescaped content to `text`.
 fn read_quoted(
     input: &mut TextInput,
     separator: u8,
@@ -368,7 +366,7 @@ fn read_quoted(
     Ok(if needs_quotes(&text[start..], separator) { Quoted::Needed } else { Quoted::Needless })
 }
 
-/// Whether a value would be read as another one without quotes.
+/// Whether a value must be quoted to round-trip.
 fn needs_quotes(value: &[u8], separator: u8) -> bool {
     value.trim_ascii().len() < value.len()
         || value.iter().any(|byte| *byte == b'"' || is_end(*byte, separator))

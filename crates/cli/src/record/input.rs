@@ -1,4 +1,4 @@
-//! The text of an input, whatever it was saved as: UTF-8, of which one record at a time is looked at.
+//! Decodes the input to UTF-8 and buffers one record at a time.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
@@ -9,20 +9,20 @@ use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 
 use crate::exit::Problem;
 
-/// The longest record.
+/// Maximum size of a record.
 const RECORD_BYTES_MAX: usize = 16 << 20;
 /// Bytes read at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What the bytes of an input mean.
+/// The character encoding of the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Charset {
-    /// UTF-8, or UTF-16 where its beginning says so.
+    /// UTF-8 or UTF-16, detected from the first bytes.
     #[default]
     Seen,
-    /// Nothing: they are taken as they are.
+    /// Raw bytes, neither decoded nor validated.
     Bytes,
-    /// Text of this encoding.
+    /// An explicit encoding.
     Named(&'static Encoding),
 }
 
@@ -42,12 +42,12 @@ impl FromStr for Charset {
     }
 }
 
-/// A place between two records.
+/// A position between two records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
-    /// Bytes of text before it, as UTF-8 and without a byte order mark.
+    /// Byte offset in the decoded text, excluding the byte order mark.
     pub(crate) offset: u64,
-    /// Its line, from 1.
+    /// Line number, from 1.
     pub(crate) line: u64,
 }
 
@@ -56,28 +56,28 @@ impl Place {
 }
 
 enum Source {
-    /// Can be gone back in.
+    /// Seekable.
     File(File),
-    /// Is read once.
+    /// Not seekable.
     Stream(Box<dyn Read + Send>),
 }
 
-/// The text, and the record in it that is looked at.
+/// A cursor over decoded text that can rewind within the current record.
 pub(super) struct TextInput {
     source: Source,
-    /// None: the bytes are the text.
+    /// `None` if the input needs no decoding.
     decoder: Option<Decoder>,
     is_checked: bool,
-    /// Bytes of the byte order mark.
+    /// Length of the byte order mark.
     mark: u64,
     /// Bytes that were read and not yet decoded.
     raw: Vec<u8>,
-    /// Text that was read.
+    /// Decoded text.
     text: Vec<u8>,
-    /// Where in it the record begins, and what comes next.
+    /// Start of the current record in `text`.
     record: usize,
     next: usize,
-    /// Where the record begins in the whole text.
+    /// Start of the current record in the whole input.
     begins: Place,
     is_over: bool,
 }
@@ -135,23 +135,23 @@ impl TextInput {
         Ok(Some(self.text[self.next]))
     }
 
-    /// Goes past the byte that was peeked at.
+    /// Consumes the peeked byte.
     pub(super) fn advance(&mut self) {
         self.next += 1;
     }
 
-    /// The next byte begins a record.
+    /// Starts a new record at the cursor.
     pub(super) fn begin(&mut self) {
         self.begins = self.place();
         self.record = self.next;
     }
 
-    /// The record up to here.
+    /// The consumed part of the current record.
     pub(super) fn record(&self) -> &[u8] {
         &self.text[self.record..self.next]
     }
 
-    /// The place of the next byte.
+    /// The position of the cursor.
     pub(super) fn place(&self) -> Place {
         let Place { offset, line } = self.begins;
         let record = self.record();
@@ -168,17 +168,17 @@ impl TextInput {
         self.begins.line + line_ends(&self.record()[..mark])
     }
 
-    /// How much of the record was read.
+    /// The cursor's offset within the current record.
     pub(super) fn mark(&self) -> usize {
         self.next - self.record
     }
 
-    /// Reads the record once more from a mark on.
+    /// Rewinds to a mark in the current record.
     pub(super) fn back_to(&mut self, mark: usize) {
         self.next = self.record + mark;
     }
 
-    /// Continues at a place that a reader of the same input has been at.
+    /// Seeks forward to a position recorded by an earlier reader of the same input.
     pub(super) fn go_to(&mut self, place: Place) -> Result<(), Problem> {
         if place.offset < self.begins.offset {
             return Err(Problem::usage("the input can't be gone back in"));
@@ -202,7 +202,7 @@ impl TextInput {
         Ok(())
     }
 
-    /// Adds to what can be looked at.
+    /// Reads and decodes the next chunk.
     fn fill(&mut self) -> Result<(), Problem> {
         if self.mark() > RECORD_BYTES_MAX {
             return Err(self.refuse(format!(
@@ -256,12 +256,12 @@ impl TextInput {
         Ok(read)
     }
 
-    /// What is wrong with the record, and where that is.
+    /// Builds an error with the line number of the current record.
     pub(super) fn refuse(&self, why: impl std::fmt::Display) -> Problem {
         Problem::usage(format!("line {}: {why}", self.line()))
     }
 
-    /// Refuses bytes that are no UTF-8 where text is expected.
+    /// Rejects invalid UTF-8, unless the input is raw bytes.
     pub(super) fn check_text(&self, text: &[u8]) -> Result<(), Problem> {
         if !self.is_checked || std::str::from_utf8(text).is_ok() {
             return Ok(());
@@ -274,12 +274,12 @@ impl TextInput {
     }
 }
 
-/// The encoding that the beginning of a text shows, and the length of its byte order mark.
+/// Detects the encoding from the first bytes. Also returns the length of the byte order mark.
 fn encoding_of(start: &[u8]) -> (&'static Encoding, usize) {
     if let Some(marked) = Encoding::for_bom(start) {
         return marked;
     }
-    // Tables and JSON begin with ASCII, of which UTF-16 fills every second byte with zeros.
+    // CSV and JSON start with ASCII, so in UTF-16 every second byte is zero.
     match start {
         [first, 0, second, 0, ..] if *first > 0 && *second > 0 => (UTF_16LE, 0),
         [0, first, 0, second, ..] if *first > 0 && *second > 0 => (UTF_16BE, 0),
@@ -287,7 +287,7 @@ fn encoding_of(start: &[u8]) -> (&'static Encoding, usize) {
     }
 }
 
-/// Line ends of Unix, Windows and old Macs.
+/// Counts LF, CRLF and CR line endings.
 fn line_ends(text: &[u8]) -> u64 {
     let ends = text.iter().enumerate().filter(|(i, byte)| match byte {
         b'\n' => true,

@@ -1,4 +1,4 @@
-//! Records in files: JSON, CSV and TSV, read one at a time with their place in the file.
+//! Reads JSON, CSV and TSV records one at a time, with their positions in the file.
 
 mod columns;
 mod input;
@@ -20,20 +20,20 @@ use self::objects::Objects;
 use super::exit::Problem;
 use super::text::Encoding;
 
-/// How a file holds records.
+/// The format of an import or export file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum FileFormat {
-    /// JSON objects, one per line, over several lines, or in one list
+    /// JSON objects: one per line, multi-line, or in one array
     #[value(alias = "json")]
     Jsonl,
-    /// Comma separated, with a header
+    /// Comma-separated values with a header row
     Csv,
-    /// Tab separated, with a header
+    /// Tab-separated values with a header row
     Tsv,
 }
 
 impl FileFormat {
-    /// From the file's name.
+    /// Detects the format from the file extension.
     pub(crate) fn of(path: &Path) -> Option<Self> {
         match path.extension()?.to_str()?.to_lowercase().as_str() {
             "jsonl" | "ndjson" | "json" => Some(Self::Jsonl),
@@ -43,48 +43,47 @@ impl FileFormat {
         }
     }
 
-    /// What stands between two values of a row.
     fn separator(self) -> u8 {
         if self == Self::Tsv { b'\t' } else { b',' }
     }
 }
 
-/// Spaces around values of a table.
+/// Handling of spaces around CSV and TSV values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Spaces {
-    /// They are stored
+    /// Keep leading and trailing spaces
     Keep,
-    /// They are removed, except from values in quotes
+    /// Trim spaces from unquoted values
     Trim,
 }
 
-/// Which parts of a record are stored, and what they look like.
+/// Selects the key and value of a record and how they are parsed.
 #[derive(Clone, Debug)]
 pub(crate) struct Fields {
-    /// Where the key is.
+    /// Name of the key field.
     pub(crate) key: String,
-    /// Where the value is; `None`: the whole record as a JSON object.
+    /// Name of the value field; `None`: the whole record as a JSON object.
     pub(crate) value: Option<String>,
-    /// How both are written in a CSV or TSV file.
+    /// Encoding of keys and values in CSV and TSV.
     pub(crate) encoding: Encoding,
-    /// What quotes of a table are; `None`: seen from it.
+    /// `None`: detected from the file.
     pub(crate) quotes: Option<Quotes>,
-    /// What becomes of spaces around values; `None`: values keep them, keys must have none.
+    /// `None`: spaces are kept around values and rejected around keys.
     pub(crate) spaces: Option<Spaces>,
 }
 
-/// A key and a value, and their place.
+/// A key and value with their position in the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Pair {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
     /// The line in which the record begins.
     pub(crate) line: u64,
-    /// Where the next record may begin.
+    /// The position after the record.
     pub(crate) end: Place,
 }
 
-/// Reads records one after the other.
+/// Reads records sequentially.
 pub(crate) struct RecordReader {
     input: TextInput,
     source: Source,
@@ -97,7 +96,7 @@ enum Source {
 }
 
 impl RecordReader {
-    /// Opens a file; what is read first is behind `from`, where a record of it ended.
+    /// Opens a file and seeks to `from`, which must be a record boundary.
     pub(crate) fn open(
         path: &Path,
         (format, charset): (FileFormat, Charset),
@@ -128,8 +127,7 @@ impl RecordReader {
         Ok(Self { input, source, fields })
     }
 
-    /// The next record; `None` at the end. A record that can't be read ends the import: nothing is
-    /// left out in silence.
+    /// The next record; `None` at the end. A malformed record is an error and is never skipped.
     pub(crate) fn next(&mut self) -> Result<Option<Pair>, Problem> {
         let Self { input, source, fields } = self;
         let found = match source {
@@ -141,7 +139,8 @@ impl RecordReader {
     }
 }
 
-/// Which of `names` is `wanted`: the same, or else the only one that differs in capitals and spaces.
+/// The index of `wanted` in `names`: an exact match, or else a unique match that ignores case and
+/// surrounding spaces.
 fn find_name<'a>(
     names: impl Iterator<Item = &'a str> + Clone,
     wanted: &str,

@@ -1,6 +1,6 @@
-//! JSON objects one after the other: one per line, over several lines, or in one list.
+//! Reads a sequence of JSON objects: one per line, multi-line, or in one array.
 //!
-//! Values are kept as they are written: numbers with all their digits, fields in their order.
+//! Values are stored verbatim, which preserves number precision and field order.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +13,19 @@ use super::{Fields, find_name};
 use crate::exit::Problem;
 use crate::text::Encoding;
 
-/// Fields that a message names.
+/// Maximum number of field names in an error message.
 const NAMED_MAX: usize = 12;
 
-/// The fields of an object, as they are written.
+/// The unparsed fields of an object.
 type Members<'a> = BTreeMap<String, &'a RawValue>;
 
-/// Whether the objects stand in a list.
+/// Parser state: whether the objects are inside an array.
 pub(super) struct Objects {
     is_list: bool,
 }
 
 impl Objects {
-    /// Looks at how the input begins.
+    /// Consumes the opening bracket if the input is an array.
     pub(super) fn begin(input: &mut TextInput) -> Result<Self, Problem> {
         input.begin();
         let is_list = skip(input, b"")? == Some(b'[');
@@ -81,7 +81,7 @@ impl Objects {
     }
 }
 
-/// Goes past spaces, line ends and `others`; gives the byte behind them.
+/// Skips whitespace and `others`, and peeks at the next byte.
 fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, Problem> {
     loop {
         match input.peek()? {
@@ -91,7 +91,7 @@ fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, Problem> {
     }
 }
 
-/// The beginning of what is left of the line.
+/// Up to 40 bytes of the current line, for an error message.
 fn line_of(input: &mut TextInput) -> Result<String, Problem> {
     while input.mark() < 40 && input.peek()?.is_some_and(|byte| !matches!(byte, b'\r' | b'\n')) {
         input.advance();
@@ -128,7 +128,7 @@ fn read_object(input: &mut TextInput) -> Result<(), Problem> {
     }
 }
 
-/// What is wrong with the text of an object, and in which line of the input.
+/// Converts a JSON error to one with the line number in the input.
 fn wrong(input: &TextInput, error: &serde_json::Error) -> Problem {
     if error.is_eof() {
         return input.refuse("an object begins here and is not closed");
@@ -139,8 +139,8 @@ fn wrong(input: &TextInput, error: &serde_json::Error) -> Problem {
     Problem::usage(format!("line {line}, column {}: {text}", error.column()))
 }
 
-/// The text of a string, or another value as the JSON that it is; bytes stand under names that end
-/// with `_base64` or `_hex`.
+/// Extracts a field: the content of a string, or any other value as JSON. Fields with the suffix
+/// `_base64` or `_hex` are decoded.
 fn member(members: &Members<'_>, name: &str) -> Result<Bytes, String> {
     if let Some(value) = members.get(name) {
         return text_of(value);

@@ -12,7 +12,7 @@ fn fields(value: Option<&str>) -> Fields {
     Fields { key: "key".to_owned(), value, encoding: Encoding::Plain, quotes, spaces }
 }
 
-/// What a reader finds: keys and values as text, or the first problem.
+/// Reads all keys and values as text, or returns the first error.
 fn read_all(mut reader: RecordReader) -> Result<Vec<(String, String)>, String> {
     let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
     let mut pairs = Vec::new();
