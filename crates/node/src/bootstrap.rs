@@ -1,13 +1,12 @@
 //! An initial replica votes only after the engine has persisted its initial configuration.
 //!
-//! The founding configuration stands in no log entry: until one records a configuration
-//! ([`crate::members`], MEMBER-4), a replica that restarts knows it from what the engine kept
-//! beside the descriptor. Were an initial member to vote before that survives power loss, a group
-//! that loses power as a whole could come back without anybody who knows who votes, once its
-//! descriptor has moved on.
+//! The initial configuration is in no log entry. Until an entry records a configuration
+//! ([`crate::members`], MEMBER-4), a restarted replica reads it from the engine. If initial members
+//! voted before it is durable, a power loss of the whole group after a descriptor change could
+//! leave no replica that knows the voters.
 //!
-//! So the engine knows every group this node took part in. If a lost log section could belong to any
-//! shard, those in the engine but not in the log are damaged (trap T14).
+//! The engine therefore lists every group in which this node has voted. If a lost log section could
+//! belong to any shard, those in the engine but not in the log are damaged (known failure T14).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,13 +30,13 @@ pub(crate) fn is_witness_of_child(descriptor: &Descriptor, node: NodeId) -> bool
         && descriptor.members.iter().any(|m| m.node == node && m.role == Role::Witness)
 }
 
-/// Replicas of this lane that are being founded.
+/// Initial replicas that wait for their configuration to be persisted.
 #[derive(Default)]
 pub(crate) struct BootstrapReplicas {
     waiting: BTreeMap<ShardId, Descriptor>,
-    /// Those that no request to persist covers yet.
+    /// Shards that no persist request covers yet.
     unasked: Vec<ShardId>,
-    /// Those whose first range is recorded, because a later descriptor has another one.
+    /// Shards whose initial range is recorded, because a later descriptor has a different one.
     reshaped: BTreeSet<ShardId>,
 }
 
@@ -46,20 +45,19 @@ impl BootstrapReplicas {
         self.waiting.contains_key(&shard)
     }
 
-    /// The replica is not to be. True when it was waiting.
+    /// Cancels a bootstrap. Returns whether one was pending.
     pub(crate) fn cancel(&mut self, shard: ShardId) -> bool {
         self.waiting.remove(&shard).is_some()
     }
 
-    /// Whose founding survives power loss after the persist that is asked for now.
+    /// Takes the shards that the next persist request covers.
     pub(crate) fn take_unasked(&mut self) -> Vec<ShardId> {
         std::mem::take(&mut self.unasked)
     }
 }
 
 impl Lane {
-    /// Writes down that this node founds the group of `descriptor`; the replica comes when the
-    /// engine keeps that.
+    /// Records this node as an initial member. The replica is created once the record is persisted.
     pub(crate) fn begin_founding(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         records::put_descriptor(&mut self.turn.applied, &descriptor);
@@ -78,14 +76,14 @@ impl Lane {
         self.maintenance.persist_soon();
     }
 
-    /// A later descriptor of a shard that is being founded here.
+    /// Updates the descriptor of a shard whose bootstrap is pending.
     pub(crate) fn describe_founder(&mut self, descriptor: Descriptor) {
         let Some(known) = self.bootstrap_replicas.waiting.get_mut(&descriptor.shard) else {
             return;
         };
         if known.epoch < descriptor.epoch {
             atoll_base::cov_mark!("a founder was described again before it took part");
-            // It begins with the keys that it was founded with: its log takes some away later.
+            // The replica starts with its initial range; only its log changes that.
             if (&known.start, &known.end) != (&descriptor.start, &descriptor.end)
                 && self.bootstrap_replicas.reshaped.insert(known.shard)
                 && known.parent.is_none()
@@ -98,7 +96,7 @@ impl Lane {
         }
     }
 
-    /// The engine keeps what these were founded with: they take part.
+    /// Creates the replicas whose initial configuration is now persisted.
     pub(crate) fn end_founding(&mut self, shards: Vec<ShardId>) {
         for shard in shards {
             self.bootstrap_replicas.reshaped.remove(&shard);

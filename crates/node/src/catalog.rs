@@ -1,14 +1,14 @@
 //! Creates, updates and removes replicas according to the catalog.
 //!
-//! A replica is made when a descriptor names this node, from whatever its log still holds, and
-//! deleted only when the catalog says `dropped` or when it is ordered to retire (`retire`): a
-//! missing descriptor never deletes (trap T15).
+//! A replica is created, from any recovered log, when a descriptor lists this node. It is deleted
+//! only when the catalog marks it `dropped` or by a retire request (`retire`), never because its
+//! descriptor is missing (known failure T15).
 //!
-//! A group is founded by its descriptor of epoch 1: its members have that configuration before
-//! any log entry, and keep it apart from later descriptors (`founders`). Whoever comes at a later
-//! epoch with nothing to show for itself is a new member: it knows no configuration, neither votes
-//! nor campaigns, and begins with a snapshot from the leader. So a majority of new members, or of
-//! members that lost their disks, can't elect a leader over those that have the data.
+//! The descriptor of epoch 1 bootstraps a group: its members have that configuration before any log
+//! entry, and store it apart from later descriptors (`bootstrap`). A replica created at a later
+//! epoch without local state is uninitialized: it has no configuration, neither votes nor
+//! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
+//! outvote those that have the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,32 +40,32 @@ use crate::staged_snapshot::{self, StagedSnapshot};
 /// Why a lane can't start.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// What the lane keeps about its replicas can't be read.
+    /// The replica records can't be read.
     #[error("lane can't start")]
     Records(#[from] RecordsError),
-    /// A shard's log can't be read where it must be.
+    /// A required part of a shard's log can't be read.
     #[error("lane can't start: log of shard {shard}")]
     Log {
-        /// Whose log.
+        /// The shard.
         shard: ShardId,
-        /// What is wrong with it.
+        /// The cause.
         #[source]
         source: ReadError,
     },
 }
 
-/// What a lane starts from.
+/// The storage and recovered state for [`Lane::open`].
 pub struct LaneStart {
-    /// Where applied state lives.
+    /// Stores applied state.
     pub engine: Arc<dyn Engine>,
-    /// Reads log entries that left memory.
+    /// Reads log entries that were evicted from memory.
     pub log: LogReaderHandle,
-    /// What the log held of this lane's shards.
+    /// The recovered logs of this lane's shards.
     pub recovered: BTreeMap<ShardId, RecoveredShard>,
-    /// A section of the log that is lost and may have held all records of a shard: replicas that
-    /// were here and of which `recovered` has nothing are damaged.
+    /// Describes a lost log section that may have held all records of a shard. If set, local
+    /// replicas that are missing from `recovered` count as damaged.
     pub lost: Option<String>,
-    /// Shards known before any catalog is: shard 1 as the founding members describe it.
+    /// Shards known without a catalog: shard 1 with its initial members.
     pub founding: Vec<Descriptor>,
 }
 
@@ -73,8 +73,7 @@ impl Lane {
     /// Starts every replica that this node has in this lane.
     ///
     /// # Errors
-    /// [`OpenError`]; damage of one shard does not fail the lane but sends that replica to be
-    /// rebuilt.
+    /// [`OpenError`]. A damaged replica is rebuilt and does not fail the lane.
     pub fn open(config: LaneConfig, now: Time, start: LaneStart) -> Result<Self, OpenError> {
         let (lane, lanes) = (u64::from(config.lane.0), u64::from(config.lanes));
         let mine = |d: &Descriptor| d.shard.0 % lanes == lane;
@@ -89,14 +88,14 @@ impl Lane {
         for descriptor in known.into_values() {
             this.create(descriptor)?;
         }
-        // A shard that the engine did not know was never here.
+        // A shard without records in the engine never had a replica on this node.
         this.lost = None;
         this.resume_deletions()?;
         this.tell_catalog();
         Ok(this)
     }
 
-    /// The whole catalog as events, so that the node's view of it starts complete.
+    /// Emits the whole catalog as events, to initialize the node's view of it.
     pub(crate) fn tell_catalog(&mut self) {
         let Some(replica) = self.replicas.get(&ShardId::SYSTEM) else { return };
         let Some(state_machine) = replica.state_machine() else { return };
@@ -167,7 +166,7 @@ impl Lane {
             return;
         }
         let node = self.turn.config.node;
-        // What is left of a replica that was here is shown too, until it is ordered away.
+        // A removed replica is opened too, and shows in the status until it is retired.
         let is_here = self.undescribed.contains_key(&shard);
         let is_member = descriptor.members.iter().any(|m| m.node == node);
         let made = match (is_here, is_member) {
@@ -190,7 +189,7 @@ impl Lane {
         Ok(())
     }
 
-    /// What the log holds of the shard; and whether that is nothing because it may be lost.
+    /// Returns the shard's recovered log, and whether all of it may have been lost.
     pub(crate) fn log_of(&mut self, shard: ShardId) -> (RecoveredShard, bool) {
         let recovered = self.undescribed.remove(&shard);
         let may_be_lost = recovered.is_none() && self.lost.is_some();
@@ -205,7 +204,7 @@ impl Lane {
         (recovered, may_be_lost)
     }
 
-    /// Makes the replica that `descriptor` describes, from what the log and the engine hold of it.
+    /// Creates the replica for `descriptor` from its state in the log and the engine.
     pub(crate) fn create(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
         let shard = descriptor.shard;
         let engine = self.turn.engine.clone();
@@ -237,7 +236,7 @@ impl Lane {
         let range = recorded.unwrap_or_else(|| Held::described(&descriptor));
         let held = self.held(&descriptor, &range)?;
         let forgot = recovered.forgot;
-        // Cut off in the middle of a snapshot: the log and its promises are whole.
+        // An interrupted snapshot installation leaves the log and the hard state intact.
         let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
         let only_state_lost = unfinished && damage.is_none();
         let spooled = match only_state_lost {
@@ -305,13 +304,13 @@ impl Lane {
         Ok(())
     }
 
-    /// The snapshot that was being installed when this node went down, where all of it is here.
+    /// Returns the fully staged snapshot whose installation a restart interrupted, if any.
     fn unfinished_snapshot(&self, shard: ShardId) -> Result<Option<StagedSnapshot>, RecordsError> {
         atoll_base::cov_mark!("a replica restarted in the middle of a snapshot");
         staged_snapshot::whole(self.turn.engine.as_ref(), shard)
     }
 
-    /// [`judge`], and begins the log behind a snapshot where power was lost before it was begun.
+    /// Calls [`judge`], and redoes a snapshot's log reset if a power loss prevented it.
     fn take_up(
         &mut self,
         held: Result<State, MachineError>,
@@ -322,8 +321,8 @@ impl Lane {
         let log = &mut recovered.log;
         let shard = log.shard();
         let snapshot = records::installed(self.turn.engine.as_ref(), shard)?;
-        // A log without anything of the shard never promised anything, unless it was told to forget
-        // a replica that went.
+        // Without hard state the replica never voted or acknowledged, unless its log was dropped
+        // when it was removed.
         let is_begun = recovered.hard_state.is_some() || replica_tombstone.is_none();
         let is_known = is_begun && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
         let snapshot = snapshot.filter(|_| is_known);
@@ -345,8 +344,7 @@ impl Lane {
         Ok(found)
     }
 
-    /// Writes down what describes a replica that is here; a replica tombstone goes when a later
-    /// descriptor brings it back.
+    /// Writes a replica's records, and deletes its tombstone if the descriptor is newer.
     fn record(
         &mut self,
         descriptor: &Descriptor,
@@ -363,7 +361,7 @@ impl Lane {
         }
     }
 
-    /// What the engine holds of the replica.
+    /// Loads the replica's state from the engine.
     fn held(
         &self,
         descriptor: &Descriptor,
@@ -381,14 +379,14 @@ impl Lane {
 
 /// The state of a replica in the engine.
 enum State {
-    /// Data.
+    /// A replica with data.
     Machine(Box<StateMachine>),
-    /// A witness's place in the log.
+    /// A witness's last applied entry.
     Witness { applied: LogIndex, term: Term },
 }
 
 impl State {
-    /// The last entry whose effects it has.
+    /// The last applied entry.
     fn applied(&self) -> (LogIndex, Term) {
         match self {
             Self::Machine(state_machine) => (state_machine.applied(), state_machine.applied_term()),
@@ -397,20 +395,20 @@ impl State {
     }
 }
 
-/// What the log is beside what the engine holds.
+/// The state of a recovered log, compared with the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LogIs {
-    /// As far as can be seen, all that it ever held.
+    /// No loss was detected.
     Whole,
-    /// Without the start that a snapshot gives it: power was lost after the engine had the whole
-    /// snapshot. Nothing that was promised is gone.
+    /// Power failed after a snapshot was installed and before the log was reset. Nothing
+    /// acknowledged is lost.
     Unbegun,
-    /// Without entries that it held.
+    /// Entries were lost.
     Lost,
 }
 
-/// What the replica can do with what its engine and its log hold, the applied index that its core
-/// starts from, and what became of the log. `snapshot` is the place of the last one installed.
+/// Compares engine and log at startup. Returns the replica's state, the core's applied index and
+/// the log's state. `snapshot` is the last entry of the latest installed snapshot.
 fn judge(
     held: Result<State, MachineError>,
     damage: Option<String>,
@@ -436,8 +434,8 @@ fn judge(
         format!("its engine ends at entry {applied}, its log begins after {before_log}")
     } else if log_is == LogIs::Lost {
         atoll_base::cov_mark!("an engine was ahead of its log");
-        // Entries that were durable are gone: log loss (trap T3). What the engine has is older than
-        // what this replica may have promised.
+        // Durable entries were lost (known failure T3). The replica may have acknowledged more than
+        // the engine has.
         format!("its engine is at entry {applied}, its log ends at {last}")
     } else if let Some(reason) = damage {
         atoll_base::cov_mark!("a replica found its log damaged");
@@ -453,14 +451,14 @@ fn judge(
     (ReplicaState::Rebuilding { reason }, log.first_index().prev(), log_is)
 }
 
-/// Says, as the first record of a replica whose log may be gone, that something was lost.
+/// The damage mark that becomes the first record of a replica whose log may be lost.
 fn marked_damaged(shard: ShardId, log: &ShardLog) -> LogRecord {
     let (first, reason) = (log.first_index(), StartReason::Damaged);
     let prev_term = log.term(first.prev()).unwrap_or_default();
     LogRecord::LogStart { shard, first, prev_term, reason }
 }
 
-/// Deletes what belongs to the shard itself; the keyspace's trees go as a whole.
+/// Deletes the shard's metadata. The keyspace's trees are dropped separately.
 pub(crate) fn erase_shard_records(shard: ShardId, batch: &mut WriteBatch) {
     let (from, to) = (shard.0.to_be_bytes(), (shard.0 + 1).to_be_bytes());
     batch.delete_range(Tree::Meta, from.to_vec(), Some(Bytes::copy_from_slice(&to)));

@@ -17,11 +17,11 @@ pub struct LaneConfig {
     pub lanes: u16,
     /// Seed of everything random in the lane.
     pub seed: u64,
-    /// How its groups agree.
+    /// Raft settings.
     pub raft: RaftSettings,
-    /// What one request may be.
+    /// Request limits.
     pub limits: Limits,
-    /// When logs are cut and the engine is persisted.
+    /// When logs are compacted and the engine is persisted.
     pub maintenance: Maintenance,
 }
 
@@ -40,20 +40,20 @@ pub struct RaftSettings {
     pub inflight_bytes_max: usize,
     /// Bytes proposed and not yet committed, per shard.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of recent entries kept in memory per shard; a quarter of it, of those that are applied
-    /// and that every follower has.
+    /// Bytes of recent entries cached per shard. Entries that are applied and on every follower may
+    /// use a quarter of it.
     pub tail_bytes_max: usize,
-    /// Groups without traffic rest. Whoever sets it gives [`Input::PeerLiveness`] for every peer,
-    /// also for one that was gone for a moment.
+    /// Quiesces idle groups. The driver must then send [`Input::PeerLiveness`] for every change of
+    /// every peer, however brief.
     ///
     /// [`Input::PeerLiveness`]: crate::Input::PeerLiveness
     pub quiesce: bool,
 }
 
-/// Sizes and counts that requests are held to.
+/// Limits on the size and number of requests.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// What the state machine accepts, on every node alike: beyond it nothing is ever stored.
+    /// The state machine's hard limits, equal on all nodes.
     pub state_machine: MachineLimits,
     /// Bytes of a key that this node lets clients write; at most the state machine's.
     pub key_bytes_max: u64,
@@ -61,30 +61,30 @@ pub struct Limits {
     pub value_bytes_max: u64,
     /// Compares and steps of a transaction, nested ones included, likewise.
     pub txn_parts_max: u64,
-    /// Bytes of commands in one log entry, about.
+    /// Target size of a log entry, in bytes.
     pub entry_bytes_max: usize,
-    /// Calls waiting in one shard, reads and writes each.
+    /// Pending requests per shard; reads and writes count separately.
     pub requests_per_shard_max: usize,
-    /// Bytes of entries applied to one shard in one turn, about.
+    /// Soft limit on the bytes applied per shard and turn.
     pub apply_bytes_per_turn: usize,
-    /// Bytes in one snapshot chunk, about.
+    /// Target size of a snapshot chunk, in bytes.
     pub snapshot_chunk_bytes: usize,
     /// Watches on one shard.
     pub watches_per_shard_max: usize,
 }
 
-/// When the lane cuts logs and asks for the engine to be persisted.
+/// When the lane compacts logs and persists the engine.
 #[derive(Clone, Debug)]
 pub struct Maintenance {
     /// Persist after this many bytes of applied commands.
     pub persist_bytes: u64,
     /// Persist after this long, if anything was applied.
     pub persist_interval: Duration,
-    /// Entries kept in a shard's log behind what is persisted, for followers that lag a little.
+    /// Entries retained below a shard's persisted index, for lagging followers.
     pub log_keep_entries: u64,
-    /// Revisions of history kept per shard where its keyspace does not say.
+    /// Revisions of history kept per shard, unless its keyspace overrides this.
     pub history_revisions: u64,
-    /// How long history that a snapshot reads is kept after it was asked for.
+    /// How long one request of a snapshot reader protects history from compaction.
     pub history_hold: Duration,
 }
 

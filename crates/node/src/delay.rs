@@ -5,14 +5,14 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::request::WRITES_DELAYED_MAX;
 
-/// Of the time, writes are delayed for one part in so many at most.
+/// Writes are delayed for at most `1 / SHARE` of the time.
 const SHARE: u32 = 5;
 
-/// When new writes are kept back.
+/// A rate-limited delay of new writes.
 #[derive(Default)]
 pub(crate) struct WriteDelay {
     until: Option<Time>,
-    /// No other delay begins before.
+    /// The earliest start of the next delay.
     free_at: Time,
 }
 
@@ -21,12 +21,12 @@ impl WriteDelay {
         self.until.is_some_and(|until| until > now)
     }
 
-    /// When it ends, if it was on when last looked at.
+    /// The end of the delay, until `end_old` clears it.
     pub(crate) fn until(&self) -> Option<Time> {
         self.until
     }
 
-    /// Forgets a delay that is over.
+    /// Clears an expired delay.
     pub(crate) fn end_old(&mut self, now: Time) {
         self.until.take_if(|until| *until <= now);
     }

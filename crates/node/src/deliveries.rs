@@ -1,8 +1,8 @@
-//! Workers that wait for messages, and readers that wait for the next one.
+//! Long polls of stream workers and readers.
 //!
-//! Who has which message is in the replicated state. A worker asks for what it was given after the
-//! last token that it saw: here, after a reconnect, or at the next leader. So nothing is kept for
-//! it but the request that waits, and a lost response is sent again.
+//! Message assignments are replicated state. A worker requests its deliveries after the last token
+//! that it saw, also after a reconnect or a leader change. So the leader keeps only the pending
+//! request, and a retry recovers a lost response.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,19 +16,19 @@ use bytes::Bytes;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
-/// Bytes of messages in one response, about.
+/// Soft limit on the message bytes in one response.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
-/// Names a worker of a consumer of a stream.
+/// Stream, consumer and worker.
 type WorkerName = (Bytes, Bytes, Worker);
 
-/// Requests about streams that wait at one shard's leader.
+/// Pending stream requests at one shard's leader.
 #[derive(Default)]
 pub(crate) struct Deliveries {
     /// One request for each worker.
     workers: BTreeMap<WorkerName, (PendingRequest, Token)>,
     readers: BTreeMap<Bytes, Vec<(PendingRequest, MessagesQuery)>>,
-    /// What was applied since the last look.
+    /// Workers and streams that changed since the last `serve`.
     news: BTreeSet<News>,
 }
 
@@ -39,12 +39,12 @@ enum News {
 }
 
 impl Deliveries {
-    /// Requests that wait.
+    /// The number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.workers.len() + self.readers.values().map(Vec::len).sum::<usize>()
     }
 
-    /// Responds to a request, or lets it wait where it may.
+    /// Responds to a request, or parks it if it is a long poll without a result.
     pub(crate) fn ask(
         &mut self,
         ask: PendingRequest,
@@ -73,7 +73,7 @@ impl Deliveries {
             StreamQuery::Deliveries { stream, consumer, worker, after } => {
                 let earlier = self.workers.insert((stream, consumer, worker), (ask, after));
                 if let Some((earlier, _)) = earlier {
-                    // The worker has another connection by now.
+                    // The worker has reconnected.
                     turn.answer(earlier, nothing());
                 }
             }
@@ -87,7 +87,7 @@ impl Deliveries {
         }
     }
 
-    /// Notes what was applied.
+    /// Marks the requests that an applied effect may satisfy.
     pub(crate) fn note(&mut self, effect: StreamEffect) {
         match effect {
             StreamEffect::Changed { stream } => {
@@ -114,7 +114,7 @@ impl Deliveries {
         self.news.extend(self.readers.keys().cloned().map(News::Stream));
     }
 
-    /// Responds to the requests that the news concern.
+    /// Retries the marked requests.
     pub(crate) fn serve(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
         for news in std::mem::take(&mut self.news) {
             match news {
@@ -152,7 +152,7 @@ impl Deliveries {
         self.take_out(|ask| ask.origin == origin);
     }
 
-    /// Responds to the requests whose time is over: there was nothing.
+    /// Sends an empty response to requests past their deadline.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let now: Time = turn.now;
         for ask in self.take_out(|ask| ask.deadline <= now) {
@@ -160,7 +160,7 @@ impl Deliveries {
         }
     }
 
-    /// The next leader knows who has what.
+    /// Fails all pending requests; callers retry at the next leader.
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
         self.news.clear();
         let gone = Failure::new(Code::NotLeader, "this replica does not lead any more");
@@ -170,7 +170,7 @@ impl Deliveries {
     }
 }
 
-/// Nothing arrived while the call waited. Readers and workers ask again from where they are.
+/// The empty response to a long poll. The caller polls again from its position.
 fn nothing() -> ResponseBody {
     ResponseBody::Stream(StreamQueryResponse::Deliveries(Vec::new()))
 }

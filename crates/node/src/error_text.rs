@@ -13,7 +13,7 @@ pub(crate) fn text_of(error: &MachineError) -> String {
     text
 }
 
-/// What a failed assertion said.
+/// The message of a panic.
 pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown panic").to_owned()

@@ -1,24 +1,24 @@
-//! History that readers of the past need: while they ask for it, the leader forgets none of it.
+//! Holds that protect history from compaction while snapshot readers need it.
 //!
-//! Holds belong to a term. A new leader does not know them until they are renewed, so it trims
-//! nothing for as long as one lasts.
+//! Holds are local to a leader's term. A new leader learns of them only when they are renewed, so
+//! it trims no history for the duration of one hold.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision, ShardId, Time};
 
-/// What a leader has been asked to keep.
+/// A leader's active holds.
 #[derive(Default)]
 pub(crate) struct HistoryHolds {
-    /// Until when history from a revision on stays readable.
+    /// The expiry of each hold, by its oldest revision.
     until: BTreeMap<Revision, Time>,
-    /// Holds of the leader before may last until then.
+    /// Holds of the previous leader may last until this time.
     unknown_until: Option<Time>,
 }
 
 impl HistoryHolds {
-    /// A term begins; holds of the one before last for `time` at most.
+    /// Starts a term. Holds of the previous term expire within `time`.
     pub(crate) fn begin(&mut self, now: Time, time: Duration) {
         self.until.clear();
         self.unknown_until = Some(now.after(time));
@@ -40,7 +40,7 @@ impl HistoryHolds {
         self.unknown_until.take_if(|until| *until <= now);
     }
 
-    /// The newest revision that a compaction may keep, of `wanted` and what is held.
+    /// Caps the compaction revision `wanted` at the oldest hold.
     pub(crate) fn limit(&mut self, wanted: Revision, now: Time) -> Revision {
         self.forget_old(now);
         match (self.unknown_until, self.until.first_key_value()) {
@@ -50,7 +50,7 @@ impl HistoryHolds {
         }
     }
 
-    /// Refuses a compaction that a caller asks for beyond what is held.
+    /// Rejects a manual compaction beyond the oldest hold.
     pub(crate) fn check(&self, shard: ShardId, to: Revision, now: Time) -> Result<(), Failure> {
         let mut held = self.until.iter().filter(|(_, until)| **until > now);
         match held.next() {

@@ -16,15 +16,15 @@ pub enum Input {
         /// For replicas of this lane.
         messages: Vec<PeerMessage>,
     },
-    /// Calls from one origin, in order.
+    /// Requests from one caller, in order.
     Requests(Vec<ShardRequest>),
-    /// An origin went away: forget its watches, answer it no more.
+    /// A caller disconnected. Its watches and long polls are dropped.
     CallerGone(CallerId),
-    /// The log write with this ticket is durable. Tickets complete in order.
+    /// A log write is durable. Writes complete in order.
     Written {
         /// The write.
         ticket: LogWriteId,
-        /// Where its entries stand.
+        /// The disk locations of its entries.
         entries: Vec<WrittenEntry>,
     },
     /// New data is refused with this failure while the disk is (nearly) full; `None`: there is
@@ -33,30 +33,27 @@ pub enum Input {
     DiskFull(Option<Failure>),
     /// Whether the disk has too little space for more replicas.
     DiskLow(bool),
-    /// The catalog says that this shard is as described; create, change or (when dropped) delete
-    /// it.
+    /// Descriptors from the catalog. The lane creates, updates or deletes replicas to match.
     Catalog(Vec<Descriptor>),
     /// In-sync records of primary-backup shards that changed in the catalog.
     InSync(Vec<(ShardId, InSyncRecord)>),
-    /// What the cluster writes; the first format before this is said.
+    /// The cluster format. Format 1 applies until this input arrives.
     Format(ClusterFormat),
-    /// Everything that this lane had given to the engine when it asked (see `Output::persist`) now
-    /// survives power loss.
+    /// All engine writes that this lane made before its request (`Output::persist`) are durable.
     Persisted {
         /// The number of the lane's request.
         request: u64,
     },
-    /// Old segments of the log can't be recycled until these shards cut their logs through these
-    /// indexes.
+    /// Old log segments can't be recycled until these shards compact through these indexes.
     LogPinned(Vec<(ShardId, LogIndex)>),
-    /// A peer's node is (not) reachable.
+    /// A peer became reachable or unreachable.
     PeerLiveness {
         /// The peer.
         node: NodeId,
-        /// Whether it answers.
+        /// Whether it is reachable.
         alive: bool,
     },
-    /// Somebody found damage in what a replica of this lane stores.
+    /// Corruption was detected in a replica's data.
     Damaged {
         /// The replica's shard.
         shard: ShardId,

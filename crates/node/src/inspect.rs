@@ -1,4 +1,4 @@
-//! Looks into a lane without disturbing it: for the simulator, status pages and tests.
+//! Read-only inspection of a lane, for the simulator, status pages and tests.
 
 use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
@@ -16,12 +16,12 @@ pub struct StreamReport {
     pub keyspace: KeyspaceId,
     /// Its name.
     pub name: Bytes,
-    /// How it is.
+    /// Its state.
     pub info: StreamInfo,
 }
 
 impl Lane {
-    /// Every replica of this lane as the node sees it, by shard.
+    /// Returns the status of every replica of this lane.
     #[must_use]
     pub fn statuses(&self) -> Vec<ReplicaStatus> {
         let node = self.turn.config.node;
@@ -29,8 +29,8 @@ impl Lane {
         replicas.chain(self.leaderless.statuses(&self.turn)).collect()
     }
 
-    /// What the cores of this lane's replicas counted since the lane opened, those that are gone
-    /// included. Looks at every replica.
+    /// Sums the Raft counters since the lane opened, including those of removed replicas. Takes
+    /// time linear in the number of replicas.
     #[must_use]
     pub fn counters(&self) -> Counters {
         let mut sum = self.counted;
@@ -40,7 +40,7 @@ impl Lane {
         sum
     }
 
-    /// The streams whose shards are led here. Looks at every open message of their consumers.
+    /// Reports the streams of the shards that this lane leads. Scans all unacknowledged messages.
     #[must_use]
     pub fn streams(&self) -> Vec<StreamReport> {
         let leading = self.replicas.values().filter(|replica| replica.leads());
@@ -54,13 +54,13 @@ impl Lane {
         reports.collect()
     }
 
-    /// Every replica's shard and applied index, and whether it is sound: not quarantined.
+    /// Every replica's shard and applied index, and `true` unless it is quarantined.
     pub fn conditions(&self) -> impl Iterator<Item = (ShardId, LogIndex, bool)> {
         let all = self.replicas.iter();
         all.map(|(shard, replica)| (*shard, replica.applied, !replica.is_quarantined()))
     }
 
-    /// The keys that each replica holds, whole or not.
+    /// The key range of each replica, even if its data is incomplete.
     pub fn ranges(&self) -> impl Iterator<Item = (ShardId, KeyspaceId, &KeyRange)> {
         let all = self.replicas.iter().filter(|(_, replica)| !replica.is_quarantined());
         let all = all.filter(|(_, replica)| !replica.held.range.is_empty());
@@ -79,13 +79,13 @@ impl Lane {
         self.replicas.get(&shard).is_some_and(crate::replica::Replica::leads)
     }
 
-    /// What a replica of a leaderless shard has, and the hash of its rows: equal where the vectors
-    /// are. `None` where no such replica works.
+    /// Returns a leaderless replica's version vector and the hash of its rows, or `None` if it is
+    /// not running. Equal vectors imply equal hashes.
     ///
-    /// Reads everything that the shard holds: not for a serving node.
+    /// Scans the whole shard: not for production use.
     ///
     /// # Errors
-    /// What the engine says when it can't be read.
+    /// When the engine can't be read.
     ///
     /// # Panics
     /// When an invariant of the replica does not hold.
@@ -111,16 +111,16 @@ impl Lane {
         }
     }
 
-    /// Checks the invariants of a replica's core and machine. The hash of its whole state, equal on
-    /// all replicas that applied the same entries; `None` when there is no state to check.
+    /// Checks the invariants of a replica's core and state machine, and returns
+    /// [`Lane::state_hash`].
     ///
-    /// Reads everything that the shard holds: not for a serving node.
+    /// Scans the whole shard: not for production use.
     ///
     /// # Errors
     /// The first invariant of the state machine that does not hold.
     ///
     /// # Panics
-    /// When one of the core does not.
+    /// When an invariant of the core does not hold.
     #[must_use]
     pub fn check(&self, shard: ShardId) -> Option<Result<u64, String>> {
         let replica = self.replicas.get(&shard)?;
@@ -135,10 +135,10 @@ impl Lane {
     /// The hash of a replica's whole state, equal on all replicas that applied the same entries;
     /// `None` when there is no state.
     ///
-    /// Reads everything that the shard holds: not for a serving node.
+    /// Scans the whole shard: not for production use.
     ///
     /// # Errors
-    /// What the engine says when it can't be read.
+    /// When the engine can't be read.
     #[must_use]
     pub fn state_hash(&self, shard: ShardId) -> Option<Result<u64, String>> {
         let state_machine = self.replicas.get(&shard)?.state_machine()?;

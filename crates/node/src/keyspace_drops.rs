@@ -1,9 +1,9 @@
 //! Deletes dropped keyspaces in a crash-safe order.
 //!
-//! 1. The replica stops, and a replica tombstone keeps every older descriptor out.
-//! 2. When the engine keeps the replica tombstone, the log forgets the shard.
-//! 3. When the log keeps that, what the engine holds of the shard goes; and when no lane holds
-//!    anything of the keyspace, its trees.
+//! 1. The replica stops, and a replica tombstone blocks older descriptors.
+//! 2. Once the tombstone is persisted, the log drops the shard.
+//! 3. Once that is durable, the shard's records are deleted from the engine. The keyspace's trees
+//!    are deleted when all lanes have finished.
 //!
 //! In any other order a crash could leave an applied index without its keys, or an initial voter
 //! that forgot what it acknowledged. After a crash midway the catalog repeats `dropped` and deletion
@@ -27,28 +27,28 @@ pub(crate) struct Dropped {
     keyspace: KeyspaceId,
 }
 
-/// The keyspaces that are going, on one lane.
+/// The keyspace deletions in progress on one lane.
 #[derive(Default)]
 pub(crate) struct KeyspaceDrops {
-    /// They wait for a request to persist the engine.
+    /// Shards that wait for the next persist request.
     begun: Vec<Dropped>,
-    /// The log has been told to forget them, by this write.
+    /// Shards that wait for the log write that removes them.
     logged: VecDeque<(LogWriteId, Dropped)>,
     under_way: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
 }
 
 impl KeyspaceDrops {
-    /// True while this lane may still hold something of the keyspace.
+    /// Whether this lane may still hold data of the keyspace.
     pub(crate) fn is_under_way(&self, keyspace: KeyspaceId) -> bool {
         self.under_way.contains_key(&keyspace)
     }
 
-    /// Whose replica tombstones survive power loss after the persist that is asked for now.
+    /// Takes the shards whose tombstones the next persist request covers.
     pub(crate) fn take_begun(&mut self) -> Vec<Dropped> {
         std::mem::take(&mut self.begun)
     }
 
-    /// Notes that nothing of the shard is left; true when it was the keyspace's last one here.
+    /// Marks a shard as deleted. Returns whether it was the keyspace's last one in this lane.
     fn end(&mut self, Dropped { shard, keyspace }: Dropped) -> bool {
         let Some(shards) = self.under_way.get_mut(&keyspace) else { return false };
         shards.remove(&shard);
@@ -61,7 +61,7 @@ impl KeyspaceDrops {
 }
 
 impl Lane {
-    /// The one order that deletes data. Nothing happens where nothing of the shard is here.
+    /// Starts to delete a dropped shard, if this node has any state of it.
     pub(crate) fn destroy(&mut self, descriptor: &Descriptor) {
         let (shard, keyspace) = (descriptor.shard, descriptor.keyspace);
         self.waiting.remove(&shard);
@@ -93,7 +93,7 @@ impl Lane {
         self.maintenance.persist_soon();
     }
 
-    /// Power failed when the log had forgotten the shard and the engine had not.
+    /// Whether a power loss left records in the engine after the log had dropped the shard.
     fn keeps_records(&self, shard: ShardId) -> bool {
         match records::is_described(self.turn.engine.as_ref(), shard) {
             Ok(is_described) => is_described,
@@ -104,7 +104,7 @@ impl Lane {
         }
     }
 
-    /// The engine keeps these shards' replica tombstones: the log forgets them.
+    /// Drops the logs of shards whose replica tombstones are persisted.
     pub(crate) fn forget_logs(&mut self, dropped: Vec<Dropped>) {
         let ticket = self.next_ticket();
         for it in dropped {
@@ -113,7 +113,7 @@ impl Lane {
         }
     }
 
-    /// The log write `ticket` is durable: what it forgot goes from the engine.
+    /// Deletes the engine records of the shards that log writes up to `ticket` removed.
     pub(crate) fn finish_drops(&mut self, ticket: LogWriteId, output: &mut Output) {
         while let Some((_, it)) =
             self.keyspace_drops.logged.pop_front_if(|(logged, _)| *logged <= ticket)

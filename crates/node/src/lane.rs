@@ -1,4 +1,4 @@
-//! The lane: many replicas, one owner, one turn at a time.
+//! The lane: a single-threaded event loop over many replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,7 +25,7 @@ use crate::report::Reporting;
 use crate::retire::Retirements;
 use crate::turn::TurnContext;
 
-/// A log write that is on its way to the disk.
+/// A log write that is not yet durable.
 struct InFlight {
     ticket: LogWriteId,
     writes: Vec<CoreWrite>,
@@ -37,8 +37,8 @@ pub struct Lane {
     pub(crate) log: LogReaderHandle,
     pub(crate) replicas: BTreeMap<ShardId, Replica>,
     pub(crate) leaderless: LeaderlessReplicas,
-    /// Logs recovered for shards that nothing describes yet. Absence never deletes (trap T15): they
-    /// wait for the catalog.
+    /// Recovered logs of shards without a descriptor. They are kept until the catalog supplies one
+    /// (known failure T15).
     pub(crate) undescribed: BTreeMap<ShardId, RecoveredShard>,
     pub(crate) maintenance: LaneMaintenance,
     pub(crate) leaders: BTreeMap<ShardId, Option<NodeId>>,
@@ -46,11 +46,11 @@ pub struct Lane {
     pub(crate) merges: Merges,
     pub(crate) keyspace_drops: KeyspaceDrops,
     pub(crate) bootstrap_replicas: BootstrapReplicas,
-    /// Replicas to be made when no other one holds their keys.
+    /// Replicas to create once no other local replica overlaps their range.
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
-    /// While the lane opens: what the log lost and may have held all of a shard.
+    /// `LaneStart::lost`, while the lane opens.
     pub(crate) lost: Option<String>,
-    /// What the cores of replicas that are gone had counted.
+    /// The Raft counters of removed replicas.
     pub(crate) counted: Counters,
     pub(crate) reporting: Reporting,
     touched: Vec<ShardId>,
@@ -97,9 +97,8 @@ impl Lane {
         }
     }
 
-    /// Takes everything that happened since the last turn and says what to do about it: the three
-    /// parts of a turn, one after the other. Who wants to know how long each takes calls them
-    /// itself, in this order.
+    /// Processes a batch of inputs with [`Lane::step`], [`Lane::apply`] and [`Lane::serve`]. To
+    /// time the phases, call them separately in this order.
     ///
     /// # Panics
     /// As [`Lane::step`].
@@ -115,9 +114,9 @@ impl Lane {
         self.serve(output);
     }
 
-    /// The first part of a turn: takes the inputs and proposes what they ask for.
+    /// The first phase of a turn: handles inputs and timers, and proposes queued commands.
     ///
-    /// `wall` stamps log entries; it decides nothing. `inputs` comes back empty.
+    /// Drains `inputs`. `wall` timestamps log entries; timeouts use `now`.
     ///
     /// # Panics
     /// When a log write completes that was never issued.
@@ -148,8 +147,7 @@ impl Lane {
         self.step_leaderless();
     }
 
-    /// The second part: applies what is committed and gives it to the engine. True when that was
-    /// anything.
+    /// The second phase: applies committed entries. Returns whether it wrote to the engine.
     pub fn apply(&mut self) -> bool {
         let turning = std::mem::take(&mut self.turning);
         for shard in &turning {
@@ -164,7 +162,7 @@ impl Lane {
         self.write_engine()
     }
 
-    /// The last part: serves what the engine now holds, and says what is to be done.
+    /// The last phase: serves reads and watches, runs maintenance and fills `output`.
     pub fn serve(&mut self, output: &mut Output) {
         let mut touched = std::mem::take(&mut self.turning);
         for shard in &touched {
@@ -206,14 +204,14 @@ impl Lane {
         ])
     }
 
-    /// Who leads `shard`, as its replica here knows. Of the catalog a replica that serves nothing
-    /// knows nothing: whoever has a witness, or one that is rebuilt, follows the catalog elsewhere.
+    /// The leader of `shard` according to the local replica. A witness or rebuilding replica of the
+    /// catalog reports none, so that its node reads the catalog remotely.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
         self.replicas.get(&shard)?.leader_told()
     }
 
-    /// How far the replica of `shard` here has applied its log.
+    /// The applied index of the local replica of `shard`.
     #[must_use]
     pub fn applied(&self, shard: ShardId) -> Option<LogIndex> {
         Some(self.replicas.get(&shard)?.applied)
@@ -261,8 +259,8 @@ impl Lane {
             };
             self.guarded(shard, |replica, turn| {
                 if epoch > replica.descriptor.epoch {
-                    // The sender knows a newer configuration; the catalog will tell this node too.
-                    // Terms and log matching keep consensus safe meanwhile.
+                    // The newer descriptor will arrive from the catalog. Terms and log matching
+                    // keep consensus safe meanwhile.
                     tracing::debug!(shard = shard.0, epoch = epoch.0, "peer is at a newer epoch");
                 }
                 match body {
@@ -371,8 +369,8 @@ impl Lane {
         }
     }
 
-    /// Runs `f` on a replica and marks it touched. A failed assertion quarantines that replica
-    /// alone. `None` when there is no such replica or it does not work.
+    /// Runs `f` on a replica and marks it touched. A panic quarantines only that replica. Returns
+    /// `None` if the replica is missing or quarantined.
     pub(crate) fn guarded<R>(
         &mut self,
         shard: ShardId,
@@ -397,19 +395,18 @@ impl Lane {
         }
     }
 
-    /// Takes a replica out of the lane and makes the log forget it.
+    /// Removes a replica from the lane and from the log.
     pub(crate) fn remove_replica(&mut self, shard: ShardId, why: &str) {
         self.take_out(shard, why);
         self.turn.sink.batch.records.push(LogRecord::ShardRemoved { shard });
     }
 
-    /// The ticket of the turn's log write, if there is one.
+    /// The id that this turn's log write will have.
     pub(crate) fn next_ticket(&self) -> LogWriteId {
         self.last_ticket.next()
     }
 
-    /// Takes a replica out of the lane, with everything of it that this turn has not handed over
-    /// yet. What it stored is for the caller to delete.
+    /// Removes a replica and its pending output from the lane. The caller deletes its stored data.
     pub(crate) fn take_out(&mut self, shard: ShardId, why: &str) {
         let Some(mut replica) = self.replicas.remove(&shard) else { return };
         replica.abandon(why.to_owned(), &mut self.turn);
@@ -424,7 +421,7 @@ impl Lane {
         self.forget_turn_of(shard);
     }
 
-    /// Drops what a replica that is gone left in this turn.
+    /// Discards the messages and log records that a removed replica produced in this turn.
     pub(crate) fn forget_turn_of(&mut self, shard: ShardId) {
         let sink = &mut self.turn.sink;
         sink.writes.retain(|w| w.shard != shard);
@@ -435,7 +432,7 @@ impl Lane {
         self.retirements.note_gone(shard, self.last_ticket);
     }
 
-    /// True when something was applied.
+    /// Writes the turn's batch and releases its responses. Returns `false` if the batch was empty.
     pub(crate) fn write_engine(&mut self) -> bool {
         let batch = std::mem::take(&mut self.turn.applied);
         let is_something = !batch.is_empty();
@@ -449,8 +446,8 @@ impl Lane {
         is_something
     }
 
-    /// The engine takes no more writes until the node is restarted. What was applied in memory is
-    /// not stored, so every replica that applied in this turn stops; the log still has it all.
+    /// Quarantines the lane's replicas: their memory may be ahead of the engine, which accepts no
+    /// more writes. A restart recovers them from the log.
     fn engine_failed(&mut self, reason: &str) {
         let text = format!("engine write failed: {reason}; free disk space and restart the node");
         let failure = Failure::new(Code::Indeterminate, text.clone());
@@ -468,7 +465,7 @@ impl Lane {
         }
     }
 
-    /// Notes when the replica wants to be looked at next.
+    /// Reschedules the replica's timer and reports a leader change.
     fn settle(&mut self, shard: ShardId) {
         let Some(replica) = self.replicas.get_mut(&shard) else { return };
         let stays = self.touched.contains(&shard);

@@ -1,18 +1,17 @@
-//! The leader's clock for leases, waits for locks, lock delays, and pauses of messages.
+//! The leader's timers for leases, lock waits, lock delays and message redelivery.
 //!
-//! The state machine holds durations, this module deadlines: on the lane's monotonic clock, in
-//! memory, for one term. When a deadline passes the leader proposes an entry that says so, and only
-//! the state machine decides, in apply, whether it still fits.
+//! The state machine stores durations. This module keeps the deadlines in memory, on the lane's
+//! monotonic clock, for one term. When one passes, the leader proposes an expiry, and the state
+//! machine checks at apply time whether it is still valid.
 //!
-//! * **TIMER-1** Deadlines belong to a term. A replica that begins to lead gives everything its
-//!   full duration again (trap T29); one that ceases to lead counts nothing, proposes nothing and
-//!   forwards nothing (trap T28).
-//! * **TIMER-2** A keep-alive is a linearizable read: it is answered only once leadership is
-//!   confirmed after it came in. So no successor was elected before, and what its client may
-//!   believe ends before what any successor counts.
-//! * **TIMER-3** A lease whose expiry is proposed is not kept alive any more: it may be gone
-//!   already.
-//! * **TIMER-4** What was proposed and did not take effect is counted again, in full.
+//! * **TIMER-1** Deadlines belong to a term. A new leader restarts every timer in full (known
+//!   failure T29). A deposed leader drops its timers, and neither proposes nor forwards expiries
+//!   (T28).
+//! * **TIMER-2** A keep-alive is a linearizable read: it succeeds only after leadership is
+//!   confirmed. So no successor was elected before it arrived, and the client's deadline is earlier
+//!   than any successor's.
+//! * **TIMER-3** A lease can't be renewed once its expiry is proposed: that may be committed.
+//! * **TIMER-4** A timer whose proposed expiry had no effect restarts in full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -38,20 +37,20 @@ use crate::turn::TurnContext;
 
 /// Expiries in one entry.
 const EXPIRIES_PER_ENTRY: usize = 256;
-/// Keys that the leases expired by one entry may have, about.
+/// Soft limit on the keys attached to the leases that one entry expires.
 const KEYS_PER_ENTRY: u64 = 100_000;
-/// A proposal that was refused is made again after so long.
+/// The delay before a rejected proposal is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Between two entries that are there to remove old messages, milliseconds.
+/// The minimum interval between entries that trigger stream retention.
 const CLEANING_PAUSE_MS: u64 = 1000;
 /// Leases in one page of a list, at most.
 const LEASES_PER_PAGE: usize = 10_000;
 /// Locks in one response.
 const LOCKS_PER_PAGE: u32 = 1000;
-/// Keys of a lease that are told, at most.
+/// The maximum number of keys in a lease's status.
 const KEYS_TOLD: usize = 10_000;
 
-/// What runs out. The numbers are never given twice, so an older one of the same name is another.
+/// Identifies a timer. Its numbers are never reused, so a recreated lease or lock gets a new timer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Due {
     Lease {
@@ -68,12 +67,12 @@ enum Due {
     },
     Pause(DeliveryId),
     Hold(DeliveryId),
-    /// Something of a stream is to be cleared away.
+    /// Stream retention is due.
     Clean,
 }
 
 impl Due {
-    /// The command that says so; an empty entry is enough to clean streams.
+    /// The expiry command. Stream retention needs only an empty entry.
     fn op(&self, term: Term) -> Option<Op> {
         Some(match self.clone() {
             Self::Lease { id, birth } => Op::Lease(LeaseOp::Expire { id, birth, term }),
@@ -85,7 +84,8 @@ impl Due {
         })
     }
 
-    /// Whether it still can run out. Of leases and locks effects tell.
+    /// Whether the timer is still needed. Timers of leases and locks are removed by effects
+    /// instead.
     fn is_live(&self, state_machine: &StateMachine) -> bool {
         match self {
             Self::Pause(delivery) => {
@@ -100,11 +100,11 @@ impl Due {
 
 struct Timer {
     length: Duration,
-    /// When it runs out; `None` once that is proposed.
+    /// The deadline; `None` once the expiry is proposed.
     at: Option<Time>,
 }
 
-/// What a client asks of leases and locks without changing them.
+/// A request about leases, locks or history holds that needs no log entry.
 pub(crate) enum Question {
     KeepAlive(Vec<LeaseId>),
     Lease { id: LeaseId, keys: Include },
@@ -121,11 +121,11 @@ pub(crate) struct Leases {
     pub(crate) lock_waiters: LockWaiters,
     pub(crate) history: HistoryHolds,
     pub(crate) deliveries: Deliveries,
-    /// The term that is counted for (TIMER-1).
+    /// The term that the timers belong to (TIMER-1).
     term: Option<Term>,
     timers: BTreeMap<Due, Timer>,
     order: BTreeSet<(Time, Due)>,
-    /// Proposed, by the entry that says so.
+    /// Proposed expiries, by log index.
     proposed: BTreeMap<LogIndex, Vec<Due>>,
     /// Applied, but not yet in the engine.
     held: Vec<Effect>,
@@ -136,7 +136,7 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
-    /// Takes in what came of applied commands; acted upon after the turn's engine write.
+    /// Buffers the effects of applied commands until after the turn's engine write.
     pub(crate) fn hold(&mut self, effects: Vec<Effect>) {
         self.held.extend(effects);
     }
@@ -145,8 +145,8 @@ impl Leases {
         self.is_reshaped = true;
     }
 
-    /// Counts what the shard has now. What it had before keeps its deadline, or stays proposed
-    /// (TIMER-3); the rest gets its full duration.
+    /// Rebuilds the timers after a split or merge. Existing ones keep their deadline or stay
+    /// proposed (TIMER-3); new ones get their full duration.
     fn recount(&mut self, state_machine: &StateMachine, now: Time) {
         let before = std::mem::take(&mut self.timers);
         for effect in state_machine.timed() {
@@ -174,7 +174,7 @@ impl Leases {
         }
     }
 
-    /// Starts it again in full, or at `at`.
+    /// Resets a timer to `at`, or to its full duration.
     fn rearm(&mut self, due: &Due, at: Option<Time>, now: Time) {
         let Some(timer) = self.timers.get_mut(due) else { return };
         if let Some(at) = timer.at {
@@ -185,7 +185,7 @@ impl Leases {
         self.order.insert((at, due.clone()));
     }
 
-    /// Follows who leads and what was applied; called after the turn's engine write.
+    /// Handles leader changes and applied effects. Called after the turn's engine write.
     fn follow(
         &mut self,
         led: Option<Term>,
@@ -225,7 +225,7 @@ impl Leases {
         self.set_cleaning(state_machine, turn);
     }
 
-    /// What was proposed and did not take effect is counted again (L4).
+    /// Restarts the timers whose proposed expiry had no effect (TIMER-4).
     fn rearm_applied(&mut self, applied: LogIndex, state_machine: &StateMachine, now: Time) {
         if self.proposed.first_key_value().is_none_or(|(index, _)| *index > applied) {
             return;
@@ -244,7 +244,7 @@ impl Leases {
         }
     }
 
-    /// Sets the timer of what streams have to clear away next.
+    /// Schedules the next run of stream retention.
     fn set_cleaning(&mut self, state_machine: &StateMachine, turn: &TurnContext) {
         let at = state_machine.next_stream_cleaning();
         if at == self.cleaning_at && self.timers.contains_key(&Due::Clean) == at.is_some() {
@@ -255,7 +255,7 @@ impl Leases {
             None => self.unset(&Due::Clean),
             // Work is left.
             Some(Timestamp(0)) => self.set(Due::Clean, 0, turn.now),
-            // Not more often than that, however the clocks differ.
+            // The minimum prevents a busy loop under clock skew.
             Some(at) => {
                 let wait = at.0.saturating_sub(turn.wall.0).max(CLEANING_PAUSE_MS);
                 self.set(Due::Clean, wait, turn.now);
@@ -263,12 +263,12 @@ impl Leases {
         }
     }
 
-    /// Counts no more; a caller that waits must ask elsewhere.
+    /// Drops all timers and fails the pending requests.
     pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
         self.held.clear();
         self.lock_waiters.leadership_lost(turn);
         self.deliveries.leadership_lost(turn);
-        // Without a term there is nothing else.
+        // Timers exist only while `term` is set.
         if self.term.take().is_some() {
             self.timers.clear();
             self.order.clear();
@@ -316,7 +316,7 @@ impl Leases {
         }
     }
 
-    /// What has run out, as much as one entry may say.
+    /// Returns the expired timers, as many as fit one entry.
     fn due(&self, state_machine: &StateMachine, now: Time) -> Vec<Due> {
         let mut keys = 0;
         let mut all = Vec::new();
@@ -343,17 +343,16 @@ impl Leases {
         self.proposed.insert(index, all);
     }
 
-    /// Calls that wait for locks and messages.
+    /// The number of requests that wait for locks or messages.
     pub(crate) fn waiting(&self) -> usize {
         self.lock_waiters.len() + self.deliveries.len()
     }
 
-    /// When something runs out next.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Answers a question whose read index is confirmed and applied (TIMER-2).
+    /// Serves a query whose read index is confirmed and applied (TIMER-2).
     pub(crate) fn answer(
         &mut self,
         ask: PendingRequest,
@@ -363,7 +362,7 @@ impl Leases {
     ) -> Result<ResponseBody, Failure> {
         if self.term.is_none() {
             atoll_base::cov_mark!("leadership ended under a question about leases");
-            // It did lead when the question came; who does now knows better.
+            // Leadership was lost after the confirmation, and the timers with it.
             let text = "leadership changed before the question was answered";
             return Err(Failure::new(Code::NotLeader, text));
         }
@@ -412,7 +411,7 @@ impl Leases {
         Some((due, timer))
     }
 
-    /// A lease lives for its TTL from now, unless it ended or its end is proposed (TIMER-3).
+    /// Renews a lease for its TTL, unless it has ended or its expiry is proposed (TIMER-3).
     fn keep_alive(
         &mut self,
         id: LeaseId,
@@ -475,7 +474,7 @@ fn with_extent(body: ResponseBody, ids: &[LeaseId], state_machine: &StateMachine
 }
 
 impl Replica {
-    /// Follows leadership and what was applied: deadlines, waiting callers, observers.
+    /// Updates timers, waiters and observers after a leader change or an apply.
     pub(crate) fn follow_leases(&mut self, turn: &mut TurnContext) {
         let (led, applied) = (self.led(), self.applied);
         let state_machine = match &self.condition {
@@ -485,7 +484,7 @@ impl Replica {
         self.leases.follow(led, applied, state_machine, turn);
     }
 
-    /// Proposes to end what has run out, in the term in which it was counted (TIMER-1).
+    /// Proposes due expiries, only in the term that started their timers (TIMER-1).
     pub(crate) fn propose_expiries(&mut self, turn: &mut TurnContext) {
         let Some(term) = self.led().filter(|term| self.leases.term == Some(*term)) else { return };
         let Some(state_machine) = self.state_machine() else { return };

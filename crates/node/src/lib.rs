@@ -1,4 +1,4 @@
-//! The pure server: lanes that own replicas and turn inputs into outputs.
+//! The server's logic without IO: lanes own replicas and turn inputs into outputs.
 //!
 //! # One turn
 //!
@@ -11,32 +11,29 @@
 //!              └──────────────────────┘
 //! ```
 //!
-//! A [`Lane`] is owned by one thread and shares nothing. It drains a batch of inputs, steps the
-//! replicas that they touch, and leaves *one* log write, *one* message batch per peer and *one*
-//! engine batch, however many shards and requests there were: cost is per batch.
+//! A [`Lane`] is owned by one thread and shares nothing. Each turn drains a batch of inputs, steps
+//! the affected replicas, and produces *one* log write, *one* message batch per peer and *one*
+//! engine batch, regardless of the number of shards and requests.
 //!
-//! # Order of obligations
+//! # Invariants
 //!
-//! * **LANE-1** A leader's appends may leave before its own log write; votes, terms and
-//!   acknowledgements are
-//!   in [`LogWrite::after`] and leave only when that write is durable.
-//! * **LANE-2** Commands are applied only when committed and durable here. Answers to writes are
-//!   released
-//!   after the engine took the turn's batch.
+//! * **LANE-1** A leader's appends may be sent before its own log write. Votes, terms and
+//!   acknowledgements are in [`LogWrite::after`] and are sent only when that write is durable.
+//! * **LANE-2** Commands are applied only when committed and locally durable. Writes are
+//!   acknowledged after the turn's engine write.
 //! * **LANE-3** A linearizable read is served after its read index is confirmed and applied.
-//! * **LANE-4** The log is cut only below what the engine has persisted.
-//! * **LANE-5** A call that was taken in is answered exactly once; a refused call had no effect.
-//! * **LANE-6** Data is deleted only by a descriptor that says `dropped`, or by an order to retire
-//!   from a
-//!   group that has agreed to continue without this node.
+//! * **LANE-4** The log is compacted only up to the index that the engine has persisted.
+//! * **LANE-5** An admitted request gets exactly one response; a rejected request has no effect.
+//! * **LANE-6** Data is deleted only for a descriptor marked `dropped`, or by a retire request
+//!   after the group has committed this node's removal.
 //! * **LANE-7** A failed assertion quarantines one replica; the others of the lane continue.
 //!
 //! # New commands and records
 //!
-//! During an upgrade some nodes have an older build. What they could not read is written only when
-//! the cluster's format allows it: name a new command in `Op::needs_format_2`, and a leader refuses
-//! it until then; before anything else ask `turn.format.require(ClusterFormat::V2, "streams")?`.
-//! Gateways and clients ask `catalog.format()` the same way. More: `docs/formats/README.md`.
+//! During an upgrade some nodes run an older build, so new encodings are gated on the cluster
+//! format. List a new command in `Op::needs_format_2`, and leaders reject it until the upgrade.
+//! Guard anything else with `turn.format.require(ClusterFormat::V2,
+//! "streams")?`. Gateways and clients check `catalog.format()`. See `docs/formats/README.md`.
 //!
 //! # Map
 //!

@@ -1,8 +1,7 @@
 //! Lock waiters and election observers.
 //!
-//! A call that asks for a lock is answered when its request holds it or has left the queue. The
-//! request itself is in the replicated state: a caller that asks again, here or at the next leader,
-//! finds its place, so nothing is lost when an answer is not given.
+//! An acquire call returns when its lock request is granted or leaves the queue. The queue is
+//! replicated state, so a retry keeps its position, also at a new leader.
 
 use std::collections::BTreeMap;
 
@@ -19,33 +18,33 @@ use crate::turn::TurnContext;
 
 struct Observer {
     credit: u32,
-    /// The newest that its reader was not ready for; what came before it is skipped.
+    /// The latest change that is unsent for lack of credit. Earlier ones are skipped.
     news: Option<Option<Leadership>>,
 }
 
-/// Who waits at one shard's leader.
+/// The waiters and observers at one shard's leader.
 #[derive(Default)]
 pub(crate) struct LockWaiters {
     waiting: BTreeMap<LockRequestId, Vec<PendingRequest>>,
-    /// Said to wait by a reply: where they stand is to be looked up, a kept reply is old.
+    /// Requests whose state must be looked up: their `Queued` reply may be a stale, cached one.
     fresh: Vec<LockRequestId>,
     observers: BTreeMap<(Bytes, CallerId, u64), Observer>,
     observed: BTreeMap<(CallerId, u64), Bytes>,
 }
 
 impl LockWaiters {
-    /// Calls that wait for a lock.
+    /// The number of waiting lock requests.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// A call is answered when its request is through.
+    /// Parks a call until its lock request is granted or leaves the queue.
     pub(crate) fn wait(&mut self, claim: LockRequestId, ask: PendingRequest) {
         self.fresh.push(claim.clone());
         self.waiting.entry(claim).or_default().push(ask);
     }
 
-    /// Answers those whose requests are through already.
+    /// Responds to newly parked calls whose lock requests are no longer queued.
     pub(crate) fn look_up(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
         for claim in std::mem::take(&mut self.fresh) {
             if let Err(moved) = state_machine.check_serves(&claim.lock, &KeyEnd::Single) {
@@ -92,7 +91,7 @@ impl LockWaiters {
         }
     }
 
-    /// Tells whom it concerns.
+    /// Notifies the waiters or observers that `effect` concerns.
     pub(crate) fn tell(&mut self, effect: Effect, turn: &mut TurnContext) {
         match effect {
             Effect::Granted { claim, token, .. } => self.acquired(&claim, token, turn),
@@ -104,7 +103,7 @@ impl LockWaiters {
         }
     }
 
-    /// Starts to observe; the caller is told what is so now, and then every change.
+    /// Registers an observer. Its first response, the current leader, uses one credit.
     pub(crate) fn observe(
         &mut self,
         ask: PendingRequest,
@@ -140,7 +139,7 @@ impl LockWaiters {
         }
     }
 
-    /// The reader took one piece of news.
+    /// Returns one credit to an observer, or spends it on the unsent change.
     pub(crate) fn credit(&mut self, origin: CallerId, call: u64, turn: &mut TurnContext) {
         let Some(lock) = self.observed.get(&(origin, call)) else { return };
         let Some(observer) = self.observers.get_mut(&(lock.clone(), origin, call)) else { return };
@@ -159,8 +158,7 @@ impl LockWaiters {
         }
     }
 
-    /// The caller went away. What it asked for stays in the queue, for as long as its session
-    /// lives.
+    /// Drops a disconnected caller. Its lock requests stay queued until their session ends.
     pub(crate) fn caller_gone(&mut self, origin: CallerId) {
         self.waiting.retain(|_, asks| {
             asks.retain(|ask| ask.origin != origin);
@@ -170,7 +168,7 @@ impl LockWaiters {
         self.observers.retain(|(_, of, _), _| *of != origin);
     }
 
-    /// Answers those whose deadline has passed; their requests still wait.
+    /// Fails calls past their deadline. Their lock requests stay queued.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let text =
             "deadline passed in the queue of a lock; asked again, the request keeps its place";
@@ -187,7 +185,7 @@ impl LockWaiters {
         }
     }
 
-    /// Another leader knows where they stand.
+    /// Fails all waiters and observers; they retry at the next leader.
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
         self.fresh.clear();
         self.observed.clear();
@@ -206,7 +204,7 @@ impl LockWaiters {
     }
 }
 
-/// Why a request left the queue, as a refusal.
+/// The error for a request that left the queue.
 fn left(claim: &LockRequestId, why: LeaveReason) -> Failure {
     let (code, reason) = match why {
         LeaveReason::WaitOver => (Code::DeadlineExceeded, "waited as long as it wanted to"),

@@ -1,7 +1,7 @@
-//! Housekeeping of a lane: persisting the engine, cutting logs, forgetting history.
+//! Background work of a lane: persists the engine, and compacts logs and history.
 //!
-//! The log is cut only below what the engine has persisted, and a leader keeps what a
-//! follower that lags a little still needs.
+//! A log is compacted only up to the index that the engine has persisted. A leader also retains
+//! entries for followers that lag slightly.
 
 use std::collections::VecDeque;
 
@@ -19,18 +19,18 @@ use crate::retire::PendingRetirement;
 use crate::snapshot_receiver::SnapshotReceiver;
 use crate::turn::TurnContext;
 
-/// After so long with next to no changes the engine is persisted, whatever the interval,
+/// The engine is persisted early when it has been nearly idle for this long.
 const PAUSE: Duration = Duration::from_millis(500);
-/// if it was given so many bytes: reads need not look for those beside its tables any longer, their
-/// memory is free, and a restart has nothing to do. Fewer are not worth tables of their own.
+/// The minimum of unpersisted bytes for an early persist, which frees memory and speeds up reads
+/// and restarts. Fewer bytes are not worth new tables.
 const PAUSE_BYTES: u64 = 1 << 20;
-/// Changes end a pause once they add one part in so many to what waits already. So the trickle that
-/// follows a burst does not keep the burst in memory. Under a steady load half a second adds less
-/// than that only after twelve seconds, when the usual interval is over.
+/// The idle timer restarts when the unpersisted bytes grow by one part in this many, so a few
+/// writes after a burst don't keep the burst in memory. A steady load looks idle only after twelve
+/// seconds, which is beyond the default interval.
 const PAUSE_ENDS_AT: u64 = 24;
-/// Sessions unused for this long (by the log's time) are forgotten.
+/// Sessions expire when unused for this long, by log timestamps.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// How often a leader proposes that.
+/// How often a leader proposes to expire sessions.
 const SESSION_SWEEP: Duration = Duration::from_secs(300);
 
 /// A request to persist the engine that is in progress.
@@ -39,23 +39,23 @@ struct Persisting {
     applied: Vec<(ShardId, LogIndex)>,
     /// Replicas whose snapshot was complete when the request was made.
     installed: Vec<ShardId>,
-    /// Who is told that a replica is gone.
+    /// Retire requests to acknowledge afterwards.
     retired: Vec<PendingRequest>,
-    /// Replicas that go once their replica tombstones are kept.
+    /// Replicas to delete once their tombstones are persisted.
     pending_retirements: Vec<PendingRetirement>,
-    /// Replicas that take part once their founding is kept.
+    /// Initial replicas to start once their configuration is persisted.
     founded: Vec<ShardId>,
-    /// Shards of dropped keyspaces that the engine has forgotten then.
+    /// Shards of dropped keyspaces whose tombstones this persist covers.
     dropped: Vec<Dropped>,
-    /// Merged shards whose tombstones are on disk then.
+    /// Merged shards whose tombstones this persist covers.
     merged: Vec<ShardId>,
 }
 
-/// What the lane's housekeeping remembers.
+/// The state of a lane's background work.
 pub(crate) struct LaneMaintenance {
-    /// Bytes given to the engine since the last request to persist.
+    /// Bytes written to the engine since the last persist request.
     applied_bytes: u64,
-    /// How many these were when they last had grown by a part that counts, and when that was.
+    /// `applied_bytes` and the time when the idle timer last restarted.
     grown_to: u64,
     grown_at: Time,
     pub(crate) leaders_changed: Vec<(ShardId, Option<NodeId>)>,
@@ -64,7 +64,7 @@ pub(crate) struct LaneMaintenance {
     persisting: VecDeque<Persisting>,
     release: Vec<(ShardId, LogIndex)>,
     sessions_at: Time,
-    /// A shard's log holds a segment back.
+    /// Persist without delay, for example because a shard's log pins a segment.
     pinned: bool,
     /// Some replica may have a snapshot that is complete.
     pub(crate) may_have_installed: bool,
@@ -89,12 +89,12 @@ impl LaneMaintenance {
         }
     }
 
-    /// Asks for the engine to be persisted with the next turn.
+    /// Requests a persist at the next opportunity.
     pub(crate) fn persist_soon(&mut self) {
         self.pinned = true;
     }
 
-    /// The engine was given so many bytes.
+    /// Counts bytes written to the engine.
     pub(crate) fn note_applied(&mut self, bytes: u64, now: Time) {
         self.applied_bytes += bytes;
         if (self.applied_bytes - self.grown_to) * PAUSE_ENDS_AT >= self.applied_bytes {
@@ -107,7 +107,7 @@ impl LaneMaintenance {
         waits.then(|| self.due_at())
     }
 
-    /// When what was applied is persisted at the latest.
+    /// The deadline for the next persist.
     fn due_at(&self) -> Time {
         let due = self.requested_at.after(self.interval);
         match self.applied_bytes >= PAUSE_BYTES {
@@ -208,7 +208,7 @@ impl Lane {
         }
     }
 
-    /// Cuts the logs of shards that hold a segment back, after a persist that is asked for now.
+    /// Requests a persist, after which the logs that pin a segment are compacted.
     pub(crate) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)]) {
         for (shard, through) in pins {
             if let Some(replica) = self.replicas.get_mut(shard) {
@@ -233,8 +233,7 @@ impl Lane {
 }
 
 impl Replica {
-    /// The engine keeps everything up to `persisted`: cuts the log as far as that allows. The first
-    /// entry kept, if that moved.
+    /// Compacts the log, at most through `persisted`. Returns the new first index if it changed.
     fn cut_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
         let persisted = if injected_bug!(LogCutTooFar) { self.applied } else { persisted };
         self.persisted = self.persisted.max(persisted);
@@ -242,14 +241,13 @@ impl Replica {
             return None;
         }
         let keep = match self.condition {
-            // Nobody is ever sent entries by a witness.
+            // A witness never sends entries.
             ReplicaState::Witness => 0,
             _ => turn.config.maintenance.log_keep_entries,
         };
         let mut first = LogIndex(self.persisted.0.saturating_sub(keep)).next();
         if self.leads() {
-            // A follower within reach gets entries rather than a snapshot; one far behind does not
-            // hold the log back.
+            // Retain entries for a lagging follower, up to a limit beyond which it gets a snapshot.
             let reach = LogIndex(self.persisted.0.saturating_sub(keep.saturating_mul(4))).next();
             let behind = self.group.core().progress().iter().map(|(_, p)| p.matched.next()).min();
             first = first.min(behind.unwrap_or(first)).max(reach);
@@ -294,7 +292,7 @@ impl Replica {
         }
     }
 
-    /// Proposes to forget sessions that nobody used for long.
+    /// Proposes to expire idle sessions.
     fn forget_sessions(&mut self, turn: &mut TurnContext) {
         if self.state_machine().is_some() && turn.wall.0 > 0 {
             let ttl = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
