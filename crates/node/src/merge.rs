@@ -24,10 +24,10 @@ use crate::reshape::STOP_POLL;
 use crate::staged_snapshot;
 use crate::turn::TurnContext;
 
-/// The epoch on the tombstone of a merged shard: no descriptor brings it back.
+/// The tombstone epoch of a merged shard, which blocks every descriptor.
 pub(crate) const MERGED: Epoch = Epoch(u64::MAX);
 
-/// What a lane keeps about merged shards.
+/// Merged shards that await cleanup.
 #[derive(Default)]
 pub(crate) struct Merges {
     /// Stopped here; the log drops them after the next persist.
@@ -37,12 +37,13 @@ pub(crate) struct Merges {
 }
 
 impl Replica {
-    /// The step of a merge that the descriptor orders.
+    /// The merge step that the descriptor requires.
     pub(crate) fn ordered_merge(&self, state_machine: &StateMachine) -> Option<MergeOp> {
         let epoch = self.descriptor.epoch;
         match self.descriptor.merge {
             Some(Merge::Closing { .. }) => Some(MergeOp::Close(epoch)),
-            // The epoch that cancelled the merge may be long past, and this one order more.
+            // The merge was cancelled, maybe epochs ago. The current epoch may require another
+            // step.
             _ if state_machine.is_closed() => {
                 Some(MergeOp::Open(state_machine.shape_epoch().next()))
             }
@@ -55,8 +56,8 @@ impl Replica {
         }
     }
 
-    /// Shortens committed entries so that one that absorbs a shard is applied alone, and only when
-    /// the remnant is there. Returns its command if it is next.
+    /// Truncates `entries` so that an absorb command is applied alone, and only when the remnant
+    /// exists. Returns that command if it is next.
     pub(crate) fn gate_absorb(
         &mut self,
         entries: &mut Vec<Entry>,
@@ -178,7 +179,7 @@ impl Lane {
             && let Some(held) = records::held(engine, shard)?
         {
             self.merges.remnants.insert(shard, (merged, held));
-            // It may be waiting for this.
+            // The left replica may be waiting for the remnant.
             self.guarded(left, |replica, _| replica.reshaping.wanted = None);
         }
         Ok(())

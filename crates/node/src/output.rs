@@ -11,40 +11,37 @@ use atoll_replica::PeerMessage;
 use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::LogBatch;
 
-/// What one turn of a lane produced. Reused between turns: drain it.
+/// The output of one turn. The driver drains it and reuses it for the next turn.
 #[derive(Default, Debug)]
 pub struct Output {
-    /// May leave at once, per peer in this order.
+    /// Messages to send immediately, in order per peer.
     pub messages: BTreeMap<NodeId, Vec<PeerMessage>>,
-    /// One write for the log thread. `Written` comes back with its ticket when it is durable.
-    /// Tickets complete in order.
+    /// One write for the log thread. Report it with `Input::Written` when it is durable, in order.
     pub write: Option<LogWrite>,
-    /// Answers for clients; everything that they depend on is durable and applied already.
+    /// Responses to clients. Everything that they depend on is already durable and applied.
     pub answers: Vec<ShardResponse>,
-    /// For each entry that this node proposed and applied in the turn, the time from its proposal
-    /// to the turn that saw it committed. For metrics; it obliges to nothing.
+    /// For metrics: the time from proposal to apply of each locally proposed entry.
     pub replicated: Vec<Duration>,
     /// Changes of the catalog's keyspace applied on this node, in order (only from shard 1's lane).
     pub catalog: Vec<Event>,
-    /// Shards that were split off here, and replicas that hold fewer keys now. Give them to all
-    /// lanes as [`Input::Catalog`](crate::Input::Catalog), and behind each what the catalog says of
-    /// it, if that is newer.
+    /// Descriptors of shards that were split off or released keys. Pass them to all lanes as
+    /// [`Input::Catalog`](crate::Input::Catalog), each followed by the catalog's version if that is
+    /// newer.
     pub described: Vec<Descriptor>,
-    /// Keyspaces of which this lane holds no replica any more. When every lane of the node has said
-    /// so,
-    /// `Engine::drop_keyspace` may delete their data.
+    /// Dropped keyspaces that have no replica left in this lane. Once every lane has reported one,
+    /// `Engine::drop_keyspace` may delete its data.
     pub dropped: Vec<KeyspaceId>,
-    /// Replicas that began or ceased to lead, or learned of another leader (a routing hint).
+    /// Leader changes, as routing hints.
     pub leaders: Vec<(ShardId, Option<NodeId>)>,
-    /// Transactions over several shards that their coordinators seem to have abandoned: to be
-    /// settled by the node. They are reported again while they are there.
+    /// Cross-shard transactions that seem abandoned by their coordinators. The node must settle
+    /// them; they are reported repeatedly until then.
     pub unsettled: Vec<Unsettled>,
     /// In-sync records to write to the catalog by compare-and-set. They may be dropped: replicas
     /// repeat them.
     pub in_sync: Vec<(ShardId, InSyncRecord)>,
-    /// The engine should be persisted; answer with `Persisted` and this number.
+    /// A request to persist the engine. Respond with `Input::Persisted` and this number.
     pub persist: Option<u64>,
-    /// The log may forget entries of these shards below the index.
+    /// The log may discard these shards' entries below the index.
     pub release: Vec<(ShardId, LogIndex)>,
 }
 
@@ -55,7 +52,7 @@ pub struct LogWrite {
     pub ticket: LogWriteId,
     /// All shards' records of the turn.
     pub batch: LogBatch,
-    /// Messages that leave when the write is durable, before `Written` is given to the lane: votes
-    /// and acknowledgements that promise what the write holds.
+    /// Votes and acknowledgements that depend on this write. Send them when it is durable, before
+    /// passing `Input::Written` to the lane.
     pub after: BTreeMap<NodeId, Vec<PeerMessage>>,
 }

@@ -3,7 +3,7 @@
 use atoll_base::{Failure, Time};
 use atoll_cluster::{CallerId, ResponseBody, ShardRequest, ShardResponse};
 
-/// A call that was taken in and not yet answered.
+/// The response address and deadline of an admitted request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingRequest {
     pub(crate) origin: CallerId,

@@ -56,7 +56,7 @@ impl Replica {
     /// Refuses a request for the primary while too few replicas are in sync.
     pub(crate) fn check_in_sync(&self, body: &RequestBody) -> Result<(), Failure> {
         let (core, shard) = (self.group.core(), self.shard());
-        // New members are the way out of a shortage.
+        // Membership changes are allowed, since they can end the shortage.
         let shortage = core.in_sync_shortage().filter(|_| !matches!(body, RequestBody::Members(_)));
         let text = if let Some((has, needs)) = shortage {
             cov_mark!("a request was refused below min-in-sync");

@@ -1,17 +1,15 @@
 //! Wakes quiesced groups when they need an election or have work to do.
 //!
-//! The core lets a group rest and says what it needs (`atoll_raft`, module `quiet`): that the news
-//! of a node that is gone never fails to come. The node layer knows for all groups at once which
-//! peers it talks with. Four things follow:
+//! A quiesced group has no timers (`atoll_raft`, module `quiesce`), so it must be notified of every
+//! node failure. The node tracks peer liveness once for all groups.
 //!
-//! * **QUIESCE-1** No follower rests for a leader on a node that is not known to be alive: there
-//!   would be no news when it goes. Such a notice is refused, and the leader continues with its
-//!   heartbeats.
-//! * **QUIESCE-2** Every replica hears every change of every peer, and one that is made later hears
-//!   who is gone.
-//! * **QUIESCE-3** A replica that stops working while its node lives says so to its group.
-//! * **QUIESCE-4** A call that finds a resting follower where it needs the leader wakes the group.
-//!   So even a group that missed some news is repaired by whoever needs it.
+//! * **QUIESCE-1** A follower quiesces only if the leader's node is known to be alive; otherwise
+//!   its failure would not be reported. If a follower refuses, the leader resumes heartbeats.
+//! * **QUIESCE-2** Every replica receives every liveness change. A new replica is notified of the
+//!   peers that are already down.
+//! * **QUIESCE-3** A replica that stops while its node keeps running wakes its group.
+//! * **QUIESCE-4** A request for the leader that reaches a quiesced follower wakes the group. So a
+//!   group that missed a notification recovers on demand.
 
 use atoll_base::{Code, Failure, NodeId};
 use atoll_raft::{Body, Input, Message};
@@ -20,7 +18,7 @@ use crate::replica::Replica;
 use crate::turn::TurnContext;
 
 impl Replica {
-    /// Refuses to rest for a leader whose end would not be noticed (QUIESCE-1). True when it did.
+    /// Rejects a `Quiesce` from a node not known to be alive (QUIESCE-1). Returns whether it did.
     pub(crate) fn refuses_quiet(&self, message: &Message, turn: &mut TurnContext) -> bool {
         let is_known = turn.peers.get(&message.from).copied().unwrap_or(false);
         if is_known || !matches!(message.body, Body::Quiesce { .. }) {
@@ -33,13 +31,13 @@ impl Replica {
         true
     }
 
-    /// A peer is gone, or there again.
+    /// Passes a peer's liveness change to the core.
     pub(crate) fn hear_of(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
         self.step(Input::PeerLiveness { node, alive }, turn);
         self.absorb(turn);
     }
 
-    /// What was told before this replica was made (QUIESCE-2).
+    /// Notifies a new replica of the peers that are down (QUIESCE-2).
     pub(crate) fn hear_who_is_gone(&mut self, turn: &mut TurnContext) {
         let gone = turn.peers.iter().filter(|(_, alive)| !**alive).map(|(node, _)| *node);
         for node in gone.collect::<Vec<NodeId>>() {
@@ -47,7 +45,7 @@ impl Replica {
         }
     }
 
-    /// Nothing comes from here any more: the others must not wait for it (QUIESCE-3).
+    /// Wakes the other members before this replica stops (QUIESCE-3).
     pub(crate) fn say_goodbye(&self, turn: &mut TurnContext) {
         for node in self.group.core().membership().nodes() {
             if node != turn.config.node {
@@ -56,7 +54,7 @@ impl Replica {
         }
     }
 
-    /// A call was refused because the leader is elsewhere, or nowhere (QUIESCE-4).
+    /// Wakes a quiesced follower that rejected a request for the leader (QUIESCE-4).
     pub(crate) fn wake_if_needed(&mut self, failure: &Failure, turn: &mut TurnContext) {
         let is_for_leader = matches!(failure.code, Code::NotLeader | Code::NoLeader);
         let core = self.group.core();

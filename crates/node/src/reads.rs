@@ -3,13 +3,11 @@
 //! All linearizable reads that reach a shard in one turn share one confirmation of leadership
 //! (Raft thesis 6.4). Each is served as soon as its read index is applied.
 //!
-//! A confirmation also tells how old the replica's state is at most: once its index is applied,
-//! nothing is missing that was acknowledged before the question was *asked*. Only that moment
-//! counts, on this node's own clock. When a leader was last heard says nothing: its message may
-//! have been in progress for long, a leader may have been replaced without knowing it, and what it
-//! tells a follower of the commit index never passes what that follower has. So a stale read that
-//! finds the last confirmation too long ago asks for another one, and waits for it only where its
-//! bound says so.
+//! A confirmation also bounds staleness: once its index is applied, the replica has every write
+//! that was acknowledged before the confirmation was *requested*, by the local clock. The time of
+//! the last message from the leader gives no bound: the message may have been delayed, the leader
+//! may be deposed, and the commit index that it sends is capped at the follower's log. So a stale
+//! read refreshes an old confirmation, and waits for the new one only if its bound requires that.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,7 +21,7 @@ use crate::leases::{Leases, Question};
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
-/// What is read.
+/// A read operation.
 pub(crate) enum What {
     Get {
         key: Bytes,
@@ -34,8 +32,8 @@ pub(crate) enum What {
     Coordination(Question),
     /// Whether conditions hold.
     Check(Vec<Compare>),
-    /// The shard's revision, once the transactions are resolved that were about to write to the
-    /// range when the question came to its turn.
+    /// The shard's revision, after the transactions are resolved that had intents in the range when
+    /// the read was confirmed.
     Revision {
         range: KeyRange,
         writers: Option<Vec<TxnId>>,
@@ -44,7 +42,7 @@ pub(crate) enum What {
     Stream(StreamQuery),
 }
 
-/// After so long, others that wait for locks go before new transactions that want them.
+/// A request that has waited this long for intents takes priority over new transactions.
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
 impl What {
@@ -66,13 +64,13 @@ impl What {
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
             ) => part.publishes_to(stream),
-            // It waits for those only that were there when it came.
+            // A revision read waits only for the intents that it found at first.
             Self::Revision { .. } | Self::Coordination(_) | Self::Stream(_) => false,
         }
     }
 
-    /// Whether a transaction over several shards is about to write what this reads. The past
-    /// changes no more.
+    /// Whether the intent of a cross-shard transaction blocks this read. Reads of past revisions
+    /// are never blocked.
     pub(crate) fn is_locked(&mut self, state_machine: &StateMachine) -> bool {
         match self {
             Self::Get { key, at: None } => state_machine.is_locked(key, &KeyEnd::Single),
@@ -98,26 +96,26 @@ impl What {
 
 /// Reads that share a confirmation.
 struct Group {
-    /// When it was asked for.
+    /// When the confirmation was requested.
     asked_at: Time,
     reads: Vec<(PendingRequest, What)>,
 }
 
-/// A shard's reads that are not yet answered.
+/// A shard's pending reads.
 #[derive(Default)]
 pub(crate) struct Reads {
     queued: Vec<(PendingRequest, What)>,
     asked: BTreeMap<u64, Group>,
     confirmed: VecDeque<(LogIndex, Group)>,
-    /// Confirmed and applied; a transaction over several shards is about to write what they read.
+    /// Reads that are confirmed and applied, but blocked by intents.
     locked: Vec<(PendingRequest, What)>,
-    /// Since when some read waits so.
+    /// When `locked` became non-empty.
     locked_since: Option<Time>,
     context: u64,
     count: usize,
     /// A confirmation is wanted although no read waits for it.
     wants_news: bool,
-    /// The state here lacks nothing that was acknowledged before.
+    /// The local state includes every write acknowledged before this time.
     complete_at: Option<Time>,
 }
 
@@ -131,26 +129,26 @@ impl Reads {
         self.queued.push((ask, what));
     }
 
-    /// How old the state here may be; `None` when nobody has told since the replica was opened.
+    /// An upper bound on the staleness of the local state; `None` before the first confirmation.
     pub(crate) fn age(&self, now: Time) -> Option<Duration> {
         self.complete_at.map(|at| now.since(at))
     }
 
-    /// Asks for a confirmation with the next turn's reads, unless one is in progress.
+    /// Requests a confirmation with the next batch, unless one is in progress.
     pub(crate) fn want_news(&mut self) {
         self.wants_news = self.asked.is_empty();
     }
 
-    /// What is here now may be older than what was: its age is not known any more.
+    /// Invalidates the staleness bound, because the state may be replaced by an older one.
     pub(crate) fn forget_age(&mut self) {
         self.complete_at = None;
         for group in self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g)) {
-            // Nothing is as old as the beginning of time.
+            // `serve_confirmed` derives no bound from this value.
             group.asked_at = Time::ZERO;
         }
     }
 
-    /// A context for all queued reads, if there are any.
+    /// Batches the queued reads and returns the context to confirm, if one is needed.
     pub(crate) fn take_queued(&mut self, now: Time) -> Option<u64> {
         if self.queued.is_empty() && !self.wants_news {
             return None;
@@ -169,13 +167,13 @@ impl Reads {
         }
     }
 
-    /// The reads of `context` can't be confirmed here.
+    /// Fails the reads of `context`, which could not be confirmed.
     pub(crate) fn failed(&mut self, context: u64, leader: Option<NodeId>, turn: &mut TurnContext) {
         let reads = self.asked.remove(&context).map(|group| group.reads);
         self.refuse_all(reads.unwrap_or_default(), leader, turn);
     }
 
-    /// Leadership was lost: nothing that waits can be confirmed.
+    /// Fails the reads that are unconfirmed or blocked by intents.
     pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
         let mut reads = std::mem::take(&mut self.queued);
         reads.append(&mut self.locked);
@@ -226,8 +224,7 @@ impl Reads {
         self.locked_since = (!self.locked.is_empty()).then_some(since);
     }
 
-    /// Whether reads have waited for locks for so long that a transaction with this part has to
-    /// wait for them.
+    /// Whether `part` must yield to reads that have waited too long for intents.
     pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
         self.locked_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
             && self.locked.iter().any(|(_, what)| what.is_stopped_by(part))
@@ -260,7 +257,7 @@ impl Reads {
         self.confirmed = waiting;
     }
 
-    /// Serves a read, or lets it wait for the lock of a transaction: that may be committed already.
+    /// Serves a read, or parks it behind an intent, whose transaction may already be committed.
     fn serve_one(
         &mut self,
         ask: PendingRequest,
@@ -278,7 +275,7 @@ impl Reads {
         read(ask, state_machine, leases, what, Duration::ZERO, turn);
     }
 
-    /// Answers those whose deadline has passed; reads have no effect.
+    /// Fails reads past their deadline.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the read waited")
             .with_happened(atoll_base::Happened::No);
@@ -304,7 +301,7 @@ impl Reads {
     }
 }
 
-/// Answers from the state machine's state as it is.
+/// Serves a read from the current state.
 pub(crate) fn read(
     ask: PendingRequest,
     state_machine: &StateMachine,

@@ -1,10 +1,9 @@
 //! The records that a lane stores about its replicas, in `Tree::Meta`.
 //!
-//! Keys start with `fe`, which no shard's own records do (those start with a shard id, big endian),
-//! then the shard and one letter: `d` its descriptor, `m` the configuration that its applied
-//! entries made, `f` the configuration that it was founded with, `g` the epoch at which this node
-//! left the group, `w` how far a witness has applied, `s` where the last installed snapshot ends,
-//! `r` the keys that it holds, where its descriptor may say others.
+//! A key is `fe`, the shard id and a letter. (State machine records start with the big-endian shard
+//! id, so never with `fe`.) The letters are `d`: descriptor, `m`: applied configuration, `f`:
+//! initial configuration, `g`: replica tombstone, `w`: a witness's applied position, `s`: last
+//! entry of the latest installed snapshot, `r`: key range, if it may differ from the descriptor's.
 //! Formats: `docs/formats/replica.md`.
 
 use std::collections::BTreeMap;
@@ -38,12 +37,12 @@ pub enum RecordsError {
     /// The engine failed.
     #[error("replica records can't be read")]
     Engine(#[from] EngineError),
-    /// A record means nothing to this build.
+    /// This build can't decode a record.
     #[error("replica record of shard {shard} can't be read: {reason}")]
     Damaged {
-        /// Whose record.
+        /// The record's shard.
         shard: ShardId,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
 }
@@ -75,25 +74,24 @@ pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, RANGE));
 }
 
-/// The keys that a replica holds. They differ from those of its descriptor while a split is under
-/// way.
+/// The key range that a replica holds. It differs from the descriptor's during a split or merge.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Held {
     pub(crate) keyspace: KeyspaceId,
     pub(crate) range: KeyRange,
-    /// The epoch that ordered the last split applied here; zero: none.
+    /// The epoch of the last applied split, or zero.
     pub(crate) split_at: Epoch,
 }
 
 impl Held {
-    /// Of a replica whose range is its descriptor's.
+    /// The descriptor's range.
     pub(crate) fn described(descriptor: &Descriptor) -> Self {
         let (start, end) = (descriptor.start.clone(), descriptor.end.clone());
         let range = KeyRange { start, end };
         Self { keyspace: descriptor.keyspace, range, split_at: Epoch::ZERO }
     }
 
-    /// Of a witness whose shard's range changes: it can't follow that, and needs no keys.
+    /// An empty range, for a witness: it can't apply splits or merges, and needs no keys.
     pub(crate) fn emptied(&self) -> Self {
         let start = self.range.start.clone();
         Self { range: KeyRange { end: Some(start.clone()), start }, ..*self }
@@ -137,20 +135,20 @@ pub(crate) fn put_held(batch: &mut WriteBatch, shard: ShardId, held: &Held) {
     batch.put(Tree::Meta, key(shard, RANGE), held.encode());
 }
 
-/// What the replica of `shard` holds, where that was recorded.
+/// The recorded range of `shard`, if any.
 pub(crate) fn held(engine: &dyn Engine, shard: ShardId) -> Result<Option<Held>, RecordsError> {
     let Some(bytes) = engine.get(Tree::Meta, &key(shard, RANGE))? else { return Ok(None) };
     let damaged = |e: DecodeError| RecordsError::Damaged { shard, reason: e.to_string() };
     Held::decode(bytes).map(Some).map_err(damaged)
 }
 
-/// The keys of `shard` are gone from here.
+/// Releases the range of `shard` after its keys are deleted.
 pub(crate) fn remove_held(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, RANGE));
 }
 
-/// What each replica of this node holds; one that is being deleted counts until its keys are gone.
-/// Beside it, whether it is described.
+/// The range of each local replica, and whether it has a descriptor. A replica that is being
+/// deleted counts until its keys are deleted.
 pub(crate) fn all_held(
     engine: &dyn Engine,
 ) -> Result<BTreeMap<ShardId, (Held, bool)>, RecordsError> {
@@ -171,7 +169,7 @@ pub(crate) fn all_held(
     Ok(all)
 }
 
-/// A replica of this node, other than that of `shard`, that holds some of these keys.
+/// Finds a local replica other than `shard` whose range overlaps `wanted`.
 pub(crate) fn holder(
     engine: &dyn Engine,
     shard: ShardId,
@@ -184,27 +182,26 @@ pub(crate) fn holder(
     Ok(all.into_iter().find(|(id, (held, _))| *id != shard && meets(held)).map(|(id, _)| id))
 }
 
-/// What the group was founded with stays beside later descriptors: no entry need hold it.
+/// Stores the initial configuration, which may be in no log entry or later descriptor.
 pub(crate) fn put_founding(batch: &mut WriteBatch, shard: ShardId, founding: &Membership) {
     batch.put(Tree::Meta, key(shard, FOUNDING), founding.encode());
 }
 
-/// Whether anything describes a replica of `shard` here.
+/// Whether a descriptor of `shard` is stored.
 pub(crate) fn is_described(engine: &dyn Engine, shard: ShardId) -> Result<bool, EngineError> {
     Ok(engine.get(Tree::Meta, &key(shard, DESCRIPTOR))?.is_some())
 }
 
-/// The replica is a witness that has applied everything up to this entry.
+/// Marks the replica as a witness and stores its last applied entry.
 pub(crate) fn put_witness(batch: &mut WriteBatch, shard: ShardId, index: LogIndex, term: Term) {
     put_place(batch, key(shard, WITNESS), index, term);
 }
 
-/// The replica holds data now, or is gone.
 pub(crate) fn remove_witness(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, WITNESS));
 }
 
-/// How far the witness of `shard` has applied; `None` where there is none.
+/// The last applied entry of a witness; `None` for other replicas.
 pub(crate) fn witness(
     engine: &dyn Engine,
     shard: ShardId,
@@ -212,12 +209,12 @@ pub(crate) fn witness(
     place(engine, shard, WITNESS)
 }
 
-/// A snapshot that ends with this entry was installed, and its log is to begin after it.
+/// Records the last entry of an installed snapshot. The log must restart after it.
 pub(crate) fn put_installed(batch: &mut WriteBatch, shard: ShardId, index: LogIndex, term: Term) {
     put_place(batch, key(shard, INSTALLED), index, term);
 }
 
-/// Where the last snapshot that was installed ends; `None` where none was.
+/// The last entry of the latest installed snapshot, if any.
 pub(crate) fn installed(
     engine: &dyn Engine,
     shard: ShardId,
@@ -231,7 +228,7 @@ fn put_place(batch: &mut WriteBatch, key: Vec<u8>, index: LogIndex, term: Term) 
     batch.put(Tree::Meta, key, Bytes::from(w.finish()));
 }
 
-/// A place in the log, recorded under `letter`.
+/// Reads the log position recorded under `letter`.
 fn place(
     engine: &dyn Engine,
     shard: ShardId,
@@ -250,7 +247,7 @@ fn place(
     Ok(Some((LogIndex(index), Term(term))))
 }
 
-/// Gives every record under `letter` to `take`.
+/// Calls `take` for every record under `letter`.
 fn each(
     view: &dyn ReadView,
     letter: u8,
@@ -297,7 +294,7 @@ fn decode_descriptor(shard: ShardId, value: &Bytes) -> Result<Descriptor, Record
     Err(RecordsError::Damaged { shard, reason })
 }
 
-/// The configuration that the applied entries of `shard` made; `None` where none of them was one.
+/// The last applied configuration of `shard`, if any.
 pub(crate) fn membership(
     engine: &dyn Engine,
     shard: ShardId,
@@ -305,7 +302,7 @@ pub(crate) fn membership(
     read_membership(engine, shard, MEMBERSHIP)
 }
 
-/// The configuration that the group of `shard` was founded with, where this node founded it.
+/// The initial configuration of `shard`, if this node was in it.
 pub(crate) fn founding(
     engine: &dyn Engine,
     shard: ShardId,
@@ -324,14 +321,13 @@ fn read_membership(
         .map_err(|e| RecordsError::Damaged { shard, reason: e.to_string() })
 }
 
-/// The replica is gone: no descriptor up to `epoch` brings it back.
+/// Prevents descriptors up to `epoch` from recreating the replica.
 pub(crate) fn put_replica_tombstone(batch: &mut WriteBatch, shard: ShardId, epoch: Epoch) {
     let mut w = Writer::with_capacity(8);
     w.u8(GRAVESTONE_VERSION).varint(epoch.0);
     batch.put(Tree::Meta, key(shard, GRAVESTONE), Bytes::from(w.finish()));
 }
 
-/// The replica is back.
 pub(crate) fn remove_replica_tombstone(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, GRAVESTONE));
 }

@@ -29,7 +29,7 @@ use crate::watches::Watches;
 use crate::witness::is_blank;
 use crate::writes::{Writes, hold_replies};
 
-/// How often deadlines of waiting calls are looked at.
+/// How often the deadlines of pending requests are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a replica can do at the moment.
@@ -38,14 +38,14 @@ pub(crate) enum ReplicaState {
     Serving(Box<StateMachine>),
     /// It votes, acknowledges and holds no data (`witness`).
     Witness,
-    /// Its state is missing or damaged: it takes part only to be rebuilt from a snapshot.
+    /// Its state is missing or damaged, and it waits for a snapshot.
     Rebuilding {
-        /// What was found.
+        /// The cause.
         reason: String,
     },
     /// Its core failed an assertion: it does nothing until the node is restarted.
     Quarantined {
-        /// What the assertion said.
+        /// The panic message.
         reason: String,
     },
 }
@@ -67,31 +67,30 @@ pub(crate) struct Replica {
     pub(crate) leases: Leases,
     pub(crate) unfinished: Unfinished,
     pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
-    /// Followers that asked for a snapshot in this turn.
+    /// Followers for which the core requested a snapshot in this turn.
     outgoing_wanted: Vec<NodeId>,
     pub(crate) incoming: Option<SnapshotReceiver>,
-    /// A snapshot replaced the catalog: tell the node all of it again.
+    /// A snapshot replaced the catalog, so the lane must emit all of it again.
     pub(crate) catalog_changed: bool,
-    /// Applied up to here, and so much of it survives power loss in the engine.
+    /// The applied index, and the last index that is durable in the engine.
     pub(crate) applied: LogIndex,
     pub(crate) persisted: LogIndex,
-    /// The group agrees up to here.
     commit: LogIndex,
-    /// The term in which this replica last led, while it still does.
+    /// The current term, while this replica is the leader.
     led: Option<Term>,
     pub(crate) transfer: Option<(PendingRequest, NodeId)>,
     pub(crate) members: Members,
-    /// The log's start, where the configuration before it is known from the descriptor only.
+    /// The index before the first entry, if no applied configuration was stored at startup.
     unrecorded: Option<LogIndex>,
-    /// It came to a group that existed before and has not got its state yet.
+    /// It joined an existing group and awaits its first snapshot.
     pub(crate) is_newcomer: bool,
     sweep_at: Option<Time>,
-    /// The deadline that the lane's timers hold for it.
+    /// Its deadline in the lane's timer set.
     pub(crate) timer: Option<Time>,
     pub(crate) touched: bool,
-    /// Entries through this index hold an old segment back: cut them once they are persisted.
+    /// Entries through this index pin an old segment and are compacted once persisted.
     pub(crate) pinned_through: LogIndex,
-    /// History below here was asked to be forgotten.
+    /// Limits how often history compaction is proposed: the next target must exceed this.
     pub(crate) trimmed_to: Revision,
 }
 
@@ -166,12 +165,11 @@ impl Replica {
         matches!(self.condition, ReplicaState::Quarantined { .. })
     }
 
-    /// Gives the core one input.
     pub(crate) fn step(&mut self, input: Input, turn: &mut TurnContext) {
         self.group.step(turn.now, input, &mut turn.sink);
     }
 
-    /// Takes from the core's output what concerns the lane.
+    /// Handles the core's output other than messages and log writes.
     pub(crate) fn absorb(&mut self, turn: &mut TurnContext) {
         let output = self.group.output();
         if let Some(commit) = output.commit.take() {
@@ -223,7 +221,7 @@ impl Replica {
         self.follow_transfer(turn);
     }
 
-    /// Proposes what the turn gathered and asks for confirmation of its reads.
+    /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.propose_expiries(turn);
         if let ReplicaState::Serving(state_machine) = &self.condition {
@@ -245,7 +243,7 @@ impl Replica {
         }
     }
 
-    /// Appends entries with these payloads; the term and index of the first.
+    /// Proposes one entry per payload. Returns the term and index of the first.
     pub(crate) fn propose(
         &mut self,
         payloads: Vec<Bytes>,
@@ -269,7 +267,7 @@ impl Replica {
         }
     }
 
-    /// Applies what is committed, within the turn's budget. True when more is left.
+    /// Applies committed entries within the turn's budget. Returns whether more remain.
     pub(crate) fn apply(&mut self, turn: &mut TurnContext) -> bool {
         self.reshaping.retry_at.take_if(|at| *at <= turn.now);
         let is_witness = matches!(self.condition, ReplicaState::Witness);
@@ -349,16 +347,15 @@ impl Replica {
         Ok(())
     }
 
-    /// A snapshot replaced everything up to `index`. What was known as committed beyond a log that
-    /// went with it counts no more: it comes again.
+    /// Advances to an installed snapshot. If it replaced the log, the commit index drops to the
+    /// core's until the entries are replicated again.
     pub(crate) fn jump_to(&mut self, index: LogIndex) {
         self.applied = index;
         self.persisted = index;
         self.commit = self.commit.min(self.group.core().commit()).max(index);
     }
 
-    /// Serves what the engine now holds: reads and watches. Called after the turn's engine write.
-    /// True when more is left.
+    /// Serves reads and watches after the turn's engine write. Returns whether work remains.
     pub(crate) fn serve(&mut self, turn: &mut TurnContext) -> bool {
         for to in std::mem::take(&mut self.outgoing_wanted) {
             self.start_outgoing(to, turn);
@@ -378,7 +375,7 @@ impl Replica {
         }
     }
 
-    /// Its state can't be trusted: serves nothing, votes for nothing, waits for a snapshot.
+    /// Logs corruption and starts a rebuild.
     pub(crate) fn damaged(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::error!(
             shard = self.shard().0,
@@ -388,7 +385,7 @@ impl Replica {
         self.begin_anew(reason, turn);
     }
 
-    /// Takes part only to be rebuilt from a snapshot; nothing of its log counts any more.
+    /// Discards the state, treats the log as lost and waits for a snapshot.
     pub(crate) fn begin_anew(&mut self, reason: String, turn: &mut TurnContext) {
         self.condition = ReplicaState::Rebuilding { reason };
         self.reads.forget_age();
@@ -397,7 +394,7 @@ impl Replica {
         self.absorb(turn);
     }
 
-    /// The state is gone in the middle of a snapshot; the log and its promises are whole.
+    /// Discards the state and waits for a snapshot. The log and the hard state stay valid.
     pub(crate) fn state_lost(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::warn!(shard = self.shard().0, reason, "replica waits for another snapshot");
         self.condition = ReplicaState::Rebuilding { reason };
@@ -406,7 +403,7 @@ impl Replica {
         self.absorb(turn);
     }
 
-    /// Answers calls whose deadline has passed.
+    /// Fails requests past their deadline.
     pub(crate) fn sweep(&mut self, turn: &mut TurnContext) {
         let due = self.sweep_at.is_some_and(|at| at <= turn.now);
         if due {
@@ -436,7 +433,7 @@ impl Replica {
         self.expire_members(turn);
     }
 
-    /// When this replica wants to be looked at next.
+    /// The earliest of this replica's timers.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         if self.is_quarantined() {
             return None;
@@ -458,12 +455,12 @@ impl Replica {
         ])
     }
 
-    /// The catalog has a newer descriptor of the shard.
+    /// Adopts a newer descriptor from the catalog.
     pub(crate) fn describe(&mut self, descriptor: Descriptor, turn: &mut TurnContext) {
         self.group.advance_epoch(descriptor.epoch);
         let (start, end) = (&descriptor.start, &descriptor.end);
         if (start, end) != (&self.held.range.start, &self.held.range.end) {
-            // What it holds is no longer known from the descriptor.
+            // The range can no longer be derived from the descriptor.
             records::put_held(&mut turn.applied, self.shard(), &self.held);
         }
         self.descriptor = descriptor;
@@ -475,7 +472,7 @@ impl Replica {
         let text = format!("shard {shard} went to epoch {epoch} meanwhile");
         self.members.refuse_all(&Failure::new(Code::StaleEpoch, text), turn);
         if !self.leads() && !self.is_member(turn.config.node) {
-            // Nothing new comes here any more.
+            // A removed replica receives no more events.
             self.watches.end_all(turn);
         }
     }
@@ -485,27 +482,26 @@ impl Replica {
         self.descriptor.members.iter().any(|m| m.node == node)
     }
 
-    /// The configuration before the log's start is known from the descriptor only.
+    /// Notes that the configuration at `start` is the initial one, which no entry recorded.
     pub(crate) fn founded_at(&mut self, start: LogIndex) {
         self.unrecorded = Some(start);
     }
 
-    /// Whether the configuration in force stands in the log or in the engine.
+    /// Whether the current configuration came from a log entry or a snapshot.
     pub(crate) fn is_recorded(&self) -> bool {
         self.unrecorded.is_none_or(|start| self.group.core().membership_index() > start)
     }
 
-    /// The term in which this replica leads its group, while it does.
+    /// The current term, if this replica is the leader.
     pub(crate) fn led(&self) -> Option<Term> {
         self.led
     }
 
-    /// True while this replica leads its group.
     pub(crate) fn leads(&self) -> bool {
         self.led.is_some()
     }
 
-    /// What this replica is, in one word.
+    /// The state shown in status output.
     pub(crate) fn state_name(&self, node: NodeId) -> &'static str {
         let core = self.group.core();
         match (&self.condition, &self.incoming, core.role()) {
@@ -522,14 +518,14 @@ impl Replica {
         }
     }
 
-    /// Drops what the core's output still holds (after a failed assertion).
+    /// Stops the replica after a failed assertion and wakes its group.
     pub(crate) fn quarantine(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::error!(shard = self.shard().0, reason, "replica is quarantined");
         self.say_goodbye(turn);
         self.abandon(reason, turn);
     }
 
-    /// Does nothing any more; waiters are notified.
+    /// Stops the replica, discards the core's output and fails pending requests.
     pub(crate) fn abandon(&mut self, reason: String, turn: &mut TurnContext) {
         *self.group.output() = Output::default();
         self.condition = ReplicaState::Quarantined { reason };

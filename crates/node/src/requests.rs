@@ -1,8 +1,8 @@
-//! Calls from clients: admitted or refused, and started.
+//! Admission and dispatch of client requests.
 //!
-//! A call is refused before anything happened: wrong epoch, key outside the shard, not
-//! the leader, queue full, disk full, replica being rebuilt. What is admitted is answered exactly
-//! once.
+//! Admission rejects a request before it has any effect: wrong epoch, key outside the shard, not
+//! the leader, queue full, disk full, or replica rebuilding. An admitted request gets exactly one
+//! response.
 
 use std::time::Duration;
 
@@ -26,7 +26,6 @@ use crate::replica::{Replica, ReplicaState, not_leader};
 use crate::turn::TurnContext;
 
 impl Replica {
-    /// A message of the group's protocol.
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
         if self.refuses_quiet(&message, turn) {
             return;
@@ -36,7 +35,7 @@ impl Replica {
         self.absorb(turn);
     }
 
-    /// Takes a call in, or answers it.
+    /// Admits and dispatches a request, or rejects it.
     pub(crate) fn on_request(&mut self, request: ShardRequest, turn: &mut TurnContext) {
         let ask = PendingRequest::of(&request);
         if let RequestBody::Status = request.body {
@@ -101,7 +100,7 @@ impl Replica {
                 Ok(()) => turn.answer(ask, ResponseBody::WritesDelayed),
                 Err(failure) => turn.refuse(ask, failure),
             },
-            // The lane deletes replicas; none would be left to answer.
+            // The lane handles this, because the response outlives the replica.
             RequestBody::Retire { .. } => {}
             RequestBody::Status
             | RequestBody::WatchCredit { .. }
@@ -110,7 +109,7 @@ impl Replica {
         }
     }
 
-    /// Answered as linearizable reads are.
+    /// Queues a query as a linearizable read.
     fn question(&mut self, ask: PendingRequest, question: Question) {
         self.reads.push(ask, What::Coordination(question));
     }
@@ -215,7 +214,7 @@ impl Replica {
 
     fn check_op(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
         if names_nobody(op) {
-            // It would not be readable in the log.
+            // The log entry could not be decoded.
             let text = "the request names lease 0, which is none";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
@@ -249,7 +248,8 @@ impl Replica {
             Op::Lease(LeaseOp::Expire { .. })
             | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
-                // From anybody but the leader that counted it would end what lives (trap T28).
+                // Only the leader has the timers; a client could end a live lease (known failure
+                // T28).
                 let text = "what ran out is said by a shard's leader alone";
                 Err(Failure::new(Code::Unsupported, text))
             }
@@ -332,10 +332,10 @@ impl Replica {
             return;
         };
         let age = self.reads.age(turn.now);
-        // A bound of nothing is met by no state that was confirmed before this read came.
+        // No earlier confirmation satisfies a bound of zero.
         if max.is_some_and(|max| age.is_none_or(|age| age > max || max.is_zero())) {
             atoll_base::cov_mark!("a stale read was too old and asked for a confirmation");
-            // Confirmed again it is as good as a linearizable one, and refused where that can't be.
+            // Serve it as a linearizable read, which fails without a confirmation.
             self.reads.push(ask, what);
             return;
         }
@@ -344,7 +344,7 @@ impl Replica {
         }
         if let ReplicaState::Serving(state_machine) = &self.condition {
             if max.is_some() && what.is_locked(state_machine) {
-                // What is written may be older than the bound already.
+                // The transaction may have committed longer ago than the bound.
                 self.reads.push(ask, what);
                 return;
             }
@@ -353,7 +353,6 @@ impl Replica {
         }
     }
 
-    /// This replica as its node sees it.
     pub(crate) fn status(&self, node: NodeId) -> ReplicaStatus {
         let core = self.group.core();
         let members = core.membership().members.iter();
@@ -394,7 +393,7 @@ fn send_state(state: SendState) -> &'static str {
     }
 }
 
-/// Refuses an id that could not be read in the log.
+/// Rejects an id that could not be decoded from the log.
 fn check_id(id: &CommandId) -> Result<(), Failure> {
     let (sequence, first) = (id.sequence, id.first_unacknowledged);
     if first.0 > 0 && first <= sequence {
@@ -407,15 +406,15 @@ fn check_id(id: &CommandId) -> Result<(), Failure> {
     Err(Failure::new(Code::InvalidArgument, text))
 }
 
-/// An id that no other cluster gives: a client that has a lease of a cluster which is gone must not
-/// keep one of its successor alive.
+/// Returns a random id, so that a client of a previous cluster at the same address can't renew an
+/// unrelated lease.
 fn new_lease_id(ask: &PendingRequest, turn: &TurnContext) -> LeaseId {
     let place = ask.origin.0.rotate_left(32) ^ ask.id;
     let seed = turn.config.seed ^ turn.wall.0.rotate_left(8) ^ turn.now.0;
     LeaseId((Rng::new(seed ^ place).next_u64() >> 1).max(1))
 }
 
-/// Whether it names a lease or session that cannot be one.
+/// Whether `op` uses the invalid lease or session id 0.
 fn names_nobody(op: &Op) -> bool {
     let id = match op {
         Op::Put(put) => put.lease,

@@ -1,5 +1,5 @@
-//! What splits and merges have in common: the leader proposes what its descriptor orders, and
-//! every replica follows the range that its log or a snapshot gives it.
+//! Logic shared by splits and merges. The leader proposes the step that its descriptor requires,
+//! and every replica takes its range from the log or a snapshot.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ pub(crate) struct Reshaping {
     draining_since: Option<Time>,
     /// When to try again to absorb a shard.
     pub(crate) retry_at: Option<Time>,
-    /// A snapshot had these keys, and another shard of this node held some of them.
+    /// The range of a snapshot that was rejected because it overlaps another local shard.
     pub(crate) wanted: Option<KeyRange>,
 }
 
 impl Replica {
-    /// Proposes the split or step of a merge that the descriptor orders. False when there is none.
+    /// Proposes the split or merge step that the descriptor requires. Returns `false` if none.
     pub(crate) fn follow_range(&mut self, turn: &mut TurnContext) -> bool {
         let draining_since = self.reshaping.draining_since.take();
         let Some(state_machine) = self.state_machine() else { return false };
@@ -51,7 +51,7 @@ impl Replica {
         if !self.reshaping.proposed.is_some_and(is_pending) {
             let mut batch = BatchWriter::new(turn.wall);
             batch.push(&Command::anonymous(op));
-            // A proposal that is refused is made again in the next turn.
+            // A rejected proposal is retried in the next turn.
             self.reshaping.proposed = self.propose(vec![batch.finish()], turn).ok();
         }
         true
@@ -87,7 +87,7 @@ impl Replica {
         state_machine.map_or(Ok(()), |state_machine| state_machine.check_open())
     }
 
-    /// The first response to a repeated command whose keys a split has divided since.
+    /// The cached response to a retried command whose keys a split has since divided.
     pub(crate) fn stored_response(
         &self,
         body: &RequestBody,
