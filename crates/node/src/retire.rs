@@ -1,21 +1,18 @@
-//! Replicas that the group has left behind are deleted by order.
+//! Deletes removed replicas on request.
 //!
-//! That a descriptor leaves this node out deletes nothing (trap T15): it may be old news, or the
-//! group may not have agreed yet and still count this copy. So a replica stays, serving nothing,
-//! until somebody orders it away who has heard from the group's leader that a configuration without
-//! this node is committed. The order is obeyed only if
+//! A descriptor that omits this node deletes nothing (known failure T15): it may be stale, or the
+//! group may still count this replica. The replica stops serving and waits for a retire request,
+//! which is sent after the leader confirms that the removal is committed. It is accepted only if
 //!
-//! * the descriptor of that epoch, or a later one, leaves this node out, and
-//! * the replica's own log knows of no later configuration that includes it: then it was taken in
-//!   again
-//!   after the order was given, and what it has acknowledged since counts.
+//! * the local descriptor has at least the request's epoch and omits this node, and
+//! * the local log has no later configuration that includes this node. Otherwise the node was added
+//!   again, and the group relies on its acknowledgements.
 //!
-//! A replica tombstone with the epoch stays behind: no descriptor up to it brings the replica
-//! back, not even the founding one that a node is started with. It survives power loss *before* the
-//! log forgets the replica: else a node could wake with the descriptor of before and an empty log,
-//! as a founding voter that has forgotten what it acknowledged. While the log is still there, the
-//! replica may come back, as it was or without its data; then it is ordered away again. So nobody
-//! is told that it went before the log's news of that is durable.
+//! A replica tombstone then blocks all descriptors up to that epoch, including the bootstrap
+//! descriptor. It is persisted *before* the log drops the shard. Otherwise the node could restart
+//! with the old descriptor and an empty log, as an initial voter that lost acknowledged entries.
+//! Until the log has dropped the shard, a restart may reopen the replica, with or without its data,
+//! and the request must be repeated. So the response waits for that log write too.
 
 use std::collections::BTreeMap;
 
@@ -31,58 +28,58 @@ use crate::pending_request::PendingRequest;
 use crate::records::{Held, RecordsError};
 use crate::{records, staged_snapshot};
 
-/// Steps of clearing, of about a thousand keys each, in one turn.
+/// Deletion batches per turn, of about a thousand keys each.
 const CLEAR_STEPS_PER_TURN: usize = 4;
 
 /// A replica whose data is being deleted.
 struct Retiring {
-    /// The log write that says so.
+    /// The log write that removes the shard.
     logged: LogWriteId,
     writer: Option<SnapshotWriter>,
     asks: Vec<PendingRequest>,
-    /// What it was. Others may wait for its keys.
+    /// Its last descriptor, emitted afterwards to wake replicas that wait for its range.
     descriptor: Descriptor,
-    /// What the catalog said meanwhile.
+    /// A descriptor that arrived during the deletion.
     later: Option<Descriptor>,
 }
 
-/// An order that waits until the engine keeps its replica tombstone.
+/// A retire request that waits for its replica tombstone to be persisted.
 pub(crate) struct PendingRetirement {
     shard: ShardId,
     ask: PendingRequest,
     epoch: Epoch,
     index: LogIndex,
-    /// What the replica tombstone says.
+    /// The tombstone's epoch.
     stone: Epoch,
 }
 
-/// The replicas of a lane that go.
+/// The retirements in progress on one lane.
 #[derive(Default)]
 pub(crate) struct Retirements {
     pending_retirements: Vec<PendingRetirement>,
     under_way: BTreeMap<ShardId, Retiring>,
-    /// Who is to be told once the engine keeps the replica tombstones.
+    /// Requests to acknowledge after the next persist.
     unpersisted: Vec<PendingRequest>,
-    /// Log writes up to these were made by replicas that are gone.
+    /// Per shard, the last log write that may belong to a removed replica.
     gone: BTreeMap<ShardId, LogWriteId>,
     /// The newest log write that is durable.
     durable: LogWriteId,
 }
 
 impl Retirements {
-    /// True when nothing can be done before something is durable.
+    /// Whether all deletions have finished or only wait for a log write.
     pub(crate) fn is_idle(&self) -> bool {
         let waits =
             |retiring: &Retiring| retiring.writer.is_none() && self.durable < retiring.logged;
         self.under_way.values().all(waits)
     }
 
-    /// The log write `ticket` is durable, and those before it.
+    /// Notes that all log writes up to `ticket` are durable.
     pub(crate) fn note_durable(&mut self, ticket: LogWriteId) {
         self.durable = self.durable.max(ticket);
     }
 
-    /// Keeps a descriptor for when the old replica is gone. True when it was kept.
+    /// Defers a descriptor while its shard's old replica is being deleted. Returns whether it did.
     pub(crate) fn postpone(&mut self, descriptor: &Descriptor) -> bool {
         match self.under_way.get_mut(&descriptor.shard) {
             Some(retiring) => {
@@ -93,27 +90,27 @@ impl Retirements {
         }
     }
 
-    /// The shard was merged: no replica follows one that is being deleted. True if there is one.
+    /// Drops the deferred descriptor of a merged shard. Returns whether a deletion is in progress.
     pub(crate) fn cancel_return(&mut self, shard: ShardId) -> bool {
         self.under_way.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
     }
 
-    /// What is carried out after the persist that is asked for now.
+    /// Takes the retirements to start after the next persist.
     pub(crate) fn take_pending(&mut self) -> Vec<PendingRetirement> {
         std::mem::take(&mut self.pending_retirements)
     }
 
-    /// Who waits for the persist that is asked for now.
+    /// Takes the requests to acknowledge after the next persist.
     pub(crate) fn take_unpersisted(&mut self) -> Vec<PendingRequest> {
         std::mem::take(&mut self.unpersisted)
     }
 
-    /// The replica of `shard` is gone; what it gave the log up to `last` is not its successor's.
+    /// Notes a removal, so that a new replica of `shard` ignores log writes up to `last`.
     pub(crate) fn note_gone(&mut self, shard: ShardId, last: LogWriteId) {
         self.gone.insert(shard, last);
     }
 
-    /// True when a write of this ticket belongs to a replica that is gone.
+    /// Whether a log write belongs to a removed replica.
     pub(crate) fn is_gone(&self, shard: ShardId, ticket: LogWriteId) -> bool {
         self.gone.get(&shard).is_some_and(|last| ticket <= *last)
     }
@@ -140,7 +137,7 @@ impl Lane {
                     format!("shard {shard} is not at work here yet, order has epoch {epoch}");
                 return self.turn.refuse(ask, Failure::new(Code::StaleEpoch, text));
             }
-            // Nothing is here. What may still come of older descriptors must not stay either.
+            // There is no replica, but a tombstone must block delayed older descriptors.
             None => epoch,
             Some(replica) => {
                 let known = replica.descriptor.epoch;
@@ -165,8 +162,8 @@ impl Lane {
         self.maintenance.persist_soon();
     }
 
-    /// The epoch that goes onto the replica tombstone of a replica that left at `left`: an order
-    /// that comes late, or again, does not let in what another one keeps out.
+    /// The tombstone epoch for a replica removed at `left`. A late or repeated request never lowers
+    /// it.
     fn stone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, RecordsError> {
         let stands = records::replica_tombstone(self.turn.engine.as_ref(), shard)?;
         let waiting = self
@@ -181,7 +178,7 @@ impl Lane {
         Ok(stone)
     }
 
-    /// The replica tombstone survives power loss: the replica goes, if the order still holds.
+    /// Starts the deletion once the tombstone is persisted, if the request is still valid.
     pub(crate) fn retire_persisted(&mut self, retirement: PendingRetirement) {
         let PendingRetirement { shard, ask, epoch, index, .. } = retirement;
         if let Some(retiring) = self.retirements.under_way.get_mut(&shard) {
@@ -251,7 +248,7 @@ impl Lane {
         let mut writer = SnapshotWriter::new(shard, held.keyspace, held.range.clone());
         let mut batch = writer.begin();
         records::remove(&mut batch, shard);
-        // Nobody else gets these keys before they are gone.
+        // Reserve the range until its keys are deleted.
         records::put_held(&mut batch, shard, &held);
         staged_snapshot::forget(self.turn.engine.as_ref(), &mut batch, shard);
         records::put_replica_tombstone(&mut batch, shard, stone);
@@ -262,8 +259,8 @@ impl Lane {
         batch
     }
 
-    /// Deletes what is here of a shard that has no replica: a split gave it to this node after the
-    /// child's group had left the node out, or power was lost while a replica was deleted.
+    /// Deletes the data of a shard without a replica: a split created it after the child's group
+    /// had removed this node, or a power loss interrupted its deletion.
     pub(crate) fn clear_leftover(&mut self, descriptor: Descriptor, held: &Held) {
         let shard = descriptor.shard;
         if self.retirements.under_way.contains_key(&shard) {
@@ -305,7 +302,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Clears some more of what retired replicas had.
+    /// Advances the deletions in progress.
     pub(crate) fn run_retirements(&mut self) {
         if self.retirements.under_way.is_empty() {
             return;
@@ -335,7 +332,7 @@ impl Lane {
     fn end_retirement(&mut self, shard: ShardId) {
         let Some(retiring) = self.retirements.under_way.remove(&shard) else { return };
         atoll_base::cov_mark!("a replica retired");
-        // The replica tombstone must survive a power loss before anybody relies on it.
+        // Respond only when the replica tombstone is durable.
         self.retirements.unpersisted.extend(retiring.asks);
         self.maintenance.persist_soon();
         self.turn.described.push(retiring.descriptor);
@@ -349,7 +346,7 @@ fn unreadable(error: &RecordsError) -> Failure {
     Failure::new(Code::Internal, error.to_string())
 }
 
-/// True when everything is deleted.
+/// Deletes a few batches of keys. Returns whether none are left.
 fn clear_some(
     shard: ShardId,
     retiring: &mut Retiring,

@@ -6,9 +6,9 @@
 //! complete     the new state is in the engine, and durable with its next persist
 //! ```
 //!
-//! What needs others is done before anything is given up: a sender that dies costs a new fetch and
-//! nothing else. A marker in the engine makes a half-installed state recognisable after a crash;
-//! the spool is whole then, and the install begins again by itself.
+//! The old state is deleted only after all chunks are staged, so a sender's failure costs only
+//! another fetch. A marker in the engine identifies a half-installed state after a crash; the
+//! installation then restarts from the staged chunks.
 
 use std::time::Duration;
 
@@ -24,17 +24,17 @@ use crate::replica::{Replica, ReplicaState};
 use crate::staged_snapshot::{self, StagedSnapshot};
 use crate::turn::TurnContext;
 
-/// A pull that is not answered for so long is repeated.
+/// The timeout of a pull.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// After so many repetitions the snapshot is given up; the leader offers another one.
+/// Retries before the snapshot is aborted. The leader then offers another one.
 const RETRIES_MAX: u32 = 20;
 
-/// Steps of clearing old state, of about a thousand keys each, in one turn.
+/// Batches of old state deleted per turn, of about a thousand keys each.
 const CLEAR_STEPS_PER_TURN: usize = 4;
-/// Chunks are installed up to about so many bytes in one turn.
+/// Soft limit on the bytes installed per turn.
 const INSTALL_BYTES_PER_TURN: usize = 1 << 20;
 
-/// A chunk as it came in.
+/// A received chunk, not yet verified.
 pub(crate) struct Piece {
     pub(crate) chunk: u64,
     pub(crate) data: Bytes,
@@ -42,19 +42,19 @@ pub(crate) struct Piece {
     pub(crate) end: ChunkEnd,
 }
 
-/// How far an incoming snapshot is.
+/// The stage of an incoming snapshot.
 enum Stage {
-    /// Chunks come from this node.
+    /// Pulling chunks from this node.
     Fetching(NodeId),
-    /// All are here.
+    /// All chunks are staged.
     Installing(Box<SnapshotWriter>),
     /// The new state is in the engine; it becomes durable with its next persist.
     Complete,
 }
 
-/// One snapshot on its way in.
+/// An incoming snapshot.
 pub(crate) struct SnapshotReceiver {
-    /// What is spooled of it so far.
+    /// Its metadata and the number of chunks staged so far.
     staged_snapshot: StagedSnapshot,
     /// It makes this replica a witness.
     is_for_witness: bool,
@@ -81,7 +81,7 @@ impl SnapshotReceiver {
 }
 
 impl Replica {
-    /// A leader offers a snapshot: starts to fetch it unless it is of no use.
+    /// Starts to fetch an offered snapshot, unless it is obsolete or a duplicate.
     pub(crate) fn start_incoming(
         &mut self,
         offer: (NodeId, LogIndex, Term, Membership),
@@ -91,7 +91,7 @@ impl Replica {
         if let Some(now) = &self.incoming {
             let is_here = (now.staged_snapshot.index, now.staged_snapshot.term) == (index, term);
             match now.stage {
-                // Another sender may cut the same state into other chunks.
+                // Another sender may use different chunk boundaries for the same state.
                 Stage::Fetching(sender) if sender != from || !is_here => {}
                 _ => return,
             }
@@ -117,13 +117,13 @@ impl Replica {
         }
     }
 
-    /// Power was lost after the last chunk of `spool` had come: continues by itself.
+    /// Resumes the installation of a fully staged snapshot after a restart.
     pub(crate) fn resume_incoming(&mut self, staged_snapshot: StagedSnapshot, turn: &TurnContext) {
         atoll_base::cov_mark!("a snapshot that was spooled is installed after a restart");
         let is_for_witness =
             self.role_by(&staged_snapshot.membership, turn.config.node) == Role::Witness;
         let mut writer = self.snapshot_writer();
-        // The engine has the marker; what was cleared and installed is cleared and installed again.
+        // The engine already has the marker. Deletion and installation start over.
         drop(writer.begin());
         let (stage, asked_at) = (Stage::Installing(Box::new(writer)), turn.now);
         self.incoming = Some(SnapshotReceiver {
@@ -136,14 +136,14 @@ impl Replica {
         });
     }
 
-    /// Forgets what has come of a snapshot.
+    /// Discards the incoming snapshot and its staged chunks.
     pub(crate) fn drop_incoming(&mut self, turn: &TurnContext) {
         let Some(incoming) = self.incoming.take() else { return };
         let shard = self.descriptor.shard;
         let mut batch = WriteBatch::new();
         staged_snapshot::remove(&mut batch, shard, incoming.staged_snapshot.chunks);
         if let Err(error) = turn.engine.write(batch) {
-            // It goes with the next start of this node, or is written over.
+            // The chunks are overwritten, or deleted at the next start.
             tracing::warn!(shard = shard.0, %error, "what came of a snapshot is not deleted");
         }
     }
@@ -163,7 +163,7 @@ impl Replica {
         turn.sink.send(to, message);
     }
 
-    /// Installs some more, repeats an unanswered pull, or gives up.
+    /// Continues the installation, retries a pull, or aborts.
     pub(crate) fn retry_incoming(&mut self, turn: &mut TurnContext) {
         let Some(incoming) = &mut self.incoming else { return };
         if let Stage::Installing(_) = incoming.stage {
@@ -196,7 +196,6 @@ impl Replica {
         }
     }
 
-    /// A chunk came.
     pub(crate) fn on_snapshot_chunk(
         &mut self,
         from: NodeId,
@@ -225,9 +224,9 @@ impl Replica {
         }
     }
 
-    /// Spools a chunk. After the last one the install begins.
+    /// Stages a chunk. The last one starts the installation.
     fn keep(&mut self, piece: Piece, turn: &mut TurnContext) -> Result<(), String> {
-        // One that means nothing here is refused while nothing is lost yet.
+        // Reject an undecodable chunk while the old state is still intact.
         let chunk = Chunk::decode(&piece.data).map_err(|e| e.to_string())?;
         if let Some(head) = chunk.head()
             && !self.held.range.includes(&head.range)
@@ -259,7 +258,7 @@ impl Replica {
         Err(format!("shard {holder} still holds some of its keys on this node"))
     }
 
-    /// Takes the keys of a snapshot, after the old state was given up.
+    /// Extends the replica to the snapshot's range, after the old state was invalidated.
     fn widen(&mut self, range: KeyRange, turn: &mut TurnContext) -> Result<(), String> {
         atoll_base::cov_mark!("a snapshot widened a replica");
         // Another lane may claim them at the same time: each writes first and then checks again.
@@ -277,13 +276,13 @@ impl Replica {
         self.held.range = range;
         let mut batch = WriteBatch::new();
         records::put_held(&mut batch, self.shard(), &self.held);
-        // The turn's batch is written later, and may have the range of before.
+        // The turn's batch is written later and may contain the old range.
         records::put_held(&mut turn.applied, self.shard(), &self.held);
         turn.engine.write(batch).map_err(|e| e.to_string())
     }
 
-    /// Every chunk is here, or none will come: the old state goes, some of it each turn, before the
-    /// new one is installed.
+    /// Invalidates the old state and starts the installation. All chunks must be staged; a witness
+    /// needs none.
     fn begin_install(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let Some(incoming) = &self.incoming else { return Ok(()) };
         let (shard, index) = (self.descriptor.shard, incoming.staged_snapshot.index);
@@ -310,7 +309,7 @@ impl Replica {
         wider.map_or(Ok(()), |range| self.widen(range, turn))
     }
 
-    /// Clears some more of the old state; when nothing is left of it, installs some chunks.
+    /// Deletes part of the old state or, once it is deleted, installs some chunks.
     fn install_some(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let Some(incoming) = &mut self.incoming else { return Ok(()) };
         let Stage::Installing(writer) = &mut incoming.stage else { return Ok(()) };
@@ -346,8 +345,7 @@ impl Replica {
         }
     }
 
-    /// All chunks are in: completes the state, and records in the same batch what must become
-    /// durable with it.
+    /// Completes the new state and updates the replica's records in the same batch.
     fn end_install(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         let Some(incoming) = &mut self.incoming else { return Ok(()) };
         let stage = std::mem::replace(&mut incoming.stage, Stage::Complete);
@@ -377,7 +375,7 @@ impl Replica {
         })
     }
 
-    /// The engine keeps all chunks now: opens the new state and tells consensus.
+    /// Opens the new state and notifies Raft, once the installation is persisted.
     pub(crate) fn finish_incoming(&mut self, turn: &mut TurnContext) {
         if !self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete) {
             return;
@@ -408,7 +406,7 @@ impl Replica {
         self.catalog_changed = shard == atoll_base::ShardId::SYSTEM;
     }
 
-    /// The state machine on the state that a snapshot up to `index` left in the engine.
+    /// Opens the state machine of the snapshot installed at `index`.
     fn open_installed(&self, index: LogIndex, turn: &TurnContext) -> Result<StateMachine, String> {
         let (shard, keyspace) = (self.descriptor.shard, self.descriptor.keyspace);
         let limits = turn.config.limits.state_machine.clone();

@@ -1,7 +1,7 @@
 //! Sends snapshots: the leader serves the chunks that a follower requests.
 //!
-//! Pulling bounds memory on both sides to a chunk or two, resumes after lost messages, and gives
-//! the follower the pace. The view that is read stays the same for the whole snapshot.
+//! Pulling bounds memory on both sides to a chunk or two, tolerates lost messages, and lets the
+//! follower set the pace. All chunks come from one read view.
 
 use atoll_base::{LogIndex, NodeId, Term, Time, checksum};
 use atoll_raft::Input;
@@ -13,10 +13,10 @@ use std::time::Duration;
 use crate::replica::Replica;
 use crate::turn::TurnContext;
 
-/// A snapshot that nobody pulled from for so long is given up: its view holds old data alive.
+/// An idle snapshot is aborted after this time, because its read view pins old data.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// A snapshot that was not pulled from for so long is announced once more.
+/// An idle snapshot is offered again after this time.
 const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
 
 /// One snapshot being sent.
@@ -24,11 +24,11 @@ pub(crate) struct SnapshotSender {
     index: LogIndex,
     term: Term,
     reader: SnapshotReader,
-    /// The keys of the shard when it was made.
+    /// The shard's range when the snapshot was taken.
     range: KeyRange,
-    /// The announcement, for when it gets lost. Leadership ends before its term does.
+    /// The offer, kept for retransmission. Its term stays valid: senders are dropped on step-down.
     offer: PeerMessage,
-    /// The chunk that was made last, so that a lost one can be sent again.
+    /// The latest chunk, kept for retransmission.
     last: Option<(u64, Bytes, ChunkEnd)>,
     used_at: Time,
     announced_at: Time,
@@ -36,7 +36,7 @@ pub(crate) struct SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// The bytes of chunk `number`, if it is the last one made or the one after.
+    /// Returns chunk `number` if it is the latest or the next one.
     fn chunk(&mut self, number: u64) -> Result<Option<(Bytes, ChunkEnd)>, String> {
         if let Some((made, data, end)) = &self.last
             && *made == number
@@ -59,8 +59,8 @@ impl SnapshotSender {
 }
 
 impl Replica {
-    /// Announces a snapshot of the applied state to a follower that the log can't help any more.
-    /// Called after the turn's engine write, so that the view holds what was applied.
+    /// Offers a snapshot to a follower that can't catch up from the log. Called after the turn's
+    /// engine write, so that the read view matches the applied index.
     pub(crate) fn start_outgoing(&mut self, to: NodeId, turn: &mut TurnContext) {
         let index = self.applied;
         if self.is_sent_nothing(to) {
@@ -68,7 +68,7 @@ impl Replica {
         }
         let Some(reader) = self.snapshot_reader(index, turn) else {
             atoll_base::cov_mark!("a snapshot could not be made");
-            // The follower would wait forever: let the core try it again.
+            // Report the failure, so that the core retries.
             self.step(Input::SnapshotSent { to, index, ok: false }, turn);
             self.absorb(turn);
             return;
@@ -98,8 +98,8 @@ impl Replica {
         self.group.core().progress().iter().any(|(node, p)| *node == to && p.is_witness)
     }
 
-    /// To a witness the announcement is the whole snapshot. Should it get lost, the witness asks
-    /// again, or turns out to be behind with the next heartbeats.
+    /// Sends a witness its snapshot, which is only the offer. If that is lost, the witness's next
+    /// request or heartbeat response triggers another one.
     fn announce_to_witness(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
         let known = self.group.core().membership_at(index).is_some_and(|m| !m.members.is_empty());
         let offer = self.group.core().snapshot_message(to, index).filter(|_| known);
@@ -114,10 +114,10 @@ impl Replica {
 
     fn snapshot_reader(&self, index: LogIndex, turn: &TurnContext) -> Option<SnapshotReader> {
         if index == LogIndex::ZERO {
-            // Nothing is applied yet; when something is, there is a state to send.
+            // There is no state to send yet.
             return None;
         }
-        // Who replayed its log from the start may not know the configuration that far back.
+        // A replica that replayed its log from the start may lack the configuration at `index`.
         self.group.core().membership_at(index).filter(|m| !m.members.is_empty())?;
         let chunk_bytes = turn.config.limits.snapshot_chunk_bytes;
         match self.state_machine()?.snapshot_chunks(turn.engine.view(), chunk_bytes) {
@@ -129,7 +129,6 @@ impl Replica {
         }
     }
 
-    /// A follower asks for a chunk.
     pub(crate) fn on_snapshot_pull(
         &mut self,
         from: NodeId,
@@ -145,7 +144,8 @@ impl Replica {
                 if let Ok(Some(_)) = found {
                     out.used_at = turn.now;
                 } else {
-                    // Not a late copy of a pull: the follower lost what it had and begins again.
+                    // Too late for a duplicate pull: the follower lost its chunks and has
+                    // restarted.
                     starts_over = turn.now.since(out.used_at) >= ANNOUNCE_AGAIN;
                 }
                 found
@@ -175,7 +175,7 @@ impl Replica {
         turn.sink.send(from, message);
     }
 
-    /// Gives up snapshots that nobody pulls, and those that arrived.
+    /// Ends installed and abandoned snapshots, and repeats idle offers.
     pub(crate) fn sweep_outgoing(&mut self, turn: &mut TurnContext) {
         if self.outgoing.is_empty() {
             return;
@@ -194,7 +194,7 @@ impl Replica {
                 return false;
             }
             if turn.now.since(out.used_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
-                // The offer may have been lost, and the follower can't know that it should pull.
+                // The offer may have been lost.
                 out.announced_at = turn.now;
                 unheard.push((*to, out.offer.clone()));
             }
@@ -204,8 +204,8 @@ impl Replica {
             atoll_base::cov_mark!("a snapshot was announced again");
             turn.sink.send(to, offer);
         }
-        // Told also of those that arrived: the log may have been cut beyond them meanwhile, and the
-        // core must notice that the follower needs another one.
+        // Report successes too: if the log was compacted past the snapshot meanwhile, the core must
+        // request another one.
         for (to, index, ok) in over {
             self.step(Input::SnapshotSent { to, index, ok }, turn);
             self.absorb(turn);

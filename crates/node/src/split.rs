@@ -1,7 +1,7 @@
-//! A shard gives part of its keys to a new one.
+//! Splits a shard in two.
 //!
-//! The catalog orders it: the parent's descriptor ends earlier and names the child. What a replica
-//! holds is changed by the log only, so the two differ for a moment:
+//! A split starts in the catalog: the parent's descriptor shrinks and names the child. A replica's
+//! range changes only through its log, so the two differ briefly:
 //!
 //! ```text
 //!   catalog      parent a..m, child m..z      the parent still serves a..z
@@ -10,12 +10,11 @@
 //!   its lane     makes the child's replica    the preferred leader campaigns at once
 //! ```
 //!
-//! * **SHARD-1** Replicas of a node hold disjoint ranges. One without state, even with a log, is
-//!   made only when no other replica here holds any of its keys ([`records::holder`]); until then
-//!   its descriptor waits.
-//! * **SHARD-3** No state is lost. The log of a parent is not cut before a majority of the members
-//!   keeps the child on disk, which the catalog says by not naming it any more: a member that loses
-//!   power makes the child again from that log.
+//! * **SHARD-1** Replicas on a node hold disjoint ranges. A replica without state, even with a log,
+//!   is created only when no other one overlaps its range ([`records::holder`]).
+//! * **SHARD-3** No state is lost. The parent's log is not compacted until a majority has persisted
+//!   the child, and the parent's descriptor therefore no longer names it. Until then a member that
+//!   loses power recreates the child from that log.
 
 use std::time::Duration;
 
@@ -32,10 +31,9 @@ use crate::records::{self, Held, RecordsError};
 use crate::replica::Replica;
 use crate::turn::TurnContext;
 
-/// The pause between two campaigns of a replica that begins beside its parent's leader: the other
-/// members may make theirs a moment later.
+/// The interval between a child's first campaigns. Other members may create their replicas later.
 const CAMPAIGN_PAUSE: Duration = Duration::from_millis(20);
-/// After so many it waits for an election timeout like any other.
+/// Campaigns before the child falls back to the normal election timeout.
 const CAMPAIGNS_MAX: u32 = 20;
 
 /// The first campaigns of a child.
@@ -52,7 +50,7 @@ impl FirstCampaigns {
 }
 
 impl Replica {
-    /// The split that the descriptor orders.
+    /// The split that the descriptor requires.
     pub(crate) fn ordered_split(&self) -> Option<SplitOp> {
         let descriptor = self.descriptor.child_up_to(self.held.range.end.clone())?;
         let (key, child) = (descriptor.start.clone(), descriptor.shard);
@@ -91,12 +89,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether a member may still need the log to make a child (SHARD-3).
+    /// Whether a member may still need the log to create the child (SHARD-3).
     pub(crate) fn keeps_log_for_child(&self) -> bool {
         self.descriptor.child.is_some() || self.held.split_at >= self.descriptor.epoch
     }
 
-    /// It begins now, by a split: the one that is preferred asks for votes at once.
+    /// Starts a replica created by a split. The preferred leader campaigns immediately.
     pub(crate) fn begin_as_child(&mut self, turn: &mut TurnContext) {
         self.persisted = LogIndex::ZERO;
         let me = turn.config.node;
@@ -106,7 +104,7 @@ impl Replica {
         }
     }
 
-    /// Asks for votes again while the others may not have been there.
+    /// Repeats the campaign, since the other replicas may not have existed yet.
     pub(crate) fn campaign_first(&mut self, turn: &mut TurnContext) {
         let Some(campaigns) = self.first_campaigns.filter(|it| it.next_at <= turn.now) else {
             return;
@@ -125,8 +123,8 @@ impl Replica {
 }
 
 impl Lane {
-    /// Keeps a descriptor back while another replica of this node holds keys of the shard
-    /// (SHARD-1). False when the replica may be made.
+    /// Defers a descriptor whose range overlaps another local replica (SHARD-1). Returns `false` if
+    /// the replica may be created.
     pub(crate) fn waits_for_keys(&mut self, descriptor: &Descriptor) -> bool {
         let shard = descriptor.shard;
         match self.claim_keys(descriptor) {
@@ -171,7 +169,7 @@ impl Lane {
         Ok(holder)
     }
 
-    /// A replica was made. If a split did it, it takes part at once.
+    /// If a split created this replica, starts it without waiting for a persist.
     pub(crate) fn begin_child(&mut self, shard: ShardId) {
         let is_child = |replica: &Replica| {
             replica
@@ -184,7 +182,7 @@ impl Lane {
         }
     }
 
-    /// Looks again at replicas that waited: keys may have gone to them.
+    /// Retries deferred descriptors, whose ranges may be free now.
     pub(crate) fn retry_waiting(&mut self) {
         for descriptor in std::mem::take(&mut self.waiting).into_values() {
             self.describe(descriptor);

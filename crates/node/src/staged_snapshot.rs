@@ -1,12 +1,11 @@
-//! The chunks of a snapshot as they came, kept in the engine until the last one is here.
+//! Stages the chunks of an incoming snapshot in the engine until all have arrived.
 //!
-//! A replica gives up the state that it has only for one that it can complete by itself: whatever
-//! becomes of the sender after the last chunk, and however often power is lost, what is spooled is
-//! installed. The price is space on the disk for the snapshot twice while it is installed.
+//! A replica deletes its old state only when it can finish the installation alone, even if the
+//! sender fails or power is lost. The cost is disk space for two copies during the installation.
 //!
-//! Keys in `Tree::Meta` start with `fd`, then the shard; the number of the chunk follows, or
-//! nothing for the record that says the spool is whole. Engine batches survive a crash as a prefix,
-//! so that record is there only when every chunk is. Formats: `docs/formats/replica.md`.
+//! A key in `Tree::Meta` is `fd`, the shard and the chunk number. The key without a chunk number
+//! holds the completion record. Engine batches survive a crash as a prefix, so that record implies
+//! all chunks. Formats: `docs/formats/replica.md`.
 
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::ordkey::KeyWriter;
@@ -20,13 +19,13 @@ use crate::records::RecordsError;
 const PREFIX: u8 = 0xfd;
 const VERSION: u8 = 1;
 
-/// A snapshot of which every chunk is here.
+/// The metadata of a staged snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StagedSnapshot {
-    /// The entry that the snapshot ends with.
+    /// The snapshot's last entry.
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
-    /// The configuration there.
+    /// The configuration at that entry.
     pub(crate) membership: Membership,
     /// How many chunks it has; a witness needs none.
     pub(crate) chunks: u64,
@@ -40,12 +39,11 @@ fn chunk_key(shard: ShardId, chunk: u64) -> Vec<u8> {
     KeyWriter::with_capacity(17).u8(PREFIX).u64(shard.0).u64(chunk).finish()
 }
 
-/// Keeps a chunk.
 pub(crate) fn put_chunk(batch: &mut WriteBatch, shard: ShardId, chunk: u64, data: Bytes) {
     batch.put(Tree::Meta, chunk_key(shard, chunk), data);
 }
 
-/// A chunk as it came; `None` where it did not.
+/// Reads a staged chunk.
 pub(crate) fn chunk(
     engine: &dyn Engine,
     shard: ShardId,
@@ -54,7 +52,7 @@ pub(crate) fn chunk(
     engine.get(Tree::Meta, &chunk_key(shard, chunk))
 }
 
-/// Says that all chunks are here.
+/// Writes the completion record.
 pub(crate) fn put_whole(batch: &mut WriteBatch, shard: ShardId, staged_snapshot: &StagedSnapshot) {
     let membership = staged_snapshot.membership.encode();
     let mut w = Writer::with_capacity(32 + membership.len());
@@ -66,7 +64,7 @@ pub(crate) fn put_whole(batch: &mut WriteBatch, shard: ShardId, staged_snapshot:
     batch.put(Tree::Meta, whole_key(shard), Bytes::from(w.finish()));
 }
 
-/// What is spooled of `shard`, where all of it is.
+/// Reads the completion record.
 pub(crate) fn whole(
     engine: &dyn Engine,
     shard: ShardId,
@@ -87,16 +85,16 @@ pub(crate) fn whole(
     Ok(Some(StagedSnapshot { index: LogIndex(index), term: Term(term), membership, chunks }))
 }
 
-/// Forgets all that there is of a spool, if there is any.
+/// Deletes the shard's staged snapshot, complete or not.
 pub(crate) fn forget(engine: &dyn Engine, batch: &mut WriteBatch, shard: ShardId) {
-    // What can't be read takes space until the keyspace goes; nobody takes it for whole.
+    // After a read error the chunks only waste space: the completion record is deleted.
     let chunks = count(engine, shard).unwrap_or(0);
     if chunks > 0 || !matches!(engine.get(Tree::Meta, &whole_key(shard)), Ok(None)) {
         remove(batch, shard, chunks);
     }
 }
 
-/// Forgets the first `chunks` chunks, and that they were all.
+/// Deletes the completion record and the first `chunks` chunks.
 pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId, chunks: u64) {
     batch.delete(Tree::Meta, whole_key(shard));
     for chunk in 0..chunks {
@@ -104,8 +102,7 @@ pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId, chunks: u64) {
     }
 }
 
-/// How many chunks there are, of a spool that may not be whole. They came one after the other, so
-/// a few looks find the end.
+/// Counts the staged chunks by binary search; their numbers are consecutive.
 pub(crate) fn count(engine: &dyn Engine, shard: ShardId) -> Result<u64, EngineError> {
     let is_there = |n: u64| chunk(engine, shard, n).map(|found| found.is_some());
     let (mut there, mut gone) = (0, 1);

@@ -14,7 +14,7 @@ use atoll_storage::{Engine, WriteBatch};
 use crate::config::LaneConfig;
 use crate::pending_request::PendingRequest;
 
-/// The turn's surroundings and what it leaves behind.
+/// The environment and the accumulated output of a turn.
 pub(crate) struct TurnContext {
     pub(crate) config: LaneConfig,
     pub(crate) engine: Arc<dyn Engine>,
@@ -24,11 +24,11 @@ pub(crate) struct TurnContext {
     pub(crate) sink: Sink,
     /// One engine batch for everything that the turn applied.
     pub(crate) applied: WriteBatch,
-    /// Answers that may leave at once.
+    /// Responses that may be sent immediately.
     pub(crate) answers: Vec<ShardResponse>,
-    /// Answers that wait until `applied` is in the engine.
+    /// Responses that wait until `applied` is in the engine.
     pub(crate) held: Vec<ShardResponse>,
-    /// How long each of the leader's entries that was applied took from its proposal to that turn.
+    /// See `Output::replicated`.
     pub(crate) replicated: Vec<Duration>,
     /// The catalog's changes, from shard 1.
     pub(crate) catalog: Vec<Event>,
@@ -42,9 +42,9 @@ pub(crate) struct TurnContext {
     pub(crate) in_sync_requests: Vec<(ShardId, InSyncRecord)>,
     /// What the turn applied should be persisted without delay.
     pub(crate) wants_persist: bool,
-    /// Whether peers' nodes live, as far as was told.
+    /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
-    /// What the cluster writes: [`ClusterFormat::require`] refuses what is newer.
+    /// The cluster format. [`ClusterFormat::require`] rejects newer features.
     pub(crate) format: ClusterFormat,
     /// Why new writes are refused, while the disk is (nearly) full.
     pub(crate) disk_full: Option<Failure>,

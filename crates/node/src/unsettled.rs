@@ -1,5 +1,5 @@
-//! Finds transactions over several shards that their coordinators have left unfinished. The leader
-//! of every shard that holds something of one reports it to its node, which brings it to its end
+//! Detects cross-shard transactions that their coordinators abandoned. The leader of each
+//! participating shard reports them to its node, which commits or aborts them
 //! (`atoll_cluster::txn::Settlement`).
 
 use std::collections::BTreeMap;
@@ -11,23 +11,23 @@ use atoll_state_machine::{StateMachine, TxnId, Unsettled};
 use crate::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
 
-/// A coordinator that is at work needs a few rounds.
+/// A live coordinator needs only a few round trips.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
-/// How often a leader looks, where it holds intents or decisions.
+/// How often a leader scans its intents and decisions.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Reported at once; the others follow at the next look.
+/// The maximum number of transactions reported per scan.
 const REPORTED_MAX: usize = 256;
 
 /// The transactions that a leader has seen unfinished.
 #[derive(Default)]
 pub(crate) struct Unfinished {
-    /// Since when; counted again in full after each report.
+    /// When each was first seen or last reported.
     since: BTreeMap<TxnId, Time>,
     look_at: Option<Time>,
 }
 
 impl Unfinished {
-    /// When to look next.
+    /// The time of the next scan.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.look_at
     }
@@ -38,7 +38,7 @@ impl Unfinished {
         }
     }
 
-    /// Those that have been there for too long.
+    /// Returns the transactions that have been unfinished for too long.
     fn look(&mut self, state_machine: &StateMachine, now: Time) -> Vec<Unsettled> {
         if self.look_at.is_some_and(|at| at > now) {
             return Vec::new();

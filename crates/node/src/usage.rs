@@ -18,7 +18,7 @@ use bytes::Bytes;
 /// A lane counts this many bytes, then pauses: at most 25 MiB per second.
 pub(crate) const COUNT_BYTES: u64 = 256 << 10;
 pub(crate) const COUNT_PAUSE: Duration = Duration::from_millis(10);
-/// What each page and each key cost of that, however small they are.
+/// The fixed cost of a page and of a key, charged against `COUNT_BYTES`.
 const PAGE_COST: u64 = 4 << 10;
 const KEY_COST: u64 = 64;
 

@@ -1,9 +1,9 @@
 //! The watches of one shard, with their callers and flow control.
 //!
-//! The state machine's hub knows what changed and keeps one cursor per watch. This module knows the
-//! callers: a watch may be `WATCH_CREDIT` batches ahead of its reader; one whose reader is slow
-//! simply stays where its cursor is, and continues from history later. Nothing is buffered per
-//! watch, so a slow reader costs the others nothing (trap T43).
+//! The state machine's hub keeps the events and one cursor per watch. This module adds flow
+//! control: a watch may be `WATCH_CREDIT` batches ahead of its reader, then pauses and later
+//! resumes from history. Nothing is buffered per watch, so a slow reader does not affect the others
+//! (known failure T43).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,9 +23,9 @@ use crate::pending_request::PendingRequest;
 use crate::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
 
-/// Batches that one turn gives to all watches of a shard together.
+/// Batches per turn, for all watches of a shard together.
 const POLLS_PER_TURN: usize = 2_000;
-/// How often an idle watch that asked for it is told how far it got.
+/// The interval of progress notifications to idle watches that requested them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for watches without values: a cache waits for that.
 const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
@@ -36,7 +36,7 @@ struct Watcher {
     credit: u32,
     progress: Include,
     values: Include,
-    /// Told up to here.
+    /// The last revision sent.
     through: Revision,
     keys: KeyRange,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Watches {
     /// Applied, but not yet in the engine.
     held: Vec<Event>,
     last_id: u64,
-    /// Watchers that are told how far they are, so that a turn need not look for them.
+    /// The number of watchers with progress notifications, to avoid a scan per turn.
     told_progress: usize,
     progress_at: Option<Time>,
     /// Watchers with progress and without values, and when their progress is sent next.
@@ -76,12 +76,12 @@ impl Watches {
         }
     }
 
-    /// Takes in what was applied; told after the turn's engine write.
+    /// Buffers applied events until after the turn's engine write.
     pub(crate) fn hold(&mut self, events: Vec<Event>) {
         self.held.extend(events);
     }
 
-    /// The state machine was replaced by a snapshot's.
+    /// Discards buffered events after a snapshot, merge or forced recovery.
     pub(crate) fn reset(&mut self, through: Revision) {
         self.held.clear();
         self.hub.reset(through);
@@ -150,8 +150,8 @@ impl Watches {
         }
     }
 
-    /// Keys behind `range` went to another shard, with their history: watches of them end, and
-    /// begin again in both shards.
+    /// Ends the watches that extend beyond `range`. Those keys moved to another shard with their
+    /// history, so clients resume in both shards.
     pub(crate) fn narrow(&mut self, range: &KeyRange, turn: &mut TurnContext) {
         let beyond = self.watchers.iter().filter(|(_, watcher)| !range.includes(&watcher.keys));
         let beyond: Vec<WatchId> = beyond.map(|(id, _)| *id).collect();
@@ -172,7 +172,7 @@ impl Watches {
         }
     }
 
-    /// The caller went away.
+    /// Cancels the watches of a disconnected caller.
     pub(crate) fn caller_gone(&mut self, origin: CallerId) {
         let calls = self.calls.range((origin, 0)..=(origin, u64::MAX));
         let gone: Vec<WatchId> = calls.map(|(_, id)| *id).collect();
@@ -181,7 +181,7 @@ impl Watches {
         }
     }
 
-    /// The reader took a batch.
+    /// Returns one credit after the reader has consumed a batch.
     pub(crate) fn credit(&mut self, origin: CallerId, call: u64) {
         let Some(id) = self.calls.get(&(origin, call)) else { return };
         if let Some(watcher) = self.watchers.get_mut(id) {
@@ -189,7 +189,7 @@ impl Watches {
         }
     }
 
-    /// Tells watchers what they may know. True when there is more to tell.
+    /// Sends events to watchers that have credit. Returns whether more remain.
     pub(crate) fn serve(
         &mut self,
         state_machine: &StateMachine,
@@ -241,7 +241,8 @@ impl Watches {
                 if watcher.values == Include::No {
                     batch.events.iter_mut().for_each(drop_value);
                 }
-                // Without events nothing is told, and so `through` stays: progress will tell it.
+                // An empty batch is not sent, so `through` stays until the next progress
+                // notification.
                 if !batch.events.is_empty() {
                     watcher.through = watcher.through.max(batch.through);
                     watcher.credit -= 1;
@@ -264,8 +265,8 @@ impl Watches {
         Ok(())
     }
 
-    /// Tells idle watchers how far they are. Everything before was told already: a watcher that is
-    /// queued or parked is not idle (trap T41).
+    /// Sends progress to idle watchers. Queued or parked watchers are not idle, so progress never
+    /// overtakes events (known failure T41).
     fn tell_progress(&mut self, turn: &mut TurnContext) {
         let due = self.progress_at.is_none_or(|at| at <= turn.now);
         if self.told_progress == 0 {
@@ -311,7 +312,7 @@ impl Watches {
         Time::earliest([self.progress_at, self.caches_at.filter(|_| !self.caches.is_empty())])
     }
 
-    /// The replica serves nothing any more: every watcher must go elsewhere.
+    /// Ends all watches, so that clients resume at another replica.
     pub(crate) fn end_all(&mut self, turn: &mut TurnContext) {
         let ids: Vec<WatchId> = self.watchers.keys().copied().collect();
         for id in ids {
@@ -337,7 +338,7 @@ impl Watcher {
 }
 
 impl Replica {
-    /// Starts a watch on this replica. From "now" needs the leader, who knows what now is.
+    /// Starts a watch. Without a start revision it needs the leader, which has the latest one.
     pub(crate) fn start_watch(
         &mut self,
         ask: PendingRequest,

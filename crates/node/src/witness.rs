@@ -1,19 +1,17 @@
 //! Replicas that vote and hold no data.
 //!
-//! A witness keeps what elections and commits need: terms, votes, and its log, in which commands
-//! have no payload. So two copies of the data and a witness survive the loss of any one node, as
-//! three copies do. It has no machine, no trees and no snapshots, never leads and answers no
-//! question but that for its status. What it applies are the configurations; how far it came is one
-//! record in the engine (`records`), below which its log is cut.
+//! A witness stores terms, votes and a log without command payloads. Two data replicas and a
+//! witness thus tolerate the loss of any one node. A witness has no state machine, never leads, and
+//! serves only status requests. It applies only configurations, and compacts its log up to the
+//! applied position that it stores in the engine (`records`).
 //!
-//! It begins as every new member does, silent until the leader sends it a snapshot, which here is
-//! the announcement alone: there is nothing to fetch. From then on what it acknowledges is durable,
-//! and a voter that lacks it does not get its vote.
+//! Like any new member it does not vote until it receives a snapshot, which for a witness has no
+//! chunks. From then on it denies its vote to candidates that lack entries it acknowledged.
 //!
-//! * **WITNESS-1** Data and a witness's log never meet: a witness's entries lack their payloads, so
-//!   a replica whose role goes from the one kind to the other counts as one that lost its log, and
-//!   is rebuilt. A group lets it go before it takes it in again (`members`).
-//! * **WITNESS-2** What a replica is follows from the configuration in its own log; from the
+//! * **WITNESS-1** A witness's entries are never applied to data. A replica that switches between
+//!   witness and data replica treats its log as lost and is rebuilt. The leader removes it before
+//!   adding it again (`members`).
+//! * **WITNESS-2** A replica's role comes from the configuration in its log, and from the
 //!   descriptor only while it has none.
 
 use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, NodeId, ShardId, injected_bug};
@@ -23,14 +21,13 @@ use crate::records;
 use crate::replica::{Replica, ReplicaState, not_leader};
 use crate::turn::TurnContext;
 
-/// Commands without a payload: what a witness's log holds, and no leader proposes.
+/// Whether the entry's payload was stripped for a witness. Leaders never propose empty payloads.
 pub(crate) fn is_blank(entry: &Entry) -> bool {
     entry.kind == EntryKind::Commands && entry.payload.is_empty()
 }
 
 impl Replica {
-    /// What `node` is in `membership`, or, where that does not name it, in the descriptor
-    /// (WITNESS-2).
+    /// The role of `node` in `membership`, or else in the descriptor (WITNESS-2).
     pub(crate) fn role_by(&self, membership: &Membership, node: NodeId) -> Role {
         let described = || self.descriptor.members.iter().find(|m| m.node == node).map(|m| m.role);
         membership.role(node).or_else(described).unwrap_or(Role::Learner)
@@ -46,7 +43,7 @@ impl Replica {
         self.group.core().leader().filter(|_| serves || self.shard() != ShardId::SYSTEM)
     }
 
-    /// Gives up what does not fit the role that this replica has in its group now (WITNESS-1).
+    /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
     pub(crate) fn follow_role(&mut self, turn: &mut TurnContext) {
         if let Some(reason) = self.misfit(turn.config.node) {
             atoll_base::cov_mark!("a replica turned between a witness and a holder of data");
@@ -56,9 +53,8 @@ impl Replica {
         }
     }
 
-    /// A replica that holds data has to apply the entry at `index`, which has no command: it left
-    /// its group, is to be a witness of it now, and has not heard of either. It begins again
-    /// (WITNESS-1).
+    /// Rebuilds a data replica whose entry at `index` has no payload: it missed its removal and its
+    /// return as a witness (WITNESS-1).
     pub(crate) fn give_up_data(&mut self, index: LogIndex, turn: &mut TurnContext) {
         atoll_base::cov_mark!("a holder of data was sent what witnesses are sent");
         let reason = format!("entry {index} came without its commands, as witnesses have them");
@@ -67,7 +63,7 @@ impl Replica {
         self.begin_anew(reason, turn);
     }
 
-    /// Why what this replica holds does not fit its role, if so.
+    /// Describes a mismatch between the replica's state and its role, if any.
     pub(crate) fn misfit(&self, node: NodeId) -> Option<String> {
         let role = self.group.core().membership().role(node)?;
         match (&self.condition, role) {
@@ -81,8 +77,7 @@ impl Replica {
         }
     }
 
-    /// Applies entries without a state machine: what is to be remembered are the configurations and
-    /// the place.
+    /// Applies entries as a witness: stores only configurations and the applied position.
     pub(crate) fn witness_entries(&mut self, entries: &[Entry], turn: &mut TurnContext) {
         let shard = self.shard();
         for entry in entries.iter().filter(|e| e.kind == EntryKind::Membership) {
@@ -108,7 +103,7 @@ impl Replica {
         }
     }
 
-    /// What a witness answers to whatever needs data.
+    /// The error that a witness returns to requests for data.
     pub(crate) fn refuse_as_witness(&self, node: NodeId) -> Failure {
         let (shard, leader) = (self.shard(), self.group.core().leader());
         let Some(leader) = leader else { return not_leader(shard, None) };

@@ -1,13 +1,13 @@
 //! The write path: commands are batched, proposed, applied and acknowledged.
 //!
-//! All commands that reach a shard in one turn become as few log entries as their bytes allow. The
-//! leader remembers who waits for which entry; when the entry is applied, the state machine's
-//! replies are matched to them in order. Leadership lost in between makes the outcome unknown: the
-//! asker is told so at once and may retry with its idempotency key.
+//! The commands that reach a shard in one turn are packed into as few entries as possible. When an
+//! entry is applied, the leader matches the replies to its pending requests in order. If leadership
+//! is lost before that, callers get `Indeterminate` at once and may retry with their idempotency
+//! keys.
 //!
-//! A command that would meet the lock of a transaction over several shards waits here until the
-//! lock is released, and then goes first. One that meets a lock that was on its way in the log is
-//! refused when it is applied, and its caller sends it again.
+//! A command that conflicts with the intent of a cross-shard transaction waits here, and is
+//! proposed first once the intent is resolved. If the intent was still unapplied in the log, the
+//! command is rejected at apply time and its caller retries.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::pending_request::PendingRequest;
 use crate::reads::LOCKED_MAX;
 use crate::turn::TurnContext;
 
-/// The asks behind one proposed entry.
+/// The requests of one proposed entry.
 struct Pending {
     term: Term,
     index: LogIndex,
@@ -31,20 +31,20 @@ struct Pending {
     asks: Vec<PendingRequest>,
 }
 
-/// A shard's commands that are not yet answered.
+/// A shard's pending commands.
 #[derive(Default)]
 pub(crate) struct Writes {
     queued: Vec<(PendingRequest, Command)>,
     /// Commands that wait for locks of transactions, or while writes are delayed.
     aside: Vec<(PendingRequest, Command)>,
-    /// Since when some command waits so.
+    /// When `aside` became non-empty.
     aside_since: Option<Time>,
     delay: WriteDelay,
     pending: VecDeque<Pending>,
     count: usize,
 }
 
-/// Payloads for the log and who waits for each.
+/// Entry payloads, and the requests in each.
 pub(crate) struct Proposal {
     pub(crate) payloads: Vec<Bytes>,
     asks: Vec<Vec<PendingRequest>>,
@@ -64,17 +64,16 @@ impl Writes {
         !self.queued.is_empty()
     }
 
-    /// Keeps new writes back for a moment, or lets them go.
+    /// Delays new writes for `time`. Zero ends the delay.
     pub(crate) fn delay(&mut self, time: Duration, now: Time) -> Result<(), Failure> {
         self.delay.set(time, now)
     }
 
-    /// Whether new writes are kept back.
     pub(crate) fn is_delayed(&self, now: Time) -> bool {
         self.delay.is_on(now)
     }
 
-    /// When they are no longer.
+    /// The end of the write delay.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.delay.until()
     }
@@ -105,14 +104,13 @@ impl Writes {
         }
     }
 
-    /// Whether commands have waited for so long that a transaction with this part has to wait for
-    /// them.
+    /// Whether `part` must yield to commands that have waited too long.
     pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
         self.aside_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
             && self.aside.iter().any(|(_, command)| part.would_stop(&command.op))
     }
 
-    /// Puts those first that need not wait any more. True when there are any.
+    /// Moves unblocked commands to the front of the queue. Returns whether there were any.
     pub(crate) fn release(&mut self, state_machine: &StateMachine, now: Time) -> bool {
         if self.aside.is_empty() {
             return false;
@@ -128,7 +126,7 @@ impl Writes {
         has_free
     }
 
-    /// A mistake to plant: puts are answered with what they will probably come to.
+    /// Injected bug: acknowledges puts before they are applied, with a guessed revision.
     pub(crate) fn answer_puts(&mut self, revision: Revision, turn: &mut TurnContext) {
         for (ask, command) in &mut self.queued {
             if let Op::Put(_) = command.op {
@@ -161,7 +159,7 @@ impl Writes {
         proposal
     }
 
-    /// The proposal stands in the log from `first` on.
+    /// Tracks a proposal whose entries start at `first`.
     pub(crate) fn appended(
         &mut self,
         proposal: Vec<Vec<PendingRequest>>,
@@ -174,7 +172,7 @@ impl Writes {
         }
     }
 
-    /// The proposal was refused; nothing happened.
+    /// Fails the requests of a rejected proposal, which had no effect.
     pub(crate) fn refused(
         &mut self,
         asks: Vec<Vec<PendingRequest>>,
@@ -187,8 +185,7 @@ impl Writes {
         }
     }
 
-    /// Who waits for the entry at `(term, index)`. Asks of entries that this one shows to be lost
-    /// are answered.
+    /// Takes the requests of the entry at `(term, index)`, and fails those of overwritten entries.
     pub(crate) fn applied(
         &mut self,
         term: Term,
@@ -214,7 +211,7 @@ impl Writes {
         Vec::new()
     }
 
-    /// Leadership was lost: what is proposed may or may not happen.
+    /// Fails all requests. The outcome of those already proposed is unknown.
     pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
         let maybe = Failure::new(Code::Indeterminate, "leadership changed before the outcome")
             .with_leader(leader);
@@ -234,7 +231,7 @@ impl Writes {
         }
     }
 
-    /// Answers those whose deadline has passed; their commands may still happen.
+    /// Fails requests past their deadline. Proposed commands may still be applied.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the write waited");
         let now = turn.now;
@@ -256,8 +253,8 @@ impl Writes {
     }
 }
 
-/// The id of an ask that was answered because its deadline passed; it stays in its place so that
-/// the entry's replies still match.
+/// Replaces the id of a request that timed out. The request keeps its slot, so that the entry's
+/// replies still line up.
 const EXPIRED: u64 = u64::MAX;
 
 impl Proposal {
@@ -266,8 +263,7 @@ impl Proposal {
     }
 }
 
-/// Gives the state machine's replies to those who wait for them, once the engine holds what they
-/// tell of.
+/// Matches replies to requests, and buffers the responses until after the turn's engine write.
 pub(crate) fn hold_replies(
     asks: Vec<PendingRequest>,
     replies: Vec<Reply>,

@@ -9,8 +9,8 @@
 //!   serve: waiting requests advance, queued writes ─> one update ─> log; probes and fetches
 //! ```
 //!
-//! `replica` has the phases of a replica, `open` its start, `running` the phase in which it serves,
-//! `admission` and `requests` what callers see, `snapshot` repair when logs don't suffice.
+//! `replica` has the phases of a replica, `open` its start, `running` the serving phase,
+//! `admission` and `requests` the request path, and `snapshot` repair beyond the logs.
 
 mod admission;
 mod open;
@@ -35,17 +35,17 @@ use crate::records;
 use crate::turn::TurnContext;
 use replica::{Phase, Replica};
 
-/// Those of a lane.
+/// The leaderless replicas of one lane.
 #[derive(Default)]
 pub(crate) struct LeaderlessReplicas {
     replicas: BTreeMap<ShardId, Replica>,
-    /// Something happened to these in the turn.
+    /// Replicas that had input in this turn.
     touched: BTreeSet<ShardId>,
     timers: BTreeSet<(Time, ShardId)>,
 }
 
 impl Lane {
-    /// Makes the replica that `descriptor` describes, from what the log and the engine hold of it.
+    /// Creates the replica for `descriptor` from its state in the log and the engine.
     pub(crate) fn open_leaderless(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         let (recovered, _) = self.log_of(shard);
@@ -207,7 +207,7 @@ impl LeaderlessReplicas {
         truncated
     }
 
-    /// The shard's entries keep the oldest segment of the node's log. False when it is not here.
+    /// Notes that the shard pins the oldest log segment. Returns `false` if it is not running.
     pub(crate) fn pins_log(&mut self, shard: ShardId, now: Time) -> bool {
         let Some(Phase::Running(running)) = self.phase_mut(shard) else { return false };
         running.pinned.get_or_insert((now, running.group.log.applied_index()));
@@ -233,7 +233,7 @@ impl LeaderlessReplicas {
         Some(reason.clone())
     }
 
-    /// What a replica has, and a hash of its rows.
+    /// A replica's version vector and the hash of its rows.
     pub(crate) fn digest(
         &self,
         shard: ShardId,

@@ -1,12 +1,12 @@
-//! Requests on their way through a leaderless replica.
+//! The request path of a leaderless replica.
 //!
 //! ```text
 //!   Session ─┬─ write ─> queued ─> appended ─> Written ── enough copies ────────> response
 //!            └─ read ──> Confirming ─> rows are read ─> Read ── on a majority ──> response
 //! ```
 //!
-//! * **LEADERLESS-9** A session does not go back: its request waits until the replica has what the
-//!   session has seen.
+//! * **LEADERLESS-9** Sessions are monotonic: a request waits until the replica has every update
+//!   that its session has seen.
 //! * **LEADERLESS-10** A quorum read contains every quorum write and every quorum read that was
 //!   complete when it began. So it returns only when a majority has what it read (Attiya, Bar-Noy,
 //!   Dolev 1995).

@@ -15,9 +15,9 @@ use super::snapshot::Snapshots;
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
-/// For a replica that is behind, the log keeps so many times `log_keep_entries`.
+/// The log retains this multiple of `log_keep_entries` for a lagging replica.
 const KEEP_FACTOR: u64 = 16;
-/// How long entries that a replica lacks may keep the oldest segment of the node's log.
+/// How long entries that a replica lacks may pin the oldest log segment.
 const PINNED_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Running {
@@ -26,7 +26,7 @@ pub(super) struct Running {
     pub(super) store: VersionStore,
     pub(super) requests: Requests,
     pub(super) snapshots: Snapshots,
-    /// Since when the node's log wants the entries up to this one removed.
+    /// Since when the entries up to this index have pinned a segment.
     pub(super) pinned: Option<(Time, LogIndex)>,
 }
 
@@ -150,7 +150,7 @@ impl Running {
             && self.store.state().lifecycle == Lifecycle::Ready
     }
 
-    /// Its state in a status.
+    /// The state shown in status output.
     pub(super) fn state(&self) -> &'static str {
         match self.store.state().lifecycle {
             _ if self.is_serving() => "leaderless",

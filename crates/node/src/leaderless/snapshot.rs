@@ -25,9 +25,9 @@ use super::running::Running;
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
-/// A pull without a response is repeated after so long.
+/// The timeout of a pull.
 const PULL_INTERVAL: Duration = Duration::from_millis(500);
-/// Both sides abort a transfer that makes no progress for so long.
+/// Both sides abort a transfer that makes no progress for this long.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A replica's transfers.
@@ -197,7 +197,7 @@ impl Running {
         Some(Fetch { from, transfer, after: Bytes::new(), vector: None, pull_at, expires })
     }
 
-    /// What was merged is persisted.
+    /// Resumes the replica once the merge is persisted.
     pub(super) fn finish_snapshot(&mut self) {
         if self.snapshots.is_merged() {
             self.group.resume(&self.store.state().has);
