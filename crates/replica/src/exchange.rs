@@ -3,14 +3,14 @@
 use atoll_base::{Epoch, Incarnation, NodeId, VersionVector};
 use bytes::Bytes;
 
-/// One message. It may be lost, repeated or overtaken by others.
+/// One message. It may be lost, duplicated or reordered.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExchangeMessage {
     /// The sender's incarnation.
     pub incarnation: Incarnation,
-    /// What the sender has durably and has applied.
+    /// The updates that are durable and applied at the sender.
     pub has: VersionVector,
-    /// How far the sender is in its epoch.
+    /// The sender's sync state in its epoch.
     pub sync: SyncState,
     /// The last epoch in which a majority of the voters was synced, and those voters.
     pub stable: (Epoch, Vec<NodeId>),
@@ -18,7 +18,7 @@ pub struct ExchangeMessage {
     pub body: ExchangeBody,
 }
 
-/// Whether a replica has the quorum writes of earlier epochs. The numbers are sent.
+/// Whether a replica has the quorum writes of earlier epochs. The values are wire format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SyncState {
     /// Not known yet.
@@ -33,7 +33,7 @@ pub enum SyncState {
 /// The kinds of messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExchangeBody {
-    /// Encoded updates in an order in which they can be taken. With none: an acknowledgement.
+    /// Encoded updates in causal order. An empty list is an acknowledgement.
     Updates(Vec<Bytes>),
     /// Requests the receiver's vector for this round and all earlier ones.
     Probe(u64),
@@ -79,7 +79,7 @@ pub struct SnapshotChunk {
 }
 
 impl ExchangeMessage {
-    /// Bytes that it takes on the wire, about.
+    /// The approximate size on the wire, in bytes.
     #[must_use]
     pub fn cost(&self) -> usize {
         match &self.body {

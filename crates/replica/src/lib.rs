@@ -1,12 +1,11 @@
-//! How the copies of one shard agree.
+//! Connects the replication protocols to a shard's log and to the network.
 //!
-//! A *replica* is one copy; the replicas of a shard form a *group*. There are two protocols:
-//! [`raft_group`], where a majority agrees on one order, and [`leaderless`], where every replica
-//! accepts writes. This crate joins what the protocol decides with the shard's log and leaves, per
-//! step, what must be sent and written in a [`Sink`] that a lane shares among all its replicas, so
-//! that a turn costs one log write and one message batch per peer, however many shards it touched.
+//! A *replica* is one copy of a shard; its replicas form a *group*. In a [`raft_group`] they agree
+//! on one order of entries; in a [`leaderless`] group every replica accepts writes. Each step adds
+//! its messages and log records to a [`Sink`] that all replicas of a lane share. So a turn costs
+//! one log write and one message batch per peer, regardless of the number of shards.
 //!
-//! What is agreed on is opaque here: `atoll-state-machine` gives it meaning.
+//! Payloads are opaque here; `atoll-state-machine` interprets them.
 
 pub mod exchange;
 pub mod leaderless;

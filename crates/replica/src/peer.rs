@@ -5,15 +5,14 @@ use bytes::Bytes;
 
 use crate::exchange::ExchangeMessage;
 
-/// A message from a replica to another of the same shard. Carried by a link between two nodes,
-/// which may lose, repeat or reorder it.
+/// A message between two replicas of a shard. The transport may lose, duplicate or reorder it.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PeerMessage {
-    /// The shard whose replicas talk.
+    /// The shard.
     pub shard: ShardId,
     /// The sender's epoch.
     pub epoch: Epoch,
-    /// What is said.
+    /// The content.
     pub body: PeerBody,
 }
 
@@ -24,7 +23,7 @@ pub enum PeerBody {
     Raft(atoll_raft::Message),
     /// Between the replicas of a leaderless shard.
     Leaderless(ExchangeMessage),
-    /// "Send me this chunk of the snapshot that ends at `(index, term)`."
+    /// Requests a chunk of the snapshot that ends at `(index, term)`.
     SnapshotPull {
         /// The snapshot's last entry.
         index: LogIndex,
@@ -33,7 +32,7 @@ pub enum PeerBody {
         /// The chunk wanted, from 0.
         chunk: u64,
     },
-    /// A piece of a snapshot; travels on the bulk stream.
+    /// A snapshot chunk, sent on the bulk stream.
     SnapshotChunk {
         /// The snapshot's last entry.
         index: LogIndex,
@@ -55,7 +54,7 @@ pub enum PeerBody {
 pub enum ChunkEnd {
     /// More chunks.
     More,
-    /// Nothing: the snapshot is whole.
+    /// Nothing: the snapshot is complete.
     Last,
     /// The sender no longer has this snapshot: start over.
     Gone,

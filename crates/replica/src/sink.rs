@@ -14,18 +14,18 @@ pub struct CoreWrite {
     pub shard: ShardId,
     /// The core's number of the write.
     pub write: u64,
-    /// The term and index at which the core's log ended with it.
+    /// The term of the core's last entry after this write.
     pub term: Term,
-    /// See `term`.
+    /// The index of that entry.
     pub index: LogIndex,
 }
 
 /// Collects messages and log records of a turn.
 #[derive(Default, Debug)]
 pub struct Sink {
-    /// May leave at once.
+    /// Messages to send immediately.
     pub messages: BTreeMap<NodeId, Vec<PeerMessage>>,
-    /// May leave when `batch` is durable.
+    /// Messages to send once `batch` is durable.
     pub after: BTreeMap<NodeId, Vec<PeerMessage>>,
     /// The turn's log records.
     pub batch: LogBatch,
@@ -33,9 +33,9 @@ pub struct Sink {
     pub writes: Vec<CoreWrite>,
 }
 
-// Most turns have one message for a peer: a list of them begins with space for no more.
+// Most turns have one message per peer, so lists start with a capacity of one.
 impl Sink {
-    /// Queues a message that may leave at once.
+    /// Queues a message to send immediately.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.messages.entry(to).or_insert_with(|| Vec::with_capacity(1)).push(message);
     }

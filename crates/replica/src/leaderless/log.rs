@@ -29,10 +29,10 @@ pub enum StartError {
     /// The log can't be read.
     #[error("log can't be read")]
     Log(#[from] LogError),
-    /// An entry is no update.
+    /// An entry is not a valid update.
     #[error("log entry is no update")]
     Entry(#[from] DecodeError),
-    /// The log and the engine don't belong together.
+    /// The log does not match the engine.
     #[error("log does not match the engine at entry {0}")]
     Mismatch(LogIndex),
 }
@@ -44,7 +44,7 @@ struct Slot {
     bytes: usize,
 }
 
-/// What [`UpdateLog::check`] found; by default that of an empty log.
+/// The result of [`UpdateLog::check`]. The default describes an empty log.
 #[derive(Default)]
 pub struct CheckedEntries(Vec<Slot>);
 
@@ -64,7 +64,7 @@ pub struct UpdateLog {
     durable: LogIndex,
     /// The last entry for which a write was requested.
     writing: LogIndex,
-    /// Updates that arrived before others that they need, by origin and number.
+    /// Updates that arrived before their dependencies, by origin and number.
     early: BTreeMap<ReplicaId, BTreeMap<u64, (Update, Bytes)>>,
     early_bytes: usize,
 }
@@ -74,7 +74,7 @@ impl UpdateLog {
     /// updates `has`.
     ///
     /// # Errors
-    /// [`StartError`] when the log does not hold what it should.
+    /// [`StartError`] when the log is unreadable or does not match.
     pub fn check(
         log: &ShardLog,
         applied: LogIndex,
@@ -178,7 +178,7 @@ impl UpdateLog {
         Ok(())
     }
 
-    /// Whether everything is here that the origin had before it (LEADERLESS-1, LEADERLESS-3).
+    /// Whether all dependencies of `update` are in the log (LEADERLESS-1, LEADERLESS-3).
     fn is_next(&self, update: &Update) -> bool {
         update.number == self.taken.get(update.origin) + 1
             && (self.taken.covers(&update.before) || injected_bug!(CausalOrderIgnored))

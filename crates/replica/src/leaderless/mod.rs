@@ -1,16 +1,15 @@
-//! One replica of a leaderless shard: every replica accepts writes, and all become equal again.
+//! One replica of a leaderless shard: every replica accepts writes, and all converge.
 //!
 //! # Problem
 //!
-//! Replicas that are cut off from each other must keep accepting writes, and must be the same once
-//! they have exchanged them: without scans of all data, without deletes that come back, and without
-//! a clock that decides what is lost.
+//! Partitioned replicas must keep accepting writes and converge afterwards, without full scans,
+//! without resurrecting deleted keys, and without dropping writes by timestamp.
 //!
 //! # Idea
 //!
-//! Each replica keeps a log, and the logs are exchanged in causal order. What a replica accepts in
-//! one turn is an [`Update`]: it has the next number of its *origin*, and names what the origin had
-//! before it, as a version vector (one number per replica).
+//! Each replica keeps a log, and the logs are exchanged in causal order. The writes that a replica
+//! accepts in one turn form an [`Update`]. It has the next sequence number of this *origin*, and
+//! lists its dependencies as a version vector (one number per replica).
 //!
 //! ```text
 //!   writes ─> update ─> log, fsync ─> apply ─> send to all others
@@ -19,18 +18,18 @@
 //!                                                └─ no ──> keep it aside, fetch the rest
 //! ```
 //!
-//! Every message carries its sender's vector. A replica that lacks for longer than a moment what
-//! another has fetches it from the other's log. This one mechanism repairs lost messages, cut links
-//! and restarts. If the updates have left that log, the replica merges a snapshot. While all are
-//! known to be equal, nothing is sent.
+//! Every message carries its sender's vector. A replica that stays behind a peer fetches the
+//! missing updates from that peer's log. This one mechanism repairs lost messages, partitions and
+//! restarts. If the updates were truncated, the replica merges a snapshot. Replicas that are known
+//! to be equal send nothing.
 //!
 //! # Invariants
 //!
-//! * **LEADERLESS-1** Replicas with equal vectors have applied the same updates, each after all
-//!   that its origin had before it; so their rows are equal.
+//! * **LEADERLESS-1** Replicas with equal vectors have applied the same updates in causal order, so
+//!   their rows are equal.
 //! * **LEADERLESS-2** An update is sent and acknowledged only when it is durable and applied.
-//! * **LEADERLESS-3** An update takes effect once per replica: it is taken only with the number
-//!   that follows the last one of its origin. No number is used twice.
+//! * **LEADERLESS-3** An update takes effect once per replica: it is accepted only with its
+//!   origin's next number. Numbers are never reused.
 //! * **LEADERLESS-4** An entry leaves the log only when the engine has persisted its effects.
 //!
 //! Quorums and changes of members are in `quorum`.
@@ -62,14 +61,14 @@ use crate::peer::{PeerBody, PeerMessage};
 use crate::sink::Sink;
 use peer::{INTERVAL_MIN, Peer};
 
-/// How long other peers' logs get to supply what has left one peer's log.
+/// How long to try other peers' logs for truncated updates before fetching a snapshot.
 const SNAPSHOT_DELAY: Duration = Duration::from_millis(300);
-/// A fetch without a response is repeated after so long. Responses may be large.
+/// The timeout of a fetch. Responses may be large.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// A peer that is no member is dropped after so long without a response.
+/// A former member is dropped after this long without a response.
 const FORMER_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a replica starts from.
+/// The arguments of [`LeaderlessGroup::new`].
 pub struct LeaderlessStart {
     /// The shard.
     pub shard: ShardId,
@@ -87,13 +86,13 @@ pub struct LeaderlessStart {
     pub seed: u64,
 }
 
-/// What went wrong with a message.
+/// Why a message could not be handled.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
     /// An update in it can't be read.
     #[error("update from a replica can't be read")]
     Update(#[from] DecodeError),
-    /// What it requests can't be read from the log.
+    /// The requested updates can't be read from the log.
     #[error("log can't be read for another replica")]
     Log(#[from] LogError),
 }
@@ -294,7 +293,7 @@ impl LeaderlessGroup {
         }
     }
 
-    /// A peer that has had for an interval what is missing here. Such peers take turns.
+    /// Picks, round-robin, a peer that has been ahead of this replica for an interval.
     fn fetch_source(&self, now: Time) -> Option<NodeId> {
         let (at, last) = self.fetched;
         if !self.takes_updates() || now < at {

@@ -1,4 +1,4 @@
-//! What a replica knows of another replica of its shard.
+//! The tracked state of a peer replica.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::exchange::{ExchangeMessage, SyncState};
 pub(super) const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The longest interval, for a peer that does not respond.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// A peer that leaves probes without a response for so long counts as unreachable.
+/// A peer counts as unreachable after ignoring probes for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Responses to probes that wait until this replica has caught up with them.
 const REPLIES_MAX: usize = 64;
@@ -21,13 +21,13 @@ const REPLIES_MAX: usize = 64;
 pub(super) struct Peer {
     /// `None` before its first message.
     incarnation: Option<Incarnation>,
-    /// What it has reported.
+    /// Its reported vector.
     pub(super) has: VersionVector,
     pub(super) epoch: Epoch,
     pub(super) sync: SyncState,
-    /// What it had one interval ago. What it got since may be in transit from its origin.
+    /// Its vector one interval ago. Newer updates may still be in transit from their origin.
     pub(super) had: VersionVector,
-    /// What has left its log, and since when this replica knows that it lacks some of that.
+    /// The updates truncated from its log, and when a fetch failed because of that.
     pub(super) truncated: Option<(VersionVector, Time)>,
     /// The last round that it responded to.
     pub(super) replied: u64,
@@ -41,7 +41,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Takes in what every message reports about its sender.
+    /// Records the sender's state, which every message carries.
     pub(super) fn on_message(&mut self, now: Time, epoch: Epoch, message: &ExchangeMessage) {
         let is_rebuilding = |sync| sync == SyncState::Rebuilding;
         if self.incarnation != Some(message.incarnation) {

@@ -1,4 +1,4 @@
-//! Counting copies, and what keeps the count meaningful while members change.
+//! Quorums, and their intersection across membership changes.
 //!
 //! A *round* probes all peers. A peer has *confirmed* it once this replica has everything that the
 //! peer had when it responded. A quorum read is a round that a majority of the voters confirmed.
@@ -69,7 +69,7 @@ impl LeaderlessGroup {
         self.count(&self.members.voters, has)
     }
 
-    /// Whether each update of `vector`, which this replica has applied, is on so many voters.
+    /// Whether each update of `vector`, which this replica has applied, is on `copies` voters.
     #[must_use]
     pub fn is_replicated(&self, vector: &VersionVector, copies: usize) -> bool {
         vector.iter().all(|(origin, number)| self.copies(origin, number) >= copies)
@@ -81,7 +81,7 @@ impl LeaderlessGroup {
         self.count(&[node], |peer| peer.is_reachable(now)) == 1
     }
 
-    /// How far this replica is in its epoch.
+    /// This replica's sync state in its epoch.
     #[must_use]
     pub fn sync_state(&self) -> SyncState {
         self.sync
@@ -164,7 +164,7 @@ impl LeaderlessGroup {
             && self.count(&remaining, |peer| confirms(peer, round)) >= old.len().div_ceil(2)
     }
 
-    /// Takes in what a peer knows to be stable.
+    /// Adopts a newer stable epoch from a peer.
     pub(super) fn learn_stable(&mut self, stable: (Epoch, Vec<NodeId>)) {
         if stable.0 > self.stable.0 {
             self.stable = stable;

@@ -6,22 +6,21 @@ use bytes::Bytes;
 
 const VERSION: u8 = 1;
 
-/// The writes of one turn of one replica. Replicas take each other's updates in causal order: one
-/// is taken only where everything is that its origin had before it.
+/// The writes of one turn of one replica. Other replicas accept it only after its dependencies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Update {
     /// The replica that accepted the writes.
     pub origin: ReplicaId,
     /// The origin's count of its updates, from 1.
     pub number: u64,
-    /// What the origin had before it, its own earlier updates included.
+    /// Its dependencies: all updates that the origin had, including its own.
     pub before: VersionVector,
     /// The writes; only `atoll-state-machine` reads them.
     pub body: Bytes,
 }
 
 impl Update {
-    /// The bytes that stand in every replica's log and travel between them.
+    /// Encodes the update for the log and the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::with_capacity(self.body.len() + 64);
@@ -35,8 +34,8 @@ impl Update {
     /// Reads an update; the body shares `bytes`.
     ///
     /// # Errors
-    /// [`DecodeError`] where the bytes are no update, also when it doesn't follow its origin's one
-    /// before.
+    /// [`DecodeError`] if the bytes are malformed, or the number does not follow the origin's
+    /// previous one.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let version = r.u8("update version")?;

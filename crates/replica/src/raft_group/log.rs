@@ -4,7 +4,7 @@ use atoll_base::{Entry, LogIndex, Term};
 use atoll_raft::{LogReader, ReadError};
 use atoll_storage::{LogError, ShardLog};
 
-/// Lets a Raft core read a [`ShardLog`] without either crate knowing the other.
+/// Adapts a [`ShardLog`] for the Raft core, so that neither crate depends on the other.
 pub(crate) struct LogView<'a>(pub(crate) &'a ShardLog);
 
 fn translate(error: &LogError, wanted: LogIndex, first: LogIndex) -> ReadError {
