@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 use super::{VERSION, balance, resident_bytes};
 use crate::driver::NodeContext;
 
-/// How long a call waits for one shard's members to change; repeating it waits on.
+/// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);
 
 /// `atoll.v1.Admin`.
@@ -126,7 +126,7 @@ fn encode_node(status: NodeStatus) -> pb::NodeStatus {
 }
 
 impl Admin {
-    /// What this node knows about itself.
+    /// This node's own status.
     async fn own_status(&self) -> Result<NodeStatus, Failure> {
         let ctx = &self.ctx;
         let known = ctx.catalog.with(|c| c.node(ctx.node).cloned());

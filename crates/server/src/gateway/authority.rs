@@ -1,12 +1,11 @@
 //! Requests whose `:authority` is a URL.
 //!
-//! Where `etcdctl` is given endpoints with `http://`, some of its commands send them as the authority
-//! as they are. That is no authority (RFC 3986, 3.2), so the HTTP/2 library ends such a request with
-//! PROTOCOL_ERROR; etcd takes it. Here `http://HOST` becomes `http-@HOST` on its way in: a user name
-//! that nobody looks at. It has the length of what it replaces, in plain text and in Huffman code, so
-//! that nothing else in the frame changes, and neither do the indexes of later headers.
+//! Given endpoints with `http://`, some `etcdctl` commands send the whole URL as the authority.
+//! That is invalid (RFC 3986, 3.2) and `h2` rejects it with PROTOCOL_ERROR, but etcd accepts it.
+//! This module rewrites `http://HOST` to `http-@HOST`, whose user name is ignored. Both have the
+//! same length, also in Huffman code, so frame lengths and HPACK indexes do not change.
 //!
-//! A connection whose first request names its authority rightly is passed through from then on.
+//! If the first request has a valid authority, the rest of the connection is passed through.
 
 use std::io;
 use std::pin::Pin;
@@ -15,27 +14,27 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What a client says before its first frame.
+/// Length of the HTTP/2 client preface.
 const PREFACE_BYTES: usize = 24;
-/// The length of a frame's head, and the type of a frame with headers (RFC 9113, 4.1 and 6.2).
+/// Frame header length, and the HEADERS frame type (RFC 9113, 4.1 and 6.2).
 const HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
-/// Flags of such a frame.
+/// Flags of a HEADERS frame.
 const PADDED: u8 = 8;
 const PRIORITY: u8 = 32;
-/// The longest frame that is held until all of it is there; others are too long for a request.
+/// The largest frame that is buffered whole. Larger ones exceed the limit on request headers.
 const FRAME_BYTES_MAX: usize = 16 << 10;
-/// The index of `:authority` in the table that every connection begins with (RFC 7541, appendix A).
+/// The index of `:authority` in the HPACK static table (RFC 7541, appendix A).
 const AUTHORITY: usize = 1;
 
-/// A connection on which clients may name URLs as authorities.
+/// A stream wrapper that rewrites URL authorities.
 pub(super) struct Authorities<T> {
     stream: T,
-    /// What was read and not yet passed on.
+    /// Bytes read but not yet returned.
     held: BytesMut,
-    /// How much of it was looked at.
+    /// How many of them are scanned.
     ready: usize,
-    /// Where in it the next frame begins; `None`: nothing is looked at any more.
+    /// Offset of the next frame; `None` once scanning has stopped.
     frame: Option<usize>,
     /// This client sends URLs.
     is_wrong: bool,
@@ -47,7 +46,7 @@ impl<T> Authorities<T> {
         Self { stream, held: BytesMut::new(), ready: 0, frame, is_wrong: false }
     }
 
-    /// Looks at what is held, up to a frame with headers of which a part is missing.
+    /// Scans the buffer up to the first incomplete HEADERS frame.
     fn look(&mut self) {
         while let Some(start) = self.frame {
             self.ready = start.min(self.held.len());
@@ -68,7 +67,7 @@ impl<T> Authorities<T> {
         self.ready = self.held.len();
     }
 
-    /// Passes on what was looked at.
+    /// Copies scanned bytes to the reader.
     fn give(&mut self, buf: &mut ReadBuf<'_>) {
         let count = self.ready.min(buf.remaining());
         buf.put_slice(&self.held[..count]);
@@ -93,7 +92,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Authorities<T> {
             let mut read = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut read))?;
             if read.filled().is_empty() {
-                // The end, perhaps in the middle of a frame.
+                // End of stream, possibly within a frame.
                 this.frame = None;
                 if this.held.is_empty() {
                     return Poll::Ready(Ok(()));
@@ -129,15 +128,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Authorities<T> {
     }
 }
 
-/// Corrects the authority in the body of a frame with headers; true if that was needed. `None` where
-/// the body makes no sense, which is for others to say.
+/// Rewrites the authority in a HEADERS payload and returns whether it was a URL. `None` for a
+/// malformed payload, which `h2` reports.
 fn correct_block(block: &mut [u8], flags: u8) -> Option<bool> {
     let is_padded = flags & PADDED != 0;
     let padding = if is_padded { usize::from(*block.first()?) } else { 0 };
     let mut at = usize::from(is_padded) + if flags & PRIORITY != 0 { 5 } else { 0 };
     let end = block.len().checked_sub(padding)?;
     while at < end {
-        // RFC 7541, 6: how many bits of an index follow, and whether text does.
+        // RFC 7541, 6: the index's prefix length, and whether a literal follows.
         let (bits, has_text) = match block[at] {
             0x80.. => (7, false),
             0x40.. => (6, true),
@@ -162,7 +161,7 @@ fn correct_block(block: &mut [u8], flags: u8) -> Option<bool> {
     Some(false)
 }
 
-/// Reads a number whose first byte has so many bits of it (RFC 7541, 5.1), and goes past it.
+/// Decodes an integer with a prefix of `bits` bits (RFC 7541, 5.1) and advances `at`.
 fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let mask = (1_usize << bits) - 1;
     let mut number = usize::from(*block.get(*at)?) & mask;
@@ -192,10 +191,10 @@ fn correct_plain(text: &mut [u8]) -> bool {
     false
 }
 
-/// The same in Huffman code (RFC 7541, appendix B).
+/// Rewrites a Huffman-coded authority (RFC 7541, appendix B).
 #[allow(clippy::unusual_byte_groupings, reason = "a group is the code of a character")]
 fn correct_coded(text: &mut [u8]) -> bool {
-    /// Codes and their bits.
+    /// Codes and their lengths in bits.
     const SCHEMES: [(u64, u32); 2] = [
         (0b100111_01001_01001_101011, 22),       // http
         (0b100111_01001_01001_101011_01000, 27), // https
@@ -243,7 +242,7 @@ mod tests {
         assert!(!correct_coded(&mut coded), "it is right now");
     }
 
-    /// A request as `h2` sends it, but for its authority.
+    /// A HEADERS frame with an arbitrary authority.
     fn request(stream: u8, authority: &[u8]) -> Vec<u8> {
         let mut block = vec![0x83, 0x86, 0x84, 0x41, authority.len() as u8];
         block.extend(authority);

@@ -1,8 +1,8 @@
-//! One connection by HTTP/2, from its first frame to its last.
+//! Serves one HTTP/2 connection.
 //!
-//! One task drives the connection and, where it can, answers: reads of etcd's KV (`etcd::reads`)
-//! are taken from the frames that came together, handed over together, and their answers leave
-//! together. Every other call is a task of its own (`etcd::stream`).
+//! One task drives the connection and serves etcd's range reads itself (`etcd::reads`): reads that
+//! arrive together are submitted and answered as a batch. Every other call gets its own task
+//! (`etcd::stream`).
 //!
 //! An idle connection is pinged and closed if nothing arrives. Any received byte counts, so slow
 //! readers stay connected.
@@ -28,14 +28,14 @@ use super::etcd::reads::Reads;
 use super::etcd::stream;
 use super::waiting_calls::WaitingCalls;
 
-/// The largest head of a request.
+/// Size limit of a request's headers.
 const HEAD_BYTES_MAX: u32 = 16 << 10;
-/// Bytes of answers that a stream holds before its body is asked for no more.
+/// Send buffer per stream. A response body is not polled while it is full.
 const SEND_BYTES_MAX: usize = 400 << 10;
-/// Streams that one peer may make us end for its mistakes before the connection ends.
+/// The connection is closed after this many stream resets for the peer's protocol errors.
 const STREAM_ERRORS_MAX: usize = 1024;
 
-/// Serves a connection until it ends; when told to stop, until what is in progress is answered.
+/// Serves a connection until it closes. After `stop`, finishes the calls in progress.
 pub(super) async fn serve(
     accepted: Accepted,
     service: FastPath,
@@ -53,7 +53,7 @@ pub(super) async fn serve(
         .max_send_buffer_size(SEND_BYTES_MAX)
         .max_pending_accept_reset_streams(limits.streams_max as usize)
         .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX));
-    // Its first words were seen already.
+    // The acceptor has already seen the first bytes.
     let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };
     let Some(ping) = http.ping_pong() else { return };
     let keepalive = Keepalive::new(ping, heard, limits);
@@ -81,13 +81,13 @@ struct Connection {
 }
 
 impl Connection {
-    /// Ready when it has ended.
+    /// Returns `Ready` when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.keepalive.poll(cx).is_ready() {
             return Poll::Ready(());
         }
         loop {
-            // Takes what came, and sends what is to be sent.
+            // Accepts requests and flushes pending frames.
             loop {
                 match self.http.poll_accept(cx) {
                     Poll::Ready(Some(Ok((request, respond)))) => {
@@ -97,7 +97,7 @@ impl Connection {
                             self.waiting.spawn(&self.service, asked);
                         }
                     }
-                    // Strangers talk nonsense and disconnect; that is no news.
+                    // Protocol errors and disconnects are routine and not logged.
                     Poll::Ready(Some(Err(_)) | None) => return Poll::Ready(()),
                     Poll::Pending => break,
                 }
@@ -109,14 +109,14 @@ impl Connection {
     }
 }
 
-/// Keepalives.
+/// Detects a dead peer with pings.
 struct Keepalive {
     ping: PingPong,
     heard: Arc<AtomicBool>,
     next: Pin<Box<Sleep>>,
     interval: Duration,
     timeout: Duration,
-    /// It was asked for a sign.
+    /// Nothing was received since the last ping.
     is_asked: bool,
 }
 
@@ -127,7 +127,7 @@ impl Keepalive {
         Self { ping, heard, next, interval, timeout, is_asked: false }
     }
 
-    /// Ready when there is no life.
+    /// Returns `Ready` when the peer has timed out.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.is_asked && self.heard.swap(false, Relaxed) {
             self.is_asked = false;
@@ -139,7 +139,7 @@ impl Keepalive {
             } else if self.is_asked {
                 return Poll::Ready(());
             } else {
-                // The answer to the one before makes space for this; without one it still stands.
+                // Only one ping can be outstanding. Without a pong, the previous one remains.
                 let _ = self.ping.poll_pong(cx);
                 let _ = self.ping.send_ping(Ping::opaque());
                 self.is_asked = true;
@@ -151,7 +151,7 @@ impl Keepalive {
     }
 }
 
-/// A connection that says whether something was heard.
+/// A stream wrapper that sets a flag when bytes arrive.
 struct ActivityTracker<T> {
     stream: T,
     heard: Arc<AtomicBool>,
@@ -207,7 +207,7 @@ mod tests {
     const ACK: u8 = 1;
     const FRAME_HEAD: usize = 9;
 
-    /// The near end of a connection that is watched for life, until there is none.
+    /// Runs the server side of a connection until its keepalive times out.
     async fn watched(near: DuplexStream, timeout: Duration) {
         let heard = Arc::new(AtomicBool::new(false));
         let io = ActivityTracker { stream: near, heard: heard.clone() };

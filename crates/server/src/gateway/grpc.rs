@@ -35,7 +35,7 @@ use super::subjects::SubjectsService;
 use crate::config::NodeConfig;
 use crate::driver::{NodeContext, balance};
 
-/// The services whose health is told by name; the empty name is the node.
+/// Service names for gRPC health checks. The empty name means the whole node.
 const SERVICES: [&str; 7] = [
     "",
     "atoll.v1.Kv",
@@ -46,7 +46,7 @@ const SERVICES: [&str; 7] = [
     "atoll.v1.Admin",
 ];
 
-/// Serves until told to stop, then until the calls in flight are answered.
+/// Serves until `stop`, then finishes the calls in flight.
 pub(super) async fn serve(
     config: NodeConfig,
     access: Arc<Access>,
@@ -71,7 +71,7 @@ pub(super) async fn serve(
         flight: flight.clone(),
         stop: stop.clone(),
     };
-    // They end with this future, also when it is dropped.
+    // These background tasks are aborted when this future ends or is dropped.
     let mut companions = JoinSet::new();
     companions.spawn(access.clone().run());
     companions.spawn(announce(config.clone(), ctx.clone(), client.clone()));
@@ -129,7 +129,7 @@ pub(super) async fn serve(
 fn wire_limits(config: &NodeConfig) -> WireLimits {
     WireLimits {
         message_bytes_max: config.message_bytes_max,
-        // A silent client costs a ping now and then; a vanished one goes within a minute.
+        // Idle clients get few pings, and a dead one is detected within a minute.
         keepalive_interval: Duration::from_secs(30),
         keepalive_timeout: Duration::from_secs(20),
         ..WireLimits::default()
@@ -144,7 +144,7 @@ fn accept_limits(config: &NodeConfig) -> AcceptLimits {
     }
 }
 
-/// How this node asks itself, directly, and the others, over the network.
+/// The node's internal client: calls this node in process and the others over the network.
 pub(super) fn own_client(
     config: &NodeConfig,
     ctx: &Arc<NodeContext>,
@@ -160,7 +160,7 @@ pub(super) fn own_client(
     builder.start()
 }
 
-/// Keeps the health service in step with what `/ready` says.
+/// Keeps the gRPC health service consistent with `/ready`.
 async fn tell_health(ctx: Arc<NodeContext>, reporter: HealthReporter, stop: watch::Receiver<bool>) {
     let mut readiness = ctx.catalog.readiness();
     loop {

@@ -1,7 +1,6 @@
 //! `/health`, `/ready`, `/metrics`, `/version`, and the console (`console`).
 //!
-//! Bounded like the other ports: more connections than `http_connections_max` are closed at once,
-//! and one that is slow to ask, or stays without asking, is closed after a while.
+//! Connections beyond `http_connections_max` are closed immediately. Slow and idle ones time out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,13 +24,13 @@ use super::VERSION;
 use super::access::http::HttpPeer;
 use crate::driver::NodeContext;
 
-/// How long a connection may take for the head of a request, the first or the next one.
+/// Timeout for reading the headers of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may live: who asks for longer connects again.
+/// Maximum age of a connection.
 const LIFE_MAX: Duration = Duration::from_secs(300);
-/// How long a connection that is to end may take for the answer in progress.
+/// Grace period for the response in progress when a connection is closed.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
-/// The largest head of a request that is read.
+/// Size limit of a request's headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 struct Site {
@@ -39,7 +38,7 @@ struct Site {
     registry: Registry,
 }
 
-/// What a node tells of itself.
+/// The monitoring routes.
 pub(super) fn routes(ctx: Arc<NodeContext>, registry: Registry) -> Router {
     let site = Arc::new(Site { ctx, registry });
     Router::new()
@@ -50,7 +49,7 @@ pub(super) fn routes(ctx: Arc<NodeContext>, registry: Registry) -> Router {
         .with_state(site)
 }
 
-/// Serves until told to stop.
+/// Serves until `stop`.
 pub(crate) async fn serve(
     router: Router,
     listener: TcpListener,
@@ -77,7 +76,7 @@ pub(crate) async fn serve(
                 connections.spawn(begin(stream, tls.clone(), permit, router.clone(), stop.clone()));
             }
             Err(error) => {
-                // Out of descriptors, or the connection is gone already: others may still come.
+                // Out of file descriptors, or the client disconnected: both are transient.
                 tracing::warn!(%error, "an http connection could not be accepted");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -112,7 +111,7 @@ async fn begin(
     }
 }
 
-/// One connection, until it ends, has lived long enough, or the node stops.
+/// Serves a connection until it closes, reaches its maximum age, or the node stops.
 async fn converse(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     _permit: OwnedSemaphorePermit,
@@ -126,7 +125,7 @@ async fn converse(
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     tokio::pin!(connection);
     tokio::select! {
-        // Strangers talk nonsense and disconnect; that is no news.
+        // Protocol errors and disconnects are routine and not logged.
         _ = connection.as_mut() => return,
         () = super::stopped(stop) => {}
         () = tokio::time::sleep(LIFE_MAX) => {}
@@ -135,13 +134,13 @@ async fn converse(
     let _ = tokio::time::timeout(END_TIMEOUT, connection).await;
 }
 
-/// The process lives and its threads run: a dead one takes the process along.
+/// Liveness. A response implies that all threads run, since a failed one aborts the process.
 async fn health(State(site): State<Arc<Site>>) -> Json<serde_json::Value> {
     let node = site.ctx.node.0;
     Json(serde_json::json!({ "status": "ok", "node": node, "stopping": site.ctx.is_stopping() }))
 }
 
-/// Clients may be sent here: the catalog is there and shard 1 has a leader.
+/// Readiness: the node has the catalog and shard 1 has a leader.
 async fn ready(State(site): State<Arc<Site>>) -> Response {
     let missing = why_not_ready(&site.ctx);
     let status = if missing.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };

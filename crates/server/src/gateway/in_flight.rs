@@ -1,8 +1,7 @@
 //! Counts requests in flight, for a graceful shutdown.
 //!
-//! Every call counts until its answer, or the head of its stream of answers, is there; a session
-//! and a scan until their stream has ended. An idle connection, a watch, or somebody who follows
-//! the node's health does not: there is nothing that waiting would bring them.
+//! A call counts until its response headers are ready; a session or scan until its stream ends.
+//! Idle connections, watches and health subscriptions do not count, since they never finish.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::service::Routes;
 
-/// Counts what is in progress on one node.
+/// The number of calls in flight on one node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct InFlight {
     shared: Arc<Shared>,
@@ -33,7 +32,7 @@ pub(crate) struct InFlightGuard {
 }
 
 impl InFlight {
-    /// Something begins.
+    /// Counts a call until the guard is dropped.
     pub(crate) fn begin(&self) -> InFlightGuard {
         self.shared.count.fetch_add(1, Ordering::SeqCst);
         InFlightGuard { shared: self.shared.clone() }
@@ -44,7 +43,7 @@ impl InFlight {
         Counted { routes, flight: self.clone() }
     }
 
-    /// Ready when nothing is in progress. Cancel safe: yes. For one waiter at a time.
+    /// Waits until the count is zero. Supports one waiter at a time. Cancel safe: yes.
     pub(crate) async fn is_over(&self) {
         while self.shared.count.load(Ordering::SeqCst) > 0 {
             self.shared.landed.notified().await;
@@ -52,7 +51,7 @@ impl InFlight {
     }
 }
 
-/// Services whose calls count.
+/// Services whose calls are counted.
 #[derive(Clone)]
 pub(super) struct Counted {
     routes: Routes,
@@ -84,7 +83,7 @@ impl Service<http::Request<Body>> for Counted {
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         if self.shared.count.fetch_sub(1, Ordering::SeqCst) == 1 {
-            // Kept for a waiter that has not begun to wait.
+            // `notify_one` stores a permit if no task is waiting yet.
             self.shared.landed.notify_one();
         }
     }

@@ -1,4 +1,4 @@
-//! This node as in-process callers see it: the same requests and answers as over a session.
+//! The endpoint for in-process clients, with the same requests and responses as a session.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::driver::{Attached, NodeContext, observe};
 
-/// The way in for in-process clients.
 pub(super) struct InProcessEndpoint {
     ctx: Arc<NodeContext>,
     /// Watches and their shards, by call.
@@ -37,7 +36,7 @@ impl InProcessNode for InProcessEndpoint {
         let answers = ReceiverStream::new(answers).map(move |batch| {
             observe(&ctx.metrics.reply, batch.left_at.elapsed());
             let credits = credits(&batch.answers, &watches, ctx.now());
-            // Events that are handed on make space for others.
+            // Delivered events return credits to their watches.
             if !credits.is_empty() {
                 ctx.credit(credits);
             }

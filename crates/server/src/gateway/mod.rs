@@ -42,7 +42,6 @@ pub(crate) use self::in_flight::InFlight;
 use crate::config::NodeConfig;
 use crate::driver::{NodeContext, deprecated, described};
 
-/// What this build calls itself.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The servers of one node.
@@ -52,11 +51,10 @@ pub(crate) struct Gateways {
     stop: watch::Sender<bool>,
 }
 
-/// How long connections may take to end once nothing is in progress on them: the last answers are
-/// on their way, and clients that behave disconnect when they are told to.
+/// Time for connections to send their last responses and close, once no call is in flight.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(400);
 
-/// How often a console shows the cluster's state again.
+/// Refresh interval of the console.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Gateways {
@@ -107,8 +105,8 @@ impl Gateways {
         Self { servers, flight, stop }
     }
 
-    /// Tells everybody that the node stops, waits until what is in progress is answered, for at
-    /// most `timeout`, and leaves behind those who do not disconnect.
+    /// Signals shutdown and waits up to `timeout` for calls in flight. Does not wait for idle
+    /// clients beyond `DISCONNECT_GRACE`.
     pub(crate) async fn stop(self, timeout: Duration) {
         self.stop.send_replace(true);
         let mut servers = self.servers;
@@ -132,17 +130,17 @@ impl Gateways {
     }
 }
 
-/// Ready when `stop` says so, or when nobody can say so any more.
+/// Waits until `stop` is set or its sender is dropped.
 async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Adds to the registry what is looked up on request.
+/// Registers the metrics that are collected at scrape time.
 pub(crate) fn register(registry: &mut Registry, ctx: &Arc<NodeContext>) {
     registry.register_collector(Box::new(NodeCollector { ctx: Arc::downgrade(ctx) }));
 }
 
-/// Counters that live elsewhere in the node.
+/// Collects the counters of other components.
 #[derive(Debug)]
 struct NodeCollector {
     ctx: std::sync::Weak<NodeContext>,
@@ -210,7 +208,7 @@ impl Collector for NodeCollector {
     }
 }
 
-/// Resident memory of the process; 0 where the system does not say.
+/// Resident memory of the process; 0 if unknown.
 pub(crate) fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = statm.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);
@@ -222,10 +220,9 @@ fn request_timeout<T>(request: &tonic::Request<T>) -> Option<Duration> {
     timeout_in(request.metadata().get(GRPC_TIMEOUT)?.as_bytes())
 }
 
-/// How long a caller waits, in its header's name.
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 
-/// Digits and a unit.
+/// Parses a `grpc-timeout` value: digits and a unit.
 fn timeout_in(header: &[u8]) -> Option<Duration> {
     let text = std::str::from_utf8(header).ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

@@ -1,8 +1,7 @@
 //! Registers this node's addresses and supported formats in the catalog.
 //!
-//! The initial list gives every node's first addresses. A node that is started with others later
-//! (they changed in its entry of the list) writes them down itself, and so does a node that joins;
-//! the others follow the catalog.
+//! The bootstrap list supplies the initial addresses. A node that joins, or restarts with other
+//! addresses, writes its own record. Its peers learn them from the catalog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +32,7 @@ pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: 
         return;
     }
     while !ctx.is_stopping() {
-        // What this node has applied may be old; the comparison in the transaction decides.
+        // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
         if is_current(&known, member) {
             return;
@@ -53,7 +52,7 @@ pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: 
     }
 }
 
-/// A node that joins writes its record itself, and corrects it whenever it is started elsewhere.
+/// Writes a joining node's record, or updates it after a restart with other addresses.
 async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
     let record = NodeRecord {
         id,

@@ -1,4 +1,4 @@
-//! The connections of the gRPC port, from the first byte of each to its last.
+//! The accept loop of the gRPC port.
 
 use std::io;
 use std::sync::Arc;
@@ -14,8 +14,7 @@ use tokio_stream::{Stream, StreamExt};
 use super::connection;
 use super::etcd::fast_path::FastPath;
 
-/// Serves connections until told to stop, then until all have ended: those that are open are told
-/// that no more calls are taken.
+/// Accepts connections until `stop`, then shuts them down gracefully and waits for them.
 pub(super) async fn serve(
     limits: WireLimits,
     incoming: impl Stream<Item = io::Result<Accepted>>,
@@ -33,7 +32,7 @@ pub(super) async fn serve(
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
         };
         let Some(accepted) = accepted else { break };
-        // What can't be accepted was told where it was tried.
+        // The acceptor has logged the error.
         let Ok(accepted) = accepted else { continue };
         let (service, limits, stop) =
             (service.for_connection(&accepted), limits.clone(), stop.clone());
@@ -47,14 +46,14 @@ pub(super) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// A connection by HTTP/1.
+/// Serves an HTTP/1 connection.
 async fn answer_gets(accepted: Accepted, service: FastPath, stop: watch::Receiver<bool>) {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new());
     let connection = builder.serve_connection(TokioIo::new(accepted), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        // Strangers talk nonsense and disconnect; that is no news.
+        // Protocol errors and disconnects are routine and not logged.
         _ = connection.as_mut() => return,
         () = super::stopped(stop) => {}
     }

@@ -1,11 +1,11 @@
-//! The fast path: one stream each way, carrying batches of calls and answers.
+//! The client library's session: a bidirectional stream of request and response batches.
 //!
-//! A frame's calls are split by lane and pushed once per lane; whatever answers wait when the
-//! network asks for more leave in one frame. The session's in-flight limit is the setting
-//! `requests_in_flight_max`; beyond it calls are refused as overloaded, each by itself.
+//! A frame's requests are split by lane, with one push per lane. All queued responses are sent in
+//! one frame when the connection can write. Requests beyond `requests_in_flight_max` are rejected
+//! individually as overloaded.
 //!
-//! Whoever knows this node alone begins by reading the catalog here. A node without a replica of
-//! shard 1 asks the group's leader for it, so that any node will do as the first one.
+//! A client starts by reading the catalog. A node without a replica of shard 1 forwards that read
+//! to the leader, so any node can be a client's only endpoint.
 //!
 //! A session ends when the client disconnects, or, after the client closed its side or the node
 //! stops, when its calls in flight are answered. Its watches end with it.
@@ -43,7 +43,7 @@ use super::access::{Login, SessionAccess, Verdict};
 use super::in_flight::{InFlight, InFlightGuard};
 use crate::driver::{Batch, NodeContext, observe};
 
-/// Batches of answers that one frame gathers at most.
+/// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
 /// How long calls in flight may take after the caller's rights have changed.
 const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) ctx: Arc<NodeContext>,
-    /// How this node asks others.
+    /// Forwards requests to other nodes.
     pub(super) client: Client,
     pub(super) requests_in_flight_max: usize,
     pub(super) message_bytes_max: usize,
@@ -69,23 +69,22 @@ struct Session {
     in_flight_max: usize,
     /// No more calls will come.
     is_closing: AtomicBool,
-    /// What is not answered once and soon.
     long: Mutex<Long>,
 }
 
-/// Calls of a session that take long or are answered many times.
+/// A session's blocking and streaming calls.
 #[derive(Default)]
 struct Long {
     watches: BTreeMap<u64, Watched>,
-    /// The watches that calls in flight are to end.
+    /// Maps each cancel request in flight to its watch.
     cancels: BTreeMap<u64, u64>,
-    /// Calls that may wait for a lock or for messages. They have space of their own, so that they
-    /// don't keep others from being made, and nothing waits for them when the session closes.
+    /// Calls that may wait for a lock or for messages. They have a separate limit, so that they
+    /// cannot block other calls, and a closing session does not wait for them.
     waits: BTreeSet<u64>,
 }
 
-/// A watch or observation of the session. Its call is answered when it stands; what comes later
-/// answers nothing.
+/// A watch or observation. Its call is in flight until it is established; later events do not count
+/// as responses.
 #[derive(Clone, Copy)]
 struct Watched {
     shard: ShardId,
@@ -137,7 +136,7 @@ impl session_server::Session for Sessions {
     }
 }
 
-/// Takes calls in until the client or the node has enough.
+/// Reads requests until the client closes its side or the node ends the session.
 async fn hear(
     session: Arc<Session>,
     login: Login,
@@ -178,12 +177,12 @@ async fn hear(
     }
     session.is_closing.store(true, Ordering::SeqCst);
     if session.in_flight.load(Ordering::SeqCst) == 0 {
-        // Nobody else would end the stream of answers.
+        // No further response will close the response stream, so close it here.
         session.ctx.detach(session.origin);
     }
 }
 
-/// Asks the leader of the request's shard.
+/// Forwards a request to its shard's leader.
 async fn pass_on(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
     let ShardRequest { origin, id, shard, deadline, body, .. } = request;
     let left = deadline.since(session.ctx.now());
@@ -192,7 +191,7 @@ async fn pass_on(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
         let text = format!("shard {shard} was asked through this node and gave no answer in time");
         Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
     });
-    // A session that has ended wants no answer.
+    // Fails only if the session has ended.
     let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
 }
 
@@ -211,7 +210,7 @@ async fn check_lease(
     }
 }
 
-/// What became of a frame's calls that did not go to a lane.
+/// The requests of a frame that were not submitted to a lane.
 struct Taken {
     refused: Vec<ShardResponse>,
     for_others: Vec<ShardRequest>,
@@ -219,8 +218,8 @@ struct Taken {
 }
 
 impl Session {
-    /// Hands a frame's calls to their lanes, or back where others must be asked. Answers those that
-    /// are refused here.
+    /// Submits a frame's requests to their lanes. Returns those that are rejected, must be
+    /// forwarded, or need a lease check.
     fn take(&self, calls: Vec<Call>, access: &SessionAccess) -> Taken {
         let mut refused = Vec::new();
         let mut for_others = Vec::new();
@@ -242,7 +241,7 @@ impl Session {
                 Ok((request, _)) if self.is_for_others(&request) => for_others.push(request),
                 Ok((request, _)) => requests.push(request),
                 Err(failure) => {
-                    // Counted as all answers are, when it leaves.
+                    // Sending the rejection decrements the count, like any response.
                     self.in_flight.fetch_add(1, Ordering::SeqCst);
                     refused.push(refuse(id, failure));
                 }
@@ -258,14 +257,14 @@ impl Session {
         Taken { refused, for_others, about_leases }
     }
 
-    /// A read of the catalog where there is no replica of it.
+    /// Whether this reads the catalog on a node without a replica of it.
     fn is_for_others(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
             && matches!(request.body, RequestBody::Range { .. } | RequestBody::Get { .. })
             && !self.ctx.catalog.is_member()
     }
 
-    /// Makes space for a call, or refuses it.
+    /// Counts a request against its limit, or rejects it.
     fn admit(&self, request: &ShardRequest) -> Result<(), Failure> {
         let id = request.id;
         if request.body.may_wait() {
@@ -294,8 +293,8 @@ impl Session {
         self.long.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps track of watches by the answers that leave: events handed on make space for others, so
-    /// a slow reader holds back its own watch only. True when the answer ends a call in flight.
+    /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays
+    /// only its own watch. Returns whether the response completes a call in flight.
     fn on_leaving(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
         match &answer.body {
             Ok(ResponseBody::Watch(_)) => {
@@ -309,14 +308,14 @@ impl Session {
                 }
                 true
             }
-            // The first one is news too, and says that the observation stands.
+            // The first event also establishes the observation.
             Ok(ResponseBody::Observed(_)) => {
                 let mut long = self.long();
                 let Some(watched) = long.watches.get_mut(&answer.id) else { return false };
                 credits.push(self.credit(watched.shard, answer.id));
                 !std::mem::replace(&mut watched.stands, true)
             }
-            // Only now: what ends a watch by itself may leave before the order to end it arrives.
+            // Removed only now: the watch may send a final error before the cancel reaches it.
             Ok(ResponseBody::WatchCancelled) => {
                 let mut long = self.long();
                 if let Some(watch) = long.cancels.remove(&answer.id) {
@@ -357,13 +356,13 @@ impl Session {
     }
 }
 
-/// The answers of a session.
+/// The response stream of a session.
 pub(super) struct ServerFrames {
     session: Arc<Session>,
     _flying: InFlightGuard,
     answers: mpsc::Receiver<Batch>,
     batches: Vec<Batch>,
-    /// What did not fit into the frame before.
+    /// Responses that did not fit into the previous frame.
     waiting: VecDeque<ShardResponse>,
     frame_bytes_max: usize,
 }
@@ -393,7 +392,7 @@ impl Stream for ServerFrames {
 }
 
 impl ServerFrames {
-    /// As many waiting answers as one message may hold.
+    /// Builds a frame from as many queued responses as fit.
     fn next_frame(&mut self) -> ServerFrame {
         let mut answers = Vec::with_capacity(self.waiting.len());
         let (mut bytes, mut done) = (0, 0);
@@ -430,7 +429,7 @@ impl ServerFrames {
     }
 }
 
-/// About how many bytes the answer takes on the wire, a little too much.
+/// A slight overestimate of the response's encoded size.
 fn answer_bytes(answer: &ShardResponse) -> usize {
     let one = |kv: &KeyValue| kv.key.len() + kv.value.len() + 64;
     let some = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, one);
@@ -509,8 +508,8 @@ fn result_bytes(result: &TxnResult) -> usize {
     }
 }
 
-/// One revision may hold very many small changes, which go in one message or not at all: so this is
-/// counted more closely.
+/// A tighter estimate, since a revision may have very many small events that must fit in one
+/// message.
 fn event_bytes(event: &Event) -> usize {
     const FRAME: usize = 16;
     let number = |n: u64| 1 + (64 - (n | 1).leading_zeros() as usize).div_ceil(7);

@@ -1,5 +1,5 @@
-//! Streams for clients in any language. Any node serves them: it asks the shard's leader. For a
-//! worker the node keeps the lease, for as long as its call lasts.
+//! The gRPC service for streams. Any node forwards requests to the shard's leader, and keeps a
+//! worker's lease alive for the duration of its call.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -24,9 +24,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::kv::keyspace_of;
 
-/// Responses of a stream that wait for the network.
+/// Buffered responses per call.
 const STREAM_QUEUE: usize = 4;
-/// Messages that a worker has, where it does not say.
+/// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
 
 /// `atoll.v1.Streams`.
@@ -154,7 +154,7 @@ impl streams_server::Streams for Streams {
     }
 }
 
-/// Sends what a reader gives, page by page.
+/// Sends a reader's messages page by page.
 async fn send_messages(
     mut reader: MessageReader,
     limit: u64,
@@ -216,7 +216,7 @@ async fn consume(
 ) {
     let stopped = super::stopped(stop);
     tokio::pin!(stopped);
-    // What the worker has, by token.
+    // Unacknowledged deliveries, by token.
     let mut held: BTreeMap<u64, Delivery> = BTreeMap::new();
     let status = loop {
         tokio::select! {
@@ -252,7 +252,7 @@ async fn consume(
     fail(consumer, held).await;
 }
 
-/// The call broke off: each message that the worker had has failed. Only then it leaves.
+/// After a broken call, fails each unacknowledged delivery before closing the consumer.
 async fn fail(consumer: Consumer, held: BTreeMap<u64, Delivery>) {
     let mut failing = JoinSet::new();
     for delivery in held.into_values() {
@@ -262,7 +262,7 @@ async fn fail(consumer: Consumer, held: BTreeMap<u64, Delivery>) {
     leave(consumer, BTreeMap::new()).await;
 }
 
-/// Gives the worker's messages back; this is no failure of theirs.
+/// Returns the worker's messages without counting a failed delivery.
 async fn leave(consumer: Consumer, held: BTreeMap<u64, Delivery>) {
     if let Err(failure) = consumer.close().await {
         tracing::debug!(%failure, "a worker's messages go to others when its session ends");
@@ -279,8 +279,7 @@ fn encode(delivery: &Delivery) -> pb::StreamConsumeResponse {
     pb::StreamConsumeResponse { deliveries: vec![one] }
 }
 
-/// Acknowledges a message, or says that it failed. One that another worker has by now is no reason
-/// to end the call.
+/// Acknowledges or fails a delivery. If another worker has the message by now, the call continues.
 async fn settle(
     request: pb::StreamConsumeRequest,
     held: &mut BTreeMap<u64, Delivery>,

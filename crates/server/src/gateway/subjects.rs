@@ -27,9 +27,9 @@ use crate::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
 
 /// Subscriptions of one stream.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
-/// In the backlog, what is for no subscription. Clients may not use this number.
+/// The backlog's id for frames that belong to no subscription. Clients may not use it.
 const STREAM: u64 = 0;
-/// What a frame counts beside its message.
+/// Bytes counted per frame, in addition to its message.
 const FRAME_BYTES: usize = 64;
 
 /// `atoll.v1.Subjects`.
@@ -61,7 +61,7 @@ impl subjects_server::Subjects for SubjectsService {
     }
 }
 
-/// What waits for one stream.
+/// The send queue of one stream.
 struct GrpcSubscriber {
     all: Arc<Buffered>,
     state: Mutex<State>,
@@ -180,7 +180,7 @@ impl Subscriber for GrpcSubscriber {
     }
 }
 
-/// What goes back on a stream. Dropped, it ends the client's subscriptions.
+/// The response stream. Dropping it ends the client's subscriptions.
 pub(super) struct Responses {
     subscriber: Arc<GrpcSubscriber>,
     reader: AbortHandle,
@@ -239,7 +239,7 @@ impl Reader {
             let next = match next {
                 Poll::Ready(next) => next.transpose()?,
                 Poll::Pending => {
-                    // What came together leaves together.
+                    // No more input is ready: flush the batch.
                     self.connection.end_batch().await;
                     requests.message().await?
                 }

@@ -8,9 +8,9 @@ use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 
 const TARGET: &str = "atoll_audit";
-/// Refusals that are logged in a second. Changes are always logged.
+/// Limit on logged refusals per second. Changes are always logged.
 const LINES_MAX: u64 = 100;
-/// How much of a text from a client is logged.
+/// Client-supplied text is truncated to this length.
 const TEXT_BYTES_MAX: usize = 128;
 
 pub(super) struct Audit {

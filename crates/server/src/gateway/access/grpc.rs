@@ -1,4 +1,4 @@
-//! The check of calls on the client port.
+//! Authorization of calls on the client port.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::gateway::etcd::{KEYSPACE_METADATA, refusal};
 /// The largest message of a caller that has not logged in.
 const LOGIN_BYTES_MAX: usize = 16 << 10;
 
-/// All that is needed to check a call, also again later.
+/// The inputs for checking a call, kept for later rechecks.
 struct Checked {
     login: Login,
     uri: Uri,

@@ -1,4 +1,4 @@
-//! The check of requests on the HTTP port.
+//! Authorization of requests on the HTTP port.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

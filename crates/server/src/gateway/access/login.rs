@@ -25,12 +25,12 @@ const LOG_IN: &str = "call refused: log in (--user) or give a certificate (--tls
 /// How long a call waits for a starting node to learn the users.
 const START_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// The other side of one connection.
+/// The remote end of a connection.
 pub(crate) struct Remote {
     pub(in crate::gateway) access: Arc<Access>,
     address: String,
     identity: TlsIdentity,
-    /// Nearly all connections have one caller, whose token is so verified once.
+    /// Caches the last verified token: nearly all connections have one caller.
     last: Mutex<Option<Identified>>,
 }
 

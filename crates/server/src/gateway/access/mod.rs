@@ -39,14 +39,14 @@ pub(super) use self::session::{SessionAccess, Verdict};
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 
-/// Passwords that are hashed at a time, and that wait for it.
+/// Limits on concurrent and queued password hashes.
 const HASHES_RUNNING_MAX: usize = 2;
 const HASHES_WAITING_MAX: usize = 64;
 
-/// What the checks of one node share.
+/// The access control state of one node.
 pub(crate) struct Access {
     pub(super) ctx: Arc<NodeContext>,
-    /// Calls with all rights.
+    /// A client with all rights.
     pub(super) client: Client,
     peer_address: String,
     etcd_keyspace: String,

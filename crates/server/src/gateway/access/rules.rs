@@ -36,7 +36,7 @@ pub(super) enum Rule {
     Stream(Need),
 }
 
-/// A check, by what it looks at.
+/// A check, by the input that it needs.
 #[derive(Clone, Copy)]
 pub(super) enum Need {
     Caller(fn(&Call<'_>) -> Result<(), Denied>),

@@ -1,7 +1,7 @@
 //! The checks of a session's requests.
 //!
-//! A session keeps the rights that it began with and ends when they change (ACCESS-3). The client
-//! then connects again, logs in again if necessary, and resumes its watches, which are so checked.
+//! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
+//! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(in crate::gateway) struct SessionAccess {
     caller: Result<Arc<Caller>, Failure>,
 }
 
-/// How a request continues that is not refused.
+/// The result of a check that did not reject the request.
 pub(in crate::gateway) enum Verdict {
     Allowed,
     /// `SessionAccess::check_lease` decides.

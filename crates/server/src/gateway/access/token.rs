@@ -14,7 +14,7 @@ const AGE_SECONDS_MAX: u64 = 24 * 60 * 60;
 #[derive(PartialEq, Debug)]
 pub(super) struct Token {
     pub(super) user: String,
-    /// That of the user's password.
+    /// The stamp of the user's password.
     pub(super) stamp: u64,
     /// Seconds since 1970.
     issued_at: u64,

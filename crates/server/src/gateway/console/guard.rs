@@ -1,8 +1,8 @@
 //! Access checks for the console's routes.
 //!
-//! A page of another site can send requests to this port from a user's browser. It cannot add a
-//! header of its own unless this server allows that, and it never does; and where a name that the
-//! site controls was made to point to this machine, the request names that host.
+//! Another site's page can send requests to this port from a user's browser. A required custom
+//! header stops cross-site requests, since this server never allows it through CORS. A check of the
+//! `Host` header stops DNS rebinding.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::gateway::access::Login;
 /// The header that only the console's own page sends.
 const OWN_HEADER: &str = "atoll-console";
 
-/// Refuses what does not come from this console's page.
+/// Rejects requests that do not come from the console's page.
 pub(super) async fn check(State(live): State<Arc<Live>>, request: Request, next: Next) -> Response {
     if request.headers().get(OWN_HEADER).is_none_or(|value| value != "1") {
         return refused("request refused: not from this console");

@@ -21,16 +21,16 @@ use super::guard::name_of;
 use crate::gateway::stopped;
 use atoll_cli::cluster_json::status_json;
 
-/// Live views of a node at a time.
+/// Limit on concurrent live views per node.
 const VIEWS_MAX: usize = 64;
-/// Reads of keys at a time; more wait.
+/// Limit on concurrent reads of keys; further ones wait.
 const READS_MAX: usize = 8;
-/// How long one view lasts; the page then asks again.
+/// Maximum age of a view; the page then reconnects.
 const VIEW_LIFE: Duration = Duration::from_secs(280);
 /// How long a sample may take.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Samples of the cluster's state, taken by one task while anybody reads them.
+/// Samples of the cluster's state, taken by one task while there are subscribers.
 pub(crate) struct Live {
     client: Client,
     interval: Duration,
@@ -118,8 +118,8 @@ impl Live {
             let mut line = self.sample().await.to_string();
             line.push('\n');
             self.latest.send_replace(Bytes::from(line));
-            // Slow samples are taken less often, within a limit: they may only have waited for a
-            // node that hangs, and that is when the page is watched.
+            // Back off after a slow sample, but not far: the cause may be a hung node, which is
+            // when users watch the page.
             tokio::time::sleep((began.elapsed() * 4).clamp(self.interval, self.interval * 4)).await;
             let mut is_sampling = self.is_sampling.lock().unwrap_or_else(PoisonError::into_inner);
             if self.latest.receiver_count() == 0 {

@@ -26,7 +26,7 @@ use self::caller::Caller;
 use self::error::ApiError;
 pub(crate) use self::live::Live;
 
-/// What the page may load, and from where: nothing but its own files.
+/// The content security policy: the page may load only its own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'; \
      require-trusted-types-for 'script'";

@@ -10,9 +10,9 @@ use pb::request_op::Request;
 /// Bounds of one request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Compares, or operations of one side, of a transaction and those inside it.
+    /// Comparisons, or operations per branch, including nested transactions.
     pub(super) txn_ops_max: usize,
-    /// Bytes of a request that changes something.
+    /// Size of a write request.
     pub(super) request_bytes_max: usize,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn delete(request: &pb::DeleteRangeRequest) -> Result<(), Status> {
     key(&request.key)
 }
 
-/// A transaction takes its longest list from what those inside may have.
+/// As in etcd, a transaction's longest list is deducted from the limit for nested ones.
 pub(super) fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = ops_max.checked_sub(longest) else { return Err(refusal::too_many_ops()) };

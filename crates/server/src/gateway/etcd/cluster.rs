@@ -1,7 +1,7 @@
 //! `etcdserverpb.Cluster`: the members are the replicas of the store's shard.
 //!
-//! A node joins Atoll's cluster by itself (`atoll serve --join`); being made a member of the store
-//! is what comes after. Its addresses are its own to say.
+//! A node first joins the cluster (`atoll serve --join`) and can then be added to the store. Each
+//! node registers its own addresses.
 
 use std::time::Duration;
 
@@ -15,10 +15,9 @@ use tonic::{Request, Response, Status};
 use super::refusal::{self, refused};
 use super::{Call, Etcd};
 
-/// How long a call waits for a change of members; the change continues by itself.
+/// How long a call waits for a membership change, which continues after a timeout.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
-/// How long this node may take to hear of a change that others know already, and how often it is
-/// looked for.
+/// Timeout and poll interval for a membership change to reach this node's catalog.
 const NEWS_WAIT: Duration = Duration::from_secs(1);
 const NEWS_LOOK: Duration = Duration::from_millis(5);
 
@@ -62,8 +61,8 @@ impl Call {
         self.replicas().iter().find(|r| r.node.0 == node).map(|r| r.role)
     }
 
-    /// The member's role as soon as it is as wanted, or as it still is a while later: a caller
-    /// that changed the members through another node must not be answered by what was before.
+    /// Waits briefly for the wanted role and returns the current one. A caller that changed the
+    /// members through another node must not see the earlier state.
     async fn role_once(&self, node: u64, is_wanted: impl Fn(Option<Role>) -> bool) -> Option<Role> {
         let until = Instant::now() + NEWS_WAIT;
         loop {
@@ -75,7 +74,7 @@ impl Call {
         }
     }
 
-    /// The node that its peers reach at one of these.
+    /// The node with one of these peer URLs.
     fn node_at(&self, urls: &[String]) -> Option<NodeId> {
         self.space.ctx.catalog.with(|catalog| {
             let is_it = |n: &&NodeRecord| urls.iter().any(|u| address(u) == n.peer_address);

@@ -21,7 +21,7 @@ use super::queue::{Place, created_at, prefix};
 use super::refusal::{self, refused, unexpected};
 use super::{Call, Etcd, translate};
 
-/// Answers of a stream that wait for the network.
+/// Buffered responses per call.
 const STREAM_QUEUE: usize = 16;
 
 fn not_leader() -> Status {
@@ -36,13 +36,13 @@ fn leader_key(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey, Status> {
     leader.ok_or_else(|| Status::invalid_argument("\"leader\" field must be provided"))
 }
 
-/// The one whose key was created first.
+/// The key with the lowest create revision.
 fn first(queue: impl IntoIterator<Item = KeyValue>) -> Option<KeyValue> {
     queue.into_iter().min_by_key(|kv| kv.create_revision)
 }
 
 impl Call {
-    /// Does `step` if the leader is still the one that is meant.
+    /// Runs `step` if `leader` still holds its key.
     async fn as_leader(&self, leader: &pb::LeaderKey, step: TxnStep) -> Result<Revision, Status> {
         let created = u64::try_from(leader.rev).unwrap_or(0);
         let compares = vec![created_at(&leader.key, Revision(created))];
@@ -81,7 +81,7 @@ impl election_server::Election for Etcd {
             lease: lease_id,
         };
         if held != value {
-            // It was in the queue already, with something else to say.
+            // The candidate was already queued, with another value.
             call.as_leader(&leader, set(leader.key.clone(), value, lease_id)).await?;
         }
         let revision = self.or_stopped(place.wait(&name)).await?;
@@ -137,7 +137,7 @@ impl election_server::Election for Etcd {
         let delete = DeleteOp { key: leader.key.clone(), end: KeyEnd::Single, prev_kv: false };
         match call.as_leader(&leader, TxnStep::Delete(delete)).await {
             Ok(revision) => Ok(Response::new(pb::ResignResponse { header: call.header(revision) })),
-            // Who does not lead any more has nothing to give up.
+            // Resigning without leading is a no-op.
             Err(status) if status.message() == not_leader().message() => {
                 Ok(Response::new(pb::ResignResponse { header: call.header_now() }))
             }
@@ -146,7 +146,7 @@ impl election_server::Election for Etcd {
     }
 }
 
-/// Tells who leads, and each who leads after, and each time that they say something else.
+/// Sends the current leader, then each change of the leader or its value.
 async fn observe(
     call: &Call,
     name: &[u8],

@@ -1,9 +1,9 @@
-//! An etcd store as this node knows it: its shard, and how that is at the moment; and reads of it.
+//! This node's view of an etcd store, and the routing of its reads.
 //!
-//! A read asks this node's own replica first, whether it leads or not. A follower asks its leader
-//! how far the log is, once for all reads that wait, and answers when it has applied that: no value
-//! crosses the network between nodes, and the leader's lane is left to changes. Where the own
-//! replica can't tell, the leader is asked, and for a while it alone.
+//! A read goes to the local replica first. A follower requests one read index from its leader for
+//! all pending reads and responds once it has applied that index. So no value is sent between
+//! nodes, and the leader's lane stays free for writes. If the local replica fails, reads go to the
+//! leader for a while.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
@@ -16,22 +16,22 @@ use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 use super::Call;
 use crate::driver::{Caller, NodeContext};
 
-/// How often it is looked who leads, in which term.
+/// How often the leader and term are refreshed.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long this node's replica may take to say how it is.
+/// Timeout for the local replica's status.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long this node's replica may take over a read before the leader is asked instead.
+/// Timeout for a local read before it falls back to the leader.
 pub(super) const NEAR_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long reads go to the leader after this node's replica refused one,
+/// How long reads go to the leader after the local replica rejected one.
 const AFTER_REFUSAL: Duration = Duration::from_secs(1);
-/// or did not answer in time: it is behind.
+/// The same after a timeout, which means that the replica lags.
 const AFTER_SILENCE: Duration = Duration::from_secs(10);
 
 /// One store.
 pub(super) struct EtcdStore {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) shard: ShardId,
-    /// The newest revision seen in an answer.
+    /// The newest revision seen in a response.
     newest: AtomicU64,
     term: AtomicU64,
     /// The node that leads the shard; 0 for none known.
@@ -56,13 +56,12 @@ impl EtcdStore {
         })
     }
 
-    /// Whether this node's replica is to be asked first.
+    /// Whether reads try the local replica first.
     pub(super) fn answers_here(&self) -> bool {
         self.ctx.now() >= Time(self.elsewhere_until.load(Relaxed))
     }
 
-    /// This node's replica did not answer a read; what is wrong with the request itself counts
-    /// nothing.
+    /// Backs off from the local replica after a failed read, unless the request itself was invalid.
     pub(super) fn refused_here(&self, failure: &Failure) {
         let pause = match failure.code {
             Code::InvalidArgument
@@ -76,7 +75,7 @@ impl EtcdStore {
         self.elsewhere_until.store(self.ctx.now().after(pause).0, Relaxed);
     }
 
-    /// Who answers. The term is that of the last look.
+    /// A response header, with the term of the last refresh.
     pub(super) fn header(&self, revision: Revision) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.ctx.cluster,
@@ -86,7 +85,7 @@ impl EtcdStore {
         }
     }
 
-    /// An answer was of this revision.
+    /// Records the revision of a response.
     pub(super) fn saw(&self, revision: Revision) {
         self.newest.fetch_max(revision.0, Relaxed);
     }
@@ -96,18 +95,18 @@ impl EtcdStore {
         Revision(self.newest.load(Relaxed))
     }
 
-    /// Whether somebody led the shard at the last look.
+    /// Whether the shard had a leader at the last refresh.
     pub(super) fn has_leader(&self) -> bool {
         self.leader.load(Relaxed) != 0
     }
 
-    /// Asks this node's replica how it is, if there is one.
+    /// Refreshes leader, term and revision from the local replica, if there is one.
     pub(super) async fn look(&self) -> Option<ReplicaStatus> {
         let mut caller = Caller::new(self.ctx.clone());
         let answer = caller.call(self.shard, RequestBody::Status, LOOK_TIMEOUT).await;
         let status = match answer.body {
             Ok(ResponseBody::Status(status)) if status.state != "witness" => status,
-            // A node without data asks others; that they lead is all it can say.
+            // A node without data forwards its requests, so it assumes that there is a leader.
             _ => {
                 self.leader.store(self.ctx.node.0, Relaxed);
                 return None;
@@ -120,7 +119,7 @@ impl EtcdStore {
     }
 }
 
-/// The same read as one that a follower answers, too; `None` for what only leaders answer.
+/// Converts a linearizable read to one that a follower can serve; `None` for other requests.
 pub(super) fn near(body: &RequestBody) -> Option<RequestBody> {
     let consistency = Consistency::Stale { max: Some(Duration::ZERO) };
     match body {
@@ -135,7 +134,7 @@ pub(super) fn near(body: &RequestBody) -> Option<RequestBody> {
 }
 
 impl Call {
-    /// Asks for something that changes nothing. Cancel safe: yes.
+    /// Sends a read-only request. Cancel safe: yes.
     pub(super) async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         if let Some(body) = near(&body)
             && self.space.answers_here()

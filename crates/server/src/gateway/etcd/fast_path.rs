@@ -1,10 +1,8 @@
 //! The fast path for the most frequent calls: those of `etcdserverpb.KV` and of locks.
 //!
-//! A call that comes as nearly all do, one small message that is not compressed, is read, answered
-//! and written here: its message is decoded from what came, its answer encoded once into memory of
-//! its size, and nothing is looked up on the way. Every other call, and whatever about a request is
-//! unusual, takes the way of all services, with what was read of it given back: who asks can't tell
-//! which way it took.
+//! A call with one small, uncompressed message is served here without tonic's routing: it is
+//! decoded directly, and its response is encoded once into a buffer of the exact size. Every other
+//! call takes the general path, with the bytes already read replayed. Clients see no difference.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -39,14 +37,14 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 type Answered = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
 
-/// All services, some of whose calls take the short way.
+/// All gRPC services, with the fast path in front.
 #[derive(Clone)]
 pub(in crate::gateway) struct FastPath {
     pub(super) etcd: Etcd,
     pub(super) flight: InFlight,
-    /// How many reads are in progress by their own way.
+    /// The number of batched reads in progress on this node.
     pub(super) reads: Arc<AtomicUsize>,
-    /// The way of all services.
+    /// The general path.
     rest: Counted,
     /// The other side of the connection.
     pub(super) remote: Arc<Remote>,
@@ -95,7 +93,7 @@ impl FastPath {
     {
         let (head, body) = request.into_parts();
         let method = Method::named(head.uri.path()).filter(|_| is_plain(&head));
-        // Who waits for a lock waits for as long as the caller says; nothing else here takes long.
+        // Only `Lock` can block for long, so with a deadline it needs the general path's timer.
         let is_bounded = head.headers.contains_key(GRPC_TIMEOUT);
         let method = method.filter(|method| *method != Method::Lock || !is_bounded);
         let rest = self.rest.clone();
@@ -126,7 +124,7 @@ impl Service<http::Request<Incoming>> for FastPath {
     }
 }
 
-/// The way of all services, for as long as the caller waits.
+/// Serves a call on the general path, within the caller's deadline.
 async fn go(mut rest: Counted, request: http::Request<Body>) -> http::Response<OutgoingBody> {
     let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
     let is_etcd = !request.uri().path().starts_with("/atoll.");
@@ -156,7 +154,7 @@ fn with_grpc_go_size_error(response: http::Response<Body>) -> http::Response<Bod
     }
 }
 
-/// Whether the request says nothing that is not understood here.
+/// Whether this is an uncompressed protobuf gRPC request.
 pub(super) fn is_plain(head: &http::request::Parts) -> bool {
     let headers = &head.headers;
     let content = headers.get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
@@ -165,7 +163,7 @@ pub(super) fn is_plain(head: &http::request::Parts) -> bool {
         && headers.get("grpc-encoding").is_none_or(|encoding| encoding == "identity")
 }
 
-/// What is answered here.
+/// The methods with a fast path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Method {
     Range,
@@ -176,7 +174,6 @@ pub(super) enum Method {
     Unlock,
 }
 
-/// What came for it.
 enum DecodedRequest {
     Range(pb::RangeRequest),
     Put(pb::PutRequest),
@@ -211,7 +208,7 @@ impl Method {
     }
 }
 
-/// The answer, or the request as it came where it is not for this way.
+/// Serves a call, or returns the unchanged request if it needs the general path.
 async fn answer<B>(
     etcd: &Etcd,
     method: Method,
@@ -253,7 +250,7 @@ where
     })
 }
 
-/// What was read of a request's body: usually one piece, and all of it.
+/// The chunks read from a request body; usually one chunk is all of it.
 #[derive(Default)]
 struct Read {
     first: Option<Bytes>,
@@ -262,14 +259,14 @@ struct Read {
 }
 
 impl Read {
-    /// The one message, where there is one and it came in one piece.
+    /// The message, if the body is a single message in a single chunk.
     fn message(&self) -> Option<Bytes> {
         one_message(self.first.as_ref().filter(|_| self.is_whole && self.second.is_none())?)
     }
 }
 
-/// The message that a piece holds, where that is all that it holds. It is a copy: parts of it may
-/// live long and would keep all that came with it.
+/// The message, if the chunk holds exactly one. It is copied, because a long-lived slice would pin
+/// the whole receive buffer.
 pub(super) fn one_message(piece: &[u8]) -> Option<Bytes> {
     let (prefix, message) = piece.split_at_checked(PREFIX)?;
     let length = u32::from_be_bytes(prefix[1..].try_into().ok()?) as usize;
@@ -277,7 +274,7 @@ pub(super) fn one_message(piece: &[u8]) -> Option<Bytes> {
     is_it.then(|| Bytes::copy_from_slice(message))
 }
 
-/// Reads a body until it ends or is seen to be for the other way.
+/// Reads a body until it ends or turns out to need the general path.
 async fn read<B>(body: &mut B) -> Result<Read, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
@@ -310,7 +307,7 @@ where
     }
 }
 
-/// A body of which some was read already.
+/// A body that replays the chunks already read.
 struct Replayed<B> {
     read: Read,
     rest: B,
@@ -335,7 +332,7 @@ where
     }
 }
 
-/// What the client hears.
+/// Encodes a result as a gRPC response.
 fn respond<T: Message>(answer: Result<Response<T>, Status>) -> http::Response<OutgoingBody> {
     let (metadata, message, extensions) = match answer {
         Ok(answer) => answer.into_parts(),
@@ -348,7 +345,7 @@ fn respond<T: Message>(answer: Result<Response<T>, Status>) -> http::Response<Ou
     response
 }
 
-/// The body of an answer.
+/// A response body.
 pub(in crate::gateway) enum OutgoingBody {
     Whole(Whole),
     Other(Body),
@@ -382,13 +379,13 @@ impl HttpBody for OutgoingBody {
     }
 }
 
-/// A body of one message and the status that says that this is all.
+/// A body of one message, followed by an OK status.
 pub(in crate::gateway) struct Whole {
     message: Option<Bytes>,
     is_over: bool,
 }
 
-/// The head of an answer that is a success so far.
+/// The headers of a successful response.
 pub(super) fn grpc_head() -> http::Response<()> {
     let mut head = http::Response::new(());
     head.headers_mut().insert(http::header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
@@ -403,7 +400,7 @@ fn success() -> http::HeaderMap {
 }
 
 impl Whole {
-    /// Sends all of it at once: it is in memory already, and leaves as fast as it is taken.
+    /// Sends the response without waiting for flow control, since it is already in memory.
     pub(in crate::gateway) fn send(
         self,
         head: http::Response<()>,

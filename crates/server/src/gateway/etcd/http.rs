@@ -35,8 +35,7 @@ async fn version() -> Json<serde_json::Value> {
     Json(serde_json::json!({ "etcdserver": VERSION, "etcdcluster": VERSION }))
 }
 
-/// `serializable=true` asks for this node alone, whether there is a leader or not, and
-/// `exclude=NOSPACE` leaves the alarm of a full disk out.
+/// `serializable=true` skips the leader check; `exclude=NOSPACE` ignores a full disk.
 async fn health(State(ctx): State<Arc<NodeContext>>, uri: Uri) -> Response {
     let has = |option| uri.query().is_some_and(|query| query.split('&').any(|one| one == option));
     let is_ready = has("serializable=true") || ctx.catalog.readiness().borrow().is_ready();

@@ -12,11 +12,11 @@ use super::range::Plan;
 use super::refusal::{self, refused, unexpected};
 use super::{Call, Etcd, check, translate, txn};
 
-/// Any key will do where only the answer's revision is of interest.
+/// The key for reads that only need the response's revision.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
 
 impl Call {
-    /// The store's revision now.
+    /// Reads the store's current revision linearizably.
     pub(super) async fn revision_now(&self) -> Result<Revision, Status> {
         let consistency = Consistency::Linearizable;
         let body = RequestBody::Get { key: ANY_KEY, at: None, consistency };
@@ -88,7 +88,7 @@ impl kv_server::Kv for Etcd {
         let call = self.open(&request).await?;
         let wire = request.into_inner();
         if wire.compare.is_empty() && wire.success.is_empty() && wire.failure.is_empty() {
-            // Nothing to look at and nothing to do.
+            // An empty transaction only needs the revision.
             let header = call.header(call.revision_now().await?);
             let answer = pb::TxnResponse { header, succeeded: true, responses: Vec::new() };
             return Ok(Response::new(answer));

@@ -16,13 +16,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::refusal::{self, refused, unexpected};
 use super::{Call, Etcd, translate};
 
-/// The longest that a lease may live, seconds.
+/// Maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
 /// A grant that fails after this long has outlasted several elections.
 const GRANT_RETRIED_FOR: Duration = Duration::from_secs(5);
-/// Leases asked for at once.
 const LEASES_PER_PAGE: usize = 10_000;
-/// Answers of a stream that wait for the network.
+/// Buffered responses per call.
 const STREAM_QUEUE: usize = 16;
 
 fn seconds(d: Duration) -> i64 {
@@ -30,7 +29,7 @@ fn seconds(d: Duration) -> i64 {
 }
 
 impl Call {
-    /// A header of an answer that speaks of no revision.
+    /// A header with the newest known revision, for responses that have none of their own.
     pub(super) fn header_now(&self) -> Option<pb::ResponseHeader> {
         Some(self.space.header(self.space.newest()))
     }
@@ -76,7 +75,7 @@ impl lease_server::Lease for Etcd {
         if ttl > TTL_MAX {
             return Err(refusal::lease_ttl_too_large());
         }
-        // Too short a wish is raised to the least that there is, and so is none at all.
+        // A TTL that is too short, zero or negative is raised to the minimum.
         let ttl_ms = ttl.max(1) as u64 * 1000;
         let grant = LeaseOp::Grant { id: translate::lease(id), ttl_ms, lock_delay_ms: 0 };
         match call.apply(Op::Lease(grant)).await.map_err(give_up)? {

@@ -3,16 +3,15 @@
 //! One watch per queue serves all local waiters. A deleted key is one event; the waiter whose key is
 //! then oldest is notified.
 //!
-//! The event says what was so at a revision: the waiter's key stood there, in the shard's own
-//! order, and none older did. A key that its lease took along is gone from the queue at that
-//! revision, too, so nobody is served whose lease had ended by then (trap T27). A waiter whose key
-//! exists and that nobody stands before stays first until its key goes, so it does not matter that
-//! the node may hear of it a moment later.
+//! A lock is granted at a revision at which the waiter's key exists and no older one does. A
+//! lease's keys are deleted at the revision at which it ends, so a waiter whose lease has ended by
+//! then is never granted the lock (known failure T27). The oldest key stays the oldest until it is
+//! deleted, so it is harmless that this node receives events late.
 //!
 //! Invariants:
 //! - QUEUE-1 The queue is that of the shard at revision `through`.
-//! - QUEUE-2 No waiter's key is the oldest, and none that should be in the queue by now is missing:
-//!   such waiters were told.
+//! - QUEUE-2 No waiter's key is the oldest, or missing at `through` after its creation: such
+//!   waiters have been notified and removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -30,20 +29,20 @@ use super::queue::prefix;
 use super::refusal::{refused, stopped};
 use super::{Call, TIMEOUT};
 
-/// A queue that nobody here waited in for so long is followed no more.
+/// A queue's watch ends after this long without local waiters.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// What became of a waiter's key.
+/// The result of waiting in a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
-    /// At this revision it was in the queue and none older was.
+    /// The key was the oldest in the queue at this revision.
     First(Revision),
-    /// It is not in the queue any more.
+    /// The key was deleted.
     Gone,
 }
 
 type Waiter = oneshot::Sender<Result<Verdict, Status>>;
-/// A key's place: the revision that created it, then the key, for those of one transaction.
+/// A key's position: its create revision, then the key to order those of one transaction.
 type Standing = (Revision, Bytes);
 
 /// One queue.
@@ -53,7 +52,7 @@ struct Line {
     keys: BTreeMap<Bytes, Revision>,
     order: BTreeSet<Standing>,
     waiters: BTreeMap<Standing, Vec<Waiter>>,
-    /// Somebody came since it was looked at last.
+    /// A waiter arrived since the last `is_unused`.
     is_used: bool,
 }
 
@@ -68,7 +67,7 @@ impl Line {
         self.settle();
     }
 
-    /// The queue at `revision`, whatever was known before.
+    /// Replaces the queue with its state at `revision`.
     fn begin(&mut self, revision: Revision, queue: Vec<KeyValue>) {
         self.through = revision;
         self.order = queue.iter().map(|kv| (kv.create_revision, kv.key.clone())).collect();
@@ -79,7 +78,7 @@ impl Line {
         self.settle();
     }
 
-    /// What happened to keys of the queue, up to `through`.
+    /// Applies the events up to `through`.
     fn take(&mut self, events: Vec<Event>, through: Revision) {
         for Event { key, kind, .. } in events {
             let now = match kind {
@@ -103,7 +102,7 @@ impl Line {
         self.settle();
     }
 
-    /// Tells those whose keys are the oldest (QUEUE-2).
+    /// Notifies the waiters with the oldest keys (QUEUE-2).
     fn settle(&mut self) {
         let Some((first, _)) = self.order.first() else { return };
         for standing in self.order.iter().take_while(|(created, _)| created == first) {
@@ -111,7 +110,7 @@ impl Line {
         }
     }
 
-    /// Whether nobody waited since this was asked last.
+    /// Whether there were no waiters since the last call.
     fn is_unused(&mut self) -> bool {
         self.waiters.retain(|_, waiters| waiters.iter().any(|w| !w.is_closed()));
         !std::mem::take(&mut self.is_used) && self.waiters.is_empty()
@@ -119,7 +118,7 @@ impl Line {
 }
 
 fn tell(waiters: Option<Vec<Waiter>>, verdict: Verdict) {
-    // Who is not there any more gives up the place by itself.
+    // A cancelled waiter deletes its own key.
     waiters.into_iter().flatten().for_each(|w| drop(w.send(Ok(verdict))));
 }
 
@@ -144,7 +143,7 @@ impl LockQueues {
     }
 }
 
-/// Waits until the key that was created at `created` is the first of the queue for `name`, or gone.
+/// Waits until the key is the oldest in the queue `name`, or deleted.
 pub(super) async fn verdict(
     call: &Call,
     name: &Bytes,
@@ -162,7 +161,7 @@ pub(super) async fn verdict(
     told.await.unwrap_or_else(|_| Err(stopped()))
 }
 
-/// Follows a queue for as long as a caller waits in it here.
+/// Watches a queue while it has local waiters.
 async fn follow(call: Call, name: Bytes) {
     let ended = pass_on(&call, &name).await;
     let Err(status) = ended else { return };
@@ -184,14 +183,14 @@ async fn pass_on(call: &Call, name: &Bytes) -> Result<(), Status> {
         };
         match ended {
             Ok(()) => return Ok(()),
-            // Too far behind: what the queue is now says all that is needed.
+            // The history is compacted. Reloading the queue is enough.
             Err(failure) if failure.code == Code::Compacted => {}
             Err(failure) => return Err(refused(&failure)),
         }
     }
 }
 
-/// Passes on what is heard until nobody needs it.
+/// Applies the watch's events until the queue is unused.
 async fn tell_of(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
     let mut look_at = Instant::now() + LINGER;
     loop {
@@ -212,7 +211,7 @@ async fn tell_of(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Fail
 }
 
 impl Call {
-    /// The same store for as long as it takes, whatever time this call has.
+    /// A copy with the default timeout instead of this call's deadline.
     fn patient(&self) -> Self {
         Self {
             space: self.space.clone(),
@@ -264,7 +263,7 @@ mod tests {
         told
     }
 
-    /// What a waiter was told; nothing so far, or its answer.
+    /// The waiter's result, if it has one.
     fn heard(told: &mut Told) -> Option<Verdict> {
         told.try_recv().ok().map(|verdict| verdict.expect("no failure"))
     }
@@ -276,14 +275,14 @@ mod tests {
         line.begin(Revision(6), vec![pair(standing(5, "b"))]);
         assert_eq!(heard(&mut second), None, "it is not yet known to be in the queue");
         line.take(vec![put(standing(7, "a"), 7)], Revision(7));
-        // The holder says something else: its place stays.
+        // The holder changes its value and keeps its position.
         line.take(vec![put(standing(5, "b"), 8)], Revision(8));
         let mut first = wait(&mut line, standing(5, "b"));
         assert_eq!(heard(&mut first), Some(Verdict::First(Revision(8))));
         assert_eq!(heard(&mut second), None);
         line.take(vec![delete("b", 9)], Revision(9));
         assert_eq!(heard(&mut second), Some(Verdict::First(Revision(9))));
-        // A caller that asks again is told the same.
+        // A retry gets the same result.
         assert_eq!(
             heard(&mut wait(&mut line, standing(7, "a"))),
             Some(Verdict::First(Revision(9)))
@@ -298,7 +297,7 @@ mod tests {
         assert_eq!(heard(&mut lost), Some(Verdict::Gone));
         assert_eq!(heard(&mut wait(&mut line, standing(6, "c"))), Some(Verdict::Gone));
         let mut waiter = wait(&mut line, standing(8, "d"));
-        // The lease of both ends in one revision, and its key comes back at once.
+        // Both keys expire in one revision, and the waiter's is recreated immediately.
         let news = vec![put(standing(8, "d"), 8), delete("b", 9), delete("d", 9)];
         line.take(news, Revision(9));
         line.take(vec![put(standing(10, "d"), 10)], Revision(10));

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Maintenance`: about the node that is asked, and its replica.
+//! `etcdserverpb.Maintenance`: calls about this node and its replica.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use tonic::{Request, Response, Status};
 use super::refusal::{self, refused};
 use super::{Call, Etcd, VERSION, translate};
 
-/// How long one question to a replica may take.
+/// Timeout of one request to a replica.
 const ASK_TIMEOUT: Duration = Duration::from_secs(7);
-/// Answers of a stream that wait for the network.
+/// Buffered responses per call.
 const STREAM_QUEUE: usize = 4;
 
 impl Call {
-    /// How the store's replica on this node is, or, where there is none, the leader's.
+    /// The status of the local replica, or of the leader if there is none.
     pub(super) async fn status(&self) -> Result<ReplicaStatus, Status> {
         if let Some(status) = self.space.look().await {
             return Ok(status);
@@ -39,12 +39,12 @@ impl Call {
 
     /// The oldest revision that can be read.
     pub(super) async fn compacted(&self) -> Revision {
-        // With a read, this node's replica has come as far as others were when this was asked.
+        // A linearizable read first brings the local replica up to date.
         let _ = self.revision_now().await;
         self.status().await.map_or(Revision::ZERO, |status| status.compacted)
     }
 
-    /// Asks this node's replica, or another one where there is none.
+    /// Sends a request to the local replica, or to another one if there is none.
     async fn ask_replica(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         let (node, shard) = (self.space.ctx.node, self.space.shard);
         let is_here = self.replicas().iter().any(|r| r.node == node && r.role != Role::Witness);
@@ -54,7 +54,7 @@ impl Call {
         }
     }
 
-    /// The next page of what a replica holds; the first one fixes the revision of all.
+    /// Reads the next page from a replica. All pages use the revision of the first.
     pub(super) async fn next_page(
         &self,
         rest: &mut Option<RangeQuery>,
@@ -151,7 +151,7 @@ impl maintenance_server::Maintenance for Etcd {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        // The engine gives space back as it goes.
+        // A no-op: the engine reclaims space continuously.
         let call = self.open(&request).await?;
         Ok(Response::new(pb::DefragmentResponse { header: call.header_now() }))
     }

@@ -1,21 +1,20 @@
-//! etcd's client API, on the port where clients of Atoll connect.
+//! etcd's client API, served on the client port.
 //!
-//! An etcd store is a keyspace of one shard: the shard's revision is the store's. Clients that say
-//! nothing use the keyspace that the setting `etcd_keyspace` names, which is made when it is first
-//! used; others are named by the metadata `atoll-keyspace`. Nothing is decided here: requests are
-//! checked and translated, the shard's machine decides, and what it says is translated back, with
-//! etcd's codes and texts, because its clients tell refusals apart by those.
+//! An etcd store is a keyspace with one shard, whose revision is the store's. The default is
+//! `etcd_keyspace`, created on first use; the metadata `atoll-keyspace` selects another. This
+//! module only validates and translates: the shard's state machine executes requests. Errors use
+//! etcd's codes and texts, because its clients match on them.
 //!
 //! ```text
 //!   kv, watch, lease, lock, election, cluster, maintenance, auth     one file per service
-//!       check (what etcd refuses unseen)     refusal (codes and texts)
-//!       range, txn, translate                space (which keyspace; who answers)
-//!       queue, line (behind locks, elections)   http (`/version`, `/health`)
-//!       direct, reads (the short ways of calls of kv)   stream (one call by HTTP/2)
+//!       check (request validation)           refusal (codes and texts)
+//!       range, txn, translate                etcd_store (status, routing of reads)
+//!       queue, lock_queues (for locks, elections)   http (`/version`, `/health`)
+//!       fast_path, reads (fast paths of kv and lock)   stream (one HTTP/2 call)
 //!   client library -> node
 //! ```
 //!
-//! `docs/etcd.md` says what is offered, and where it differs from etcd.
+//! `docs/etcd.md` lists the supported calls and the differences from etcd.
 
 mod auth;
 mod bbolt;
@@ -63,24 +62,23 @@ use super::request_timeout;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 
-/// The version of etcd whose API this is; its clients look at it before they use what is newer.
+/// The reported etcd version. Clients use it to detect features.
 const VERSION: &str = "3.5.13";
-/// Names the keyspace, where it is not the usual one.
+/// Selects a keyspace other than the default.
 pub(super) const KEYSPACE_METADATA: &str = "atoll-keyspace";
-/// A client that would rather fail than wait says `true`.
+/// Set to `true` by clients that want to fail fast without a leader.
 const LEADER_METADATA: &str = "hasleader";
-/// The longest that a call waits, as with etcd: then its client is told so.
+/// The request timeout, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(7);
-/// How often this node is asked for the leader of a store before there is none: an election takes
-/// about as long.
+/// Polls for a store's leader before reporting none; together they cover an election.
 const LEADER_LOOKS_MAX: usize = 150;
 const LEADER_LOOK_PAUSE: Duration = Duration::from_millis(20);
-/// What a request may have beyond what is kept of it.
+/// Allowance for gRPC overhead above the request size limit.
 const OVERHEAD_BYTES: usize = 512 << 10;
 /// History is kept until a caller compacts it, as with etcd. A shard adds a quarter to this number.
 const ALL_HISTORY: u64 = 1 << 62;
 
-/// What all services share.
+/// Implements all of etcd's services.
 #[derive(Clone)]
 pub(super) struct Etcd {
     shared: Arc<Shared>,
@@ -97,7 +95,7 @@ struct Shared {
     spaces: Mutex<BTreeMap<String, Known>>,
 }
 
-/// A store, and what happens in it for all watches on this node.
+/// An open store with its shared watch feed and lock queues.
 #[derive(Clone)]
 struct Known {
     space: Arc<EtcdStore>,
@@ -106,14 +104,13 @@ struct Known {
     keyspace: Keyspace,
 }
 
-/// One call of a client: the store that it is for, and a handle with the time that it may take.
+/// The context of one call: its store and its timeout.
 struct Call {
     space: Arc<EtcdStore>,
     feed: Arc<Feed>,
     lines: Arc<LockQueues>,
     client: Client,
     keyspace: Keyspace,
-    /// The time that it may take.
     timeout: Duration,
 }
 
@@ -159,7 +156,7 @@ impl Etcd {
             .add_service(ElectionServer::new(self.clone()));
     }
 
-    /// Waits for something that may never come, but not when the node is about to leave.
+    /// Awaits an unbounded wait, but fails when the node stops.
     async fn or_stopped<T>(
         &self,
         waited_for: impl Future<Output = Result<T, Status>>,
@@ -174,7 +171,7 @@ impl Etcd {
         self.shared.spaces.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The store of clients that name none, once it was used.
+    /// The default store, if it is open.
     fn usual_space(&self) -> Option<Arc<EtcdStore>> {
         self.spaces().get(&self.shared.keyspace).map(|known| known.space.clone())
     }
@@ -203,7 +200,7 @@ impl Etcd {
         Ok(Call { space, feed, lines, client, keyspace, timeout })
     }
 
-    /// Looks a keyspace up; the usual one is made if it is not there.
+    /// Opens a keyspace as a store. Creates the default one if it does not exist.
     async fn find(&self, name: &str) -> Result<Known, Failure> {
         let client = &self.shared.client;
         let info = match client.describe_keyspace(name).await {
@@ -226,7 +223,7 @@ impl Etcd {
             let text = format!("keyspace {name} has {count} shards, etcd's api needs one");
             return Err(Failure::new(Code::Unsupported, text));
         };
-        // A store that was just made has no leader for a moment; its first answer shows one.
+        // A new store has no leader at first; this read waits for one.
         let consistency = Consistency::Linearizable;
         let any_key = RequestBody::Get { key: Bytes::from_static(&[0]), at: None, consistency };
         client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
@@ -241,7 +238,7 @@ impl Etcd {
     }
 }
 
-/// Waits a short while until this node knows who leads a store.
+/// Waits briefly until this node knows the store's leader.
 async fn finds_leader(space: &EtcdStore) -> bool {
     for _ in 0..LEADER_LOOKS_MAX {
         space.look().await;
@@ -254,7 +251,7 @@ async fn finds_leader(space: &EtcdStore) -> bool {
 }
 
 impl Call {
-    /// Who answers, from which revision.
+    /// Records `revision` and returns a response header for it.
     fn header(&self, revision: atoll_base::Revision) -> Option<pb::ResponseHeader> {
         self.space.saw(revision);
         Some(self.space.header(revision))

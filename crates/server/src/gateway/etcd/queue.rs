@@ -1,12 +1,11 @@
 //! The queue of locks and elections. It has the key layout of etcd's client libraries, so their
 //! locks and those of the Lock service exclude each other.
 //!
-//! Who wants something named N puts the key `N/LEASE` under its lease, once. The keys below `N/`
-//! are the queue, in the order of their creation; the first one has what all want. A lease that
-//! ends takes its key out in the same revision, and nobody is let in but at a revision at which its
-//! own key stands there and no older one: a waiter whose lease died is told so, never served (trap
-//! T27). Who finds the queue empty sees that in the very change that puts its key there; who has to
-//! wait does so in a line (`super::line`).
+//! To acquire N, a client creates the key `N/LEASE` under its lease. The keys below `N/` form the
+//! queue in creation order, and the oldest is the holder. A client acquires only at a revision at
+//! which its key exists and is the oldest. A lease's end deletes its key in the same revision, so
+//! that waiter gets an error, never the lock (known failure T27). The transaction that creates the
+//! key also detects an empty queue; otherwise the client waits in `super::lock_queues`.
 
 use atoll_base::{LeaseId, Revision};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
@@ -21,13 +20,13 @@ use super::Call;
 use super::lock_queues::{self, Verdict};
 use super::refusal::{refused, unexpected};
 
-/// A place in a queue. Dropped before it is kept, it is given up.
+/// An entry in a queue. Dropping it without `keep` deletes its key.
 pub(super) struct Place {
     call: std::sync::Arc<Call>,
     pub(super) key: Bytes,
     /// The revision that created the key.
     pub(super) created: Revision,
-    /// Where it was seen to be the only one.
+    /// The revision at which it was the only entry, if known.
     alone_at: Option<Revision>,
     is_kept: bool,
 }
@@ -46,7 +45,7 @@ fn key_of(name: &[u8], lease: LeaseId) -> Bytes {
     Bytes::from(key)
 }
 
-/// Holds while `key` is the one that was created at `created`; 0: while there is none.
+/// Compares `key`'s create revision with `created`; 0 means that the key does not exist.
 pub(super) fn created_at(key: &Bytes, created: Revision) -> Compare {
     Compare {
         key: key.clone(),
@@ -81,8 +80,7 @@ impl Call {
 }
 
 impl Place {
-    /// Joins the queue for `name`, or finds the place that the lease has in it. The second is what
-    /// the place's key holds.
+    /// Joins the queue `name`, or finds the lease's existing entry. Also returns the key's value.
     pub(super) async fn take(
         call: std::sync::Arc<Call>,
         name: &[u8],
@@ -125,7 +123,7 @@ impl Place {
         Ok((Self { call, key, created, alone_at, is_kept: false }, value))
     }
 
-    /// Waits until the place is the first. Returns the revision at which it was.
+    /// Waits until the entry is the oldest, and returns that revision.
     pub(super) async fn wait(&self, name: &Bytes) -> Result<Revision, Status> {
         if let Some(revision) = self.alone_at {
             return Ok(revision);
@@ -136,7 +134,7 @@ impl Place {
         }
     }
 
-    /// The place is to stay when this is dropped.
+    /// Consumes the entry without deleting its key.
     pub(super) fn keep(mut self) -> (Bytes, Revision) {
         self.is_kept = true;
         (self.key.clone(), self.created)
@@ -148,7 +146,7 @@ impl Drop for Place {
         if self.is_kept {
             return;
         }
-        // Whoever waited is gone. If this fails, the lease's end takes the place out of the queue.
+        // The waiter cancelled. If this delete fails, the key expires with its lease.
         let (call, key, created) = (self.call.clone(), self.key.clone(), self.created);
         tokio::spawn(async move {
             let txn = TxnOp {

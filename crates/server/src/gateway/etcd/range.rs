@@ -1,7 +1,7 @@
-//! Ranges: the machine gives pages in key order; etcd's orders and filters are applied to them.
+//! Range reads: applies etcd's sorting and filters to the state machine's pages.
 //!
-//! A limit, and the order of keys either way, are left to the machine. Other orders and filters
-//! need the whole range, as they do in etcd; but where a limit has no order, only what is cut.
+//! Limits and key order are pushed down to the state machine. Other sort orders and filters read
+//! the whole range, as in etcd, except that a limit without a sort order is applied first.
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision};
@@ -15,17 +15,17 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::Call;
 use super::translate::{key_value, range_end, revision};
 
-/// Bytes of one answer; a range that holds more must be read with limits.
+/// Size limit of a response. Larger ranges must be paginated.
 const ANSWER_BYTES_MAX: u64 = 256 << 20;
-/// Reads again when history is compacted between the pages of a range.
+/// A read restarts if history is compacted between its pages.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// A range as it is asked of the machine, and what is left to do with what comes.
+/// The query for the state machine, and the post-processing of its result.
 #[derive(Clone)]
 pub(super) struct Plan {
     pub(super) query: RangeQuery,
     consistency: Consistency,
-    /// What the sender of the request allowed; the query has it only where that is the same.
+    /// The request's limit. The query has it only if that gives the same result.
     limit: Option<u64>,
     sort: Option<(SortTarget, Direction)>,
     filters: Filters,
@@ -52,7 +52,7 @@ impl Filters {
     }
 }
 
-/// What a range holds, before orders and filters.
+/// A range's result before sorting and filtering.
 #[derive(Default)]
 pub(super) struct Found {
     kvs: Vec<KeyValue>,
@@ -81,7 +81,7 @@ impl Plan {
         };
         let limit = u64::try_from(wire.limit).ok().filter(|limit| *limit != 0);
         let is_by_key = target == SortTarget::Key;
-        // Without an order etcd cuts by keys, one more than asked for, before it sorts.
+        // Without a sort order, etcd takes `limit + 1` keys in key order before it sorts.
         let is_cut_first = is_by_key || order == SortOrder::None;
         let is_plain = is_cut_first && filters == Filters::default();
         let fetched = limit.map(|limit| limit.saturating_add(u64::from(!is_by_key)));
@@ -90,7 +90,7 @@ impl Plan {
             direction: if is_by_key { direction } else { Direction::Forward },
             limit: fetched.filter(|_| is_plain),
             at: revision(wire.revision),
-            // Values that are sorted by must be there.
+            // Sorting by value needs the values.
             keys_only: wire.keys_only && target != SortTarget::Value,
             count_only: wire.count_only,
             count_total: is_plain && limit.is_some(),
@@ -104,7 +104,7 @@ impl Plan {
         Self { query, consistency, limit, sort, filters, keys_only: wire.keys_only }
     }
 
-    /// Reads all of it. Returns the store's newest revision, too.
+    /// Reads all pages. Also returns the store's newest revision.
     pub(super) async fn read(&self, call: &Call) -> Result<(Revision, pb::RangeResponse), Failure> {
         let mut attempt = 0;
         loop {
@@ -129,7 +129,7 @@ impl Plan {
         let mut bytes: u64 = page.kvs.iter().map(KeyValue::cost).sum();
         let mut found = Found { kvs: page.kvs, count: page.count };
         let mut next = page.more;
-        // A later page sees the state that the first one saw.
+        // Later pages are read at the revision of the first.
         let from = |key: Bytes| {
             let query = RangeQuery { at: Some(at), count_total: false, ..self.query.clone() };
             match query.direction {
@@ -168,13 +168,13 @@ impl Plan {
         Ok((newest, found))
     }
 
-    /// One key as it is now, which is found sooner than ranges are.
+    /// Whether a point read, which is faster than a range, can serve this.
     fn is_one_key(&self) -> bool {
         self.query.end == KeyEnd::Single && self.query.at.is_none() && !self.query.count_only
     }
 
-    /// What to ask where one answer is likely to be all: one key, or a range without bounds of its
-    /// length, which are counted apart.
+    /// The request, if one response is likely to be enough: for a single key, or a range without a
+    /// limit. Limited ranges need a separate count.
     pub(super) fn in_one(&self) -> Option<RequestBody> {
         let consistency = self.consistency;
         if self.is_one_key() {
@@ -196,7 +196,7 @@ impl Plan {
         }
     }
 
-    /// What one page holds; `None` when it is not all of it.
+    /// The result, if this page holds all of it.
     pub(super) fn whole(&self, page: RangePage) -> Option<Found> {
         let is_limited = self.query.limit.is_some_and(|limit| page.kvs.len() as u64 >= limit);
         if page.uncounted.is_some() || (page.more.is_some() && !is_limited) {
@@ -205,7 +205,7 @@ impl Plan {
         Some(Found { kvs: page.kvs, count: page.count })
     }
 
-    /// Filters, sorts and cuts, as etcd does: the count knows nothing of it.
+    /// Filters, sorts and truncates. As in etcd, this does not affect the count.
     pub(super) fn finish(&self, found: Found) -> pb::RangeResponse {
         let Found { mut kvs, count } = found;
         let mut more = self.query.limit.is_some_and(|limit| count > limit && !kvs.is_empty());

@@ -1,13 +1,12 @@
 //! Batched linearizable reads: reads that arrive together are passed to the local replica together
 //! and answered by the connection's task, without a task or timer for each.
 //!
-//! It is for what nearly all reads are: one whole message on the usual store, one key or a range
-//! without a limit that one page holds. Whatever else is asked, or goes wrong here, takes the
-//! general way with the request as it came, which also asks the leader where this node's replica
-//! can't answer. A read changes nothing, so it does no harm that it is asked twice.
+//! This covers the common case: one complete message for the default store, reading one key or an
+//! unlimited range that fits in a page. Other reads and failed ones fall back to the general path,
+//! which can also use the leader. Repeating a read is harmless.
 //!
-//! Invariant: every read that was begun is answered once, by its answer, or by the general way: the
-//! lane answers each by its deadline, and a queue that closes sends all of them there.
+//! Invariant: every started read gets exactly one response, here or on the general path. The lane
+//! responds by the deadline, and if the response queue closes, all pending reads fall back.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -32,25 +31,25 @@ use crate::gateway::access::Remote;
 use crate::gateway::in_flight::InFlightGuard;
 use crate::gateway::{GRPC_TIMEOUT, timeout_in};
 
-/// Reads in progress on a node by this way; more take the general one, where they wait for space.
+/// Limit on batched reads per node. Further ones take the general path, which queues them.
 const READS_MAX: usize = 4096;
 
 /// The reads of one connection.
 pub(in crate::gateway) struct Reads {
     etcd: Etcd,
     remote: Arc<Remote>,
-    /// The usual store, once it is known.
+    /// The default store, once it is open.
     space: Option<Arc<EtcdStore>>,
     desk: Option<Desk>,
-    /// What was begun and not handed over yet.
+    /// Reads not yet submitted.
     batch: Vec<ShardRequest>,
     waiting: Slots<Waiting>,
-    /// All connections' reads.
+    /// Pending reads of all connections.
     count: Arc<AtomicUsize>,
     flying: Option<InFlightGuard>,
 }
 
-/// Where a connection's answers come.
+/// The response queue of a connection.
 struct Desk {
     origin: CallerId,
     answers: mpsc::Receiver<Batch>,
@@ -64,13 +63,13 @@ impl Desk {
     }
 }
 
-/// A read whose answer is to come.
+/// A pending read.
 struct Waiting {
     asked: IncomingCall,
     plan: Plan,
 }
 
-/// Things by their numbers.
+/// A slab with reusable indexes.
 struct Slots<T> {
     all: Vec<Option<T>>,
     free: Vec<usize>,
@@ -83,7 +82,7 @@ impl<T> Default for Slots<T> {
 }
 
 impl<T> Slots<T> {
-    /// The number that what is added next gets.
+    /// The index that the next `add` uses.
     fn next(&self) -> u64 {
         self.free.last().copied().unwrap_or(self.all.len()) as u64
     }
@@ -121,7 +120,7 @@ impl Reads {
         }
     }
 
-    /// Begins a read, or gives the request back.
+    /// Starts a batched read, or returns the call if it is not eligible.
     pub(in crate::gateway) fn begin(
         &mut self,
         mut asked: IncomingCall,
@@ -160,13 +159,13 @@ impl Reads {
         None
     }
 
-    /// What is to be asked, where this way is for it.
+    /// Plans the read, if it is eligible for batching.
     fn plan(
         &mut self,
         head: &http::request::Parts,
         message: Bytes,
     ) -> Option<(Arc<EtcdStore>, Plan, RequestBody)> {
-        // A walk over the few that there are; to look each up takes longer.
+        // Scanning the few headers is faster than two lookups.
         let mut names = head.headers.keys().map(http::HeaderName::as_str);
         if names.any(|name| matches!(name, KEYSPACE_METADATA | LEADER_METADATA)) {
             return None;
@@ -186,7 +185,7 @@ impl Reads {
         Some((space, plan, body))
     }
 
-    /// Hands over what was begun, and answers what came; ready when something was answered.
+    /// Submits new reads and sends finished ones. Returns `Ready` if any finished.
     pub(in crate::gateway) fn poll(
         &mut self,
         service: &FastPath,
@@ -206,7 +205,7 @@ impl Reads {
                     }
                     batch.answers.into_iter().for_each(|answer| self.finish(answer, service));
                 }
-                // The node hung up.
+                // The node closed the queue.
                 Poll::Ready(None) => {
                     self.detach();
                     let all = 0..self.waiting.all.len() as u64;
@@ -236,7 +235,7 @@ impl Reads {
         Some(waiting)
     }
 
-    /// Leaves a read to the general way.
+    /// Falls back to the general path.
     fn give_up(&mut self, number: u64, service: &FastPath) {
         if let Some(waiting) = self.take(number) {
             stream::spawn(service, waiting.asked);
@@ -248,7 +247,7 @@ impl Reads {
         let Some(space) = &self.space else { return };
         match response(space, &plan, answer.body) {
             Some(response) => {
-                // It is of no interest to anybody that the caller is gone.
+                // Fails only if the client has cancelled the call.
                 let _ = Whole::new(&response).send(grpc_head(), asked.respond);
             }
             None => stream::spawn(service, asked),
@@ -269,7 +268,7 @@ impl Drop for Reads {
     }
 }
 
-/// The answer, where it is a whole one.
+/// Builds the response, if the read succeeded and is complete.
 fn response(
     space: &EtcdStore,
     plan: &Plan,

@@ -47,7 +47,7 @@ refusals! {
     corrupt = DataLoss, "corrupt cluster";
 }
 
-/// The refusal that etcd would give; ours travels along in its metadata.
+/// Translates a failure to etcd's error. The original is attached as metadata.
 pub(in crate::gateway) fn refused(failure: &Failure) -> Status {
     let known = match failure.code {
         _ if let Some(known) = about_users(&failure.message) => known,
@@ -68,7 +68,7 @@ pub(in crate::gateway) fn refused(failure: &Failure) -> Status {
         Code::ShuttingDown => stopped(),
         Code::Damaged => corrupt(),
         Code::DeadlineExceeded | Code::Conflict => timed_out(),
-        // It may have happened, or did: etcd's clients know one text for that.
+        // The write may have been applied; etcd has one error for that.
         Code::Indeterminate | Code::SessionExpired | Code::ReplyForgotten => leader_failed(),
         Code::InvalidArgument
         | Code::NotFound
@@ -84,8 +84,8 @@ pub(in crate::gateway) fn refused(failure: &Failure) -> Status {
     Status::with_metadata(known.code(), known.message(), metadata)
 }
 
-/// The refusal of a node that has not served the store since its start. etcd accepts no calls until
-/// it has a leader, and its clients end their watches for good on "no leader"; they retry a timeout.
+/// The error of a node that has not served the store since it started. etcd accepts no calls until
+/// it has a leader, and its clients permanently end watches on "no leader" but retry a timeout.
 pub(super) fn while_starting(failure: &Failure) -> Status {
     let status = refused(failure);
     if status.message() == no_leader().message() { timed_out() } else { status }
@@ -112,7 +112,7 @@ fn about_users(message: &str) -> Option<Status> {
     Some(Status::new(code, format!("etcdserver: {text}")))
 }
 
-/// An answer of another kind than was asked for.
+/// The error for a response of the wrong type.
 pub(super) fn unexpected(asked: &str) -> Status {
     Status::internal(format!("etcdserver: {asked} was answered with something else"))
 }

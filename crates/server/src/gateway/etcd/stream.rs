@@ -1,7 +1,6 @@
 //! Serves one call on an HTTP/2 stream through the general service path.
 //!
-//! The call ends when its answer is sent, or when its caller, or the connection, is gone: then what
-//! was in progress for it is dropped.
+//! If the client cancels the call or disconnects, the call's future is dropped.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -16,19 +15,19 @@ use tonic::codegen::http;
 
 use super::fast_path::{FastPath, OutgoingBody};
 
-/// A request, and the way to answer it.
+/// A request with its response handle.
 pub(in crate::gateway) struct IncomingCall {
     pub(in crate::gateway) head: http::request::Parts,
     pub(in crate::gateway) body: IncomingBody,
     pub(in crate::gateway) respond: SendResponse<Bytes>,
 }
 
-/// Answers a request in a task of its own.
+/// Serves a call in a new task.
 pub(in crate::gateway) fn spawn(service: &FastPath, asked: IncomingCall) {
     spawn_with_permit(service, asked, None);
 }
 
-/// The same, holding a permit until the call ends.
+/// Like `spawn`, holding a permit until the call ends.
 pub(in crate::gateway) fn spawn_with_permit(
     service: &FastPath,
     asked: IncomingCall,
@@ -37,7 +36,7 @@ pub(in crate::gateway) fn spawn_with_permit(
     let IncomingCall { head, body, respond } = asked;
     let call = service.answer(http::Request::from_parts(head, body));
     tokio::spawn(async move {
-        // What goes wrong here is that nobody listens any more.
+        // Fails only if the client has cancelled or disconnected.
         let _ = answer(call, respond).await;
         drop(permit);
     });
@@ -70,7 +69,7 @@ fn gone(reset: Result<Reason, h2::Error>) -> h2::Error {
     reset.map_or_else(|error| error, h2::Error::from)
 }
 
-/// Sends a body as fast as it is read.
+/// Streams a body under flow control.
 async fn pass_on(
     mut body: tonic::body::Body,
     mut stream: SendStream<Bytes>,
@@ -106,8 +105,7 @@ async fn pass_on(
     }
 }
 
-/// Waits until the other side takes something. No more than a byte is claimed: the rest of what is
-/// sent waits in line with other streams' data.
+/// Waits for send capacity. Reserves only one byte, so that streams share the connection's window.
 async fn room(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
     stream.reserve_capacity(1);
     poll_fn(|cx| {
@@ -126,7 +124,7 @@ async fn room(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
     .await
 }
 
-/// The body of a request: what was read of it already, and the rest.
+/// A request body, with the chunk that was already read.
 pub(in crate::gateway) struct IncomingBody {
     pub(in crate::gateway) first: Option<Bytes>,
     pub(in crate::gateway) rest: RecvStream,
@@ -154,7 +152,7 @@ impl HttpBody for IncomingBody {
                 let _ = self.rest.flow_control().release_capacity(data.len());
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
-            // Who ends a stream so wants no more of it; that is no failure.
+            // These resets end the stream normally.
             Some(Err(error)) => match error.reason() {
                 Some(Reason::NO_ERROR | Reason::CANCEL) => Poll::Ready(None),
                 _ => Poll::Ready(Some(Err(error))),
@@ -296,7 +294,7 @@ pub(super) mod tests {
         let (response, asked) = asked(&[]).await;
         let said = frames([Ok(Frame::data(Bytes::from_static(b"a"))), Err(Status::internal("b"))]);
         answer(ready(http::Response::new(said)), asked.respond).await.unwrap();
-        // What was not sent yet when it failed need not arrive.
+        // The reset may discard unsent frames.
         let Ok(response) = tokio::time::timeout(LONG, response).await.unwrap() else { return };
         let mut body = response.into_body();
         while let Some(data) = tokio::time::timeout(LONG, body.data()).await.unwrap() {

@@ -1,11 +1,11 @@
-//! Keys, ranges and single operations, between etcd's wire and the machine.
+//! Converts keys, ranges and operations between etcd's messages and the state machine's types.
 
 use atoll_base::{LeaseId, Revision};
 use atoll_state_machine::{DeleteOp, KeyEnd, KeyValue, PutOp};
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
 
-/// Where a range ends: nothing is a single key, one zero byte is no end.
+/// Decodes `range_end`: empty means a single key, a zero byte means unbounded.
 pub(in crate::gateway) fn range_end(start: &Bytes, end: Bytes) -> KeyEnd {
     match &end[..] {
         [] => KeyEnd::Single,
@@ -19,7 +19,7 @@ pub(super) fn lease(id: i64) -> Option<LeaseId> {
     (id != 0).then_some(LeaseId(id as u64))
 }
 
-/// A revision to read at; zero and less stand for now.
+/// Decodes a read revision; zero or less means the latest.
 pub(super) fn revision(wire: i64) -> Option<Revision> {
     u64::try_from(wire).ok().filter(|r| *r != 0).map(Revision)
 }

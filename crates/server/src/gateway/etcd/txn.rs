@@ -1,4 +1,4 @@
-//! Transactions, there and back.
+//! Translates etcd's transactions and their results.
 
 use atoll_base::Revision;
 use atoll_state_machine::{Compare, CompareTarget, Relation, TxnOp, TxnResult, TxnStep};
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::range::Plan;
 use super::translate;
 
-/// What is needed to read the answer: the ranges of both sides.
+/// The shape of both branches, needed to encode the response.
 pub(super) struct Outline {
     then: Vec<Step>,
     otherwise: Vec<Step>,
@@ -24,7 +24,7 @@ enum Step {
     Txn(Outline),
 }
 
-/// A checked transaction as the machine takes it.
+/// Converts a validated transaction for the state machine.
 pub(super) fn decode(wire: pb::TxnRequest) -> (TxnOp, Outline) {
     let (then, then_outline) = decode_steps(wire.success);
     let (otherwise, otherwise_outline) = decode_steps(wire.failure);
@@ -50,7 +50,7 @@ fn decode_steps(ops: Vec<pb::RequestOp>) -> (Vec<TxnStep>, Vec<Step>) {
             }
         })
     };
-    // An iterator that leaves some out does not say how many there are, and most have one.
+    // Preallocated: `filter_map` gives no size hint, and most branches have one step.
     let (mut steps, mut outline) = (Vec::with_capacity(ops.len()), Vec::with_capacity(ops.len()));
     for (step, outlined) in ops.into_iter().filter_map(step) {
         steps.push(step);
@@ -78,7 +78,7 @@ fn decode_compare(wire: pb::Compare) -> Compare {
     let end = translate::range_end(&wire.key, wire.range_end.clone());
     let target = wire.target();
     if number < 0 && !matches!(target, Target::Value | Target::Lease) {
-        // What is kept is never negative, so it is more than this, and never equal.
+        // Stored numbers are never negative, so they always compare as greater.
         let relation = match relation {
             Relation::Greater | Relation::NotEqual => Relation::NotEqual,
             Relation::Less | Relation::Equal => Relation::Equal,
@@ -99,8 +99,8 @@ fn decode_compare(wire: pb::Compare) -> Compare {
     Compare { key: wire.key, end, target, relation }
 }
 
-/// The answer. The headers of operations carry the revision that each of them saw: that of the
-/// transaction once something before it, or it itself, has changed something.
+/// Encodes the response. An operation's header has the transaction's revision from the first write
+/// on, and the previous revision before that.
 pub(super) fn encode(
     outline: &Outline,
     succeeded: bool,
@@ -177,7 +177,7 @@ fn encode_side(
     Ok(pb::TxnResponse { header: None, succeeded, responses })
 }
 
-/// The transaction is done, only what it read can't be told.
+/// The transaction was applied, but a range result is too large to return.
 fn too_much() -> Status {
     let text = "etcdserver: txn is done, but a range in it holds more than one page, give a limit";
     Status::new(Code::ResourceExhausted, text)

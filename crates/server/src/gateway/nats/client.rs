@@ -1,4 +1,4 @@
-//! A client of NATS that subscribes: how messages are written for it.
+//! Encodes and buffers messages for a NATS subscriber.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -11,7 +11,7 @@ use crate::driver::Subscriber;
 /// The buffer of a client's connection.
 pub(super) struct NatsClient {
     pub(super) outbox: Outbox,
-    /// It understands headers.
+    /// The client supports headers.
     pub(super) has_headers: AtomicBool,
     /// Notified when the client reads too slowly.
     pub(super) is_too_slow: Notify,
@@ -24,7 +24,7 @@ impl Subscriber for NatsClient {
         let appended =
             self.outbox.append(size, |buffer| write_message(buffer, name, message, has_headers));
         if appended == Appended::Full {
-            // nats-server, too, leaves those who can't keep up.
+            // nats-server also disconnects slow consumers.
             self.is_too_slow.notify_one();
         }
         appended
@@ -35,7 +35,7 @@ impl Subscriber for NatsClient {
     }
 
     fn lost(&self, _name: &str, _count: Option<u64>) {
-        // The protocol has no word for it.
+        // The protocol cannot report lost messages.
     }
 }
 

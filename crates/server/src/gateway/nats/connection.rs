@@ -23,15 +23,14 @@ use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{NodeContext, SubjectConnection, Subjects, Subscriber, Subscription};
 use crate::gateway::access::Login;
 
-/// A client is pinged so often.
 const PING_INTERVAL: Duration = Duration::from_secs(120);
 /// Unanswered PINGs that end a connection.
 const PINGS_MAX: u32 = 2;
-/// How long the last bytes may take to be written.
+/// Timeout for the final flush.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
-/// Space for a read: it grows while reads fill it.
+/// Bounds of the read buffer, which grows while reads fill it.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
@@ -53,7 +52,7 @@ pub(super) enum Ended {
 }
 
 impl Ended {
-    /// Whether the client gets the reason: it knows these texts.
+    /// Whether the reason is sent as `-ERR`. Clients match these texts.
     fn is_reported(&self) -> bool {
         !matches!(self, Self::TooSlow | Self::Broken(_))
     }
@@ -96,7 +95,7 @@ struct Reader {
     subscriber: Arc<dyn Subscriber>,
     options: Options,
     subscriptions: HashMap<Box<str>, Arc<Subscription>>,
-    /// Subscriptions that were left when those that ended were last removed.
+    /// The number of subscriptions after the last `remove_ended`.
     remaining: usize,
     /// Subscriptions were added that peers may not know yet.
     has_new: bool,
@@ -158,7 +157,7 @@ impl Connection {
     }
 }
 
-/// Ready when the client gives no sign any more.
+/// Pings the client, and returns when it stops responding.
 async fn ping(client: &NatsClient, pings: &AtomicU32) {
     let mut interval = interval_at(tokio::time::Instant::now() + PING_INTERVAL, PING_INTERVAL);
     loop {
@@ -199,7 +198,7 @@ impl Reader {
             self.connection.end_batch().await;
             if read >= read_bytes {
                 read_bytes = (read_bytes * 2).min(READ_BYTES_MAX);
-                // There is probably more, and others want to continue as well.
+                // More input is likely; let other tasks run first.
                 yield_now().await;
             }
         }
@@ -323,7 +322,7 @@ impl Reader {
         }
     }
 
-    /// Answers a PING: when this client's subscriptions count everywhere (SUBJECT-5).
+    /// Sends PONG once all peers know this client's subscriptions (SUBJECT-5).
     async fn pong(&mut self) {
         if std::mem::take(&mut self.has_new) {
             self.connection.end_batch().await;

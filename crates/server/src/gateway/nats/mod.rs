@@ -1,4 +1,4 @@
-//! The port for clients of NATS: publish-subscribe in their protocol.
+//! Publish-subscribe over the NATS protocol.
 //!
 //! It has a port of its own, since here the server sends first. Each connection is one task: it
 //! reads operations ([`parser`]), executes them ([`connection`]) and writes the client's buffer,
@@ -26,7 +26,7 @@ pub(super) use self::handshake::Handshake;
 /// How long a client may take for TLS, and then for its login.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves clients of NATS until the node stops.
+/// Serves NATS clients until the node stops.
 pub(super) async fn serve(
     handshake: Handshake,
     listener: TcpListener,
@@ -47,7 +47,7 @@ pub(super) async fn serve(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, or the connection is closed already: others may still come.
+                // Out of file descriptors, or the client disconnected: both are transient.
                 tracing::warn!(%error, "a NATS connection could not be accepted");
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
@@ -77,7 +77,7 @@ pub(super) async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Sends the reason, if the network takes it at once, as it does on a new connection.
+/// Sends the reason on a best-effort basis, without blocking.
 fn refuse(stream: &TcpStream) {
     let _ = stream.try_write(b"-ERR 'maximum connections exceeded'\r\n");
 }

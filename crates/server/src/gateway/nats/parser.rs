@@ -1,11 +1,11 @@
-//! The lines that clients of NATS send.
+//! Parses the control lines of NATS clients.
 
 use std::str::from_utf8;
 
 /// The longest line, bytes.
 pub(super) const LINE_BYTES_MAX: usize = 4096;
 
-/// What one line asks for.
+/// A parsed control line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation<'a> {
     /// `CONNECT {json}`
@@ -34,8 +34,7 @@ pub(super) enum ProtocolError {
     PayloadTooLarge,
 }
 
-/// A line at the beginning of `bytes`, without its end, and its length with it; `None` if it has
-/// not come whole.
+/// Returns the first line without its terminator, and the bytes consumed; `None` if incomplete.
 pub(super) fn line(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, ProtocolError> {
     let window = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
     match window.iter().position(|byte| *byte == b'\n') {

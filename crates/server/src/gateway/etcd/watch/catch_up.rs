@@ -1,5 +1,4 @@
-//! One watch by itself: it reads the past, passes it on into the stream's queue, and comes over to
-//! the feed as soon as it is not behind any more.
+//! A watch that reads history into its stream's outbox, and joins the feed once it has caught up.
 
 use std::sync::Arc;
 
@@ -16,7 +15,7 @@ use super::super::{Call, translate};
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
 use super::outbox::Gone;
 
-/// The watch of the client library that gives what is wished for, from a revision on or from now.
+/// Builds the underlying watch, from a revision or from now.
 pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>) -> WatchBuilder {
     let start = params.start.clone();
     let keys = match params.end.clone() {
@@ -40,7 +39,7 @@ pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>)
     watch
 }
 
-/// A watch ends: because its history is gone, or for good.
+/// The response that cancels a watch after a compaction or a permanent error.
 pub(super) async fn ended(call: &Call, watch_id: i64, failure: &Failure) -> pb::WatchResponse {
     let compact_revision = match failure.code {
         Code::Compacted => call.compacted().await.0 as i64,
@@ -56,25 +55,25 @@ pub(super) async fn ended(call: &Call, watch_id: i64, failure: &Failure) -> pb::
     }
 }
 
-/// How it went on with a watch by itself.
+/// The state of a watch after a batch.
 enum CatchUpOutcome {
-    /// There is more to come.
+    /// Still catching up.
     On,
-    /// The feed has it now.
+    /// Joined the feed.
     Over,
 }
 
-/// Passes one watch on.
+/// A watch outside the feed.
 pub(super) struct CatchUpWatch {
     pub(super) call: Arc<Call>,
     pub(super) params: WatchParams,
-    /// Answers are cut to this size; the feed does not do that.
+    /// Responses are fragmented to this size, which the feed does not support.
     pub(super) fragment_bytes_max: Option<usize>,
     pub(super) told_at: Instant,
 }
 
 impl CatchUpWatch {
-    /// Continues from a revision, when there is space for what comes.
+    /// Resumes at revision `next`.
     pub(super) async fn resume(self, next: Revision) {
         match builder(&self.call, &self.params, Some(next)).start().await {
             Ok(watch) => self.run(watch).await,
@@ -128,7 +127,7 @@ impl CatchUpWatch {
             return Ok(CatchUpOutcome::On);
         }
         if is_newest {
-            // If it can't be started now, this watch continues alone.
+            // If the feed cannot start, this watch continues without it.
             let _ = Feed::ensure(&self.call).await;
         }
         let is_over = self.call.feed.join(&self.params, through.next());
@@ -136,7 +135,7 @@ impl CatchUpWatch {
     }
 }
 
-/// Cuts events into parts of at most so many bytes, one event at least, and encodes them.
+/// Encodes events into fragments of at most `bytes_max`, each with at least one event.
 fn fragments(events: &[mvccpb::Event], bytes_max: Option<usize>) -> Vec<Vec<Bytes>> {
     let bytes_max = bytes_max.unwrap_or(usize::MAX);
     let mut parts = vec![Vec::new()];
@@ -156,7 +155,7 @@ fn fragments(events: &[mvccpb::Event], bytes_max: Option<usize>) -> Vec<Vec<Byte
     parts
 }
 
-/// Which keys a request means, or why there are none.
+/// The request's key range, or the reason why it is invalid.
 pub(super) fn keys(request: &pb::WatchCreateRequest) -> Result<(Bytes, KeyEnd), String> {
     let start = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),

@@ -1,9 +1,9 @@
 //! One watch of a whole store, shared by all watches of etcd's clients on this node.
 //!
-//! A change comes from the store once, is encoded once, and its bytes go to everybody whom it
-//! concerns. Who wants the past reads it by a watch of its own and comes over as soon as it is not
-//! behind any more; who can't take what the feed has is taken out, with the revision to continue
-//! from, and catches up by itself. So a slow reader costs others nothing (trap T43).
+//! Each event is received and encoded once, and its bytes are shared by all matching watches. A
+//! watch that starts in the past catches up separately and then joins. A watch whose outbox is full
+//! is evicted with its next revision and catches up again, so a slow reader does not delay the
+//! others (known failure T43).
 //!
 //! ```text
 //!   store ──one watch──> take: index by key ──pieces──> outbox of each stream
@@ -12,10 +12,10 @@
 //! ```
 //!
 //! Invariants:
-//! - FEED-1 A subscriber has got, or will never want, every change up to the feed's revision.
+//! - FEED-1 A subscriber has received every matching event up to the feed's revision.
 //! - FEED-2 All changes of a revision are put into an outbox at once.
-//! - FEED-3 The feed begins, and after a failure begins again, at a revision that its source names:
-//!   subscribers are never carried over a gap, they are taken out before.
+//! - FEED-3 The feed starts, and restarts after a failure, at the revision that its source reports.
+//!   Subscribers are evicted before a restart, so they never skip events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,31 +36,31 @@ use super::super::etcd_store::EtcdStore;
 use super::super::{Call, translate};
 use super::outbox::{Outbox, Piece, Refused};
 
-/// Bytes of recent changes that are kept for those who come over.
+/// Bytes of recent events kept for joining watches.
 const RING_BYTES_MAX: usize = 1 << 20;
-/// What a change costs besides its bytes.
+/// Memory overhead per event.
 const EVENT_COST: usize = size_of::<EncodedEvent>();
-/// How long an idle watch that wants to hear how far it is waits for it, at most.
+/// Interval of progress notifications for idle watches that request them.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// How often it is looked who has waited for so long.
+/// How often due progress notifications are checked.
 const PROGRESS_LOOK: Duration = Duration::from_secs(1);
-/// How long a feed that nobody uses is kept.
+/// How long an unused feed keeps running.
 const LINGER: Duration = Duration::from_secs(10);
-/// Stands for no place in the feed.
+/// The id of a watch that is not in the feed.
 const NOWHERE: u64 = 0;
 
-/// A change, encoded when the first one wants it.
+/// An event and its encodings. The one with the previous value is built on first use.
 struct EncodedEvent {
     revision: Revision,
     key: Bytes,
     is_put: bool,
-    /// With what was before.
+    /// Includes the previous value.
     event: mvccpb::Event,
     plain: Bytes,
     full: OnceLock<Bytes>,
 }
 
-/// An event as etcd has it, with what was before if that is known.
+/// Converts an event to etcd's type, with the previous value if known.
 pub(super) fn event(event: Event) -> mvccpb::Event {
     let Event { revision, key, kind, previous } = event;
     let prev_kv = previous.map(|record| translate::key_value(record.with_key(key.clone())));
@@ -101,21 +101,21 @@ impl EncodedEvent {
     }
 }
 
-/// Where a watch is: in the feed, or by itself so far.
+/// A watch's id in the feed, or its progress while it catches up.
 #[derive(Default)]
 pub(super) struct WatchProgress {
     place: AtomicU64,
-    /// Everything up to here is in the stream's queue, while it is by itself.
+    /// While catching up: all events up to this revision are in the outbox.
     through: AtomicU64,
 }
 
 impl WatchProgress {
-    /// By itself, told up to `through`.
+    /// Records the progress of a watch that is catching up.
     pub(super) fn told(&self, through: Revision) {
         self.through.store(through.0, Ordering::Release);
     }
 
-    /// Nobody need wait for it any more.
+    /// Marks the watch as ended, so that progress requests do not wait for it.
     pub(super) fn over(&self) {
         self.through.store(u64::MAX, Ordering::Release);
     }
@@ -125,7 +125,7 @@ impl WatchProgress {
     }
 }
 
-/// What a watch wants of the feed.
+/// A watch's range, options and destination.
 #[derive(Clone)]
 pub(super) struct WatchParams {
     pub(super) watch: i64,
@@ -136,7 +136,7 @@ pub(super) struct WatchParams {
     pub(super) standing: Arc<WatchProgress>,
 }
 
-/// What it wants to hear.
+/// The options of a watch.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Filter {
     pub(super) no_put: bool,
@@ -147,7 +147,7 @@ pub(super) struct Filter {
 
 struct Subscriber {
     params: WatchParams,
-    /// Changes before are not for it.
+    /// The first revision to deliver.
     from: Revision,
     told_at: Instant,
 }
@@ -166,7 +166,7 @@ impl Subscriber {
 
 struct State {
     is_running: bool,
-    /// Everything up to here was taken in.
+    /// All events up to this revision are processed.
     through: Revision,
     index: WatchIndex,
     subscribers: BTreeMap<WatchId, Subscriber>,
@@ -175,7 +175,7 @@ struct State {
     ring: VecDeque<EncodedEvent>,
     ring_first: Revision,
     ring_bytes: usize,
-    /// When the last one left; the feed stays for a while, because others may come.
+    /// When the last subscriber left. The feed keeps running for `LINGER`.
     unused_since: Option<Instant>,
 }
 
@@ -208,12 +208,12 @@ impl Feed {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells of each revision that the feed gets to.
+    /// Subscribes to the feed's revision.
     pub(super) fn advanced(&self) -> signal::Receiver<Revision> {
         self.advanced.subscribe()
     }
 
-    /// A watch that is by itself got further.
+    /// Wakes progress requests after a watch outside the feed advanced.
     pub(super) fn nudge(&self) {
         self.advanced.send_modify(|_| {});
     }
@@ -242,8 +242,8 @@ impl Feed {
         Ok(())
     }
 
-    /// Gives a new watch a place: `from` a revision that nothing has reached, or from now on. The
-    /// stream hears `created` before everything else. False when it must begin by itself.
+    /// Adds a new watch that starts now or at a future revision, sending `created` before any
+    /// event. Returns false if the watch has to catch up first.
     pub(super) fn subscribe(
         &self,
         params: &WatchParams,
@@ -260,7 +260,7 @@ impl Feed {
         true
     }
 
-    /// Takes over a watch that was told everything before `next`, if the feed knows what follows.
+    /// Adds a watch that has all events before `next`, if the ring still has the later ones.
     pub(super) fn join(&self, params: &WatchParams, next: Revision) -> bool {
         let mut state = self.lock();
         if !state.is_running || (next <= state.through && next < state.ring_first) {
@@ -279,7 +279,7 @@ impl Feed {
         true
     }
 
-    /// Takes a watch out.
+    /// Removes a watch.
     pub(super) fn leave(&self, standing: &WatchProgress) {
         let mut state = self.lock();
         let place = standing.place.load(Ordering::Acquire);
@@ -292,7 +292,7 @@ impl Feed {
         standing.is_shared()
     }
 
-    /// Whether a watch was told everything up to `wanted`.
+    /// Whether all of a watch's events up to `wanted` are in its outbox.
     pub(super) fn has_told(&self, standing: &WatchProgress, wanted: Revision) -> bool {
         let state = self.lock();
         match standing.is_shared() {
@@ -301,7 +301,7 @@ impl Feed {
         }
     }
 
-    /// Takes in changes and puts them into the outboxes. False when nobody wants them any more.
+    /// Distributes events to the outboxes. Returns false when the feed is no longer needed.
     fn take(&self, changes: WatchResponse) -> bool {
         let WatchResponse { events, through, .. } = changes;
         let told: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
@@ -314,7 +314,7 @@ impl Feed {
                 reached.push((Arc::as_ptr(outbox) as usize, id, n));
             });
         }
-        // Those of one stream are neighbours, and each watch's changes, in order.
+        // Groups by stream, then by watch, keeping each watch's events in order.
         reached.sort_unstable();
         let now = Instant::now();
         for group in reached.chunk_by(|a, b| a.0 == b.0) {
@@ -329,7 +329,7 @@ impl Feed {
         is_needed
     }
 
-    /// The source is gone: everybody continues alone.
+    /// Evicts all subscribers after the source failed.
     fn fall(&self) {
         let mut state = self.lock();
         state.is_running = false;
@@ -342,7 +342,7 @@ impl Feed {
         self.advanced.send_modify(|_| {});
     }
 
-    /// Tells those that have heard nothing for long how far they are.
+    /// Sends progress notifications to idle watches.
     fn tell_progress(&self, space: &EtcdStore) {
         let mut state = self.lock();
         let through = state.through;
@@ -360,7 +360,7 @@ impl Feed {
     }
 }
 
-/// Feeds until the source fails or nobody listens.
+/// Runs until the source fails or the feed is unused.
 async fn run(feed: Arc<Feed>, space: Arc<EtcdStore>, mut watch: Watch) {
     let mut look = interval(PROGRESS_LOOK);
     loop {
@@ -451,7 +451,7 @@ impl State {
         while self.ring_bytes > RING_BYTES_MAX {
             let Some(oldest) = self.ring.pop_front() else { return };
             self.ring_bytes -= oldest.cost();
-            // The rest of its revision must not be taken for all of it.
+            // That revision is now incomplete in the ring.
             self.ring_first = oldest.revision.next();
         }
     }

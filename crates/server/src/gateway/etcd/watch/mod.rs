@@ -1,11 +1,9 @@
 //! `etcdserverpb.Watch`: any number of watches on one stream.
 //!
-//! A watch gets what happens from the [`feed`], which all watches of the node share; what happened
-//! before, or while its reader was too slow, it reads by itself ([`catch_up`]). Either way it goes
-//! through the stream's [`outbox`]. What a client asks for is done in the order in which it asks: a
-//! watch stands, and that is said, before the next request is looked at, and nothing of a watch
-//! follows the word that it was cancelled. How far a watch is, is known only behind its changes in
-//! the same queue, so that progress is never told ahead of them (trap T41).
+//! A watch gets live events from the node's shared [`feed`], and history, also after falling
+//! behind, from [`catch_up`]. Both go through the stream's [`outbox`]. Requests are processed in
+//! order: `created` is queued before the next request is read, and no event follows `canceled`.
+//! Progress notifications use the same queue, so they never overtake events (known failure T41).
 
 mod catch_up;
 mod feed;
@@ -41,9 +39,9 @@ use crate::gateway::access::grpc::login_of;
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
-/// How often a stream looks whether there is a leader, if it wants one.
+/// Interval of the leader check, for streams that require a leader.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Looks without a leader that end a stream that wants one: three seconds, as in etcd.
+/// Failed leader checks that end such a stream: three seconds, as in etcd.
 const LEADERLESS_LOOKS_MAX: u32 = 7;
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
@@ -85,20 +83,20 @@ struct Watches {
     keyspace: String,
     call: Arc<Call>,
     outbox: Arc<Outbox>,
-    /// A client that takes fragments gets no larger ones.
+    /// Fragment size for clients that accept fragments.
     bytes_max: usize,
     open: BTreeMap<i64, Open>,
     next_id: i64,
-    /// Questions how far all are: not answered before all are this far.
+    /// Pending progress requests. Each waits until all watches reach its revision.
     asked: VecDeque<Revision>,
-    /// Some watch may have got further.
+    /// Signals that a watch may have advanced.
     advanced: signal::Receiver<Revision>,
 }
 
 struct Open {
     params: WatchParams,
     fragment_bytes_max: Option<usize>,
-    /// While it is by itself.
+    /// The catch-up task.
     task: Option<JoinHandle<()>>,
     call: Arc<Call>,
 }
@@ -113,10 +111,10 @@ impl Open {
         }
     }
 
-    /// It said its last word.
+    /// Whether the watch has sent its final response.
     fn is_over(&self) -> bool {
         let is_alone = self.task.as_ref().is_some_and(|task| !task.is_finished());
-        // One that fell behind is looked after soon; the note is there before its place is gone.
+        // The order matters: an evicted watch is recorded as behind before it leaves the feed.
         !is_alone
             && !self.call.feed.has_place(&self.params.standing)
             && !self.params.outbox.is_noted(self.params.watch)
@@ -191,7 +189,7 @@ impl Watches {
                 let Some(mut open) = self.open.remove(&watch_id) else { return Ok(()) };
                 if let Some(task) = open.task.take() {
                     task.abort();
-                    // Whatever it was about to say is said, or never will be.
+                    // Wait for the task, so that no event follows `canceled`.
                     let _ = task.await;
                 }
                 drop(open);
@@ -206,7 +204,7 @@ impl Watches {
                 self.tell_progress().await
             }
             RequestUnion::ProgressRequest(pb::WatchProgressRequest {}) => {
-                // A store that can't be asked now says nothing; the client asks again.
+                // If the store is unavailable, send nothing; the client retries.
                 if let Ok(now) = self.call.revision_now().await {
                     self.call.space.saw(now);
                     self.asked.push_back(now);
@@ -245,7 +243,7 @@ impl Watches {
         self.tell_progress().await
     }
 
-    /// Says how far all watches are, once they are as far as the question wanted.
+    /// Responds to the progress requests whose revision all watches have reached.
     async fn tell_progress(&mut self) -> Result<(), Gone> {
         while let Some(wanted) = self.asked.front().copied() {
             self.open.retain(|_, open| !open.is_over());
@@ -264,7 +262,7 @@ impl Watches {
         self.outbox.say(Ok(response)).await
     }
 
-    /// Watches that the feed took out continue by themselves.
+    /// Starts catch-up tasks for evicted watches.
     fn catch_up(&mut self, behind: Vec<(i64, Revision)>) {
         for (id, next) in behind {
             if let Some(open) = self.open.get_mut(&id) {
@@ -325,7 +323,7 @@ impl Watches {
         }
     }
 
-    /// The number of a new watch and its keys, or why there can be none.
+    /// Validates a new watch and returns its id and key range.
     fn number(&mut self, request: &pb::WatchCreateRequest) -> Result<(i64, Keys), String> {
         let keys = keys(request)?;
         self.check(&keys.0, &keys.1)?;
@@ -358,7 +356,7 @@ impl Watches {
         .await
     }
 
-    /// A watch that wants what is gone is created and cancelled, as with etcd.
+    /// As in etcd, a watch on a compacted revision is created and then cancelled.
     async fn not_started(&self, watch_id: i64, failure: &Failure) -> Result<(), Gone> {
         if failure.code != Code::Compacted {
             return self.refuse(watch_id, refused(failure).message().to_owned()).await;

@@ -1,9 +1,9 @@
 //! The ordered send queue of one watch stream.
 //!
-//! The feed, the stream's own task and the tasks of watches that catch up all put things in; the
-//! connection takes them out when it can send. Changes of one watch that wait are told in one
-//! answer, and those of one revision always are. The queue is bounded: whoever can wait waits for
-//! space, and the feed, which can't, takes the watch out and leaves a note that it fell behind.
+//! The feed, the stream's task and catch-up tasks push; the connection pops when it can send.
+//! Queued events of a watch are merged into one response, and a revision is never split. The queue
+//! is bounded: tasks wait for space, while the feed, which must not block, evicts the watch and
+//! records that it fell behind.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,26 +19,24 @@ use tonic::Status;
 
 use super::super::etcd_store::EtcdStore;
 
-/// Bytes that wait before there is no more space.
+/// Queue capacity.
 const WAITING_BYTES_MAX: usize = 2 << 20;
-/// What a thing that waits costs besides its bytes.
+/// Memory overhead per item.
 const ITEM_COST: usize = 64;
-/// An answer with this many bytes of changes takes no more revisions.
+/// No further revision is added to a response of this size.
 const ANSWER_BYTES: usize = 1 << 20;
 
-/// The receiver of a stream is gone.
+/// The client closed the stream.
 pub(super) struct Gone;
 
-/// What keeps the feed from putting changes in.
+/// Why the feed could not enqueue events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refused {
-    /// There is no space.
     Full,
-    /// Nobody takes anything out any more.
     Closed,
 }
 
-/// One change for one watch, as it goes over the wire.
+/// An encoded event for one watch.
 #[derive(Clone)]
 pub(super) struct Piece {
     pub(super) watch: i64,
@@ -67,19 +65,19 @@ impl Item {
 struct Queue {
     items: VecDeque<Item>,
     bytes: usize,
-    /// Put together, not yet taken.
+    /// Assembled responses that are not yet sent.
     answers: VecDeque<(Result<pb::WatchResponse, Status>, usize)>,
     waker: Option<Waker>,
     is_closed: bool,
     is_ended: bool,
-    /// Watches that the feed took out, and the first revision that each was not told.
+    /// Evicted watches, each with its first undelivered revision.
     behind: Vec<(i64, Revision)>,
 }
 
 /// The queue of one stream.
 pub(super) struct Outbox {
     queue: Mutex<Queue>,
-    /// There is space again, or nobody reads any more.
+    /// Notified when space is freed or the stream closes.
     room: Notify,
     closed: Notify,
     fell_behind: Notify,
@@ -111,7 +109,7 @@ impl Outbox {
         }
     }
 
-    /// Says something when there is space.
+    /// Enqueues a response, waiting for space.
     pub(super) async fn say(&self, said: Result<pb::WatchResponse, Status>) -> Result<(), Gone> {
         let mut said = Some(said);
         loop {
@@ -125,7 +123,7 @@ impl Outbox {
         }
     }
 
-    /// Takes what is to be said, if there is space for it.
+    /// Takes and enqueues the response if there is space.
     fn say_if_room(
         &self,
         said: &mut Option<Result<pb::WatchResponse, Status>>,
@@ -141,7 +139,7 @@ impl Outbox {
         Ok(true)
     }
 
-    /// Says something short at once, whether there is space or not.
+    /// Enqueues a small response, ignoring the capacity.
     pub(super) fn say_now(&self, said: pb::WatchResponse) {
         Self::put(self.lock(), std::iter::once(Item::OutgoingBody(Ok(said))));
     }
@@ -150,7 +148,7 @@ impl Outbox {
         self.lock().bytes < WAITING_BYTES_MAX
     }
 
-    /// Puts changes in, all or none; those of one revision must come together.
+    /// Enqueues all events or none. A revision's events must be passed together.
     pub(super) fn deliver(&self, pieces: &mut dyn Iterator<Item = Piece>) -> Result<(), Refused> {
         let queue = self.lock();
         if queue.is_closed {
@@ -163,18 +161,18 @@ impl Outbox {
         Ok(())
     }
 
-    /// Notes that a watch is no longer in the feed; `next` is the first revision it has not got.
+    /// Records that a watch was evicted; `next` is its first undelivered revision.
     pub(super) fn note_behind(&self, watch: i64, next: Revision) {
         self.lock().behind.push((watch, next));
         self.fell_behind.notify_one();
     }
 
-    /// Whether a watch fell behind and nobody has asked for that yet.
+    /// Whether a watch was evicted and `behind` has not returned it yet.
     pub(super) fn is_noted(&self, watch: i64) -> bool {
         self.lock().behind.iter().any(|(id, _)| *id == watch)
     }
 
-    /// Waits until watches fell behind.
+    /// Waits for evicted watches and returns them.
     pub(super) async fn behind(&self) -> Vec<(i64, Revision)> {
         loop {
             let behind = std::mem::take(&mut self.lock().behind);
@@ -185,14 +183,14 @@ impl Outbox {
         }
     }
 
-    /// Waits until nobody reads any more.
+    /// Waits until the client closes the stream.
     pub(super) async fn closed(&self) {
         while !self.lock().is_closed {
             self.closed.notified().await;
         }
     }
 
-    /// Nothing more will be said; the stream ends behind what waits.
+    /// Ends the stream after the queued items.
     pub(super) fn end(&self) {
         let mut queue = self.lock();
         queue.is_ended = true;
@@ -247,7 +245,7 @@ impl Drop for Answers {
 }
 
 impl Queue {
-    /// Makes answers of what waits: the changes of a watch that nothing parts become one.
+    /// Builds responses, merging each watch's events between two other responses.
     fn assemble(&mut self, space: &EtcdStore) {
         let mut pieces: Vec<Piece> = Vec::new();
         while let Some(item) = self.items.pop_front() {
