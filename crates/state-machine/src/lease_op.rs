@@ -10,39 +10,39 @@ pub(crate) const EXPIRE: u8 = 8;
 pub(crate) const REPLY_GRANTED: u8 = 16;
 pub(crate) const REPLY_ENDED: u8 = 17;
 
-/// A command about leases.
+/// A lease command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseOp {
-    /// Makes a lease.
+    /// Creates a lease.
     Grant {
-        /// The id wanted; `None` for one that the shard chooses.
+        /// The requested id; with `None` the shard chooses one.
         id: Option<LeaseId>,
-        /// Time to live, milliseconds; raised to the shard's least.
+        /// Time to live, milliseconds; raised to the shard's minimum.
         ttl_ms: u64,
-        /// How long its locks stay closed after it *expired*, milliseconds; 0 for not at all. For
-        /// locks over resources that can't check tokens.
+        /// How long its locks can't be granted after it *expires*, milliseconds; 0 for no delay.
+        /// For locks on resources that can't check fencing tokens.
         lock_delay_ms: u64,
     },
-    /// Ends a lease: its keys go in one revision, its locks are released.
+    /// Ends a lease: deletes its keys in one revision and releases its locks.
     Revoke {
-        /// Which.
+        /// The lease.
         id: LeaseId,
     },
-    /// Ends a lease that was not heard of for its TTL. Proposed by the leader alone.
+    /// Ends a lease that was not renewed within its TTL. Proposed only by the leader.
     Expire {
-        /// Which.
+        /// The lease.
         id: LeaseId,
-        /// Its birth, so that a younger lease of the same id is spared.
+        /// Its birth, so that a newer lease with the same id is not affected.
         birth: u64,
-        /// The term in which the leader saw it; in an entry of another one nothing happens.
+        /// The proposing leader's term; the command is refused in an entry of another term.
         term: Term,
     },
 }
 
-/// The answer to a command about leases.
+/// The reply to a lease command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LeaseReply {
-    /// The lease lives.
+    /// The lease was granted.
     Granted {
         /// Its id.
         id: LeaseId,
@@ -53,7 +53,7 @@ pub enum LeaseReply {
     Ended {
         /// The revision of the deletion of its keys; the current one if it had none.
         revision: Revision,
-        /// How many keys went.
+        /// The number of deleted keys.
         deleted: u64,
     },
 }
@@ -74,11 +74,11 @@ impl LeaseOp {
         }
     }
 
-    /// Appends what stands behind the number.
+    /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Grant { id, ttl_ms, lock_delay_ms } => {
-                // Leases are never 0.
+                // Lease ids are never 0.
                 w.varint(id.map_or(0, |id| id.0)).varint(*ttl_ms).varint(*lock_delay_ms);
             }
             Self::Revoke { id } => drop(w.varint(id.0)),
@@ -86,7 +86,7 @@ impl LeaseOp {
         }
     }
 
-    /// `None` for a number that is not a lease's.
+    /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         matches!(number, GRANT | REVOKE | EXPIRE).then(|| Self::decode_body(number, r))
     }
@@ -118,7 +118,7 @@ impl LeaseReply {
         };
     }
 
-    /// `None` for a tag that is not of a lease's reply.
+    /// Returns `None` for the tag of another kind of reply.
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         matches!(tag, REPLY_GRANTED | REPLY_ENDED).then(|| Self::decode_body(tag, r))
     }

@@ -1,4 +1,4 @@
-//! The bytes of lock commands, guards and replies: see `docs/formats/commands.md`.
+//! The encoding of lock commands, guards and replies: see `docs/formats/commands.md`.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{KeyspaceId, LeaseId, Term};
@@ -102,7 +102,7 @@ impl LockOp {
         }
     }
 
-    /// Appends what stands behind the number.
+    /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Acquire(AcquireOp { claim, mode, wait, value }) => {
@@ -127,7 +127,7 @@ impl LockOp {
         }
     }
 
-    /// `None` for a number that is not a lock's.
+    /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         (ACQUIRE..=RAISE_FENCE).contains(&number).then(|| Self::decode_body(number, r))
     }
@@ -199,7 +199,7 @@ impl LockReply {
         }
     }
 
-    /// `None` for a tag that is not of a lock's reply.
+    /// Returns `None` for the tag of another kind of reply.
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         (REPLY_ACQUIRED..=REPLY_DONE).contains(&tag).then(|| Self::decode_body(tag, r))
     }

@@ -15,87 +15,87 @@ impl fmt::Display for Token {
     }
 }
 
-/// Names a request to have a lock.
+/// Identifies a lock request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LockRequestId {
     /// The lock.
     pub lock: Bytes,
-    /// Whose it is.
+    /// The requesting session.
     pub session: LeaseId,
-    /// The session's number for it; a new one for every new request.
+    /// The request number, which the session must not reuse.
     pub request: u64,
 }
 
-/// How a lock is wanted.
+/// The lock mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mode {
-    /// Alone.
+    /// Excludes all other holders.
     Exclusive,
-    /// Together with others that want it so.
+    /// Compatible with other shared holders.
     Shared,
-    /// So many permits of a semaphore.
+    /// This number of a semaphore's permits.
     Permits(u64),
 }
 
-/// What to do when a lock can't be had at once.
+/// Whether and how long to wait for a busy lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// Say who has it.
+    /// Don't wait; return the current holders.
     No,
-    /// Queue for so many milliseconds.
+    /// Wait for this many milliseconds.
     For(u64),
-    /// Queue for as long as the session lives.
+    /// Wait until the session ends.
     Forever,
 }
 
-/// Asks for a lock, for permits, or for leadership.
+/// Requests a lock, permits or leadership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcquireOp {
-    /// Which request this is.
+    /// The id of the request.
     pub claim: LockRequestId,
-    /// How it is wanted.
+    /// The lock mode.
     pub mode: Mode,
-    /// What to do when it can't be had at once.
+    /// Whether and how long to wait for a busy lock.
     pub wait: Wait,
-    /// What a leader proclaims of itself; empty for plain locks.
+    /// An election candidate's value; empty for plain locks.
     pub value: Bytes,
 }
 
-/// A command about locks.
+/// A lock, semaphore or election command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockOp {
     /// Grants a lock or queues for it.
     Acquire(AcquireOp),
-    /// Lets go of what is held.
+    /// Releases a held lock.
     Release {
         /// The lock.
         lock: Bytes,
-        /// Whose claim.
+        /// The holder's session.
         session: LeaseId,
         /// Its token.
         token: Token,
     },
-    /// Leaves the queue.
+    /// Cancels a waiting request.
     Cancel(LockRequestId),
-    /// Takes a request that waited long enough out of the queue. Proposed by the leader alone.
+    /// Removes a request whose wait timed out. Proposed only by the leader.
     ExpireWait {
         /// The lock.
         lock: Bytes,
         /// The request's place.
         place: u64,
-        /// The term of the leader that counted.
+        /// The proposing leader's term; the command is refused in an entry of another term.
         term: Term,
     },
-    /// Opens a lock that was closed after its holder expired. Proposed by the leader alone.
+    /// Ends a lock delay. Proposed only by the leader.
     EndDelay {
         /// The lock.
         lock: Bytes,
         /// The delay's number.
         number: u64,
-        /// The term of the leader that counted.
+        /// The proposing leader's term; the command is refused in an entry of another term.
         term: Term,
     },
-    /// Makes a semaphore or changes its limit; 0 closes it, and it is gone once nobody holds it.
+    /// Creates a semaphore or changes its limit. With 0 it is deleted after the last release.
     SetSemaphore {
         /// The semaphore.
         lock: Bytes,
@@ -106,22 +106,22 @@ pub enum LockOp {
     Proclaim {
         /// The lock.
         lock: Bytes,
-        /// Who holds it.
+        /// The holder's session.
         session: LeaseId,
         /// Its token.
         token: Token,
         /// The new value.
         value: Bytes,
     },
-    /// Every later token is larger than this one.
+    /// Raises the shard's token counter.
     RaiseFence {
-        /// The floor.
+        /// Every later token is larger than this one.
         floor: Token,
     },
 }
 
 impl LockOp {
-    /// The lock that it is about, if it is about one.
+    /// Returns the name of the lock, if the command has one.
     #[must_use]
     pub fn lock(&self) -> Option<&Bytes> {
         match self {
@@ -147,7 +147,7 @@ pub struct Guard {
     pub token: Token,
 }
 
-/// One that holds a lock.
+/// A holder of a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LockHolder {
     /// Its session.
@@ -158,57 +158,57 @@ pub struct LockHolder {
     pub mode: Mode,
 }
 
-/// Why a lock was not had at once.
+/// The holders and waiters of a lock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Busy {
-    /// Some of those who hold it, those with the smallest tokens.
+    /// The holders with the smallest tokens, up to 16.
     pub holders: Vec<LockHolder>,
-    /// How many hold it.
+    /// The number of holders.
     pub held: u64,
-    /// How many wait for it.
+    /// The number of waiters.
     pub waiting: u64,
 }
 
-/// The answer to a command about locks.
+/// The reply to a lock command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LockReply {
     /// The lock is held.
     Acquired {
-        /// The claim's fencing token.
+        /// The fencing token.
         token: Token,
     },
-    /// The request waits; its grant is told as an effect.
+    /// The request is queued; an effect reports its grant.
     Queued {
-        /// Which request.
+        /// The id of the request.
         claim: LockRequestId,
     },
-    /// The lock is taken, and the request did not want to wait.
+    /// The lock is busy and the request does not wait.
     Busy(Busy),
-    /// It is done.
+    /// The command succeeded.
     Done,
 }
 
-/// Who leads, where a lock is an election.
+/// The leader of an election.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leadership {
     /// Its session.
     pub session: LeaseId,
     /// Its token; a later leader's is larger.
     pub token: Token,
-    /// What it proclaims.
+    /// Its proclaimed value.
     pub value: Bytes,
 }
 
-/// A lock as readers see it.
+/// The state of a lock.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LockInfo {
-    /// Who holds it, who waits.
+    /// The holders and the number of waiters.
     pub busy: Busy,
-    /// Who leads, if it is held exclusively.
+    /// The leader, if the lock is held exclusively.
     pub leadership: Option<Leadership>,
     /// The permits, if it is a semaphore.
     pub limit: Option<u64>,
-    /// It is closed for so many milliseconds after a holder expired.
+    /// The length of the lock delay in progress, milliseconds.
     pub delay_ms: Option<u64>,
 }
 
@@ -223,7 +223,7 @@ pub struct ListedLock {
     pub waiters: Vec<LeaseId>,
 }
 
-/// Where a request stands.
+/// The state of a lock request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LockRequestState {
     /// It holds the lock.

@@ -20,7 +20,7 @@ use crate::stream::StreamTable;
 use crate::stream_op::StreamOp;
 
 impl<'a> ApplyBatch<'a> {
-    /// Locks and streams, and what a command on them works with.
+    /// Borrows the lock table, the stream table and the context for commands on them.
     pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
         let kv = &mut self.kv;
         let step = Step {
@@ -46,7 +46,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(Reply::Stream(streams.apply(op, &mut step)?))
     }
 
-    /// What every entry clears away of streams.
+    /// Runs the stream cleanup that follows every entry.
     pub(crate) fn clean_streams(&mut self) -> Result<(), MachineError> {
         let (_, streams, mut step) = self.tables();
         streams.clean(&mut step)
@@ -89,7 +89,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(Reply::Lease(reply))
     }
 
-    /// Deletes the lease's keys in one revision and ends what it holds and waits for (LEASE-3).
+    /// Deletes the lease's keys in one revision; removes its lock requests and workers (LEASE-3).
     fn end_lease(&mut self, id: LeaseId, delay_ms: u64) -> Result<LeaseReply, MachineError> {
         let (revision, deleted) = self.kv.delete_attached(id)?;
         self.kv.leases.end(id);
@@ -100,7 +100,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(LeaseReply::Ended { revision, deleted })
     }
 
-    /// A write on condition (LOCK-7).
+    /// Applies a guarded write (LOCK-7).
     pub(crate) fn guarded(&mut self, guarded: GuardedOp) -> Result<Reply, MachineError> {
         let GuardedOp { guards, op } = guarded;
         let mut touched = Vec::new();
@@ -116,7 +116,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(reply)
     }
 
-    /// Why the guards refuse a write, if they do.
+    /// Returns the refusal, if a guard does not allow the write.
     pub(crate) fn guard_refusal(
         &mut self,
         guards: &[Guard],
@@ -156,7 +156,7 @@ impl<'a> ApplyBatch<'a> {
             for one in touched {
                 match one {
                     Touched::Put(key) => {
-                        // Not where it stands on the side of a transaction that was not done.
+                        // Skip puts in a branch that did not run.
                         let found = self.kv.current(key)?;
                         if found.is_some_and(|found| found.record.mod_revision > before) {
                             self.kv.marks().remember(guard, key)?;
@@ -189,7 +189,7 @@ impl<'a> ApplyBatch<'a> {
     }
 }
 
-/// What a command may write, on both sides of transactions.
+/// Collects the keys and ranges that a command may write, in either branch of transactions.
 fn touches<'t>(op: &'t Op, all: &mut Vec<Touched<'t>>) {
     match op {
         Op::Put(put) => all.push(Touched::Put(&put.key)),
@@ -211,13 +211,13 @@ pub(crate) fn txn_touches<'t>(txn: &'t TxnOp, all: &mut Vec<Touched<'t>>) {
 }
 
 impl StateMachine {
-    /// A lease, if it lives.
+    /// Returns a lease, if it exists.
     #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<Lease> {
         self.leases.get(id).copied()
     }
 
-    /// At most `limit` leases, in the order of their ids, behind `after`.
+    /// Returns up to `limit` leases with ids greater than `after`, in order.
     pub fn leases_after(
         &self,
         after: Option<LeaseId>,
@@ -226,7 +226,7 @@ impl StateMachine {
         self.leases.after(after).map(|(id, lease)| (id, *lease)).take(limit)
     }
 
-    /// At most `limit` keys attached to a lease, in order, behind `after`.
+    /// Returns up to `limit` keys of a lease that are greater than `after`, in order.
     ///
     /// # Errors
     /// `Damaged` when the engine fails.
@@ -247,7 +247,7 @@ impl StateMachine {
         Ok(keys)
     }
 
-    /// A lock, semaphore or election; `None` where nobody holds, waits or set a limit.
+    /// Returns the state of a lock, semaphore or election; `None` if it is unused.
     #[must_use]
     pub fn lock(&self, name: &[u8]) -> Option<LockInfo> {
         self.locks.info(name)
@@ -258,21 +258,20 @@ impl StateMachine {
         self.locks.list(from)
     }
 
-    /// Where a request to have a lock stands.
+    /// Returns the state of a lock request.
     #[must_use]
     pub fn claim_place(&self, claim: &LockRequestId) -> LockRequestState {
         self.locks.place(claim)
     }
 
-    /// When the leader is to propose an empty entry, so that streams are cleaned: a time of the
-    /// log's clock.
+    /// Returns the log time at which the leader must propose an empty entry for stream cleanup.
     #[must_use]
     pub fn next_stream_cleaning(&self) -> Option<Timestamp> {
         self.streams.next_cleaning().filter(|_| !self.shape.is_closed)
     }
 
-    /// What a leader that starts must count, from the start: every lease, every wait that ends and
-    /// every lock that stays closed for a while; of streams every pause and hold.
+    /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,
+    /// lock delays, and the pauses and holds of streams.
     #[must_use]
     pub fn timed(&self) -> Vec<Effect> {
         let lease = |(id, lease): (LeaseId, &Lease)| Effect::LeaseGranted {

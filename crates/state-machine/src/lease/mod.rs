@@ -1,31 +1,30 @@
-//! Leases: they expire unless renewed, and take their keys and locks with them.
+//! Leases: they expire unless renewed, which deletes their keys and releases their locks.
 //!
-//! A lease has an id, a time to live and the keys that puts attached to it; when it ends, by order
-//! or by silence, its keys go, all in one revision. A *session* is a lease that a client holds for
+//! A lease has an id, a time to live and the keys that puts attached to it. When it is revoked or
+//! expires, its keys are deleted in one revision. A *session* is a lease that a client holds for
 //! its locks (`lock`).
 //!
 //! ```text
-//!            grant                       silence for a TTL, seen by the leader
-//!   nobody ────────> lives ──────────────────────────────────────────────> ended
+//!            grant                       no keepalive for a TTL, seen by the leader
+//!   absent ────────> alive ──────────────────────────────────────────────> ended
 //!                     │ ^ keep-alive: the leader's clock only                 ^
 //!                     └─┴──────────────────── revoke ──────────────────────────┘
 //! ```
 //!
-//! Time is not replicated. The state holds how long a lease lives *after it was last heard of*;
-//! when that was only the leader knows, on its monotonic clock. So a keep-alive costs no log entry,
-//! and a new leader, which knows nothing, gives every lease its full TTL again. A heartbeat per log
-//! entry would make the deadline survive a change of leaders and would cost a write per client and
-//! second forever; what it buys, leases that end a little sooner after a change, nobody asked for.
+//! Deadlines are not replicated. The state holds only the TTL; the leader tracks the last keepalive
+//! on its monotonic clock. So a keepalive costs no log entry, and a new leader restarts every TTL.
+//! Logging keepalives would preserve deadlines across leader changes, but would cost a write per
+//! client and second only to expire leases slightly sooner after a failover.
 //!
-//! - **LEASE-1** A TTL is a lower bound: counted from the last keep-alive that was answered (trap
-//!   T29).
-//! - **LEASE-2** An expiry ends a lease only in an entry of the term in which the leader proposed
-//!   it, and only the very lease that it saw: an id that was revoked and granted again has another
-//!   birth (trap T28).
-//! - **LEASE-3** Ending a lease deletes its keys in one revision and, in the same step, ends what
-//!   it held and waited for (trap T27).
-//! - **LEASE-4** A key is attached to at most one lease, and only to one that lives. The index of
-//!   attached keys says what the records in `Current` say.
+//! - **LEASE-1** A TTL is a lower bound, counted from the last acknowledged keepalive (known
+//!   failure T29).
+//! - **LEASE-2** An expiry takes effect only in an entry of the term in which it was proposed, and
+//!   only for the same grant: an id that was revoked and granted again has another *birth*, the
+//!   serial number of the grant (T28).
+//! - **LEASE-3** Ending a lease deletes its keys in one revision and, in the same step, removes its
+//!   held and waiting lock requests (T27).
+//! - **LEASE-4** A key is attached to at most one lease, which exists. The index of attached keys
+//!   matches the records in `Current`.
 
 mod table;
 

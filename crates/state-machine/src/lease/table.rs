@@ -1,4 +1,4 @@
-//! The leases of a shard, in memory and, since the last flush, in the engine.
+//! The in-memory lease table of a shard, flushed to the engine with each batch.
 
 use std::collections::BTreeMap;
 
@@ -14,24 +14,24 @@ use crate::overlay::Overlay;
 use crate::refusal::LEASE_NOT_FOUND;
 
 const VERSION: u8 = 1;
-/// With a byte of flags; only after a split.
+/// The record version with a flags byte; written only after a split.
 const VERSION_FLAGS: u8 = 2;
 const COPY_BEFORE: u8 = 1;
 const COPY_AFTER: u8 = 2;
 const LOST: u8 = 4;
 
-/// One lease that lives.
+/// An active lease.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Lease {
-    /// How long it lives without a keep-alive, milliseconds.
+    /// Time to live without a keepalive, milliseconds.
     pub ttl_ms: u64,
-    /// How long its locks stay closed after it expired, milliseconds.
+    /// How long its locks can't be granted after it expires, milliseconds.
     pub lock_delay_ms: u64,
-    /// Tells it from an older lease of the same id.
+    /// The serial number of the grant; distinguishes leases that reuse an id.
     pub birth: u64,
     /// Keys attached to it.
     pub keys: u64,
-    /// Bytes of them and their values.
+    /// Total size of the attached keys and their values.
     pub bytes: u64,
     /// A split left a copy of it in the shard before this one.
     pub has_copy_before: bool,
@@ -41,7 +41,7 @@ pub struct Lease {
     pub is_lost: bool,
 }
 
-/// What an attached pair counts in [`Lease::bytes`].
+/// The size of an attached pair in [`Lease::bytes`].
 pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64
 }
@@ -50,7 +50,7 @@ pub(crate) fn attached_cost(key: &[u8], value: &[u8]) -> u64 {
 #[derive(Default, Debug)]
 pub(crate) struct LeaseTable {
     leases: BTreeMap<LeaseId, Lease>,
-    /// Leases whose record in the engine is old, or that are gone.
+    /// Leases changed or removed since the last flush.
     dirty: Vec<LeaseId>,
 }
 
@@ -63,7 +63,7 @@ impl LeaseTable {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// The leases behind `after`, in the order of their ids.
+    /// The leases with ids greater than `after`, in order.
     pub(crate) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &Lease)> {
         let from = LeaseId(after.map_or(0, |id| id.0.saturating_add(1)));
         self.leases.range(from..).map(|(id, lease)| (*id, lease))
@@ -74,7 +74,7 @@ impl LeaseTable {
             .ok_or_else(|| Failure::new(Code::NotFound, format!("{LEASE_NOT_FOUND}: lease {id}")))
     }
 
-    /// Makes a lease.
+    /// Creates a lease.
     pub(crate) fn grant(
         &mut self,
         shard: ShardId,
@@ -110,8 +110,8 @@ impl LeaseTable {
         Ok((id, lease))
     }
 
-    /// An id that no lease has: a function of the state, spread out so that those of different
-    /// shards hardly ever meet, and positive for those who take it for a signed number.
+    /// Returns an unused id. It is deterministic, hashed so that ids of different shards rarely
+    /// collide, and positive as a signed integer.
     fn unused_id(&self, shard: ShardId, birth: u64) -> LeaseId {
         let mut mixed = shard.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ birth;
         loop {
@@ -124,13 +124,13 @@ impl LeaseTable {
         }
     }
 
-    /// Takes a lease out; its keys must be gone.
+    /// Removes a lease; its keys must already be deleted.
     pub(crate) fn end(&mut self, id: LeaseId) -> Option<Lease> {
         self.dirty.push(id);
         self.leases.remove(&id)
     }
 
-    /// A key's pair is attached with `cost` bytes.
+    /// Attaches a key whose pair has `cost` bytes.
     pub(crate) fn attach(
         &mut self,
         id: LeaseId,
@@ -147,7 +147,7 @@ impl LeaseTable {
         overlay.put(Tree::Meta, scope.attached_key(id, key), w.finish());
     }
 
-    /// A key's pair is no longer attached.
+    /// Detaches a key.
     pub(crate) fn detach(
         &mut self,
         id: LeaseId,
@@ -162,7 +162,7 @@ impl LeaseTable {
         overlay.delete(Tree::Meta, scope.attached_key(id, key));
     }
 
-    /// Takes in a lease's record of the engine, or that of an attached key.
+    /// Loads a `LEASE` or `ATTACHED` record from the engine.
     pub(crate) fn load(&mut self, key: &Bytes, value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "lease key", offset: 0, needed: 1 };
         let id = LeaseId(keys::parse_number_key(key).ok_or(malformed.clone())?);
@@ -178,7 +178,7 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Writes what changed since the last flush.
+    /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for id in std::mem::take(&mut self.dirty) {
             match self.leases.get(&id) {

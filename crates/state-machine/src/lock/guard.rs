@@ -1,10 +1,10 @@
 //! Guards in shards other than the lock's. They can't see the holder, so they keep the highest
 //! token seen (LOCK-7).
 //!
-//! A key written under a guard remembers, per lock, the largest token: its *mark*. When the key is
-//! deleted its marks go, and the lock's *floor* in this shard rises to them, so that a stale holder
-//! can't make the key again. Floors refuse a little more than marks would (keys that never were),
-//! and keep what is remembered within the keys that exist.
+//! A key written under a guard stores the largest token seen per lock, in a `MARK` record. Deleting
+//! the key removes these records and raises the lock's *floor* in this shard to their tokens, so
+//! that a stale holder can't recreate the key. A floor is stricter than needed (it also covers keys
+//! that never existed), but avoids keeping records for deleted keys.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
@@ -20,14 +20,14 @@ use crate::lock_op::{Guard, Token};
 use crate::overlay::{Overlay, Reads};
 use crate::query::KeyEnd;
 
-/// What a guarded command may write.
+/// A key or range that a guarded command may write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Touched<'t> {
     Put(&'t Bytes),
     Delete(&'t Bytes, &'t KeyEnd),
 }
 
-/// The tokens that a shard remembers of locks that it does not hold.
+/// The fencing tokens that a shard has seen for locks in other shards.
 pub(crate) struct SeenTokens<'m, 'e> {
     pub(crate) scope: &'m Scope,
     pub(crate) limits: &'m MachineLimits,
@@ -42,7 +42,7 @@ impl SeenTokens<'_, '_> {
         decode(bytes).map(Some).map_err(|e| self.scope.record("token mark", e))
     }
 
-    /// Why `guard` does not let the command touch what it touches, if it does not.
+    /// Returns the refusal, if `guard` does not allow the writes to `touched`.
     pub(crate) fn refusal(
         &self,
         guard: &Guard,
@@ -74,7 +74,7 @@ impl SeenTokens<'_, '_> {
         Ok(None)
     }
 
-    /// The largest mark of the guard's lock in a range.
+    /// Returns the largest token seen for the guard's lock in a range.
     fn largest(
         &self,
         guard: &Guard,
@@ -101,12 +101,12 @@ impl SeenTokens<'_, '_> {
         parse_mark_key(key).ok_or_else(broken)
     }
 
-    /// `key` was written under `guard`.
+    /// Records that `key` was written under `guard`.
     pub(crate) fn remember(&mut self, guard: &Guard, key: &[u8]) -> Result<(), MachineError> {
         self.raise(self.scope.mark_key(key, guard), guard.token)
     }
 
-    /// Something was deleted under `guard`.
+    /// Records a delete under `guard`.
     pub(crate) fn raise_floor(&mut self, guard: &Guard) -> Result<(), MachineError> {
         self.raise(self.scope.floor_key(guard), guard.token)
     }
@@ -129,7 +129,7 @@ impl SeenTokens<'_, '_> {
         Ok(())
     }
 
-    /// `key` is deleted: its marks go, floors rise to them.
+    /// Removes the seen tokens of a deleted key and raises the floors to them.
     pub(crate) fn forget(&mut self, key: &Bytes) -> Result<(), MachineError> {
         if self.counters.marks == 0 {
             return Ok(());
@@ -156,7 +156,7 @@ fn decode(bytes: Bytes) -> Result<Token, DecodeError> {
     Ok(token)
 }
 
-/// The refusal of a guard: which lock, the token given, what is known.
+/// Builds the refusal of a stale guard; `known` describes the current tokens.
 pub(crate) fn stale(guard: &Guard, known: &str) -> Failure {
     let (lock, token) = (guard.lock.escape_ascii(), guard.token);
     let text = format!("guard refused: lock {lock}, token {token} given, {known}");

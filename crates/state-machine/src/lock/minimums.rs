@@ -1,7 +1,8 @@
 //! The smallest token that can still be valid, for locks that a split took out of this shard.
 //!
-//! A lock's own shard keeps no marks, so after a split nothing else would refuse a stale holder.
-//! The minimums are a step function over lock names: each record holds from its name to the next.
+//! A lock's own shard stores no seen tokens, so after a split nothing else would refuse a stale
+//! holder. The minimums are a step function over lock names: each record holds from its name to the
+//! next.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,7 +19,7 @@ use crate::lock_op::{Guard, Token};
 use crate::overlay::{Overlay, Reads};
 use crate::query::KeyRange;
 
-/// The first token that a shard gives out: as a minimum it refuses none.
+/// The first token that a shard issues: as a minimum it refuses none.
 const FIRST: Token = Token(1);
 
 #[derive(Clone, Default, Debug)]
@@ -51,7 +52,8 @@ impl TokenMinimums {
         Ok(Self(steps))
     }
 
-    /// Locks in `names` leave the shard: valid are their holders' tokens and those above `fence`.
+    /// Records that the locks in `names` leave the shard. Their holders' tokens and those above
+    /// `fence` stay valid.
     pub(crate) fn set_locks(&mut self, names: &KeyRange, locks: &LockTable, fence: u64) {
         let next = Token(fence.saturating_add(1));
         self.set(names, next);

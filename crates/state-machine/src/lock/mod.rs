@@ -1,37 +1,40 @@
 //! Locks, counting semaphores and elections, granted in request order.
 //!
-//! A lock is a queue with a head that may act. Every request to have it is a *claim* of a session
-//! (a lease that a client holds for its locks): it waits, then it holds, with a fencing token.
+//! A lock is a FIFO queue of lock requests (*claims* in the code and the formats). Each belongs to
+//! a session, the lease that a client holds for its locks. A request waits at its *place*, a serial
+//! number, until it is granted with a fencing token.
 //!
 //! ```text
-//!   claims of lock "a", in their order of places      exclusive | shared | permits
+//!   requests for lock "a", ordered by place           exclusive | shared | permits
 //!
 //!     place   3          7          8         9
 //!           shared     shared   exclusive   shared
-//!           token 41   token 44   waits      waits: fair, it does not pass the one before it
+//!           token 41   token 44   waits      waits: it may not overtake place 8
 //! ```
 //!
-//! An exclusive lock with a value is an election: who holds it leads, and its value says where. A
-//! semaphore is a lock with a limit, set by an entry, whose claims take permits.
+//! An election is an exclusive lock with a value: the holder is the leader, and the value is
+//! typically its address. A semaphore is a lock with a limit, set by an entry, whose requests take
+//! permits.
 //!
-//! - **LOCK-1** Tokens only grow: each is one above the largest that the shard ever gave, for any
-//!   lock. So they grow per lock through its deletion, restarts, snapshots and new leaders; a floor
-//!   can be raised for what comes from elsewhere (restore, merge).
-//! - **LOCK-2** An exclusive claim holds alone; shared ones hold together; permits held never grow
-//!   above the limit.
-//! - **LOCK-3** Nobody passes the head of the queue; after every command the head of each queue is
-//!   one that can't be granted. So whatever releases a lock grants it in the same apply step.
-//! - **LOCK-4** Every claim belongs to a session that lives: ending a session takes out all its
-//!   claims before anything is granted (trap T27).
-//! - **LOCK-5** Only its session with its token releases a claim (trap T30).
-//! - **LOCK-6** A claim is known by session and request: asking again neither takes a second one
-//!   nor loses the place of the first.
-//! - **LOCK-7** In a lock's own shard a guard holds exactly while its token does. Elsewhere a key
-//!   that was written under a token of a lock refuses every smaller token of that lock (trap T26).
+//! - **LOCK-1** Tokens only grow: each is one above the largest that the shard has issued for any
+//!   lock. This holds across deletion of a lock, restarts, snapshots and leader changes. Restores
+//!   and merges raise the counter above tokens issued elsewhere.
+//! - **LOCK-2** An exclusive holder excludes all others; shared holders coexist; no grant raises
+//!   the permits held above the limit.
+//! - **LOCK-3** No request overtakes the head of the queue, and after every command no head is
+//!   grantable. So a command that releases a lock also grants it to the next waiter.
+//! - **LOCK-4** Every request belongs to a live session: ending a session removes all its requests
+//!   before any other is granted (known failure T27).
+//! - **LOCK-5** A release needs the holder's session and token (T30).
+//! - **LOCK-6** Session and request number identify a request: a retry neither adds a second one
+//!   nor loses its place.
+//! - **LOCK-7** In a lock's own shard a guard holds exactly while its token holds the lock.
+//!   Elsewhere a key that was written under a token of a lock refuses every smaller token of that
+//!   lock (T26).
 //!
-//! No clock is read here. Waits and delays are durations in the state; the leader counts them, on
-//! its own clock from the start after a change of leaders, and ends them by entries that carry the
-//! term in which it proposed them, as expiries of leases do (LEASE-2).
+//! This module reads no clock. The state stores wait timeouts and lock delays as durations. The
+//! leader times them, and a new leader restarts them. It ends them with entries that carry its
+//! term, like lease expiries (LEASE-2).
 
 mod guard;
 mod minimums;

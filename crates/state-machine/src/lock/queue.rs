@@ -12,14 +12,14 @@ use crate::lock_op::{
 };
 
 const VERSION: u8 = 1;
-/// Holders that a refusal names.
+/// Maximum holders listed in a `Busy` reply.
 const HOLDERS_TOLD: usize = 16;
 /// Waiting sessions of one lock in a list.
 const LISTED_WAITERS_MAX: usize = 100;
 /// Bytes of a leader's value in a list.
 const LISTED_VALUE_BYTES_MAX: usize = 256;
 
-/// One claim as it stands: waiting, or holding with a token.
+/// One lock request: waiting, or granted with a token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct QueueEntry {
     pub(super) session: LeaseId,
@@ -68,7 +68,7 @@ fn check_version(r: &mut Reader, what: &'static str) -> Result<(), DecodeError> 
     }
 }
 
-/// A lock that stays closed for a while.
+/// A lock delay: the lock can't be granted until it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Delay {
     pub(super) number: u64,
@@ -81,7 +81,7 @@ pub(super) struct Lock {
     /// The permits of a semaphore.
     pub(super) limit: Option<u64>,
     pub(super) delay: Option<Delay>,
-    /// By place.
+    /// All requests, by place.
     claims: BTreeMap<u64, QueueEntry>,
     held: BTreeMap<Token, u64>,
     queue: BTreeSet<u64>,
@@ -90,7 +90,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// Nothing of it need be kept.
+    /// Whether the lock has no state to keep.
     pub(super) fn is_idle(&self) -> bool {
         self.claims.is_empty() && self.delay.is_none() && self.limit.unwrap_or(0) == 0
     }
@@ -146,7 +146,7 @@ impl Lock {
         !self.queue.is_empty()
     }
 
-    /// Whether a claim in this mode fits beside those that hold (LOCK-2).
+    /// Whether a request in this mode is compatible with the current holders (LOCK-2).
     pub(super) fn fits(&self, mode: Mode) -> bool {
         if self.delay.is_some() {
             return false;
@@ -164,14 +164,14 @@ impl Lock {
         }
     }
 
-    /// The head of the queue, if it may go (LOCK-3).
+    /// The head of the queue, if it can be granted (LOCK-3).
     pub(super) fn ready(&self) -> Option<u64> {
         let place = *self.queue.first()?;
         let standing = self.claims.get(&place)?;
         self.fits(standing.mode).then_some(place)
     }
 
-    /// Takes a claim in at its place.
+    /// Inserts a request at its place.
     pub(super) fn insert(&mut self, place: u64, standing: QueueEntry) {
         self.asked.insert((standing.session, standing.request), place);
         match standing.token {
@@ -188,7 +188,7 @@ impl Lock {
         }
     }
 
-    /// Gives a waiting claim its token.
+    /// Grants a waiting request with `token`.
     pub(super) fn grant(&mut self, place: u64, token: Token) -> Option<&QueueEntry> {
         let standing = self.claims.get_mut(&place)?;
         standing.token = Some(token);
@@ -198,7 +198,7 @@ impl Lock {
         self.claims.get(&place)
     }
 
-    /// Takes a claim out.
+    /// Removes a request.
     pub(super) fn remove(&mut self, place: u64) -> Option<QueueEntry> {
         let standing = self.claims.remove(&place)?;
         self.asked.remove(&(standing.session, standing.request));
@@ -218,7 +218,7 @@ impl Lock {
         Some(standing)
     }
 
-    /// Who holds it, who waits.
+    /// The holders and the number of waiters.
     pub(super) fn busy(&self) -> Busy {
         let told = self.held.iter().take(HOLDERS_TOLD);
         let holders =
@@ -259,7 +259,7 @@ impl Lock {
         ListedLock { name: name.clone(), info, waiters: waiters.collect() }
     }
 
-    /// What of it stands in its own record; `None` when that need not be kept.
+    /// Encodes the `LOCK` record; `None` if there is neither a limit nor a delay.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         if self.limit.is_none() && self.delay.is_none() {
             return None;
@@ -275,7 +275,7 @@ impl Lock {
         Some(w.finish())
     }
 
-    /// Takes in its own record.
+    /// Loads the `LOCK` record.
     pub(super) fn load(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
         let mut r = Reader::new(bytes);
         check_version(&mut r, "lock version")?;
@@ -292,7 +292,7 @@ impl Lock {
         r.finish("lock")
     }
 
-    /// Takes in the record of one claim.
+    /// Loads the record of one request.
     pub(super) fn load_claim(&mut self, place: u64, bytes: Bytes) -> Result<LeaseId, DecodeError> {
         let standing = QueueEntry::decode(bytes)?;
         let session = standing.session;
@@ -300,7 +300,7 @@ impl Lock {
         Ok(session)
     }
 
-    /// What does not hold of it, if something does not.
+    /// Describes a violated invariant, if there is one.
     pub(super) fn fault(&self) -> Option<&'static str> {
         let of = |place: &u64| self.claims.get(place);
         let exclusive =

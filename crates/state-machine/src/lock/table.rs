@@ -20,7 +20,7 @@ use crate::lock_op::{
 };
 use crate::overlay::Overlay;
 
-/// What a command works with beside the locks.
+/// The context of a command: the parts of the batch other than its own table.
 pub(crate) struct Step<'s, 'e> {
     pub(crate) scope: &'s Scope,
     pub(crate) limits: &'s MachineLimits,
@@ -46,7 +46,7 @@ impl Step<'_, '_> {
         }
     }
 
-    /// Refuses what a leader proposed in another term than the entry's (LEASE-2).
+    /// Refuses a command proposed in a term other than the entry's (LEASE-2).
     pub(crate) fn check_term(&self, term: Term) -> Result<(), Failure> {
         if term == self.term {
             return Ok(());
@@ -61,7 +61,7 @@ impl Step<'_, '_> {
 #[derive(Default, Debug)]
 pub(crate) struct LockTable {
     locks: BTreeMap<Bytes, Lock>,
-    /// The locks that each session has claims on.
+    /// The locks that each session holds or waits for.
     by_session: BTreeMap<LeaseId, BTreeSet<Bytes>>,
     claims: u64,
 }
@@ -98,7 +98,7 @@ impl LockTable {
         Some(self.locks.get(name)?.holder_with(token)?.1.session)
     }
 
-    /// What a leader that starts must count: the effects that would have told it.
+    /// Returns the effects from which a new leader restarts the wait and delay timers.
     pub(crate) fn timed(&self) -> Vec<Effect> {
         let mut all = Vec::new();
         for (name, lock) in &self.locks {
@@ -117,7 +117,7 @@ impl LockTable {
         all
     }
 
-    /// Does one command.
+    /// Applies one command.
     pub(crate) fn apply(
         &mut self,
         op: LockOp,
@@ -192,7 +192,7 @@ impl LockTable {
         let lock = self.locks.entry(claim.lock.clone()).or_default();
         let is_free = !lock.has_queue() && lock.fits(mode);
         if !is_free && wait == Wait::No {
-            // It is there: what nobody knows of is free.
+            // The lock exists here, since an unknown lock is free.
             return Ok(LockReply::Busy(lock.busy()));
         }
         let place = step.counters.next_serial();
@@ -261,7 +261,7 @@ impl LockTable {
         Err(Failure::new(Code::Overloaded, text))
     }
 
-    /// Gives a claim its token, which is larger than all before it (LOCK-1).
+    /// Grants a request with a token larger than all earlier ones (LOCK-1).
     fn grant(&mut self, name: &Bytes, place: u64, step: &mut Step<'_, '_>) -> Token {
         step.counters.fence += 1;
         let token = Token(step.counters.fence);
@@ -275,7 +275,7 @@ impl LockTable {
         token
     }
 
-    /// The place of the claim that `session` holds with `token` (LOCK-5).
+    /// The place of the request that `session` holds with `token` (LOCK-5).
     fn held_place(&self, name: &Bytes, session: LeaseId, token: Token) -> Result<u64, Failure> {
         let held = self.locks.get(name).and_then(|lock| lock.holder_with(token));
         match held {
@@ -334,7 +334,7 @@ impl LockTable {
         let lock = self.locks.entry(name.clone()).or_default();
         lock.limit = Some(limit);
         step.put_lock(name, lock);
-        // What can never be granted must not hold up the rest.
+        // Requests above the new limit can never be granted and must not block the queue.
         let is_over =
             |standing: &QueueEntry| matches!(standing.mode, Mode::Permits(n) if n > limit);
         let over = lock.waiting().filter(|(_, standing)| is_over(standing));
@@ -371,7 +371,7 @@ impl LockTable {
         Ok(())
     }
 
-    /// Takes a claim out; nothing is granted yet.
+    /// Removes a request without granting the next one.
     fn take_out(
         &mut self,
         name: &Bytes,
@@ -403,8 +403,7 @@ impl LockTable {
         }
     }
 
-    /// Grants what can be granted from the head of the queue on (LOCK-3), and forgets a lock that
-    /// nobody has anything to do with.
+    /// Grants requests from the head of the queue while possible (LOCK-3); drops an idle lock.
     fn settle(&mut self, name: &Bytes, step: &mut Step<'_, '_>) {
         while let Some(place) = self.locks.get(name).and_then(Lock::ready) {
             let token = self.grant(name, place, step);
@@ -419,8 +418,8 @@ impl LockTable {
         }
     }
 
-    /// A session ended: takes out all that it held and waited for, then grants to others (LOCK-4).
-    /// Locks that it held stay closed for `delay_ms`.
+    /// Removes all requests of an ended session, then grants to others (LOCK-4). Locks that it held
+    /// get a lock delay of `delay_ms`.
     pub(crate) fn session_ended(
         &mut self,
         session: LeaseId,
@@ -443,7 +442,7 @@ impl LockTable {
         }
     }
 
-    /// Closes a lock; a delay that is in progress is only made longer.
+    /// Starts a lock delay. One that is in progress is never shortened.
     fn delay(&mut self, name: &Bytes, delay_ms: u64, step: &mut Step<'_, '_>) {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let delay_ms = lock.delay.map_or(0, |delay| delay.delay_ms).max(delay_ms);
@@ -453,7 +452,7 @@ impl LockTable {
         step.effects.push(Effect::Delayed { lock: name.clone(), number, delay_ms });
     }
 
-    /// Takes in a record of the engine: of a lock, or of a claim.
+    /// Loads a `LOCK` or `CLAIM` record from the engine.
     pub(crate) fn load(&mut self, key: &Bytes, value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "lock key", offset: 0, needed: 1 };
         match key.get(8) {
@@ -470,7 +469,7 @@ impl LockTable {
         }
     }
 
-    /// The records that the engine should hold, and what does not hold of the locks.
+    /// Checks the lock invariants and returns the records that the engine should hold.
     pub(crate) fn inspect(
         &self,
         scope: &Scope,
