@@ -9,9 +9,9 @@ use crate::lock_op::Guard;
 /// One attempt of a transaction over several shards: the id of its commit command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TxnId {
-    /// The client identity of the commit command.
+    /// The client id of the commit command.
     pub client: ClientId,
-    /// Its number among the commands of that identity.
+    /// The sequence number of the commit command.
     pub sequence: Sequence,
 }
 
@@ -21,7 +21,7 @@ impl From<CommandId> for TxnId {
     }
 }
 
-/// A key with its keyspace: finds a part's shard, also after that was split or merged.
+/// A keyspace and key that locate a part's shard, even after splits and merges.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PartKey {
     /// The keyspace.
@@ -30,7 +30,7 @@ pub struct PartKey {
     pub key: Bytes,
 }
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Decision {
     /// Its writes take effect.
@@ -49,15 +49,15 @@ pub enum IntentOp {
         txn: TxnId,
         /// A key of this shard, by which the intent is found.
         key: Bytes,
-        /// A key of the shard that decides.
+        /// A key of the anchor shard.
         anchor: PartKey,
         /// Conditions and steps.
         part: TxnOp,
         /// Locks that must be held.
         guards: Vec<Guard>,
     },
-    /// Carries out the deciding shard's own part and stores the decision. Needs a command id, which
-    /// names the transaction.
+    /// Applies the anchor shard's own part and stores the decision. Needs a command id, which
+    /// identifies the transaction.
     Commit {
         /// The first key of `part`.
         anchor: PartKey,
@@ -68,30 +68,30 @@ pub enum IntentOp {
         /// Locks that must be held.
         guards: Vec<Guard>,
     },
-    /// Applies or drops an intent and releases its locks. Does nothing where there is none.
+    /// Applies or drops an intent and releases its locks. Does nothing if there is none.
     Resolve {
         /// The transaction.
         txn: TxnId,
         /// The key of the prepare. A shard that does not hold it refuses.
         key: Bytes,
-        /// What its deciding shard says.
+        /// The anchor shard's decision.
         decision: Decision,
     },
-    /// Asks the deciding shard for the decision. Where there is none, a later commit is refused.
+    /// Queries the anchor shard for the decision. If there is none, a later commit is refused.
     ///
     /// Sent under the transaction's own id, it returns the reply of a transaction that was applied,
     /// also of one within a single shard.
     Outcome {
         /// The transaction.
         txn: TxnId,
-        /// A key of the shard that decides. A shard that does not hold it refuses.
+        /// A key of the anchor shard. A shard that does not hold it refuses.
         key: Bytes,
     },
     /// Deletes the decision, once every intent is resolved.
     Forget {
         /// The transaction.
         txn: TxnId,
-        /// A key of the shard that decided. A shard that does not hold it refuses.
+        /// A key of the anchor shard. A shard that does not hold it refuses.
         key: Bytes,
     },
 }

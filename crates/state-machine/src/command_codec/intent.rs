@@ -1,4 +1,4 @@
-//! The bytes of the steps of transactions over several shards.
+//! The encoding of cross-shard transaction commands.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{ClientId, KeyspaceId, Sequence};
@@ -70,7 +70,7 @@ impl IntentOp {
         }
     }
 
-    /// Appends what stands behind the number.
+    /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Prepare { txn, key, anchor, part, guards } => {
@@ -101,7 +101,7 @@ impl IntentOp {
         }
     }
 
-    /// `None` when the number is none of these commands.
+    /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         (PREPARE..=FORGET).contains(&number).then(|| Self::decode_known(number, r))
     }

@@ -7,14 +7,14 @@ use super::resource::Resource;
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::query::{KeyEnd, overlap};
 
-/// What is done with a key. Readers exclude writers, writers exclude everybody.
+/// The lock mode for a key: reads are shared, writes exclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Access {
     Read,
     Write,
 }
 
-/// Calls `each` for every key and range that a transaction may touch, on both sides.
+/// Calls `each` for every key and range that a transaction may touch, in either branch.
 pub(crate) fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     for compare in &txn.compares {
         each(Access::Read, &compare.key, &compare.end);
@@ -23,7 +23,7 @@ pub(crate) fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEn
         match step {
             TxnStep::Put(put) => each(Access::Write, &put.key, &KeyEnd::Single),
             TxnStep::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
-            // The past changes no more.
+            // Past revisions are immutable and need no lock.
             TxnStep::Range(query) if query.at.is_some() => {}
             TxnStep::Range(query) => each(Access::Read, &query.start, &query.end),
             TxnStep::Txn(inner) => accesses(inner, each),
@@ -43,7 +43,7 @@ pub(crate) fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd
     }
 }
 
-/// The leases that a part's puts name.
+/// The leases that a part's puts attach keys to.
 pub(crate) fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
     part.then.iter().filter_map(|step| match step {
         TxnStep::Put(put) => put.lease,
@@ -52,7 +52,7 @@ pub(crate) fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
 }
 
 impl TxnOp {
-    /// Whether its locks, once it is prepared, would stop readers of `start..end`.
+    /// Whether its locks, once it is prepared, would block readers of `start..end`.
     #[must_use]
     pub fn would_stop_reads(&self, start: &[u8], end: &KeyEnd) -> bool {
         let mut stops = false;
@@ -68,7 +68,7 @@ impl TxnOp {
         Resource::changed_by_txn(self).contains(&Resource::Tail(stream.clone()))
     }
 
-    /// Whether its locks, once it is prepared, would stop a command.
+    /// Whether its locks, once it is prepared, would block a command.
     #[must_use]
     pub fn would_stop(&self, op: &Op) -> bool {
         let held = Resource::held_by(self, &[]);

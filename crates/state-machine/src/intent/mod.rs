@@ -1,10 +1,10 @@
-//! Transactions over several shards, as one shard takes part in them.
+//! The participant's side of transactions over several shards.
 //!
-//! A client coordinates. Every shard but one *prepares* its part: it checks all that could refuse
-//! the writes later and stores an *intent*, which locks what the part reads and writes. The shard
-//! that is left, the *anchor*, then decides by one log entry: it carries out its own part and
-//! stores the decision with the list of intents. Each intent is *resolved* accordingly, and when
-//! all are, the decision is forgotten.
+//! A client coordinates. Every shard but one *prepares* its part: it runs all checks that could
+//! refuse the writes later and stores an *intent*, which locks the part's reads and writes. The
+//! remaining shard, the *anchor*, then commits in one log entry: it applies its own part and stores
+//! the decision with the list of intents. Each intent is *resolved* accordingly, and then the
+//! decision is deleted.
 //!
 //! ```text
 //!   shard B   Prepare ──> intent: locks ─────────────> Resolve: writes, locks released
@@ -15,17 +15,17 @@
 //! A prepared publish locks the end of its stream, which fixes its offset and its place in the
 //! order. A prepared ack keeps the message with its worker, and a guard the lock with its holder.
 //!
-//! Nothing here waits. A command that meets a lock is refused with `conflict`, without effect, and
-//! may be sent again. So there is no deadlock. A refused prepare or commit is not sent again: the
-//! client drops its intents and starts a new attempt under a new name.
+//! No command waits here, so there is no deadlock. One that conflicts with a lock is refused with
+//! `conflict`, has no effect, and may be retried. A refused prepare or commit is not retried: the
+//! client drops its intents and starts a new attempt with a new id.
 //!
-//! A coordinator that stops leaves intents behind. Whoever finds one asks the anchor for the
-//! outcome. Without a decision the anchor refuses the commit from then on, so that the intent can
-//! be dropped.
+//! A coordinator that stops leaves intents behind. The node that finds one queries the anchor for
+//! the outcome. Without a decision the anchor refuses the commit from then on, so that the intent
+//! can be dropped.
 //!
 //! - **TXN-1** All parts take effect or none.
-//! - **TXN-2** The order of the deciding entries explains every read and agrees with real time.
-//! - **TXN-3** A locked key does not change, and no one reads a key that is locked to be written.
+//! - **TXN-2** The order of the commit entries is a serial order that agrees with real time.
+//! - **TXN-3** A locked key does not change, and a write-locked key is not read.
 //! - **TXN-4** A decision exists until every intent is resolved.
 //! - **TXN-5** A part takes effect at most once.
 //!
@@ -59,24 +59,24 @@ use crate::reply::{IntentReply, Reply};
 use crate::session::Admission;
 use crate::state_machine::{StateMachine, damaged};
 
-/// Intents, and decisions, of one shard.
+/// Maximum number of intents, and of decisions, in one shard.
 const INTENTS_MAX: usize = 10_000;
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;
 
-/// A transaction that has left something in a shard.
+/// A transaction that still has an intent or a decision in a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unsettled {
     /// The transaction.
     pub txn: TxnId,
-    /// A key of the shard that decides.
+    /// A key of the anchor shard.
     pub anchor: PartKey,
     /// A key of the shard that reports it.
     pub part: PartKey,
 }
 
 impl ApplyBatch<'_> {
-    /// Carries out a command that meets no lock.
+    /// Applies a command unless it conflicts with an intent.
     pub(crate) fn unless_locked(&mut self, op: Op) -> Result<Reply, MachineError> {
         if self.intents.has_intents()
             && let Some(failure) = self.find_lock(&op)?
@@ -88,7 +88,7 @@ impl ApplyBatch<'_> {
         self.perform(op)
     }
 
-    /// The refusal of `op`, if it meets a lock.
+    /// Returns the refusal for `op` if it conflicts with an intent.
     fn find_lock(&self, op: &Op) -> Result<Option<Failure>, MachineError> {
         if let Op::Lease(LeaseOp::Revoke { id } | LeaseOp::Expire { id, .. }) = op {
             return self.find_lock_of_lease(*id);
@@ -102,7 +102,7 @@ impl ApplyBatch<'_> {
         Ok(found)
     }
 
-    /// The end of a lease deletes its keys.
+    /// Ending a lease deletes its keys, so it conflicts with locks on them.
     fn find_lock_of_lease(&self, lease: LeaseId) -> Result<Option<Failure>, MachineError> {
         let keys = self.kv.attached(lease)?;
         if self.intents.locks_lease(lease) {
@@ -113,14 +113,14 @@ impl ApplyBatch<'_> {
         Ok(keys.into_iter().find(is_locked).as_ref().map(conflict))
     }
 
-    /// A step of a transaction over several shards.
+    /// Applies a step of a transaction over several shards.
     pub(crate) fn intent(
         &mut self,
         op: IntentOp,
         id: Option<CommandId>,
     ) -> Result<Reply, MachineError> {
-        // After a split the parent knows nothing of transactions in its child, and must not
-        // report them as aborted or resolved.
+        // After a split the parent has no record of transactions in its child, and must not report
+        // them as aborted or resolved.
         let (IntentOp::Prepare { key, .. }
         | IntentOp::Commit { anchor: PartKey { key, .. }, .. }
         | IntentOp::Resolve { key, .. }
@@ -159,7 +159,7 @@ impl ApplyBatch<'_> {
         self.check_part(&intent.part, &intent.guards)?;
         let intents = self.intents.intents();
         if intents.contains_key(&txn) {
-            // Two shards were merged after the client had looked.
+            // Two shards were merged after the client routed the parts.
             let text = format!("shard {shard} has prepared another part of the transaction");
             return refuse(Code::StaleEpoch, text);
         }
@@ -211,7 +211,7 @@ impl ApplyBatch<'_> {
         Ok(IntentReply::Committed { revision, succeeded, results })
     }
 
-    /// Refuses a malformed part, one that meets a lock, and one whose guards do not hold.
+    /// Refuses a part that is malformed, conflicts with an intent or has a failing guard.
     fn check_part(&mut self, part: &TxnOp, guards: &[Guard]) -> Result<(), Stop> {
         if !part.otherwise.is_empty() || part.then.iter().any(|s| matches!(s, TxnStep::Txn(_))) {
             let text = "a part of a transaction has an else branch or a nested transaction";
@@ -241,8 +241,7 @@ impl ApplyBatch<'_> {
         Ok(IntentReply::Resolved { revision: self.kv.state.revision })
     }
 
-    /// The reply that the transaction `id` got, if it was applied or may have been. Any other is
-    /// aborted.
+    /// Returns the reply of transaction `id` if it was or may have been applied; else aborts it.
     fn recorded_reply(&mut self, id: CommandId) -> Reply {
         let decision = self.outcome(id.into());
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
@@ -257,8 +256,8 @@ impl ApplyBatch<'_> {
         }
     }
 
-    /// The intents of a committed transaction. Any other can't be committed from now on: a late
-    /// commit gets the refusal that is kept here as the reply to its id.
+    /// Returns the intents of a committed transaction. Aborts any other by storing a refusal as the
+    /// reply to its id, which a late commit then gets.
     fn outcome(&mut self, txn: TxnId) -> Option<Vec<PartKey>> {
         if let Some(committed) = self.intents.decisions().get(&txn) {
             return Some(committed.intents.clone());
@@ -281,7 +280,7 @@ impl ApplyBatch<'_> {
 }
 
 impl IntentOp {
-    /// Whether the step bypasses the table of replies. An outcome writes to that table itself.
+    /// Whether the step bypasses the session table. An outcome writes to that table itself.
     pub(crate) fn bypasses_session(&self) -> bool {
         matches!(self, Self::Outcome { .. })
             || (matches!(self, Self::Prepare { .. }) && injected_bug!(PrepareRepeated))
@@ -294,7 +293,7 @@ fn touched(part: &TxnOp) -> Vec<Touched<'_>> {
     all
 }
 
-/// The refusal of a command that meets a lock.
+/// The refusal of a command that conflicts with an intent.
 fn locked(what: impl std::fmt::Display) -> Failure {
     Failure::new(Code::Conflict, format!("{what} is locked by a transaction"))
 }
@@ -304,14 +303,13 @@ fn conflict(key: &Bytes) -> Failure {
 }
 
 impl StateMachine {
-    /// Whether transactions over several shards have left intents or decisions here. Such a shard
-    /// can be neither split nor merged.
+    /// Whether the shard has intents or decisions of transactions over several shards.
     #[must_use]
     pub fn has_unsettled(&self) -> bool {
         self.intents.has_intents() || !self.intents.decisions().is_empty()
     }
 
-    /// Those transactions.
+    /// Returns the transactions that have an intent or a decision here.
     pub fn unsettled(&self) -> impl Iterator<Item = Unsettled> {
         let keyspace = self.scope.keyspace;
         let intents = self.intents.intents().iter().map(move |(txn, intent)| {
@@ -325,8 +323,8 @@ impl StateMachine {
         intents.chain(decisions)
     }
 
-    /// Whether a transaction is about to write keys in `start..end`. They can't be read then: it
-    /// may be committed already, and its caller may know.
+    /// Whether an intent writes keys in `start..end`. Reads must then wait: the transaction may
+    /// already be committed and acknowledged.
     #[must_use]
     pub fn is_locked(&self, start: &[u8], end: &KeyEnd) -> bool {
         self.intents.has_intents()
@@ -334,14 +332,14 @@ impl StateMachine {
             && !injected_bug!(LocksPassed)
     }
 
-    /// Whether a transaction is about to publish to the stream. It may be committed already.
+    /// Whether an intent publishes to the stream. Its transaction may already be committed.
     #[must_use]
     pub fn is_stream_locked(&self, stream: &Bytes) -> bool {
         self.intents.has_intents()
             && self.intents.find_held([Resource::Tail(stream.clone())]).is_some()
     }
 
-    /// The transactions that are about to write keys in `start..end`, or to change a stream.
+    /// Returns the transactions whose intents write keys in `start..end` or change a stream.
     #[must_use]
     pub fn writers(&self, start: &[u8], end: &KeyEnd) -> Vec<TxnId> {
         let writes = |intent: &Intent| {
@@ -388,8 +386,8 @@ impl StateMachine {
         Ok(true)
     }
 
-    /// Whether a command would be refused with `conflict` now. Steps of transactions over
-    /// several shards never wait, so of them this says no.
+    /// Whether a command would be refused with `conflict` now. Steps of transactions over several
+    /// shards never wait, so this is false for them.
     #[must_use]
     pub fn is_locked_for(&self, op: &Op) -> bool {
         let mut is_locked = false;

@@ -1,4 +1,4 @@
-//! What intents lock besides keys: whatever could make a prepared publish, ack or guard invalid.
+//! Resources other than keys that intents lock to keep a prepared publish, ack or guard valid.
 
 use std::fmt;
 
@@ -15,16 +15,16 @@ pub(crate) enum Resource {
     Stream(Bytes),
     /// The next offset of a stream.
     Tail(Bytes),
-    /// The workers of a stream's consumer: none leaves.
+    /// The workers of a stream's consumer: none may leave.
     Workers(Bytes, Bytes),
-    /// A message stays with its worker.
+    /// The assignment of a message to its worker.
     Delivery(DeliveryId),
-    /// A lock stays with its holder.
+    /// The grant of a lock to its holder.
     Lock(Bytes, Token),
 }
 
 impl Resource {
-    /// What a prepared part holds.
+    /// The resources that a prepared part holds.
     pub(crate) fn held_by(part: &TxnOp, guards: &[Guard]) -> Vec<Self> {
         let mut all = Self::changed_by_txn(part);
         all.extend(guards.iter().map(|guard| Self::Lock(guard.lock.clone(), guard.token)));
@@ -38,7 +38,7 @@ impl Resource {
         all
     }
 
-    /// What a command may change.
+    /// The resources that a command may change.
     pub(crate) fn changed_by(op: &Op) -> Vec<Self> {
         vec![match op {
             Op::Txn(txn) => return Self::changed_by_txn(txn),
@@ -58,7 +58,7 @@ impl Resource {
         }]
     }
 
-    /// What a transaction may change, in either branch.
+    /// The resources that a transaction may change, in either branch.
     pub(crate) fn changed_by_txn(txn: &TxnOp) -> Vec<Self> {
         let mut all = Vec::new();
         for step in txn.then.iter().chain(&txn.otherwise) {

@@ -19,10 +19,10 @@ use crate::query::{KeyEnd, overlap};
 
 const VERSION: u8 = 1;
 
-/// A part that is prepared: it waits for the decision.
+/// A prepared part that awaits the decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Intent {
-    /// A key of the shard that decides.
+    /// A key of the anchor shard.
     pub(crate) anchor: PartKey,
     pub(crate) part: TxnOp,
     /// A key of this shard.
@@ -32,7 +32,7 @@ pub(crate) struct Intent {
     pub(crate) leases: BTreeSet<LeaseId>,
 }
 
-/// A decision to commit, until every intent is resolved.
+/// A commit decision, kept until every intent is resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Committed {
     /// A key of this shard.
@@ -48,13 +48,13 @@ struct KeyLock {
     writers: u32,
 }
 
-/// In memory and, at the end of every batch, in the engine.
+/// Intents and decisions in memory, equal to those in the engine after every batch.
 #[derive(Default, Debug)]
 pub(crate) struct IntentTable {
     intents: BTreeMap<TxnId, Intent>,
     decisions: BTreeMap<TxnId, Committed>,
     keys: BTreeMap<Bytes, KeyLock>,
-    /// Few transactions read or delete ranges.
+    /// Range locks; a list, since few transactions read or delete ranges.
     ranges: Vec<(TxnId, Access, Bytes, KeyEnd)>,
     leases: BTreeMap<LeaseId, u32>,
     resources: BTreeMap<Resource, u32>,
@@ -74,7 +74,7 @@ impl IntentTable {
         &self.decisions
     }
 
-    /// A locked key or range that `access` to `start..end` would meet.
+    /// Finds a locked key or range that conflicts with `access` to `start..end`.
     pub(crate) fn find_lock(&self, access: Access, start: &[u8], end: &KeyEnd) -> Option<&Bytes> {
         let is_met = |lock: &KeyLock| lock.writers > 0 || access == Access::Write;
         let key = match end {
@@ -127,7 +127,7 @@ impl IntentTable {
         self.intents.insert(txn, intent);
     }
 
-    /// Takes an intent out and releases its locks.
+    /// Removes an intent and releases its locks.
     pub(crate) fn resolve(
         &mut self,
         txn: TxnId,
@@ -206,7 +206,7 @@ impl IntentTable {
         }
     }
 
-    /// Takes in a record of the engine.
+    /// Loads a record from the engine.
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "transaction key", offset: 0, needed: 1 };
         let txn = parse_txn_key(key).ok_or(malformed)?;

@@ -8,16 +8,16 @@ use crate::command::PartKey;
 /// The reply to a step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IntentReply {
-    /// To a prepare.
+    /// The reply to a prepare.
     Prepared {
         /// The shard's revision.
         revision: Revision,
         /// Whether the conditions hold; nothing is locked if not.
         succeeded: bool,
-        /// What each step will return, in order.
+        /// The result that each step will have, in order.
         results: Vec<TxnResult>,
     },
-    /// To a commit.
+    /// The reply to a commit.
     Committed {
         /// The revision of the change; the current one when nothing changed here.
         revision: Revision,
@@ -26,20 +26,20 @@ pub enum IntentReply {
         /// One result per step, in order.
         results: Vec<TxnResult>,
     },
-    /// To a resolve.
+    /// The reply to a resolve.
     Resolved {
         /// The revision of the change; the current one when nothing changed.
         revision: Revision,
     },
-    /// To a question for the outcome: the prepared parts of a transaction that is committed and not
-    /// forgotten; `None` for any other, whose intents are to be dropped.
+    /// The reply to an outcome query: the prepared parts, if a commit decision is stored. `None`
+    /// means that any remaining intents must be dropped.
     Outcome(Option<Vec<PartKey>>),
-    /// To a forget.
+    /// The reply to a forget.
     Forgotten,
 }
 
 impl IntentReply {
-    /// The revision that the reply is about, if it has one.
+    /// Returns the revision in the reply, if it has one.
     #[must_use]
     pub fn revision(&self) -> Option<Revision> {
         match self {

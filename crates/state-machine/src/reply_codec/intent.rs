@@ -1,4 +1,4 @@
-//! The bytes of the replies to those steps. A reply has the number of its command.
+//! The encoding of cross-shard transaction replies. A reply's tag is its command's opcode.
 
 use atoll_base::Revision;
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -26,7 +26,7 @@ impl IntentReply {
         }
     }
 
-    /// `None` when the tag is of none of these replies.
+    /// Returns `None` for the tag of another kind of reply.
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         (PREPARE..=FORGET).contains(&tag).then(|| Self::decode_known(tag, r))
     }

@@ -28,7 +28,7 @@ const ABSORB: u8 = 59;
 /// A step of a merge. Proposed by the leader when the catalog orders it, in an entry of its own.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MergeOp {
-    /// The right shard stops serving, by order of this epoch.
+    /// The right shard stops serving, as the descriptor of this epoch requests.
     Close(Epoch),
     /// The merge is cancelled: it serves again.
     Open(Epoch),
@@ -39,11 +39,11 @@ pub enum MergeOp {
 /// Takes over the state of a closed shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AbsorbOp {
-    /// The left shard's epoch that orders it.
+    /// The epoch of the left shard's descriptor that requests the merge.
     pub epoch: Epoch,
     /// The closed shard.
     pub right: ShardId,
-    /// Its epoch that closed it.
+    /// The epoch at which it was closed.
     pub closed_at: Epoch,
     /// Its keys.
     pub range: KeyRange,
@@ -68,7 +68,7 @@ impl MergeOp {
         }
     }
 
-    /// `None` for the number of another command.
+    /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         matches!(number, CLOSE..=ABSORB).then(|| {
             let epoch = Epoch(r.varint("merge epoch")?);

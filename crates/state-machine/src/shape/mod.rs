@@ -6,15 +6,15 @@
 //! | state | split | merge |
 //! |---|---|---|
 //! | revision, log time, fencing tokens | both continue | the larger one |
-//! | change records | by key | united; each key keeps its revisions |
-//! | sessions | copied | united |
-//! | leases | copied, each copy with its keys | united |
-//! | locks, streams | by name | united |
+//! | change records | by key | combined; each key keeps its revisions |
+//! | sessions | copied | combined |
+//! | leases | copied, each copy with its keys | combined |
+//! | locks, streams | by name | combined |
 //! | guards | tokens that are stale stay refused | the same |
-//! | decisions of transactions | by anchor key | united |
+//! | decisions of transactions | by anchor key | combined |
 //! | intents | none: the split waits | the right shard has none |
 //!
-//! Every command carries the epoch of the descriptor that orders it and takes effect only after
+//! Every command carries the epoch of the descriptor that requests it and takes effect only after
 //! those of earlier epochs, so a leader with an old descriptor changes nothing.
 
 mod merge;
@@ -46,7 +46,7 @@ impl StateMachine {
         &self.scope.range
     }
 
-    /// The epoch that ordered the last split or step of a merge; zero if there was none.
+    /// The epoch that requested the last split or step of a merge; zero if there was none.
     #[must_use]
     pub fn shape_epoch(&self) -> Epoch {
         self.shape.epoch
@@ -116,7 +116,7 @@ impl ApplyBatch<'_> {
         Err(Failure::new(Code::Overloaded, text))
     }
 
-    /// Records that the current entry carried out the order of `epoch`.
+    /// Records that the current entry applied the change requested by `epoch`.
     fn finish_reshape(&mut self, epoch: Epoch) -> Reply {
         let kv = &mut self.kv;
         (kv.shape.epoch, kv.shape.index) = (epoch, kv.state.applied.next());
@@ -131,7 +131,7 @@ impl ApplyBatch<'_> {
         self.streams.flush(&kv.scope, &mut kv.overlay);
     }
 
-    /// Loads them again after that.
+    /// Reloads the tables after their records were moved.
     fn reload_tables(&mut self) -> Result<(), MachineError> {
         (self.kv.leases, self.locks, self.intents, self.streams) =
             load_tables(&self.kv.scope, &self.kv.overlay)?;

@@ -1,4 +1,4 @@
-//! The record of a shard's last split or merge. Other shards have none.
+//! The record of a shard's last split or merge; absent if it never had one.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Epoch, LogIndex, Revision};
@@ -17,7 +17,7 @@ const RANGES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Shape {
-    /// The epoch that ordered the last change.
+    /// The epoch that requested the last change.
     pub(crate) epoch: Epoch,
     /// Its entry.
     pub(crate) index: LogIndex,
@@ -51,7 +51,7 @@ impl Shape {
         self.compacted.retain(|(_, revision)| *revision > state.compacted);
     }
 
-    /// What is left of it in a shard that holds `keys`.
+    /// Restricts the record to a shard that holds `keys`.
     pub(super) fn clipped(&self, keys: &KeyRange) -> Self {
         let clip =
             |(range, revision): &(KeyRange, Revision)| Some((range.intersection(keys)?, *revision));

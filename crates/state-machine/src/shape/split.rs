@@ -18,25 +18,25 @@ use crate::query::KeyRange;
 use crate::reply::Reply;
 use crate::state::State;
 
-/// Gives the keys from `key` on to a new shard. Proposed by the leader when the catalog says so.
+/// Moves the keys from `key` on to a new shard. Proposed by the leader as the catalog requests.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SplitOp {
     /// The child's first key.
     pub key: Bytes,
     /// The new shard.
     pub child: ShardId,
-    /// The parent's epoch, of which the description orders the split.
+    /// The epoch of the parent's descriptor that requests the split.
     pub epoch: Epoch,
-    /// The child's record in the catalog. The state machine only hands it on.
+    /// The child's catalog record; opaque to the state machine.
     pub record: Bytes,
 }
 
 /// A split that was applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AppliedSplit {
-    /// What was asked for.
+    /// The command.
     pub op: SplitOp,
-    /// The entry that it was in.
+    /// The index of its entry.
     pub index: LogIndex,
     /// Its term, in which the child begins.
     pub term: Term,
@@ -115,7 +115,7 @@ impl ApplyBatch<'_> {
         Ok(())
     }
 
-    /// The key or name whose shard has this record; `None` for records of the shard as a whole.
+    /// Returns the key or name that decides a record's shard; `None` for shard-wide records.
     fn home_of(&self, key: &Bytes, value: &Bytes) -> Result<Option<Bytes>, MachineError> {
         let (scope, tag) = (&self.kv.scope, key[8]);
         let home = match tag {

@@ -1,4 +1,4 @@
-//! The bytes of snapshot chunks.
+//! The encoding of snapshot chunks.
 
 use atoll_base::checksum::crc32c;
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -15,14 +15,14 @@ const END: u8 = 2;
 /// One piece of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chunk {
-    /// Whose.
+    /// The shard.
     pub shard: ShardId,
-    /// From 0 on.
+    /// The chunk number, from 0.
     pub number: u64,
     pub(super) body: Body,
 }
 
-/// What chunk 0 says of the rest.
+/// The snapshot's metadata, in chunk 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotHead {
     /// The keyspace that the data belongs to.
@@ -40,7 +40,7 @@ pub(super) enum Body {
     End { pairs: u64, checksum: u32 },
 }
 
-/// Which tree a pair belongs to, and of `Meta` which side of the install marker.
+/// The tree of a pair. `Meta` has two parts: the tags below and above the install marker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub(super) enum Part {
@@ -62,7 +62,7 @@ impl Chunk {
         matches!(self.body, Body::End { .. })
     }
 
-    /// What the snapshot is of, if this is chunk 0.
+    /// Returns the snapshot's metadata, if this is chunk 0.
     #[must_use]
     pub fn head(&self) -> Option<&SnapshotHead> {
         match &self.body {
@@ -103,7 +103,7 @@ impl Chunk {
     /// Reads a chunk; its pairs share `bytes`.
     ///
     /// # Errors
-    /// When the checksum does not fit or the bytes are no chunk that this build knows.
+    /// If the checksum does not match, or the encoding is malformed or unknown.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let what = "chunk checksum";
         let cut = bytes.len().checked_sub(4).ok_or(DecodeError::Truncated {
