@@ -1,4 +1,4 @@
-//! One lane turn of one shard: entries in, one engine batch out.
+//! Applies a shard's log entries and produces one engine batch per lane turn.
 
 use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
@@ -18,7 +18,7 @@ use crate::shape::{self, AppliedSplit};
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
 
-/// Applies entries and gathers what they write. Reads inside see the batch's own writes.
+/// Applies entries and collects their writes. Reads see the batch's own writes.
 pub struct ApplyBatch<'a> {
     state_machine: &'a mut StateMachine,
     pub(crate) kv: KvBatch<'a>,
@@ -32,19 +32,19 @@ pub struct ApplyBatch<'a> {
     pub(crate) term: Term,
 }
 
-/// What a batch leaves.
+/// The output of a batch.
 pub struct Applied {
-    /// To be written to the engine in one piece.
+    /// Must be written to the engine atomically.
     pub writes: WriteBatch,
-    /// What watchers may be told once it is written.
+    /// Watch events, to be published after the write.
     pub events: Vec<Event>,
-    /// What the leader must hear of once it is written.
+    /// Effects for the leader to act on after the write.
     pub effects: Vec<Effect>,
     /// Shards that were split off, oldest first; `writes` has their state.
     pub splits: Vec<AppliedSplit>,
 }
 
-/// Commands whose keys are brought near together.
+/// Commands whose keys are prefetched together.
 const COMMANDS_AT_ONCE: usize = 64;
 
 impl StateMachine {
@@ -139,10 +139,10 @@ impl<'a> ApplyBatch<'a> {
         Ok(())
     }
 
-    /// What to write to the engine, and what may be told once it is written.
+    /// Ends the batch and returns its engine writes, events and effects.
     ///
     /// # Errors
-    /// None yet; a lane treats one as it does those of [`ApplyBatch::apply`].
+    /// None at present; callers treat them like those of [`ApplyBatch::apply`].
     pub fn finish(self) -> Result<Applied, MachineError> {
         let Self {
             state_machine,
@@ -186,7 +186,7 @@ impl<'a> ApplyBatch<'a> {
         Ok(Applied { writes, events: kv.events, effects, splits })
     }
 
-    /// One command, at most once (APPLY-3).
+    /// Applies one command, at most once (APPLY-3).
     fn command(&mut self, command: Command) -> Result<Reply, MachineError> {
         if self.kv.shape.is_closed
             && !matches!(command.op, Op::Merge(_))
@@ -206,8 +206,8 @@ impl<'a> ApplyBatch<'a> {
                 let reply = self.carry_out(command.op, Some(id))?;
                 let has_left = is_elsewhere(&reply) && !injected_bug!(StaleEpochStored);
                 if !is_step && (reply.is_conflict() || has_left) {
-                    // It had no effect and is sent again under the same id, perhaps to another
-                    // shard.
+                    // Don't store the reply: the command had no effect and is retried with the same
+                    // id, perhaps on another shard.
                     return Ok(reply);
                 }
                 let limits = &self.kv.limits;
@@ -252,7 +252,7 @@ impl<'a> ApplyBatch<'a> {
     }
 }
 
-/// Another shard holds the keys.
+/// Whether the command was refused because another shard holds its keys.
 fn is_elsewhere(reply: &Reply) -> bool {
     matches!(reply, Reply::Failed(failure) if failure.code == Code::StaleEpoch)
 }

@@ -1,7 +1,7 @@
-//! The payload of a log entry of kind `Commands`: a batch with the leader's time stamp. The format
+//! The payload of a log entry of kind `Commands`: a batch with the leader's timestamp. The format
 //! is in `docs/formats/commands.md`.
 //!
-//! The stamp must not go back; a state machine takes the latest it saw if it does.
+//! If a timestamp goes backwards, the state machine keeps using the latest one it has seen.
 
 use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -12,10 +12,10 @@ use crate::command::Command;
 /// The format written by this build, and the only one it reads.
 const VERSION: u8 = 1;
 
-/// A payload is copied when more than this share of its length was kept free behind it.
+/// A payload is copied if its spare capacity exceeds its length divided by this.
 const SPARE_SHARE: usize = 8;
 
-/// Collects commands into a payload. A batch without commands is valid: it moves the log's clock
+/// Collects commands into a payload. A batch without commands is valid: it advances the log's clock
 /// and collects garbage.
 #[derive(Debug)]
 pub struct BatchWriter {
@@ -56,19 +56,19 @@ impl BatchWriter {
         self.count == 0
     }
 
-    /// The payload, in no more memory than it needs: the log's tail keeps it for long.
+    /// Returns the payload with little spare capacity, since the log keeps it in memory.
     #[must_use]
     pub fn finish(self) -> Bytes {
         let payload = self.w.finish();
         if payload.capacity() - payload.len() > payload.len() / SPARE_SHARE {
-            // Allocators leave a block in place that is made smaller by less than half.
+            // Copy, because allocators don't shrink a block by less than half.
             return Bytes::copy_from_slice(&payload);
         }
         Bytes::from(payload)
     }
 }
 
-/// Takes a payload apart; the commands' byte strings share it.
+/// Decodes a payload. The commands' byte strings share its buffer.
 #[derive(Debug)]
 pub struct BatchReader {
     r: Reader,
@@ -76,10 +76,10 @@ pub struct BatchReader {
 }
 
 impl BatchReader {
-    /// Reads the head of `payload`.
+    /// Reads the header of `payload`.
     ///
     /// # Errors
-    /// When it is no batch of a format that this build knows.
+    /// If the header is truncated or has an unknown version.
     pub fn new(payload: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(payload);
         let version = r.u8("batch version")?;
@@ -91,12 +91,12 @@ impl BatchReader {
         Ok(Self { r, stamp })
     }
 
-    /// The number of a payload's first command: the byte after the version and the stamp's varint.
+    /// Returns the opcode of the first command: the byte after the version and the timestamp.
     pub(crate) fn first_number(payload: &[u8]) -> Option<u8> {
         payload.iter().skip(1).skip_while(|byte| **byte >= 0x80).nth(1).copied()
     }
 
-    /// The leader's stamp.
+    /// The leader's timestamp.
     #[must_use]
     pub fn stamp(&self) -> Timestamp {
         self.stamp

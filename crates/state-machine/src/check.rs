@@ -16,7 +16,7 @@ use crate::record::Record;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 
-/// What `Current` holds, by key.
+/// The records of `Current`, sorted by key.
 struct Current(Vec<(Bytes, Record)>);
 
 impl Current {
@@ -26,7 +26,7 @@ impl Current {
     }
 }
 
-/// What `History` holds: versions, `None` for a tombstone. By revision first, since revisions
+/// The records of `History`, `None` for a tombstone. Sorted by revision first, since revisions
 /// compare faster than keys and few keys share one.
 struct Versions(Vec<(Revision, Bytes, Option<Record>)>);
 
@@ -38,10 +38,10 @@ impl Versions {
 }
 
 impl StateMachine {
-    /// Reads the shard's whole state and checks that its records fit each other and the memory.
+    /// Reads the shard's whole state and checks the records against each other and against memory.
     ///
     /// # Errors
-    /// The first thing that does not hold.
+    /// The first violation found.
     pub fn check(&self, engine: &dyn Engine) -> Result<(), MachineError> {
         let scope = &self.scope;
         let view = engine.view();
@@ -121,8 +121,7 @@ impl StateMachine {
         Ok(Versions(history))
     }
 
-    /// APPLY-4: every change that is kept leads to its version and to the one before, and history
-    /// holds nothing else.
+    /// APPLY-4: every retained change has its version and the previous one; history has no others.
     fn check_changes(
         &self,
         view: &dyn ReadView,
@@ -180,8 +179,7 @@ impl StateMachine {
         Err(scope.inconsistent(what))
     }
 
-    /// Leases, locks and token marks: what is stored is what memory and keys say (LEASE-4, LOCK-1
-    /// to LOCK-4).
+    /// Checks stored leases, locks and tokens against memory and keys (LEASE-4, LOCK-1 to LOCK-4).
     fn check_coordination(
         &self,
         view: &dyn ReadView,
@@ -246,7 +244,7 @@ impl StateMachine {
         Err(self.scope.inconsistent(what))
     }
 
-    /// Streams: what is stored is what memory says, and messages are where their streams say.
+    /// Checks the stream records against memory, and the messages against their streams.
     fn check_streams(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
         let wanted = self.streams.inspect(scope).map_err(|what| scope.inconsistent(what))?;
@@ -261,8 +259,8 @@ impl StateMachine {
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 
-    /// A hash over every byte that the shard has stored. Replicas that applied the same entries
-    /// have the same (APPLY-1).
+    /// Hashes every byte that the shard has stored. Replicas that applied the same entries get the
+    /// same hash (APPLY-1).
     ///
     /// # Errors
     /// When the engine fails.

@@ -14,23 +14,23 @@ use crate::stream_op::{StreamOp, StreamStep};
 
 pub use intent::{Decision, IntentOp, PartKey, TxnId};
 
-/// Names a request forever, so that a retry of it is known (RIFL 3).
+/// Identifies a request, so that retries are detected (RIFL 3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CommandId {
-    /// Who asks.
+    /// The client that sends the request.
     pub client: ClientId,
-    /// Its count of mutating requests, from 1.
+    /// The client's number for this mutating request, from 1.
     pub sequence: Sequence,
-    /// Every reply below this one has arrived; at most `sequence`.
+    /// The client has received all replies below this sequence; at most `sequence`.
     pub first_unacknowledged: Sequence,
 }
 
 /// One request of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Command {
-    /// Makes retries safe; `None` for requests that may happen twice.
+    /// Makes retries safe; `None` for requests that may be applied twice.
     pub id: Option<CommandId>,
-    /// What to do.
+    /// The operation.
     pub op: Op,
 }
 
@@ -42,47 +42,46 @@ impl Command {
     }
 }
 
-/// What to do. The numbers in the log are those of the codec.
+/// An operation on a shard. The codec assigns the opcodes used in the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Op {
     /// Sets one key.
     Put(PutOp),
     /// Removes a key or a range of keys.
     Delete(DeleteOp),
-    /// Compares, then does one list of steps or the other, all in one revision.
+    /// Evaluates compares, then runs one of two branches, all in one revision.
     Txn(TxnOp),
-    /// Forgets history below a revision.
+    /// Discards history below a revision.
     Compact {
         /// The oldest revision that stays readable.
         revision: Revision,
     },
-    /// Forgets the sessions of clients that have been silent. Proposed by the leader.
+    /// Drops the sessions of idle clients. Proposed by the leader.
     ExpireSessions {
-        /// Sessions last used before this log time go.
+        /// Sessions last used before this log time are dropped.
         unused_since: Timestamp,
     },
-    /// About leases.
+    /// A lease command.
     Lease(LeaseOp),
     /// Bulk-loads a new shard; the reply is that of a compaction. Since format 2.
     Load(LoadOp),
-    /// About locks, semaphores and elections.
+    /// A lock, semaphore or election command.
     Lock(LockOp),
-    /// About streams.
+    /// A stream command.
     Stream(StreamOp),
     /// A write on condition that locks are held.
     Guarded(GuardedOp),
     /// A step of a transaction over several shards. Since format 2.
     Intent(IntentOp),
-    /// Gives part of the keys to a new shard. Proposed by the leader.
+    /// Moves part of the keys to a new shard. Proposed by the leader.
     Split(SplitOp),
     /// A step of a merge of two shards. Proposed by the leader.
     Merge(MergeOp),
 }
 
 impl Op {
-    /// What the command needs that clusters of the first format lack, in the plural, as refusals
-    /// name it; `None` for what every cluster has. A leader refuses by this (`atoll_node`), so new
-    /// commands are named here and need no other check.
+    /// Returns the format 2 feature that the command uses, if any, as a plural for error messages.
+    /// The leader (`atoll_node`) gates commands on this, so listing a new one here is enough.
     #[must_use]
     pub fn needs_format_2(&self) -> Option<&'static str> {
         match self {
@@ -120,13 +119,13 @@ pub struct PutOp {
     pub key: Bytes,
     /// The new value; must be empty with `ignore_value`.
     pub value: Bytes,
-    /// The lease to attach; replaces the one before, `None` detaches.
+    /// The lease to attach; replaces the previous one, `None` detaches.
     pub lease: Option<LeaseId>,
-    /// Answer with what was there before.
+    /// Return the previous key-value pair.
     pub prev_kv: bool,
-    /// Keep the value that is there; fails if the key does not exist.
+    /// Keep the current value; fails if the key does not exist.
     pub ignore_value: bool,
-    /// Keep the lease that is there; fails if the key does not exist.
+    /// Keep the current lease; fails if the key does not exist.
     pub ignore_lease: bool,
 }
 
@@ -137,18 +136,18 @@ pub struct DeleteOp {
     pub key: Bytes,
     /// Where the range ends.
     pub end: KeyEnd,
-    /// Answer with what was there before.
+    /// Return the deleted key-value pairs.
     pub prev_kv: bool,
 }
 
-/// Compares, then does one list of steps or the other.
+/// Evaluates compares, then runs one of two branches.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct TxnOp {
     /// All must hold, against the state before the transaction. Holds when empty.
     pub compares: Vec<Compare>,
-    /// Done, in order, when all compares hold.
+    /// The steps to run, in order, if all compares hold.
     pub then: Vec<TxnStep>,
-    /// Done, in order, when one does not.
+    /// The steps to run, in order, if a compare fails.
     pub otherwise: Vec<TxnStep>,
 }
 
@@ -175,7 +174,7 @@ impl TxnOp {
             || steps.any(|step| matches!(step, TxnStep::Txn(inner) if inner.counts_keys()))
     }
 
-    /// Whether a step on either side, or of a transaction inside, is about a stream.
+    /// Whether either branch has a stream step, including in nested transactions.
     #[must_use]
     pub fn has_stream_steps(&self) -> bool {
         self.then.iter().chain(&self.otherwise).any(|step| match step {
@@ -193,29 +192,29 @@ pub enum TxnStep {
     Put(PutOp),
     /// Removes keys; not those that the same transaction sets.
     Delete(DeleteOp),
-    /// Reads, seeing the steps before it.
+    /// Reads a range; sees the writes of earlier steps.
     Range(RangeQuery),
     /// Publishes a message, or acknowledges one.
     Stream(StreamStep),
-    /// A transaction inside; its compares too look at the state before the outermost one.
+    /// A nested transaction. Its compares also see the state before the outermost transaction.
     Txn(TxnOp),
 }
 
-/// One condition: `what the key has` `relation` `target`.
+/// One condition: compares a field of a key with `target`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Compare {
     /// The key, or the first of a range.
     pub key: Bytes,
     /// With a range, the condition must hold for every key that exists in it.
     pub end: KeyEnd,
-    /// What is compared, and with what.
+    /// The field to compare and the operand.
     pub target: CompareTarget,
-    /// How.
+    /// The comparison operator.
     pub relation: Relation,
 }
 
-/// What is compared, and with what. A key that does not exist has 0 everywhere and no value: a
-/// comparison of its value never holds.
+/// The field to compare and the operand. For a missing key, numeric fields are 0 and a comparison
+/// of the value always fails.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CompareTarget {
     /// Changes since creation.
@@ -246,7 +245,7 @@ pub enum Relation {
 }
 
 impl Relation {
-    /// Whether `ordering` (of the key's to the target's) satisfies this relation.
+    /// Whether `ordering` (of the key's field to the operand) satisfies this relation.
     #[must_use]
     pub fn holds(self, ordering: std::cmp::Ordering) -> bool {
         match self {

@@ -21,7 +21,7 @@ use crate::stream_op::{StreamOp, StreamStep};
 
 pub(crate) use intent::{COMMIT, FORGET, OUTCOME, PREPARE, RESOLVE};
 
-/// Transactions inside transactions, at most.
+/// Maximum nesting depth of transactions.
 pub(crate) const DEPTH_MAX: u32 = 8;
 
 const OP_PUT: u8 = 1;
@@ -29,9 +29,9 @@ const OP_DELETE: u8 = 2;
 const OP_TXN: u8 = 3;
 const OP_COMPACT: u8 = 4;
 const OP_EXPIRE_SESSIONS: u8 = 5;
-// 6 to 9 are about leases, 10 to 17 about locks.
+// 6 to 9 are lease commands, 10 to 17 lock commands.
 const OP_GUARDED: u8 = 18;
-// 32 to 41 are about streams.
+// 32 to 41 are stream commands.
 const OP_LOAD: u8 = 42;
 // 48 to 52 are steps of transactions over several shards.
 const OP_SPLIT: u8 = 56;
@@ -83,10 +83,10 @@ impl Command {
         encode_op(&self.op, w);
     }
 
-    /// Takes one command off the front of `r`; its byte strings share the reader's input.
+    /// Decodes one command from `r`; its byte strings share the reader's buffer.
     ///
     /// # Errors
-    /// When the bytes are no command that this build knows.
+    /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let op = r.u8("command")?;
         let id = match flags(r, WITH_ID, "command flags")? {
@@ -115,7 +115,7 @@ fn number(op: &Op) -> u8 {
     }
 }
 
-/// Appends what stands behind the number.
+/// Appends the body that follows the opcode.
 fn encode_op(op: &Op, w: &mut Writer) {
     match op {
         Op::Put(put) => encode_put(put, w),
@@ -262,8 +262,8 @@ pub(crate) fn decode_txn(r: &mut Reader, depth: u32) -> Result<TxnOp, DecodeErro
     Ok(TxnOp { compares, then, otherwise })
 }
 
-/// A count and that many items. An item has at least one byte, so the count can't ask for more
-/// space than a constant times the input.
+/// Decodes a count and that many items. Each item takes at least one byte, so the allocation is
+/// proportional to the input size.
 pub(crate) fn decode_list<T>(
     r: &mut Reader,
     what: &'static str,
@@ -370,10 +370,10 @@ impl RangeQuery {
         }
     }
 
-    /// Takes one query off the front of `r`.
+    /// Decodes one query from `r`.
     ///
     /// # Errors
-    /// When the bytes are no query that this build knows.
+    /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let flags = flags(r, 0x7f, "range flags")?;
         let start: Bytes = r.bytes("range start")?;

@@ -5,14 +5,14 @@ use bytes::Bytes;
 
 const VERSION: u8 = 1;
 
-/// Numbers that only grow, and one that says how much is kept.
+/// Monotonic counters, and the number of stored fencing tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Counters {
-    /// The last number given to a lease, to a place in a queue or to a lock delay.
+    /// The last serial number assigned, such as a lease's birth, a queue place or a delay number.
     pub(crate) serial: u64,
-    /// The last fencing token; every later one is larger, whatever lock it is for.
+    /// The last fencing token issued for any lock of the shard.
     pub(crate) fence: u64,
-    /// Tokens remembered for guards of other shards' locks.
+    /// The number of tokens stored for guards on other shards' locks.
     pub(crate) marks: u64,
 }
 

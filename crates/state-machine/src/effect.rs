@@ -7,14 +7,14 @@ use bytes::Bytes;
 use crate::lock_op::{Leadership, LockRequestId, Token};
 use crate::stream_op::{DeliveryId, Worker};
 
-/// One thing that came of a command beside its reply.
+/// A result of a command other than its reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// A lease lives: its deadline is a TTL from now.
+    /// A lease was granted; it expires one TTL from now unless renewed.
     LeaseGranted {
         /// Its id.
         id: LeaseId,
-        /// Its birth.
+        /// The serial number of the grant; distinguishes leases that reuse an id.
         birth: u64,
         /// Its time to live, milliseconds.
         ttl_ms: u64,
@@ -26,38 +26,38 @@ pub enum Effect {
     },
     /// A request has joined a lock's queue.
     Waits {
-        /// Which request.
+        /// The id of the request.
         claim: LockRequestId,
         /// Its place, for [`LockOp::ExpireWait`](crate::LockOp::ExpireWait).
         place: u64,
-        /// How long it will wait, milliseconds; `None` for as long as its session lives.
+        /// The wait timeout in milliseconds; `None` waits until the session ends.
         wait_ms: Option<u64>,
     },
-    /// A request that waited holds the lock now.
+    /// A waiting request was granted the lock.
     Granted {
-        /// Which request.
+        /// The id of the request.
         claim: LockRequestId,
-        /// Its place in the queue, which it left.
+        /// Its former place in the queue.
         place: u64,
         /// Its fencing token.
         token: Token,
     },
     /// A request left the queue without the lock.
     LeftQueue {
-        /// Which request.
+        /// The id of the request.
         claim: LockRequestId,
-        /// The place that it had.
+        /// Its former place in the queue.
         place: u64,
-        /// Why.
+        /// The reason.
         why: LeaveReason,
     },
-    /// A lock whose holder expired stays closed for a while.
+    /// A lock's holder expired and its lock delay started.
     Delayed {
         /// The lock.
         lock: Bytes,
         /// The delay's number, for [`LockOp::EndDelay`](crate::LockOp::EndDelay).
         number: u64,
-        /// How long, milliseconds.
+        /// The duration, in milliseconds.
         delay_ms: u64,
     },
     /// The delay is over.
@@ -67,18 +67,18 @@ pub enum Effect {
         /// The delay's number.
         number: u64,
     },
-    /// Who holds a lock alone has changed, or what it proclaims: the news of an election.
+    /// A lock's exclusive holder or its proclaimed value changed; for observers of an election.
     Leads {
         /// The lock.
         lock: Bytes,
-        /// The one who holds it.
+        /// The exclusive holder, if any.
         leadership: Option<Leadership>,
     },
-    /// Something about a stream.
+    /// An effect of a stream command.
     Stream(StreamEffect),
 }
 
-/// What came of a command on streams.
+/// An effect of a stream command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamEffect {
     /// Messages were appended, or the stream was deleted.
@@ -86,13 +86,13 @@ pub enum StreamEffect {
         /// The stream.
         stream: Bytes,
     },
-    /// A worker was given messages.
+    /// Messages were assigned to a worker.
     Delivered {
         /// The stream.
         stream: Bytes,
         /// The consumer.
         consumer: Bytes,
-        /// Who has them.
+        /// The worker.
         worker: Worker,
     },
     /// A worker left, or its lease ended.
@@ -101,24 +101,24 @@ pub enum StreamEffect {
         stream: Bytes,
         /// The consumer.
         consumer: Bytes,
-        /// Who left.
+        /// The worker.
         worker: Worker,
     },
-    /// A message failed and is not delivered for a while.
+    /// A delivery failed; the message is redelivered after a pause.
     Paused {
         /// The delivery that failed.
         delivery: DeliveryId,
-        /// How long, milliseconds.
+        /// The duration, in milliseconds.
         pause_ms: u64,
     },
-    /// A worker may have a message for so long.
+    /// The acknowledgement timeout of a delivery started.
     Held {
         /// The delivery.
         delivery: DeliveryId,
-        /// How long, milliseconds.
+        /// The duration, in milliseconds.
         hold_ms: u64,
     },
-    /// It has the message no longer.
+    /// The worker no longer holds the message.
     HoldEnded {
         /// The delivery.
         delivery: DeliveryId,
@@ -128,12 +128,12 @@ pub enum StreamEffect {
 /// Why a request left a lock's queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaveReason {
-    /// It waited as long as it wanted to.
+    /// Its wait timed out.
     WaitOver,
-    /// Its client called it back.
+    /// Its client cancelled it.
     Cancelled,
     /// Its session ended.
     SessionEnded,
-    /// It asks for more permits than the semaphore has now.
+    /// It requests more permits than the semaphore's new limit.
     LimitShrunk,
 }

@@ -4,72 +4,72 @@ use atoll_base::codec::DecodeError;
 use atoll_base::{LogIndex, ShardId};
 use atoll_storage::EngineError;
 
-/// The replica must be quarantined or, where the variant says so, opened again.
+/// A fatal error. The replica must be quarantined, unless the variant documents another remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// The engine failed.
     #[error("shard {shard}: engine failed")]
     Engine {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
-        /// What the engine says.
+        /// The engine's error.
         #[source]
         source: EngineError,
     },
     /// An entry's payload can't be read by this build.
     #[error("shard {shard}: entry {index} can't be read")]
     Entry {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
-        /// Which entry.
+        /// The index of the entry.
         index: LogIndex,
-        /// What is wrong with it.
+        /// The decoder's error.
         #[source]
         source: DecodeError,
     },
     /// An entry came out of order.
     #[error("shard {shard}: entry {index} does not follow applied index {applied}")]
     OutOfOrder {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
         /// The last entry applied.
         applied: LogIndex,
-        /// The entry that came.
+        /// The index of the unexpected entry.
         index: LogIndex,
     },
     /// A record in the engine can't be read.
     #[error("shard {shard}: {what} record is damaged")]
     Record {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
-        /// Which kind of record.
+        /// The kind of record.
         what: &'static str,
-        /// What is wrong with it.
+        /// The decoder's error.
         #[source]
         source: DecodeError,
     },
     /// A check of the state machine's invariants failed.
     #[error("shard {shard}: {what}")]
     Inconsistent {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
-        /// What does not hold, with both values.
+        /// The violation, with the expected and the actual value.
         what: String,
     },
-    /// A snapshot was being installed when the node stopped: install one from its start.
+    /// The node stopped while installing a snapshot: restart the install.
     #[error("shard {shard}: snapshot install was not finished")]
     SnapshotUnfinished {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
     },
-    /// A snapshot chunk is not what it should be: fetch the snapshot again.
+    /// A snapshot chunk is invalid: fetch the snapshot again.
     #[error("shard {shard}: snapshot chunk {number} refused: {what}")]
     Chunk {
-        /// Whose machine.
+        /// The shard.
         shard: ShardId,
-        /// Which chunk.
+        /// The chunk number.
         number: u64,
-        /// What is wrong with it, with both values.
+        /// The reason, with the expected and the actual value.
         what: String,
     },
 }

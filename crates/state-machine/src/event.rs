@@ -12,16 +12,16 @@ pub struct Event {
     pub revision: Revision,
     /// The key.
     pub key: Bytes,
-    /// What happened to it.
+    /// The kind of change.
     pub kind: EventKind,
-    /// What was there before.
+    /// The previous version, if the key existed.
     pub previous: Option<Record>,
 }
 
-/// What happened to a key.
+/// The kind of change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EventKind {
-    /// It was set to this.
+    /// The key was set to this version.
     Put(Record),
     /// It was deleted.
     Delete,

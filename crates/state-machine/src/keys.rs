@@ -16,26 +16,26 @@ use crate::query::{KeyEnd, KeyRange};
 
 /// `(shard, STATE)`: the state machine's counters.
 pub(crate) const STATE: u8 = 1;
-/// `(shard, LIMITS)`: the bounds that the shard was made with.
+/// `(shard, LIMITS)`: the limits that the shard was created with.
 pub(crate) const LIMITS: u8 = 2;
-/// `(shard, SESSION, client)`: what a client may still ask for.
+/// `(shard, SESSION, client)`: the replies stored for a client's retries.
 pub(crate) const SESSION: u8 = 3;
-/// `(shard, FORGOTTEN, number)`: a client whose session is gone.
+/// `(shard, FORGOTTEN, number)`: a client whose session was dropped.
 pub(crate) const FORGOTTEN: u8 = 4;
-/// `(shard, CHANGE, revision, sub)`: what changed, in order.
+/// `(shard, CHANGE, revision, sub)`: a change record.
 pub(crate) const CHANGE: u8 = 5;
 /// `(shard, INSTALLING)`: a snapshot is being installed.
 pub(crate) const INSTALLING: u8 = 6;
 
-/// `(shard, COUNTERS)`: what leases and locks count.
+/// `(shard, COUNTERS)`: the counters of leases and locks.
 pub(crate) const COUNTERS: u8 = 7;
-/// `(shard, LEASE, lease)`: a lease that lives.
+/// `(shard, LEASE, lease)`: a lease.
 pub(crate) const LEASE: u8 = 8;
-/// `(shard, ATTACHED, lease, key)`: a key that goes with its lease.
+/// `(shard, ATTACHED, lease, key)`: a key attached to a lease.
 pub(crate) const ATTACHED: u8 = 9;
-/// `(shard, LOCK, name)`: what a lock is, where its claims don't tell.
+/// `(shard, LOCK, name)`: a lock's semaphore limit and lock delay, if it has any.
 pub(crate) const LOCK: u8 = 10;
-/// `(shard, CLAIM, name, place)`: one that holds a lock or waits for it.
+/// `(shard, CLAIM, name, place)`: a request that holds a lock or waits for it.
 pub(crate) const CLAIM: u8 = 11;
 /// `(shard, MARK, key, keyspace, lock)`: the largest token that a key was written under.
 pub(crate) const MARK: u8 = 12;
@@ -59,10 +59,10 @@ pub(crate) const DECISION: u8 = 25;
 pub(crate) const SHAPE: u8 = 28;
 /// `(shard, TOKEN_MINIMUM, lock)`: the smallest valid token of locks that were split off.
 pub(crate) const TOKEN_MINIMUM: u8 = 29;
-/// Tags from here on are not the state machine's.
+/// Tags from here on are reserved for the node.
 pub(crate) const FOREIGN: u8 = 0x80;
 
-/// Which shard, and where its user data lies.
+/// A shard's id, keyspace and key range; builds its engine keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Scope {
     pub(crate) shard: ShardId,
@@ -73,7 +73,7 @@ pub(crate) struct Scope {
 /// An owned range of engine keys.
 pub(crate) type Span = (Bound<Bytes>, Bound<Bytes>);
 
-/// A span as scans take it.
+/// Borrows a span's bounds for a scan.
 pub(crate) fn borrowed(span: &Span) -> (Bound<&[u8]>, Bound<&[u8]>) {
     fn one(bound: &Bound<Bytes>) -> Bound<&[u8]> {
         match bound {
@@ -115,13 +115,13 @@ impl Scope {
         self.write_change_key(revision, sub, Vec::with_capacity(24))
     }
 
-    /// Appends what [`Scope::change_key`] gives.
+    /// Appends the key that [`Scope::change_key`] returns.
     pub(crate) fn write_change_key(&self, revision: Revision, sub: u32, out: Vec<u8>) -> Vec<u8> {
         let key = KeyWriter::onto(out).u64(self.shard.0).u8(CHANGE);
         key.u64(revision.0).u32(sub).finish()
     }
 
-    /// The changes from `(revision, sub)` up to and without revision `end`.
+    /// The changes from `(revision, sub)` to revision `end`, exclusive.
     pub(crate) fn change_span(&self, from: (Revision, u32), end: Option<Revision>) -> Span {
         let to = match end {
             Some(end) => self.change_key(end, 0),
@@ -139,7 +139,7 @@ impl Scope {
         self.meta(ATTACHED).u64(lease.0).tail(key)
     }
 
-    /// The keys attached to a lease, behind `after`.
+    /// The keys attached to a lease, greater than `after`.
     pub(crate) fn attached_span(&self, lease: LeaseId, after: Option<&[u8]>) -> Span {
         let from = match after {
             None => Bound::Included(Bytes::from(self.attached_key(lease, &[]))),
@@ -164,7 +164,7 @@ impl Scope {
         self.meta(MARK).string(key).u32(guard.keyspace.0).tail(&guard.lock)
     }
 
-    /// The marks of all keys in `start..end`.
+    /// The seen tokens of all keys in `start..end`.
     pub(crate) fn mark_span(&self, start: &[u8], end: &KeyEnd) -> Span {
         let prefix = |key: &[u8]| self.meta(MARK).string(key).finish();
         let to = match end {
@@ -223,17 +223,17 @@ impl Scope {
     }
 }
 
-/// Where version `revision` of `key` lies once it is superseded; newer versions sort first.
+/// The `History` key of version `revision` of `key`; newer versions sort first.
 pub(crate) fn history_key(key: &[u8], revision: Revision) -> Vec<u8> {
     write_history_key(key, revision, Vec::with_capacity(key.len() + 12))
 }
 
-/// Appends what [`history_key`] gives.
+/// Appends the key that [`history_key`] returns.
 pub(crate) fn write_history_key(key: &[u8], revision: Revision, out: Vec<u8>) -> Vec<u8> {
     KeyWriter::onto(out).string(key).u64_desc(revision.0).finish()
 }
 
-/// Takes a history key apart.
+/// Parses a history key into the user key and the revision.
 pub(crate) fn parse_history_key(bytes: &Bytes) -> Option<(Bytes, Revision)> {
     let mut r = KeyReader::new(bytes);
     let key = r.string()?;
@@ -241,7 +241,7 @@ pub(crate) fn parse_history_key(bytes: &Bytes) -> Option<(Bytes, Revision)> {
     r.tail().is_empty().then(|| (part_of(bytes, key), Revision(revision)))
 }
 
-/// A part of `bytes` on its own: shared where it stands there as it is.
+/// Converts a part of `bytes` to `Bytes`, without a copy if it is borrowed.
 fn part_of(bytes: &Bytes, part: Cow<'_, [u8]>) -> Bytes {
     match part {
         Cow::Borrowed(part) => bytes.slice_ref(part),
@@ -249,26 +249,26 @@ fn part_of(bytes: &Bytes, part: Cow<'_, [u8]>) -> Bytes {
     }
 }
 
-/// Takes `(revision, sub)` out of a change key.
+/// Parses `(revision, sub)` from a change key.
 pub(crate) fn parse_change_key(bytes: &[u8]) -> Option<(Revision, u32)> {
     let mut r = KeyReader::new(bytes.get(9..)?);
     let place = (Revision(r.u64()?), r.u32()?);
     r.tail().is_empty().then_some(place)
 }
 
-/// Takes the key out of the record of an attached key.
+/// Parses the user key from an `ATTACHED` key.
 pub(crate) fn parse_attached_key(bytes: &Bytes) -> Option<Bytes> {
     (bytes.len() >= 17).then(|| bytes.slice(17..))
 }
 
-/// Takes name and place out of a claim's key.
+/// Parses the lock name and queue place from a `CLAIM` key.
 pub(crate) fn parse_claim_key(bytes: &Bytes) -> Option<(Bytes, u64)> {
     let mut r = KeyReader::new(bytes.get(9..)?);
     let (name, place) = (r.string()?, r.u64()?);
     r.tail().is_empty().then(|| (part_of(bytes, name), place))
 }
 
-/// Takes keyspace and name of the lock out of a mark's key.
+/// Parses the lock's keyspace and name from a `MARK` key.
 pub(crate) fn parse_mark_key(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let mut r = KeyReader::new(bytes.get(9..)?);
     r.string()?;
@@ -276,14 +276,14 @@ pub(crate) fn parse_mark_key(bytes: &[u8]) -> Option<(u32, &[u8])> {
     Some((keyspace, r.tail()))
 }
 
-/// Takes the transaction's name out of the key of an intent or a decision.
+/// Parses the transaction id from the key of an intent or a decision.
 pub(crate) fn parse_txn_key(bytes: &[u8]) -> Option<TxnId> {
     let mut r = KeyReader::new(bytes.get(9..)?);
     let txn = TxnId { client: ClientId(r.u64()?), sequence: Sequence(r.u64()?) };
     r.tail().is_empty().then_some(txn)
 }
 
-/// Takes the number that follows the tag out of a session's, forgotten client's or lease's key.
+/// Parses the number after the tag in a `SESSION`, `FORGOTTEN` or `LEASE` key.
 pub(crate) fn parse_number_key(bytes: &[u8]) -> Option<u64> {
     KeyReader::new(bytes.get(9..)?).u64()
 }

@@ -1,27 +1,27 @@
 //! The state machine of a shard: applies the commands that its replicas have committed.
 //!
 //! A [`StateMachine`] is a function of its log: it takes entries in order, through an
-//! [`ApplyBatch`], and leaves replies, watch events, effects for the leader and one
+//! [`ApplyBatch`], and produces replies, watch events, effects for the leader and one
 //! [`WriteBatch`](atoll_storage::WriteBatch) for the engine. It owns no thread, clock or file; the
 //! lane that owns the replica drives it.
 //!
 //! Invariants, named by asserts, checks and tests:
-//! - **APPLY-1** The same log gives the same bytes in the engine and the same replies, whatever the
-//!   batch boundaries, restarts and snapshots on the way.
+//! - **APPLY-1** The same log gives the same bytes in the engine and the same replies, regardless
+//!   of batch boundaries, restarts and snapshots.
 //! - **APPLY-2** A command that changes keys adds one revision; one that does not adds none. A
 //!   refused one changes nothing but its client's session.
 //! - **APPLY-3** A command that carries an id takes effect at most once; a retry gets the first
-//!   reply, byte for byte, or is told that it is no longer kept.
-//! - **APPLY-4** Every change from the compact revision on can be told again, in revision order,
-//!   with the value before it.
-//! - **APPLY-5** Nothing grows without a limit of [`MachineLimits`].
-//! - **APPLY-6** The applied index is in the same engine batch as what was applied.
+//!   reply, byte for byte, or an error that the reply is no longer kept.
+//! - **APPLY-4** Every change from the compact revision on can be replayed, in revision order, with
+//!   its previous value.
+//! - **APPLY-5** All state is bounded by [`MachineLimits`].
+//! - **APPLY-6** The applied index is in the same engine batch as the entries' writes.
 //!
-//! Reading order: [`command`] and [`reply`] (what comes in and goes out), [`state_machine`] and
-//! [`apply`] (the loop), `kv` (the data model), `session` (exactly once), [`watch`], [`snapshot`];
-//! `lease` and `lock`, and `locks_and_leases` where they meet keys; `intent` for transactions over
-//! several shards; [`stream`]; `shape`, split and merge. [`versions`] is apart: what a leaderless
-//! shard stores instead of all that.
+//! Reading order: [`command`] and [`reply`] (input and output), [`state_machine`] and [`apply`]
+//! (the loop), `kv` (the data model), `session` (exactly once), [`watch`], [`snapshot`]; `lease`
+//! and `lock`, and `locks_and_leases` for their effect on keys; `intent` for transactions over
+//! several shards; [`stream`]; `shape`, split and merge. [`versions`] is separate: the storage of
+//! leaderless shards.
 
 pub mod apply;
 pub mod batch;

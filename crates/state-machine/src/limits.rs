@@ -1,4 +1,4 @@
-//! The bounds of one shard's state machine.
+//! The limits of one shard's state machine.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
@@ -8,9 +8,9 @@ macro_rules! limits {
         since 1 { $($(#[$doc:meta])* $name:ident = $default:expr;)* }
         since 2 { $($(#[$doc2:meta])* $name2:ident = $default2:expr;)* }
     ) => {
-        /// Bounds that decide what commands do. They are part of the replicated state: written when
-        /// a shard is made, carried by its snapshots, and from then on those in the engine win over
-        /// those given at open, so that replicas with different settings stay equal (APPLY-1).
+        /// Limits that affect the results of commands. They are replicated state: written when a
+        /// shard is created and included in snapshots. The stored limits override those passed at
+        /// open, so replicas with different settings stay equal (APPLY-1).
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub struct MachineLimits {
             $($(#[$doc])* pub $name: u64,)*
@@ -43,7 +43,7 @@ macro_rules! limits {
                 }
                 let limits = Self {
                     $($name: r.varint(stringify!($name))?,)*
-                    // A shard made under version 1 has these, forever.
+                    // Version 1 records get these defaults, which must never change.
                     $($name2: match version {
                         1 => $default2,
                         _ => r.varint(stringify!($name2))?,
@@ -72,42 +72,42 @@ limits! {
         page_bytes_max = 4 << 20;
         /// Keys that one page of a range may visit.
         page_visits_max = 20_000;
-        /// Clients whose replies are kept; the longest silent one is forgotten for a new one.
+        /// Client sessions; a new one evicts the least recently used.
         clients_max = 4096;
-        /// Forgotten clients that are still known to be so; beyond, a client's retry looks like a
+        /// Dropped sessions whose client ids are kept. Beyond this, a client's retry looks like a
         /// new client's request.
         forgotten_clients_max = 16_384;
         /// Replies kept for one client.
         replies_per_client_max = 1024;
-        /// Bytes of one kept reply; of a bigger one only its revision is kept.
+        /// Bytes of one stored reply; for a larger one only the revision is stored.
         reply_bytes_max = 1024;
-        /// Bytes of kept replies of one client; beyond, only their revisions are kept.
+        /// Bytes of one client's stored replies; beyond this, only revisions are stored.
         replies_bytes_per_client_max = 128 << 10;
-        /// Bytes of kept replies of all clients; beyond, the longest silent clients are forgotten.
+        /// Bytes of all stored replies; beyond this, the least recently used sessions are evicted.
         replies_bytes_max = 32 << 20;
-        /// Changes that each entry clears away below the compact revision.
+        /// Compacted changes that each entry garbage-collects.
         collect_per_entry = 64;
     }
     since 2 {
         /// Leases, sessions included.
         leases_max = 100_000;
-        /// Keys attached to one lease; they go in one entry.
+        /// Keys attached to one lease; they are deleted in one entry.
         lease_keys_max = 100_000;
         /// Bytes of those keys and their values.
         lease_bytes_max = 64 << 20;
-        /// Shortest time to live, milliseconds; shorter wishes are raised to it.
+        /// Minimum time to live, milliseconds; shorter ones are raised to it.
         lease_ttl_min_ms = 2_000;
         /// Longest time to live, and longest lock delay, milliseconds.
         lease_ttl_max_ms = 9_000_000_000_000;
-        /// Locks, semaphores and elections that are held, waited for, closed or have a limit.
+        /// Locks, semaphores and elections that are held, waited for, delayed or have a limit.
         locks_max = 200_000;
         /// Holders and waiters of all locks.
         claims_max = 500_000;
-        /// Bytes of what a leader proclaims.
+        /// Bytes of an election's proclaimed value.
         lock_value_bytes_max = 16 << 10;
         /// Guards of one command.
         guards_max = 16;
-        /// Fencing tokens remembered of locks in other shards.
+        /// Fencing tokens stored for locks in other shards.
         marks_max = 1_000_000;
     }
 }

@@ -38,7 +38,7 @@ impl ApplyBatch<'_> {
         let (state, counters) = (&mut self.kv.state, &mut self.kv.counters);
         (state.revision, state.compacted, state.collected) = (revision, revision, (revision, 0));
         counters.fence = counters.fence.max(revision.0);
-        // Births of streams come from here: a reader of the original must not continue unnoticed.
+        // Gives restored streams new births, so that a reader of the original gets an error.
         counters.serial = counters.serial.max(revision.0);
         Ok(Reply::Compact { revision, compacted: revision })
     }

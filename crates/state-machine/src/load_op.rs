@@ -23,11 +23,11 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 pub struct LoadOp {
     /// Becomes the shard's revision, its compact revision and the minimum of its fencing tokens.
     pub revision: Revision,
-    /// What is stored.
+    /// The data of one `load` command.
     pub data: LoadData,
 }
 
-/// What one `load` stores.
+/// The data of one `load` command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LoadData {
     /// Pairs with their own revisions and versions. Leases are not loaded.
@@ -36,20 +36,20 @@ pub enum LoadData {
     Stream {
         /// Its name.
         stream: Bytes,
-        /// How much it keeps.
+        /// Its retention options.
         options: StreamOptions,
         /// The offset of its first message.
         first: u64,
     },
-    /// Messages with their own offsets and times. Those that the stream has passed are ignored.
+    /// Messages with their own offsets and times. Those below the next offset are ignored.
     Messages {
         /// The stream.
         stream: Bytes,
         /// In the order of their offsets.
         messages: Vec<Message>,
     },
-    /// All consumers of a stream, after its messages. They come together because a work stream
-    /// removes what the consumers it knows have acknowledged.
+    /// All consumers of a stream, after its messages. They are loaded together because a work
+    /// stream removes the messages that all its existing consumers have acknowledged.
     Consumers {
         /// The stream.
         stream: Bytes,
@@ -101,10 +101,10 @@ impl LoadData {
         w.finish().into()
     }
 
-    /// Decodes what [`LoadData::to_bytes`] returned.
+    /// Decodes the output of [`LoadData::to_bytes`].
     ///
     /// # Errors
-    /// When the bytes are anything else.
+    /// If the encoding is malformed.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let data = Self::decode(&mut r)?;

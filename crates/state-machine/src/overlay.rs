@@ -15,12 +15,12 @@ use bytes::{Bytes, BytesMut};
 type Bounds<'k> = (Bound<&'k [u8]>, Bound<&'k [u8]>);
 type Change = (Bytes, Option<Bytes>);
 
-/// What was written to one tree. As long as nobody reads it, it stays in the order of writing: of
-/// what most commands write nearly all is for later.
+/// The writes to one tree. They are sorted only on the first read, since most are never read within
+/// the batch.
 #[derive(Default)]
 struct Changes {
     unread: Vec<Change>,
-    /// All of it, once it was read.
+    /// All writes, sorted by key on the first read.
     sorted: OnceCell<BTreeMap<Bytes, Option<Bytes>>>,
 }
 
@@ -33,7 +33,7 @@ impl Changes {
     }
 
     fn sorted(&self) -> &BTreeMap<Bytes, Option<Bytes>> {
-        // Of several changes of a key the last one counts.
+        // The last change of a key wins.
         self.sorted.get_or_init(|| self.unread.iter().cloned().collect())
     }
 
@@ -41,12 +41,12 @@ impl Changes {
         self.unread.is_empty() && self.sorted.get().is_none_or(BTreeMap::is_empty)
     }
 
-    /// At most this many.
+    /// An upper bound on the number of changed keys.
     fn len(&self) -> usize {
         self.sorted.get().map_or(self.unread.len(), BTreeMap::len)
     }
 
-    /// In an order in which the last change of a key comes after those before it.
+    /// Returns the changes; those of one key stay in write order.
     fn into_changes(self) -> impl Iterator<Item = Change> {
         let (sorted, unread) = match self.sorted.into_inner() {
             Some(sorted) => (sorted, Vec::new()),
@@ -56,13 +56,13 @@ impl Changes {
     }
 }
 
-/// The first block of a batch's own bytes, each twice as large as the one before, up to the last.
+/// Block sizes double from the minimum to the maximum.
 const BLOCK_BYTES_MIN: usize = 1 << 10;
 const BLOCK_BYTES_MAX: usize = 32 << 10;
-/// What is larger has memory of its own.
+/// Larger values get their own allocation.
 const SHARED_BYTES_MAX: usize = 4 << 10;
 
-/// Memory for keys and values that a batch makes: they are needed together, and not for long.
+/// An arena for the short-lived keys and values that a batch encodes.
 #[derive(Default)]
 struct Blocks {
     free: BytesMut,
@@ -81,7 +81,7 @@ impl Blocks {
     }
 }
 
-/// What reads go to: an engine's view, or a view with a batch's own writes over it.
+/// A source for reads: an engine's view, or a view with a batch's own writes over it.
 pub(crate) trait Reads {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
     fn scan<'a>(&'a self, tree: Tree, range: Bounds<'_>, direction: Direction) -> Scan<'a>;
@@ -107,7 +107,7 @@ pub(crate) struct Overlay<'e> {
     history: Changes,
     messages: Changes,
     blocks: Blocks,
-    /// Where keys and values are put together.
+    /// Scratch space for encoding keys and values.
     buffer: Vec<u8>,
 }
 
@@ -130,13 +130,13 @@ impl<'e> Overlay<'e> {
         self.engine
     }
 
-    /// Says which keys are looked up next.
+    /// Hints that these keys are looked up next.
     pub(crate) fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         self.engine.prefetch(tree, keys);
     }
 
-    /// A key or a value for [`Overlay::put`] of at most about so many bytes, in memory that it
-    /// shares with others of the batch, unless it is large.
+    /// Builds a key or value of roughly `about` bytes for [`Overlay::put`], in the batch's arena
+    /// unless it is large.
     pub(crate) fn made(&mut self, about: usize, make: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Bytes {
         if about > SHARED_BYTES_MAX {
             return Bytes::from(make(Vec::with_capacity(about)));
@@ -237,7 +237,7 @@ impl Reads for Scratch<'_, '_> {
     }
 }
 
-/// `BTreeMap::range` panics on these.
+/// Detects empty ranges, on which `BTreeMap::range` can panic.
 fn is_empty(range: &Bounds<'_>) -> bool {
     match (range.0, range.1) {
         (Bound::Included(a), Bound::Included(b)) => a > b,
@@ -251,7 +251,7 @@ fn is_empty(range: &Bounds<'_>) -> bool {
 struct MergedScan<'a> {
     below: Peekable<Scan<'a>>,
     over: btree_map::Range<'a, Bytes, Option<Bytes>>,
-    /// The next change, taken from `over` but not given out yet.
+    /// The next change, taken from `over` but not returned yet.
     waiting: Option<(&'a Bytes, &'a Option<Bytes>)>,
     direction: Direction,
 }

@@ -9,17 +9,17 @@ use crate::record::KeyValue;
 /// Where a range that starts at a key ends.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub enum KeyEnd {
-    /// The key alone.
+    /// Only the start key.
     #[default]
     Single,
-    /// All keys from the start up to, and without, this one.
+    /// All keys from the start to this one, exclusive.
     Until(Bytes),
     /// All keys from the start.
     ToEnd,
 }
 
 impl KeyEnd {
-    /// The end of the range of all keys that start with `prefix`, when it starts at `prefix`.
+    /// Returns the end of the range that starts at `prefix` and holds all keys with that prefix.
     #[must_use]
     pub fn of_prefix(prefix: &[u8]) -> Self {
         match atoll_base::ordkey::prefix_end(prefix) {
@@ -39,12 +39,12 @@ impl KeyEnd {
     }
 }
 
-/// The keys of a shard: `start..end`, to the end of all keys without an `end`.
+/// The keys of a shard: `start..end`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyRange {
     /// The first key.
     pub start: Bytes,
-    /// The first key behind.
+    /// The exclusive end; `None` for unbounded.
     pub end: Option<Bytes>,
 }
 
@@ -66,7 +66,7 @@ impl KeyRange {
         Some(Self { start, end }).filter(|both| !both.is_empty())
     }
 
-    /// The end, as reads and commands name it.
+    /// Returns the end as a [`KeyEnd`].
     #[must_use]
     pub fn key_end(&self) -> KeyEnd {
         match &self.end {
@@ -101,18 +101,18 @@ impl KeyRange {
     }
 }
 
-/// What a range read asks for.
+/// The parameters of a range read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RangeQuery {
     /// The first key.
     pub start: Bytes,
     /// Where the range ends.
     pub end: KeyEnd,
-    /// From which side.
+    /// The scan direction.
     pub direction: Direction,
-    /// At most so many keys in the page.
+    /// Maximum number of keys in the page.
     pub limit: Option<u64>,
-    /// The page ends once it holds so many bytes; the shard's own limit if that is smaller.
+    /// The page ends once it reaches this size, or the shard's limit if that is smaller.
     pub bytes_max: Option<u64>,
     /// The revision to read at; the current one if `None`.
     pub at: Option<Revision>,
@@ -131,7 +131,7 @@ impl RangeQuery {
         self.direction == Direction::Backward
     }
 
-    /// Everything about `start..end`, forward, now.
+    /// Creates a forward query for all of `start..end` at the current revision.
     #[must_use]
     pub fn new(start: Bytes, end: KeyEnd) -> Self {
         Self {
@@ -148,19 +148,19 @@ impl RangeQuery {
     }
 }
 
-/// What a range read gets: one page.
+/// One page of the result of a range read.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct RangePage {
     /// The pairs, in the order of the direction; values are empty with `keys_only`.
     pub kvs: Vec<KeyValue>,
-    /// Where the page ended before the range did. Forward: the next page starts at this key;
-    /// backward: it ends before and with it (`Until` the key's successor).
+    /// The next key, if the page ended before the range. Forward, the next page starts at this key;
+    /// backward, it ends with it (`Until` the key's successor).
     pub more: Option<Bytes>,
     /// Keys counted.
     pub count: u64,
     /// The first key that was not counted; `None` when `count` covers the whole range.
     pub uncounted: Option<Bytes>,
-    /// The revision that was read; give it as `at` to continue in the same view.
+    /// The revision that was read; pass it as `at` to continue in the same view.
     pub revision: Revision,
 }
 

@@ -1,5 +1,5 @@
-//! The bytes of one version of a key, the same in `Current` and in `History`: a version that is
-//! superseded moves as it is.
+//! The encoding of a key's version. `Current` and `History` share it, so a superseded version moves
+//! without re-encoding.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{LeaseId, Revision};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// The value; empty where only keys were asked for.
+    /// The value; empty in keys-only reads.
     pub value: Bytes,
     /// The revision of the key's creation.
     pub create_revision: Revision,
@@ -50,7 +50,7 @@ const VERSION: u8 = 0x10;
 const WITH_LEASE: u8 = 1;
 const TOMBSTONE: u8 = 2;
 
-/// What `History` holds where a key was deleted.
+/// The `History` record of a delete.
 pub(crate) const TOMBSTONE_BYTES: &[u8] = &[VERSION | TOMBSTONE];
 
 impl Record {
@@ -101,7 +101,7 @@ impl Record {
         }))
     }
 
-    /// The pair that this version makes with its key.
+    /// Combines this version with its key.
     #[must_use]
     pub fn with_key(self, key: Bytes) -> KeyValue {
         KeyValue {

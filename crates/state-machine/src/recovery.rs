@@ -1,8 +1,8 @@
-//! What changes when a primary-backup shard is recovered by force from a replica that was behind.
+//! Forced recovery of a primary-backup shard from a replica that was behind.
 //!
-//! The lost entries gave out revisions, fencing tokens and stream offsets that clients still hold.
-//! The first entry after the recovery, known by its term, makes sure that none of them is taken for
-//! a new one.
+//! The lost entries issued revisions, fencing tokens and stream offsets that clients still hold.
+//! The first entry after the recovery, recognized by its term, ensures that none of them is
+//! mistaken for a new one.
 
 use crate::apply::ApplyBatch;
 

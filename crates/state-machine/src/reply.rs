@@ -13,70 +13,70 @@ use crate::stream_op::StreamReply;
 
 pub use intent::IntentReply;
 
-/// The answer to one command.
+/// The reply to one command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// To a put.
+    /// The reply to a put.
     Put {
         /// The revision of the change.
         revision: Revision,
-        /// What was there before, if asked for.
+        /// The previous pair, if `prev_kv` was set.
         previous: Option<KeyValue>,
     },
-    /// To a delete.
+    /// The reply to a delete.
     Delete {
-        /// The revision of the change; the current one when nothing was there.
+        /// The revision of the change; the current one if no key was deleted.
         revision: Revision,
-        /// How many keys went.
+        /// The number of deleted keys.
         deleted: u64,
-        /// What was there before, if asked for, in key order.
+        /// The deleted pairs in key order, if `prev_kv` was set.
         previous: Vec<KeyValue>,
     },
-    /// To a transaction.
+    /// The reply to a transaction.
     Txn {
         /// The revision of the change; the current one when nothing changed.
         revision: Revision,
         /// Whether the compares held.
         succeeded: bool,
-        /// One result per step that was done, in order.
+        /// One result per executed step, in order.
         results: Vec<TxnResult>,
     },
-    /// To a compaction.
+    /// The reply to a compaction.
     Compact {
         /// The current revision.
         revision: Revision,
         /// The oldest revision that is still readable.
         compacted: Revision,
     },
-    /// To an expiry of sessions.
+    /// The reply to an expiry of sessions.
     SessionsExpired {
-        /// How many went.
+        /// The number of dropped sessions.
         count: u64,
     },
-    /// To a split or a step of a merge.
+    /// The reply to a split or a step of a merge.
     Reshaped {
         /// The shard's revision after it.
         revision: Revision,
     },
-    /// To a command about leases.
+    /// The reply to a lease command.
     Lease(LeaseReply),
-    /// To a command about locks.
+    /// The reply to a lock command.
     Lock(LockReply),
-    /// To a step of a transaction over several shards.
+    /// The reply to a step of a transaction over several shards.
     Intent(IntentReply),
-    /// To a command about streams.
+    /// The reply to a stream command.
     Stream(StreamReply),
     /// A refusal.
     Failed(Failure),
 }
 
 impl Reply {
-    /// Whether the command met the lock of a transaction.
+    /// Whether the command conflicted with a transaction's lock.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Failed(failure) if failure.code == Code::Conflict)
     }
 
-    /// The revision that the reply speaks of, if it has one.
+    /// Returns the revision in the reply, if it has one.
     #[must_use]
     pub fn revision(&self) -> Option<Revision> {
         match self {
@@ -99,27 +99,27 @@ impl Reply {
 /// The result of one step of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TxnResult {
-    /// Of a put.
+    /// The result of a put.
     Put {
-        /// What was there before, if asked for.
+        /// The previous pair, if `prev_kv` was set.
         previous: Option<KeyValue>,
     },
-    /// Of a delete.
+    /// The result of a delete.
     Delete {
-        /// How many keys went.
+        /// The number of deleted keys.
         deleted: u64,
-        /// What was there before, if asked for, in key order.
+        /// The deleted pairs in key order, if `prev_kv` was set.
         previous: Vec<KeyValue>,
     },
-    /// Of a range.
+    /// The result of a range.
     Range(RangePage),
-    /// Of a step on a stream.
+    /// The result of a step on a stream.
     Stream(StreamReply),
-    /// Of a nested transaction.
+    /// The result of a nested transaction.
     Txn {
         /// Whether its compares held.
         succeeded: bool,
-        /// One result per step that was done, in order.
+        /// One result per executed step, in order.
         results: Vec<TxnResult>,
     },
 }

@@ -1,4 +1,4 @@
-//! The bytes of replies, as kept for retries and as sent between nodes: see
+//! The encoding of replies, as kept for retries and as sent between nodes: see
 //! `docs/formats/commands.md`.
 
 mod intent;
@@ -26,8 +26,7 @@ const SESSIONS_EXPIRED: u8 = 7;
 const FAILED: u8 = 8;
 const RANGE: u8 = 9;
 const SPLIT: u8 = 56;
-// 16 and 17 are about leases, 18 to 21 about locks, 33 to 35 about streams, 48 to 52 about
-// transactions over shards.
+// Tags 16 and 17: leases; 18 to 21: locks; 33 to 35: streams; 48 to 52: cross-shard transactions.
 
 fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
     DecodeError::Unknown { what, offset: 0, value: value.into() }
@@ -59,10 +58,10 @@ impl Reply {
         }
     }
 
-    /// Takes one reply off the front of `r`.
+    /// Decodes one reply from `r`.
     ///
     /// # Errors
-    /// When the bytes are no reply that this build knows.
+    /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let tag = r.u8("reply")?;
         if let Some(reply) = LeaseReply::decode(tag, r) {
@@ -200,10 +199,10 @@ impl RangePage {
         encode_pairs(&self.kvs, w);
     }
 
-    /// Takes one page off the front of `r`.
+    /// Decodes one page from `r`.
     ///
     /// # Errors
-    /// When the bytes are no page that this build knows.
+    /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             revision: Revision(r.varint("page revision")?),
@@ -220,14 +219,14 @@ impl KeyValue {
     pub fn encode(&self, w: &mut Writer) {
         w.bytes(&self.key).bytes(&self.value).varint(self.mod_revision.0);
         w.varint(self.create_revision.0).varint(self.version);
-        // Leases are never 0.
+        // Lease ids are never 0.
         w.varint(self.lease.map_or(0, |lease| lease.0));
     }
 
-    /// Takes one pair off the front of `r`.
+    /// Decodes one pair from `r`.
     ///
     /// # Errors
-    /// When the bytes are no pair.
+    /// If the encoding is malformed.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             key: r.bytes("pair key")?,
@@ -254,7 +253,7 @@ fn encode_failure(failure: &Failure, w: &mut Writer) {
             w.u8(2).varint(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
         }
     }
-    // Nodes are never 0.
+    // Node ids are never 0.
     w.varint(failure.leader.map_or(0, |node| node.0)).bytes(failure.message.as_bytes());
 }
 

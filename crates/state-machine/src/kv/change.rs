@@ -4,14 +4,14 @@ use atoll_base::Revision;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
-/// What a change did to its key.
+/// The kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChangeKind {
     Put = 1,
     Delete = 2,
 }
 
-/// One change without its place, which is its key in the engine.
+/// One change. Its `(revision, sub)` is in the engine key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ChangeRecord {
     pub(crate) kind: ChangeKind,

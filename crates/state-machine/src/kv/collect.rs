@@ -25,8 +25,8 @@ impl KvBatch<'_> {
         Ok(Reply::Compact { revision: now, compacted: revision })
     }
 
-    /// Clears a bounded number of changes below the compact revision, oldest first, so that of
-    /// every key the older versions go before the younger.
+    /// Deletes a bounded number of changes below the compact revision, oldest first, so that a
+    /// key's older versions are always deleted before its newer ones.
     pub(crate) fn collect(&mut self) -> Result<(), MachineError> {
         if !self.state.must_collect() {
             return Ok(());

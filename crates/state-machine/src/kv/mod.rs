@@ -1,9 +1,9 @@
 //! Keys and values with etcd's revisions, per shard.
 //!
 //! `Current` holds the newest version of every key that exists. A version that is overwritten or
-//! deleted moves, as it is, to `History` under `(key, its revision descending)`; a delete adds a
-//! tombstone there at its own revision. A fresh key writes nothing to `History`. So a plain read is
-//! one lookup, and what is true at revision R is
+//! deleted moves unchanged to `History` under `(key, its revision descending)`; a delete adds a
+//! tombstone there at its own revision. A new key writes nothing to `History`. So a plain read is
+//! one lookup, and a read at revision R returns
 //!
 //! ```text
 //!   the current version, if its revision <= R,
@@ -14,11 +14,11 @@
 //! ```
 //!
 //! Every change also writes a change record under `(revision, sub)` with its key and the revision
-//! of the version before it. Watches resume from it in order (APPLY-4), and it is the worklist of
-//! garbage collection: for a change below the compact revision C, the version before it is needed
-//! by nobody (reads below C are refused), nor is its tombstone. What is at C stays whole, value
-//! before included, so that a watch may start at C. Each entry clears a bounded number of changes,
-//! counted by entries and never by batches (APPLY-1).
+//! of the previous version. Watches resume from these records in order (APPLY-4). They are also the
+//! worklist of garbage collection: reads below the compact revision C are refused, so a change
+//! below C needs neither its previous version nor its tombstone. Changes at C keep their previous
+//! values, so that a watch may start at C. Collection does a bounded amount of work per entry,
+//! never per batch (APPLY-1).
 
 mod change;
 mod collect;
@@ -43,7 +43,7 @@ use crate::state::State;
 /// Why an operation ends early.
 #[derive(Debug)]
 pub(crate) enum Stop {
-    /// A refusal that every replica gives.
+    /// A deterministic refusal, the same on every replica.
     Refused(Failure),
     /// This replica can't continue.
     Broken(MachineError),
@@ -65,7 +65,7 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Sto
     Err(Stop::Refused(Failure::new(code, message)))
 }
 
-/// Refuses revisions that are gone or not there yet.
+/// Refuses compacted and future revisions.
 pub(crate) fn check_readable(
     (state, shape): (&State, &Shape),
     (start, end): (&[u8], &KeyEnd),
@@ -92,7 +92,7 @@ pub(crate) fn check_holds(scope: &Scope, key: &[u8]) -> Result<(), Failure> {
     Err(Failure::new(Code::StaleEpoch, format!("shard {} does not hold the key", scope.shard)))
 }
 
-/// Refuses a range that is not wholly inside the shard: part of an answer would be a lie.
+/// Refuses a range that is not wholly inside the shard, since the result would be incomplete.
 pub(crate) fn check_covers(scope: &Scope, start: &[u8], end: &KeyEnd) -> Result<(), Failure> {
     if scope.range.covers(start, end) {
         return Ok(());

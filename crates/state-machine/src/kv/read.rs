@@ -1,4 +1,4 @@
-//! Reads, now and at a revision.
+//! Reads at the current or a past revision.
 
 use atoll_base::Revision;
 use atoll_storage::{Direction, EngineError};
@@ -12,21 +12,21 @@ use crate::overlay::Reads;
 use crate::query::{KeyEnd, RangePage, RangeQuery};
 use crate::record::{KeyValue, Record};
 
-/// A version: its bytes as stored, and what they say.
+/// A version of a key, both encoded and decoded.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
     pub(crate) bytes: Bytes,
     pub(crate) record: Record,
 }
 
-/// A record of `Current`, where no tombstone may be.
+/// Decodes a record of `Current`, which must not be a tombstone.
 pub(crate) fn decode_current(scope: &Scope, bytes: Bytes) -> Result<Record, MachineError> {
     Record::decode(bytes)
         .map_err(|e| scope.record("current", e))?
         .ok_or_else(|| scope.inconsistent("tombstone in the current tree"))
 }
 
-/// What `key` had at revision `at`.
+/// Reads `key` as of revision `at`.
 pub(crate) fn read_at(
     reads: &impl Reads,
     scope: &Scope,
@@ -110,7 +110,7 @@ pub(crate) fn read_range(
         visit(reads, scope, range, |key, found| Ok(see(key, found.map(|found| found.record))))?;
         return Ok(page.page);
     }
-    // Most ranges by far are read as they are now.
+    // Fast path: most ranges are read at the current revision.
     let span = Scope::current_span(&query.start, &query.end);
     for pair in reads.scan(scope.current(), borrowed(&span), query.direction) {
         let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
@@ -166,18 +166,18 @@ impl<'q> PageBuilder<'q> {
         self.page.uncounted = Some(key);
     }
 
-    /// What it holds.
+    /// Returns the page.
     pub(crate) fn finish(self) -> RangePage {
         self.page
     }
 }
 
-/// What to visit.
+/// The range and revision to scan.
 pub(super) struct Visit<'q> {
     start: &'q Bytes,
     end: &'q KeyEnd,
     direction: Direction,
-    /// `None`: whatever is newest.
+    /// `None` for the current revision.
     at: Option<Revision>,
 }
 
@@ -188,8 +188,8 @@ impl<'q> Visit<'q> {
     }
 }
 
-/// Gives every key of a range that has versions, in order, with the version in force: `None` where
-/// the key does not exist at that revision. Ends early when `each` returns false.
+/// Calls `each` in order for every key of a range that has versions, with its version at the
+/// revision or `None` if it did not exist then. Stops when `each` returns false.
 pub(super) fn visit(
     reads: &impl Reads,
     scope: &Scope,
@@ -217,7 +217,7 @@ pub(super) fn visit(
         HistoryGroups { scope, at, direction: range.direction, rest: history, next: None };
     let (mut now, mut then) = (current.next().transpose()?, history.next_key()?);
     loop {
-        // The next key of either tree; a key of both is one.
+        // Merge the two trees; a key that is in both is visited once.
         let order = match (&now, &then) {
             (None, None) => return Ok(()),
             (Some(_), None) => std::cmp::Ordering::Less,
@@ -267,12 +267,12 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), EngineError>>> HistoryGroups<'_, 
         Ok(Some((key, revision, bytes)))
     }
 
-    /// The next key with what it had at the revision, as far as history knows.
+    /// Returns the next key and its newest version in `History` at or below the revision.
     fn next_key(&mut self) -> Result<Option<(Bytes, Option<Found>)>, MachineError> {
         let Some((key, mut revision, mut bytes)) = self.pull()? else { return Ok(None) };
         let mut best: Option<Bytes> = None;
         loop {
-            // Forward gives newer versions first, so the first that fits counts; backward the last.
+            // Newer versions sort first: take the first match forward, the last one backward.
             if revision <= self.at && (best.is_none() || self.direction == Direction::Backward) {
                 best = Some(bytes);
             }

@@ -1,5 +1,5 @@
-//! Transactions: first everything is decided and checked against the state before, nested compares
-//! included, then the chosen steps are done and nothing can refuse any more (APPLY-2).
+//! Single-shard transactions. All compares and checks, nested ones included, run first against the
+//! state before the transaction. The chosen steps then can't fail (APPLY-2).
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::refusal::DUPLICATE_KEY;
 use crate::reply::{Reply, TxnResult};
 use crate::stream_op::{StreamReply, StreamStep};
 
-/// What compares looked up, the first few of them: mostly what a step is about to replace.
+/// Caches the first few lookups of compares, since steps usually write the same keys.
 #[derive(Default)]
 struct LookedUp<'t> {
     keys: [Option<(&'t Bytes, Option<Found>)>; 4],
@@ -33,7 +33,7 @@ impl<'t> LookedUp<'t> {
         }
     }
 
-    /// What `key` had before the transaction, if that was looked up.
+    /// Takes the version of `key` before the transaction, if it is cached.
     fn take(&mut self, key: &Bytes) -> Option<Option<Found>> {
         let mut places = self.keys.iter_mut();
         let place = places.find(|place| place.as_ref().is_some_and(|(other, _)| *other == key))?;
@@ -41,7 +41,7 @@ impl<'t> LookedUp<'t> {
     }
 }
 
-/// The side of a transaction that is done.
+/// The branch that the compares selected.
 struct Chosen<'t> {
     succeeded: bool,
     steps: Vec<ChosenStep<'t>>,
@@ -64,8 +64,8 @@ impl KvBatch<'_> {
         Ok(Reply::Txn { revision, succeeded: chosen.succeeded, results })
     }
 
-    /// What a part of a transaction over several shards will return, if its conditions hold. It is
-    /// applied later; until then nothing that it reads or writes may change.
+    /// Returns the results of a cross-shard transaction's part, if its conditions hold. The part is
+    /// applied later; until then the keys that it reads or writes must not change.
     pub(crate) fn prepare_part(&self, part: &TxnOp) -> Result<Option<Vec<TxnResult>>, Stop> {
         self.check_form(part)?;
         let chosen = self.choose(part, &mut LookedUp::default())?;
@@ -101,7 +101,7 @@ impl KvBatch<'_> {
         Ok(())
     }
 
-    /// The steps on streams that `txn` leads to, in order.
+    /// Returns the stream steps of the chosen branches, in order.
     pub(crate) fn chosen_stream_steps(&self, txn: &TxnOp) -> Result<Vec<StreamStep>, Stop> {
         fn gather(chosen: &Chosen<'_>, all: &mut Vec<StreamStep>) {
             for step in &chosen.steps {
@@ -117,11 +117,11 @@ impl KvBatch<'_> {
         Ok(all)
     }
 
-    /// Evaluates the compares of `txn` and of what it leads to.
+    /// Evaluates the compares of `txn` and of the transactions nested in the chosen branch.
     fn choose<'t>(&self, txn: &'t TxnOp, looked_up: &mut LookedUp<'t>) -> Result<Chosen<'t>, Stop> {
         let mut succeeded = true;
         for compare in &txn.compares {
-            // No short cut: a compare that must be refused is refused whatever stands before it.
+            // No short circuit: an invalid compare is refused even after one that failed.
             succeeded &= self.holds(compare, looked_up)?;
         }
         let steps = if succeeded { &txn.then } else { &txn.otherwise };
@@ -146,8 +146,8 @@ impl KvBatch<'_> {
         holds_in_range(&self.overlay, &self.scope, self.limits.scan_keys_max, compare)
     }
 
-    /// Refuses what a chosen step could be refused for: all puts are looked at before anything
-    /// else, nested ones included, as etcd does, so that of two faults the same one is named.
+    /// Validates the chosen steps. All puts go first, nested ones included, so that a request with
+    /// two errors gets the same one as from etcd.
     fn check_chosen(&self, chosen: &Chosen<'_>) -> Result<(), Stop> {
         self.check_puts(chosen)?;
         self.check_others(chosen)
@@ -163,7 +163,7 @@ impl KvBatch<'_> {
                         let old = self.current(&put.key)?;
                         check_ignores(put, old.as_ref().map(|found| &found.record))?;
                     }
-                    // A put by itself looks at its lease first, as etcd does.
+                    // As in etcd; a put outside a transaction checks its lease first.
                     self.check_lease(put)?;
                 }
                 ChosenStep::Plain(_) => {}
@@ -221,8 +221,8 @@ impl KvBatch<'_> {
         looked_up: &mut LookedUp<'_>,
         changes: &mut Changes,
     ) -> Result<TxnResult, MachineError> {
-        // A put never meets what the same transaction wrote (`touched`), and deletes only shrink
-        // what later deletes find, so the checks against the state before still hold.
+        // A put never overlaps a key that the same transaction wrote (`touched`), and deletes only
+        // reduce the matches of later deletes, so the earlier checks still hold.
         let late = |stop: Stop, kv: &Self| match stop {
             Stop::Broken(error) => error,
             Stop::Refused(failure) => kv.scope.inconsistent(format!("late refusal: {failure}")),
@@ -245,7 +245,7 @@ impl KvBatch<'_> {
                 let page = read_range(&self.overlay, &self.scope, &self.limits, newest, query);
                 TxnResult::Range(page.map_err(|stop| late(stop, self))?)
             }
-            // The caller does it when all keys are written (`ApplyBatch::txn`).
+            // `ApplyBatch::txn` runs stream steps after all keys are written.
             TxnStep::Stream(_) => TxnResult::Stream(StreamReply::Done),
             TxnStep::Txn(_) => {
                 return Err(self.scope.inconsistent("nested txn was not chosen"));
@@ -314,7 +314,7 @@ fn satisfied(compare: &Compare, record: Option<&Record>) -> bool {
         CompareTarget::Count(target) => number(|_| 1, *target),
         CompareTarget::Value(target) => match record {
             Some(record) => record.value.cmp(target),
-            // There is no value that a missing key has.
+            // A value compare on a missing key always fails.
             None => return false,
         },
     };
@@ -336,8 +336,8 @@ struct Touched<'t> {
     deletes: Vec<(&'t Bytes, &'t KeyEnd)>,
 }
 
-/// Refuses steps that set a key twice, or set and delete it. The two sides of a nested transaction
-/// may do as they like to each other: only one is done.
+/// Refuses steps that set a key twice, or set and delete it. The two branches of a nested
+/// transaction may overlap, since only one runs.
 fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
     let mut all = Touched::default();
     for step in steps {

@@ -71,13 +71,13 @@ impl<'a> KvBatch<'a> {
         Ok(Reply::Delete { revision: self.commit(&changes), deleted, previous })
     }
 
-    /// The changes of the next command.
+    /// Starts the changes of the next command.
     pub(super) fn changes(&self) -> Changes {
         Changes { revision: self.state.revision.next(), count: 0 }
     }
 
-    /// Takes the command's revision into the state if anything changed (APPLY-2); returns the
-    /// revision to answer with.
+    /// Advances the revision if the command changed anything (APPLY-2). Returns the reply's
+    /// revision.
     pub(super) fn commit(&mut self, changes: &Changes) -> Revision {
         if changes.count > 0 {
             self.state.revision = changes.revision;
@@ -85,7 +85,7 @@ impl<'a> KvBatch<'a> {
         self.state.revision
     }
 
-    /// What can be said against a put without looking at keys and leases.
+    /// Validates a put without reading keys or leases.
     pub(crate) fn check_put(&self, put: &PutOp) -> Result<(), Stop> {
         check_holds(&self.scope, &put.key)?;
         let (key, value) = (put.key.len() as u64, put.value.len() as u64);
@@ -109,7 +109,7 @@ impl<'a> KvBatch<'a> {
         Ok(())
     }
 
-    /// What can be said against the lease of a put.
+    /// Validates the lease of a put.
     pub(super) fn check_lease(&self, put: &PutOp) -> Result<(), Stop> {
         match put.lease {
             Some(lease) => self.check_attach(lease, put),
@@ -117,8 +117,8 @@ impl<'a> KvBatch<'a> {
         }
     }
 
-    /// Refuses a lease that does not live (LEASE-4), or that has enough keys. A transaction's puts
-    /// are checked one by one, so that it may pass the limit by what it puts.
+    /// Refuses a lease that does not exist (LEASE-4) or is at its limits. A transaction's puts are
+    /// checked separately, so together they may exceed the limits.
     fn check_attach(&self, id: LeaseId, put: &PutOp) -> Result<(), Stop> {
         let lease = self.leases.check_lives(id)?;
         let cost = attached_cost(&put.key, &put.value);
@@ -143,7 +143,7 @@ impl<'a> KvBatch<'a> {
         refuse(Code::TooLarge, text)
     }
 
-    /// Moves the key from the lease that its version before had to the one that the new one has.
+    /// Moves the key from the lease of its previous version to that of the new one.
     fn attach(&mut self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
         let lease_of = |record: Option<&Record>| {
             record.and_then(|r| Some((r.lease?, attached_cost(key, &r.value))))
@@ -173,7 +173,7 @@ impl<'a> KvBatch<'a> {
         records.map_err(|e| self.scope.engine(e))?.into_iter().map(key).collect()
     }
 
-    /// Deletes all keys of a lease in one revision; returns it and how many went.
+    /// Deletes all keys of a lease in one revision; returns the revision and the count.
     pub(crate) fn delete_attached(
         &mut self,
         lease: LeaseId,
@@ -193,7 +193,7 @@ impl<'a> KvBatch<'a> {
         Ok((self.commit(&changes), deleted))
     }
 
-    /// Brings near what these commands are going to look up.
+    /// Prefetches the keys that these commands will look up.
     pub(crate) fn prefetch(&self, commands: &[Command]) {
         if commands.len() < 2 {
             return;
@@ -213,7 +213,7 @@ impl<'a> KvBatch<'a> {
         Ok(Some(Found { bytes, record }))
     }
 
-    /// Sets a key; everything was checked. Returns what was there if the put asks for it.
+    /// Applies a validated put. Returns the previous pair if `prev_kv` is set.
     pub(super) fn do_put(
         &mut self,
         put: PutOp,
@@ -235,7 +235,7 @@ impl<'a> KvBatch<'a> {
         previous
     }
 
-    /// Deletes `doomed`; returns how many and, if the delete asks for it, what was there.
+    /// Deletes the given keys. Returns their number and, if `prev_kv` is set, their pairs.
     pub(super) fn do_delete(
         &mut self,
         delete: &DeleteOp,
@@ -261,7 +261,7 @@ impl<'a> KvBatch<'a> {
         Ok((count, previous))
     }
 
-    /// What guards of other shards' locks left.
+    /// The fencing tokens seen in guards on other shards' locks.
     pub(crate) fn marks(&mut self) -> SeenTokens<'_, 'a> {
         let Self { scope, limits, counters, overlay, .. } = self;
         SeenTokens { scope, limits, counters, overlay }
@@ -287,7 +287,7 @@ impl<'a> KvBatch<'a> {
         changes.count += 1;
     }
 
-    /// What a delete would delete, within the limits of one command.
+    /// Finds the keys that a delete matches, within the limits of one command.
     pub(super) fn doomed(&self, delete: &DeleteOp) -> Result<Vec<(Bytes, Found)>, Stop> {
         if delete.end == KeyEnd::Single {
             let found = self.current(&delete.key)?;
@@ -350,7 +350,7 @@ fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
     }
 }
 
-/// A put that keeps what is there needs something there.
+/// Refuses `ignore_value` and `ignore_lease` for a missing key.
 pub(super) fn check_ignores(put: &PutOp, old: Option<&Record>) -> Result<(), Failure> {
     if (put.ignore_value || put.ignore_lease) && old.is_none() {
         return Err(Failure::new(Code::NotFound, refusal::KEY_NOT_FOUND));

@@ -11,18 +11,18 @@ use crate::reply::Reply;
 
 const VERSION: u8 = 1;
 
-/// Never a tag of a reply.
+/// Tags a reply that was too large to store; no real reply has this tag.
 const FORGOTTEN: u8 = 0;
 const PLAIN_PUT: u8 = 1;
 
-/// A reply as it is kept.
+/// A stored reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Kept {
-    /// Of a put that did not ask for what was there: its revision says all.
+    /// A put reply without a previous pair, which needs only its revision.
     Put(Revision),
     /// Any other, encoded.
     Encoded(Bytes),
-    /// Too big to keep: applied at this revision.
+    /// Too large to store; the command was applied at this revision.
     Forgotten(Revision),
 }
 
@@ -36,7 +36,7 @@ impl Kept {
         let is_small = w.len() as u64 <= limits.reply_bytes_max.min(room);
         match reply.revision() {
             Some(revision) if !is_small => Self::Forgotten(revision),
-            // A refusal is as small as its message.
+            // Refusals are always stored; they hold only a short message.
             _ => Self::Encoded(Bytes::from(w.finish())),
         }
     }
@@ -65,12 +65,12 @@ impl Kept {
     }
 }
 
-/// What one client may still ask for.
+/// The stored replies of one client.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Session {
     /// Log time of its last command.
     pub(super) last_used: Timestamp,
-    /// Sequences below were answered, or can't be any more.
+    /// Replies below this sequence were acknowledged or evicted.
     floor: Sequence,
     /// By sequence, at or above the floor.
     replies: VecDeque<(Sequence, Kept)>,
@@ -79,7 +79,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Bytes of its encoded replies, plus a fixed share for each.
+    /// Bytes of its encoded replies, plus a fixed overhead for each.
     pub(super) fn cost(&self) -> u64 {
         self.bytes + 16 * self.replies.len() as u64
     }
@@ -88,7 +88,7 @@ impl Session {
         self.floor
     }
 
-    /// Lets go of replies below `floor` (SESSION-2).
+    /// Drops replies below `floor` (SESSION-2).
     pub(super) fn acknowledge(&mut self, floor: Sequence) {
         while self.replies.front().is_some_and(|(sequence, _)| *sequence < floor) {
             self.pop();
@@ -113,12 +113,12 @@ impl Session {
         }
     }
 
-    /// The reply to `sequence`, if it was done.
+    /// The reply to `sequence`, if it was applied.
     pub(super) fn find(&self, sequence: Sequence) -> Option<Reply> {
         self.place(sequence).ok().map(|at| self.replies[at].1.reply())
     }
 
-    /// Keeps the reply to `sequence`, which was not done before.
+    /// Stores the reply to `sequence`, which must be new.
     pub(super) fn keep(&mut self, sequence: Sequence, reply: &Reply, limits: &MachineLimits) {
         let room = limits.replies_bytes_per_client_max.saturating_sub(self.bytes);
         let kept = Kept::of(reply, room, limits);

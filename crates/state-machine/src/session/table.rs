@@ -14,26 +14,26 @@ use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
 use crate::reply::Reply;
 
-/// What is known of a command that has an id.
+/// The result of the duplicate check for a command id.
 pub(crate) enum Admission {
-    /// It must be done, and its reply kept.
+    /// The command must be applied and its reply stored.
     New,
-    /// It was done, or can't be told from one that was: this is the answer.
+    /// The command was or may have been applied: return this reply.
     Known(Reply),
 }
 
-/// The sessions of a shard, in memory and, since the last flush, in the engine.
+/// The in-memory sessions of a shard, flushed to the engine with each batch.
 #[derive(Default, Debug)]
 pub(crate) struct SessionTable {
     clients: BTreeMap<ClientId, Session>,
-    /// Clients whose record in the engine is old; the session may be gone.
+    /// Clients whose session changed or was dropped since the last flush.
     dirty: Vec<ClientId>,
     forgotten: BTreeMap<ClientId, u64>,
     /// Oldest first.
     forgotten_order: VecDeque<(u64, ClientId)>,
-    /// Forgotten clients that came and went since the last flush, in order.
+    /// Forgotten clients added and removed since the last flush, in order.
     forgotten_changes: Vec<(u64, Option<ClientId>)>,
-    /// The costs of all sessions.
+    /// The total size of all sessions.
     cost: u64,
 }
 
@@ -46,7 +46,7 @@ impl SessionTable {
         self.clients.values().map(|session| session.last_used).min()
     }
 
-    /// Takes in a record of the engine.
+    /// Loads a record from the engine.
     pub(crate) fn load(&mut self, key: &[u8], value: Bytes) -> Result<(), DecodeError> {
         let malformed = DecodeError::Truncated { what: "session key", offset: 0, needed: 1 };
         let number = keys::parse_number_key(key).ok_or(malformed.clone())?;
@@ -66,7 +66,7 @@ impl SessionTable {
         Ok(())
     }
 
-    /// What is known of command `id`; makes the session of a new client.
+    /// Checks whether command `id` is a retry. Creates the session of a new client.
     pub(crate) fn admit(
         &mut self,
         id: &CommandId,
@@ -119,7 +119,7 @@ impl SessionTable {
         limits: &MachineLimits,
         forgotten_next: &mut u64,
     ) {
-        // A command that expires sessions may have expired its own: then nobody can retry it.
+        // A command that expires sessions may have expired its own; retries are then refused.
         let Some(session) = self.clients.get_mut(&id.client) else { return };
         let cost = session.cost();
         session.keep(id.sequence, reply, limits);
@@ -129,7 +129,7 @@ impl SessionTable {
         }
     }
 
-    /// Forgets the sessions last used before `unused_since`; returns how many.
+    /// Drops the sessions last used before `unused_since`; returns how many.
     pub(crate) fn expire(
         &mut self,
         unused_since: Timestamp,
@@ -159,7 +159,7 @@ impl SessionTable {
         }
     }
 
-    /// Drops a session and remembers that it was there (SESSION-3).
+    /// Drops a session and records its client as forgotten (SESSION-3).
     fn forget(&mut self, client: ClientId, limits: &MachineLimits, next: &mut u64) {
         let Some(session) = self.clients.remove(&client) else { return };
         atoll_base::cov_mark!("a session was forgotten");
@@ -179,7 +179,7 @@ impl SessionTable {
         }
     }
 
-    /// Writes what changed since the last flush.
+    /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for client in std::mem::take(&mut self.dirty) {
             let key = scope.session_key(client);
@@ -200,7 +200,7 @@ impl SessionTable {
         }
     }
 
-    /// Writes all of it as the records of another shard.
+    /// Copies all records to another shard.
     pub(crate) fn copy_to(&self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for (client, session) in &self.clients {
             overlay.put(Tree::Meta, scope.session_key(*client), session.encode());
@@ -211,7 +211,7 @@ impl SessionTable {
         }
     }
 
-    /// Adds the sessions of another shard. A client that either one forgot is forgotten.
+    /// Adds the sessions of another shard. A client forgotten in either shard stays forgotten.
     pub(crate) fn absorb(&mut self, mut other: Self, limits: &MachineLimits, next: &mut u64) {
         other.clients.retain(|client, _| !self.forgotten.contains_key(client));
         for (client, theirs) in other.clients {
