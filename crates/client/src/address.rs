@@ -1,9 +1,8 @@
-//! Addresses of nodes as people and etcd's tools write them.
+//! Parses node addresses, including etcd-style endpoint URLs.
 
 use atoll_base::{Code, Failure};
 
-/// `given` as `host:port`: without the spaces, the scheme and the last slash that endpoints of etcd
-/// have.
+/// Normalizes `given` to `host:port` by removing whitespace, the scheme and a trailing slash.
 ///
 /// # Errors
 /// `InvalidArgument` for `https://` without certificates, and for other schemes.

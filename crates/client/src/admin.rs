@@ -15,13 +15,13 @@ use crate::call::{Applied, Where, unexpected};
 use crate::catalog_watcher::wait_for_revision;
 use crate::client::Client;
 
-/// Plans that are made before giving up against other changes of the catalog.
+/// Maximum attempts at a catalog change that conflicts with concurrent ones.
 pub(crate) const PLANS_MAX: usize = 20;
 /// How long the shards of a new keyspace may take to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one node may take to say how it is.
+/// Timeout of a status request to one node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Status requests to one node at once.
+/// Maximum concurrent status requests per node.
 const STATUSES_IN_FLIGHT: usize = 64;
 
 /// A keyspace and its shards.
@@ -33,51 +33,51 @@ pub struct KeyspaceInfo {
     pub shards: Vec<Descriptor>,
 }
 
-/// What only a node knows of itself.
+/// Version and resource usage reported by a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeInfo {
-    /// Its build.
+    /// The version of its binary.
     pub version: String,
     /// The newest cluster format that its build supports.
     pub format_max: ClusterFormat,
-    /// The cluster's format as the node knows it: it writes this one.
+    /// The cluster format that the node currently writes.
     pub format: ClusterFormat,
-    /// Since it was started.
+    /// Time since the process started.
     pub uptime: Duration,
     /// How far its wall clock is at least ahead of the caller's (negative: behind), in
     /// milliseconds. `None` if its build does not report the clock.
     pub clock_offset_ms: Option<i64>,
     /// Bytes of its engine and log on disk.
     pub disk_used_bytes: u64,
-    /// Bytes that its disk has left.
+    /// Free bytes on its disk.
     pub disk_free_bytes: u64,
     /// Its resident memory.
     pub memory_bytes: u64,
 }
 
-/// The cluster as its nodes see it at this moment.
+/// The status of all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// Which cluster.
+    /// The cluster id.
     pub cluster_id: u64,
     /// Its nodes, by id.
     pub nodes: Vec<NodeStatus>,
 }
 
-/// One node.
+/// The status of one node.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
-    /// Who and where it is.
+    /// Its id and addresses.
     pub node: NodeRecord,
-    /// Its replicas, by shard; or why it could not be asked.
+    /// Its replicas, ordered by shard, or the error of the request.
     pub replicas: Result<Vec<ReplicaStatus>, Failure>,
-    /// What it says of itself, or why it could not be asked.
+    /// Its version and resource usage, or the error of the request.
     pub facts: Result<NodeInfo, Failure>,
 }
 
 impl ClusterStatus {
-    /// How many committed entries a replica has not applied, as far as the leader of its shard
-    /// tells; `None` where nobody says that it leads.
+    /// The number of entries that the leader has committed and `replica` has not applied; `None` if
+    /// no replica of the shard reports being leader.
     #[must_use]
     pub fn lag(&self, replica: &ReplicaStatus) -> Option<u64> {
         let all = self.nodes.iter().filter_map(|n| n.replicas.as_ref().ok()).flatten();
@@ -88,11 +88,10 @@ impl ClusterStatus {
 }
 
 impl Client {
-    /// Creates a keyspace, and gives its shards some time to elect their leaders, so that the first
-    /// call finds one.
+    /// Creates a keyspace and waits up to two seconds for its shards to elect leaders.
     ///
     /// # Errors
-    /// `InvalidArgument` naming what cannot be met, `AlreadyExists`; otherwise as a put.
+    /// `InvalidArgument` for an invalid spec, `AlreadyExists`; otherwise as a put.
     ///
     /// # Examples
     /// ```no_run
@@ -115,7 +114,7 @@ impl Client {
         Ok(created)
     }
 
-    /// Waits until every shard is led, or for as long as that usually takes.
+    /// Waits until every shard has a leader, at most for `ELECTION_TIMEOUT`.
     pub(crate) async fn await_leaders(&self, created: &KeyspaceInfo) {
         let keyspace = self.keyspace(&created.keyspace.name);
         let deadline = self.default_deadline().min(Instant::now() + ELECTION_TIMEOUT);
@@ -124,7 +123,7 @@ impl Client {
             let keyspace = keyspace.clone();
             asking.spawn(async move { keyspace.shard_revision(&shard, deadline).await });
         }
-        // The keyspace is there all the same; who uses it next waits on.
+        // Errors are ignored: the keyspace exists, and later requests wait for a leader.
         while asking.join_next().await.is_some() {}
     }
 
@@ -136,8 +135,8 @@ impl Client {
         self.change_catalog(|catalog| Ok((plan::drop_keyspace(catalog, name)?, ()))).await
     }
 
-    /// Renames keyspaces, all at once or not at all: from the first name of each pair to the second.
-    /// A keyspace that has that name is dropped with its data.
+    /// Renames keyspaces atomically, given pairs of old and new name. An existing keyspace with a
+    /// new name is dropped with its data.
     ///
     /// # Errors
     /// `NotFound`, `PreconditionFailed` for the cluster's catalog; otherwise as a put.
@@ -145,7 +144,7 @@ impl Client {
         self.change_catalog(|catalog| Ok((plan::rename_keyspaces(catalog, names)?, ()))).await
     }
 
-    /// Every keyspace, by name.
+    /// Lists all keyspaces, ordered by name.
     ///
     /// # Errors
     /// When the catalog cannot be read.
@@ -155,20 +154,20 @@ impl Client {
         Ok(map.catalog.keyspaces().map(|k| info(&map.catalog, k)).collect())
     }
 
-    /// Every keyspace, by name, as this client last heard of them; asks no node.
+    /// Lists the keyspaces in the cached catalog, ordered by name. Sends no request.
     #[must_use]
     pub fn known_keyspaces(&self) -> Vec<KeyspaceInfo> {
         let map = self.inner().map.load();
         map.catalog.keyspaces().map(|k| info(&map.catalog, k)).collect()
     }
 
-    /// Every node, by id, as this client last heard of them; asks no node.
+    /// Lists the nodes in the cached catalog, ordered by id. Sends no request.
     #[must_use]
     pub fn known_nodes(&self) -> Vec<NodeRecord> {
         self.inner().map.load().catalog.nodes().cloned().collect()
     }
 
-    /// One keyspace.
+    /// Returns a keyspace and its shards.
     ///
     /// # Errors
     /// `NotFound`, and when the catalog cannot be read.
@@ -181,11 +180,11 @@ impl Client {
         Ok(info(&map.catalog, &known.record))
     }
 
-    /// Asks every node how its replicas are. Nodes that don't answer within two seconds are listed
-    /// with the reason.
+    /// Requests the status of every node. Nodes that do not respond within two seconds are listed
+    /// with an error.
     ///
     /// # Errors
-    /// When not even the list of nodes is known.
+    /// When the catalog has not been loaded.
     pub async fn cluster_status(&self) -> Result<ClusterStatus, Failure> {
         self.ready().await?;
         let map = self.inner().map.load_full();
@@ -215,10 +214,10 @@ impl Client {
         Ok(ClusterStatus { cluster_id, nodes })
     }
 
-    /// How one node's replicas are, by shard.
+    /// Returns the status of one node's replicas, ordered by shard.
     ///
     /// # Errors
-    /// When it could not be asked within two seconds.
+    /// When the node does not respond within two seconds.
     pub async fn replicas_of(&self, node: NodeId) -> Result<Vec<ReplicaStatus>, Failure> {
         self.ready().await?;
         let shards = shards_of(&self.inner().map.load().catalog, node);
@@ -244,7 +243,7 @@ impl Client {
             match response.map_err(|panic| Failure::new(Code::Internal, panic.to_string()))? {
                 Ok(ResponseBody::Status(status)) => replicas.push(status),
                 Ok(other) => return Err(unexpected("a status request", &other)),
-                // The replica is not there (yet, or any more); the node itself answers.
+                // The node is up, but the replica is not created yet or already removed.
                 Err(f) if matches!(f.code, Code::NotLeader | Code::NotFound) => {}
                 Err(failure) => return Err(failure),
             }
@@ -253,7 +252,7 @@ impl Client {
         Ok(replicas)
     }
 
-    /// Carries out what `plan` makes of the newest catalog; plans again when somebody was faster.
+    /// Commits the change that `plan` derives from the latest catalog. Plans again on a conflict.
     pub(crate) async fn change_catalog<T>(
         &self,
         plan: impl Fn(&Catalog) -> Result<(TxnOp, T), Failure>,
@@ -270,7 +269,7 @@ impl Client {
         Err(too_many_plans())
     }
 
-    /// Carries a plan out; false when the catalog is not as it was planned from.
+    /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
     pub(crate) async fn carry_out(&self, txn: TxnOp, deadline: Instant) -> Result<bool, Failure> {
         let whom = Where::Shard(ShardId::SYSTEM);
         let Applied { reply, .. } = self.inner().command(whom, Op::Txn(txn), deadline).await?;
@@ -289,7 +288,7 @@ impl Client {
     }
 }
 
-/// The shards of which `node` is to have a replica.
+/// The shards that the catalog assigns to `node`.
 fn shards_of(catalog: &Catalog, node: NodeId) -> Vec<ShardId> {
     let has = |d: &&Descriptor| !d.dropped && d.members.iter().any(|m| m.node == node);
     catalog.descriptors().filter(has).map(|d| d.shard).collect()

@@ -39,7 +39,7 @@ impl Client {
     /// Returns all users and roles.
     ///
     /// # Errors
-    /// `PermissionDenied` without the role `root`, unless users are off.
+    /// `PermissionDenied` without the role `root`, unless access control is off.
     pub async fn auth(&self) -> Result<Arc<Auth>, Failure> {
         // A read of the whole catalog would skip what the caller may not see.
         let consistency = Consistency::Linearizable;
@@ -86,7 +86,7 @@ impl Client {
         Err(too_many_plans())
     }
 
-    /// Enables or disables users.
+    /// Sets the access control mode.
     ///
     /// # Errors
     /// As [`Client::auth`]; `PreconditionFailed` unless a user `root` has the role `root`.

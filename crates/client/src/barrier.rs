@@ -14,14 +14,13 @@ use crate::locks::Lease;
 use crate::txn::when;
 use crate::watch::Watch;
 
-/// The time to live of the leases that arrivals hang on.
+/// TTL of the leases that arrival keys are attached to.
 const TTL: Duration = Duration::from_secs(15);
 
-/// A barrier by name: a caller that arrives waits until so many have; then all continue, and the
-/// next generation begins. An arrival counts while its client lives and waits.
+/// A reusable barrier. Callers wait until `parties` of them have arrived; then all continue and the
+/// next generation starts. An arrival counts only while its client is alive and waiting.
 ///
-/// It is kept under the key of its name and keys that begin with the name and `/`, which must lie
-/// in one shard.
+/// It uses the key `NAME` and the prefix `NAME/`, which must be in one shard.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -39,7 +38,7 @@ pub struct Barrier {
     parties: u64,
 }
 
-/// A latch by name: it is set to a number, counted down by anybody, and opens for good at zero.
+/// A countdown latch. Any client may count it down, and it stays open once it reaches zero.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -58,30 +57,30 @@ pub struct Latch {
 }
 
 impl Client {
-    /// A barrier of the keyspace `default`.
+    /// Returns a barrier in the keyspace `default`.
     pub fn barrier(&self, name: impl Into<Bytes>, parties: u64) -> Barrier {
         self.keyspace("default").barrier(name, parties)
     }
 
-    /// A latch of the keyspace `default`.
+    /// Returns a latch in the keyspace `default`.
     pub fn latch(&self, name: impl Into<Bytes>) -> Latch {
         self.keyspace("default").latch(name)
     }
 }
 
 impl Keyspace {
-    /// A barrier for so many parties.
+    /// Returns a barrier for `parties` participants.
     pub fn barrier(&self, name: impl Into<Bytes>, parties: u64) -> Barrier {
         Barrier { keyspace: self.clone(), name: name.into(), parties }
     }
 
-    /// A latch, kept under the key of its name.
+    /// Returns a latch, stored under the key `name`.
     pub fn latch(&self, name: impl Into<Bytes>) -> Latch {
         Latch { keyspace: self.clone(), name: name.into() }
     }
 }
 
-/// A number kept as text, so that people can read it.
+/// Parses a count, which is stored as decimal text. A missing key is 0.
 fn number(kv: Option<&KeyValue>) -> Result<u64, Failure> {
     let Some(kv) = kv else { return Ok(0) };
     let number = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
@@ -92,7 +91,7 @@ fn number(kv: Option<&KeyValue>) -> Result<u64, Failure> {
     })
 }
 
-/// The condition that a key is as it was found.
+/// The condition that a key has not changed since it was read.
 fn unchanged(key: &Bytes, found: Option<&KeyValue>) -> atoll_state_machine::Compare {
     match found {
         Some(kv) => when::unchanged_since(key.clone(), kv.mod_revision),
@@ -100,7 +99,7 @@ fn unchanged(key: &Bytes, found: Option<&KeyValue>) -> atoll_state_machine::Comp
     }
 }
 
-/// Waits for the next change that a watch tells of.
+/// Waits for the next event, skipping progress notifications.
 async fn next_change(watch: &mut Watch) -> Result<(), Failure> {
     loop {
         match watch.next().await {
@@ -113,13 +112,13 @@ async fn next_change(watch: &mut Watch) -> Result<(), Failure> {
 }
 
 impl Barrier {
-    /// Arrives, and waits until all have. Returns the generation, from 1 on.
+    /// Waits until all parties have arrived. Returns the generation, starting at 1.
     ///
-    /// Cancel safe: a call that is dropped takes its arrival back.
+    /// Cancel safe: yes; dropping the future withdraws the arrival.
     ///
     /// # Errors
-    /// `DeadlineExceeded` (did not happen) when this client lost touch with the cluster while it
-    /// waited: its arrival no longer counts. `InvalidArgument` where the key holds something else.
+    /// `DeadlineExceeded` with `Happened::No` if the client lost its lease while waiting: its
+    /// arrival no longer counts. `InvalidArgument` if the key does not hold a number.
     pub async fn arrive(&self) -> Result<u64, Failure> {
         let lease = self.keyspace.leases_for(self.name.clone()).grant(TTL).await?;
         loop {
@@ -144,7 +143,7 @@ impl Barrier {
                 }
             };
             if count >= self.parties {
-                // If it is not unchanged, another one of this generation was quicker.
+                // If the condition fails, another party has already completed this generation.
                 let next = self.keyspace.txn().when(unchanged(&self.name, found.as_ref()));
                 let next = next.put(self.name.clone(), generation.to_string());
                 next.delete(Keys::prefix(prefix)).commit().await?;
@@ -171,7 +170,7 @@ impl Barrier {
 }
 
 impl Latch {
-    /// Sets how often it must be counted down, if nobody has set it yet; true if this call did.
+    /// Sets the initial count unless it is already set. Returns whether this call set it.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -180,10 +179,10 @@ impl Latch {
         Ok(set.put(self.name.clone(), count.to_string()).commit().await?.succeeded)
     }
 
-    /// Counts down by one and returns what is left; at zero nothing happens.
+    /// Decrements the count unless it is zero, and returns the new count.
     ///
     /// # Errors
-    /// `NotFound` before it was set, and as [`Keyspace::put`].
+    /// `NotFound` if the latch is not set; otherwise as [`Keyspace::put`].
     pub async fn count_down(&self) -> Result<u64, Failure> {
         loop {
             let Some(kv) = self.keyspace.get(self.name.clone()).await? else {
@@ -198,12 +197,12 @@ impl Latch {
         }
     }
 
-    /// Waits until it is open.
+    /// Waits until the count is zero.
     ///
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `NotFound` before it was set, and when its key is deleted while this waits.
+    /// `NotFound` if the latch is not set or its key is deleted during the wait.
     pub async fn opened(&self) -> Result<(), Failure> {
         loop {
             let read = self.keyspace.get_with(self.name.clone(), Default::default()).await?;

@@ -1,4 +1,4 @@
-//! Many changes at once.
+//! Batched writes.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::link::BoxFuture;
 
-/// Changes in one transaction of a shard.
+/// Maximum writes per shard transaction.
 pub(crate) const STEPS_MAX: usize = 512;
-/// Bytes of keys and values in one transaction of a shard.
+/// Maximum bytes of keys and values per shard transaction.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
 
-/// Changes of any keys, carried out with few messages: per shard one transaction, or several when
-/// there are more than 512 changes or 1 MiB. Each such part happens at once or not at all; the
-/// parts are independent. Of several changes of one key the last one counts.
+/// A batch of puts and deletes. It is sent as one transaction per shard, or several above 512
+/// writes or 1 MiB. Each such part is atomic, but the batch as a whole is not. If a key is written
+/// more than once, the last write wins.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -37,17 +37,17 @@ pub struct Batch {
     steps: BTreeMap<Bytes, Option<Bytes>>,
 }
 
-/// What a batch did.
+/// The result of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchResponse {
-    /// Keys set, and keys deleted whether or not they were there.
+    /// The number of puts and deletes, including deletes of missing keys.
     pub changes: u64,
-    /// Transactions that it took.
+    /// The number of transactions used.
     pub parts: u64,
 }
 
 impl Keyspace {
-    /// Many changes at once, of any keys; atomic within each shard only.
+    /// Starts a [`Batch`] of writes to any keys. It is not atomic as a whole.
     #[must_use]
     pub fn batch(&self) -> Batch {
         Batch::new(self.clone())
@@ -59,37 +59,37 @@ impl Batch {
         Self { keyspace, steps: BTreeMap::new() }
     }
 
-    /// Adds: set a key.
+    /// Adds a put.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.steps.insert(key.into(), Some(value.into()));
         self
     }
 
-    /// Adds: delete a key.
+    /// Adds a delete.
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.steps.insert(key.into(), None);
         self
     }
 
-    /// Keys that it changes.
+    /// The number of distinct keys in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
         self.steps.len()
     }
 
-    /// True before anything was added.
+    /// Whether the batch has no writes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// Carries it out, all parts at the same time.
+    /// Commits all parts concurrently.
     ///
     /// # Errors
-    /// The first failure; when other parts may have happened, it says `Maybe`. Whoever repeats the
-    /// same batch makes the same changes.
+    /// The first failure, with `Happened::Maybe` if another part was applied. Repeating the batch
+    /// writes the same values again.
     pub async fn commit(self) -> Result<BatchResponse, Failure> {
         let deadline = self.keyspace.deadline();
         if let Some(key) = self.steps.keys().next() {
@@ -158,7 +158,7 @@ impl Batch {
     }
 }
 
-/// One transaction; two where the shard was split meanwhile.
+/// Commits one part, and divides it if its shard was split in the meantime.
 fn carry_out(
     keyspace: Keyspace,
     then: Vec<TxnStep>,

@@ -1,4 +1,4 @@
-//! One call from beginning to end: find the shard, ask, follow refusals, within the deadline.
+//! The request loop: locates the shard, sends the request and retries until the deadline.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,32 +23,32 @@ use crate::map::{Outcome, Place, ShardMap, ShardState};
 use crate::node_connection::Ask;
 use crate::options::Options;
 
-/// The pause before a map that did not help is fetched again.
+/// Delay between shard map refreshes while a lookup keeps failing.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// How long one attempt stands in the queue of a lock before it asks again, for whom to ask may
-/// have changed unheard.
+/// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
+/// unnoticed.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
 
 /// How long the catalog may be without a leader before that is an error.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 
-/// How long one replica of a leaderless shard may take before another is asked.
+/// Timeout for one replica of a leaderless shard, after which another is tried.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What all handles of a client share.
+/// State shared by all handles of a client.
 pub(crate) struct Inner {
     pub(crate) options: Options,
     pub(crate) links: Arc<dyn Connector>,
     pub(crate) map: ArcSwap<ShardMap>,
-    /// Asks the follower to look at the catalog now.
+    /// Wakes the catalog watcher for a refresh.
     pub(crate) refresh: Notify,
-    /// What came of its last look.
+    /// The result of the watcher's last catalog read.
     pub(crate) outcome: watch::Receiver<Outcome>,
     asked: AtomicU64,
     calls: AtomicU64,
     retries: Mutex<Retries>,
-    /// Transactions over several shards that are not yet at their end.
+    /// The number of unfinished cross-shard transactions.
     pub(crate) transactions: watch::Sender<usize>,
 }
 
@@ -57,23 +57,23 @@ struct Retries {
     rng: Rng,
 }
 
-/// Which shard a call is for.
+/// Selects the shard of a request.
 #[derive(Clone, Copy)]
 pub(crate) enum Where<'a> {
-    /// The one that holds this key.
+    /// The shard serving this key, by keyspace name.
     Key { keyspace: &'a str, key: &'a Bytes },
-    /// The one that holds this key.
+    /// The shard serving this key, by keyspace id.
     Part(&'a PartKey),
-    /// The one that the catalog gives this key, even while its parent still serves it. For requests
-    /// that name no key: the epoch then guarantees the range.
+    /// The shard that owns this key in the catalog, even while its parent still serves it. For
+    /// requests that carry no key: the epoch then guarantees the range.
     Owner(&'a PartKey),
-    /// The one that holds all of these keys.
+    /// The single shard that holds the whole range.
     Keys { keyspace: &'a str, keys: &'a Keys },
-    /// This one.
+    /// A shard by id.
     Shard(ShardId),
 }
 
-/// A command's answer and the shard that gave it.
+/// The reply to a command and the shard that applied it.
 pub(crate) struct Applied {
     pub(crate) shard: ShardId,
     pub(crate) reply: Reply,
@@ -99,7 +99,7 @@ impl Inner {
         }
     }
 
-    /// Asks for something that changes nothing.
+    /// Sends a read or another idempotent request, with retries.
     pub(crate) async fn read(
         &self,
         whom: Where<'_>,
@@ -118,7 +118,7 @@ impl Inner {
         }
     }
 
-    /// Carries a change out exactly once.
+    /// Executes a write exactly once.
     pub(crate) async fn command(
         &self,
         whom: Where<'_>,
@@ -128,7 +128,7 @@ impl Inner {
         self.command_or(whom, op, deadline, |_| false).await
     }
 
-    /// The same; ends with a refusal that `is_final` names, if no attempt can have had an effect.
+    /// As `command`, but does not retry an error matching `is_final` if no attempt had an effect.
     pub(crate) async fn command_or(
         &self,
         whom: Where<'_>,
@@ -159,7 +159,7 @@ impl Inner {
                 let name = named.take().expect("an id was sent");
                 name.state.ids.retire(name.id);
                 if !attempts.uncertain && !std::mem::replace(&mut is_renamed, true) {
-                    // No attempt had an effect: under a new name it is a new request.
+                    // No attempt had an effect, so a retry with a new id is safe.
                     attempts.failed += 1;
                     continue;
                 }
@@ -172,9 +172,9 @@ impl Inner {
         }
     }
 
-    /// Asks for a lock, for as long as it may take: every attempt names the same request, which
-    /// keeps its place in the queue over whatever node and connection. Ends when the request holds
-    /// the lock, cannot have it, or at the deadline; then it may still be in the queue.
+    /// Requests a lock. All attempts carry the same lock request id, which keeps the queue position
+    /// across nodes and connections. Returns when the lock is granted or denied, or at the
+    /// deadline; in that case the request may still be queued.
     pub(crate) async fn acquire(
         &self,
         whom: Where<'_>,
@@ -204,13 +204,13 @@ impl Inner {
                 Err(failure) => failure,
             };
             match failure.code {
-                // The claim is known by its session and request; the name may be another.
+                // Session and request number identify the waiter, so the command id may change.
                 Code::SessionExpired => {
                     let name = named.take().expect("an id was sent");
                     name.state.wait_ids.retire(name.id);
                     self.after(again(failure), &mut attempts, &place, deadline).await?;
                 }
-                // It waits on; the place is kept.
+                // Only this attempt timed out; the request keeps its queue position.
                 Code::DeadlineExceeded if until <= Instant::now() && until < deadline => {
                     attempts = Attempts::NONE;
                 }
@@ -238,7 +238,7 @@ impl Inner {
                     .is_repeatable(),
             };
             if is_repeatable {
-                // Any other replica will do.
+                // Time out early, since any other replica can serve the request.
                 deadline = deadline.min(Instant::now() + REPLICA_TIMEOUT);
             }
         } else if let RequestBody::Leaderless(_) = body {
@@ -250,7 +250,7 @@ impl Inner {
         sessions.session().call(ask).await
     }
 
-    /// Asks one node about one shard, without retries.
+    /// Sends a request to one node's replica, without retries.
     pub(crate) async fn ask_once(
         &self,
         shard: ShardId,
@@ -262,8 +262,7 @@ impl Inner {
         sessions.session().call(Ask { shard, epoch: Epoch::ZERO, deadline, body }).await
     }
 
-    /// Finds the shard and whom to ask. What the map doesn't know is looked up in the catalog
-    /// itself.
+    /// Finds the shard and the node to contact. Refreshes the shard map on a miss.
     pub(crate) async fn locate(
         &self,
         whom: Where<'_>,
@@ -275,7 +274,7 @@ impl Inner {
                 Ok(place) => return Ok(place),
                 Err(failure) => failure,
             };
-            // Waiting neither joins keys that were split nor brings back a merged shard.
+            // Retrying cannot help if the range was split or the shard was merged away.
             let is_parted = matches!(whom, Where::Keys { .. } | Where::Shard(_))
                 && failure.code == Code::StaleEpoch;
             let patient = failure.code != Code::NotFound && !is_parted;
@@ -284,7 +283,7 @@ impl Inner {
             }
             match self.refresh_map(deadline).await {
                 Err(failure) if failure.code == Code::DeadlineExceeded => return Err(failure),
-                // The catalog can't be read at this moment; the follower keeps trying.
+                // The catalog is unavailable; the watcher keeps retrying.
                 Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
                 Ok(()) if asked > 0 => tokio::time::sleep(LOOK_AGAIN).await,
                 Ok(()) => asked += 1,
@@ -292,7 +291,7 @@ impl Inner {
         }
     }
 
-    /// The number of the keyspace of this name.
+    /// Resolves a keyspace name to its id.
     pub(crate) async fn keyspace_id(
         &self,
         name: &str,
@@ -328,12 +327,12 @@ impl Inner {
         }
     }
 
-    /// How many times a refresh was asked for.
+    /// The number of refreshes requested so far.
     pub(crate) fn refreshes_asked(&self) -> u64 {
         self.asked.load(Ordering::Acquire)
     }
 
-    /// Waits until the follower has read the catalog's newest state, at most until the deadline.
+    /// Waits until the watcher has read the latest catalog, at most until the deadline.
     pub(crate) async fn refresh_map(&self, deadline: Instant) -> Result<(), Failure> {
         let ticket = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
         self.refresh.notify_one();
@@ -350,8 +349,7 @@ impl Inner {
         }
     }
 
-    /// The same for callers that need the newest state: an election of the catalog's leader and a
-    /// reconnect are waited for.
+    /// As `refresh_map`, but retries while the catalog elects a leader or the client reconnects.
     pub(crate) async fn newest_map(&self, deadline: Instant) -> Result<(), Failure> {
         let patience = deadline.min(Instant::now() + ELECTION_MAX);
         let was_connected = self.map.load().catalog.cluster().is_some();
@@ -369,7 +367,7 @@ impl Inner {
         }
     }
 
-    /// Decides what follows a refusal, and waits if it is to be tried again.
+    /// Applies the retry policy: returns the error, or picks the next node and backs off.
     pub(crate) async fn after(
         &self,
         failure: Failure,
@@ -403,7 +401,7 @@ impl Inner {
             Target::Refreshed => {
                 place.state.learn_leader(None);
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
-                // A map that cannot be fetched now is no reason to fail: the retry will tell.
+                // A failed refresh is not fatal: the retry may still succeed.
                 let _ = self.refresh_map(soon).await;
             }
         }
@@ -413,8 +411,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A replica other than the one that was asked; if another caller has moved on already, its
-    /// choice.
+    /// The next replica to try, or the one that a concurrent call has already switched to.
     pub(crate) fn another(&self, place: &Place) -> Option<NodeId> {
         let current = place.state.leader();
         if current.is_some_and(|leader| leader != place.node) {
@@ -426,7 +423,8 @@ impl Inner {
     }
 }
 
-/// The keys of a command went to several shards. If it may have happened before, nobody can tell.
+/// Converts a routing error to `Indeterminate` if the command's keys were split across shards after
+/// an attempt with unknown outcome.
 fn parted(failure: Failure, attempts: Attempts) -> Failure {
     match failure.code {
         Code::StaleEpoch if attempts.uncertain => {
@@ -437,12 +435,12 @@ fn parted(failure: Failure, attempts: Attempts) -> Failure {
     }
 }
 
-/// A refusal that may be tried again under another name.
+/// Marks a failure as immediately retryable.
 fn again(failure: Failure) -> Failure {
     Failure { retry: Retry::Now, ..failure }
 }
 
-/// An id in use. Given back when the call is over, also when its caller drops it.
+/// A command id in use. Dropping it acknowledges the id, also when the call is cancelled.
 pub(crate) struct Named {
     pub(crate) id: CommandId,
     state: Arc<ShardState>,
@@ -454,7 +452,7 @@ impl Named {
         Self::from(place, |state| &state.ids)
     }
 
-    /// The shard has forgotten who asks: others are asked under another identity.
+    /// Stops using this client id, whose session has expired on the shard.
     pub(crate) fn retire(&self) {
         (self.ids)(&self.state).retire(self.id);
     }
@@ -475,7 +473,7 @@ impl Drop for Named {
     }
 }
 
-/// An answer of another kind than was asked for.
+/// The error for a response of the wrong type.
 pub(crate) fn unexpected(asked: &str, answer: &ResponseBody) -> Failure {
     Failure::new(Code::Internal, format!("{asked} was answered with {answer:?}"))
 }

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Invariants:
-//! - MAP-1 The map's revision never goes down: an answer from a replica that is behind is dropped.
-//! - MAP-2 A refresh is reported to those who asked before its read began, never to later ones, so
-//!   that "does not exist" is an answer of the catalog and not of an old map.
+//! - MAP-1 The map's revision never decreases: a response from a lagging replica is dropped.
+//! - MAP-2 A read completes only the refreshes requested before it began, so that "does not exist"
+//!   is never based on a stale map.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::node_connection::{Ask, WatchItem, WatchStream};
 
 /// How long one node may take for one page of the catalog or for starting a watch.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest pause after no node could be asked.
+/// Maximum backoff while no node responds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The task that follows the catalog.
@@ -64,8 +64,8 @@ impl CatalogWatcher {
         }
     }
 
-    /// Reads the catalog: what any replica has, where nothing is known yet, because only that names
-    /// the nodes and works without a leader; what the leader has, where somebody doubts the map.
+    /// Reads the catalog. The first read is a stale one, which works without a leader and provides
+    /// the node addresses. A requested refresh is linearizable.
     async fn look(&self, asked: u64) -> Result<Arc<NodeSessions>, Failure> {
         let is_known = self.inner.map.load().catalog.cluster().is_some();
         if !is_known || asked == 0 {
@@ -81,7 +81,7 @@ impl CatalogWatcher {
         self.outcome.send_replace(Outcome { served, failure });
     }
 
-    /// Whom to ask, the likely leader of shard 1 first, the seeds last.
+    /// The nodes to try: the likely leader of shard 1 first, the seeds last.
     fn candidates(&self) -> Vec<Arc<NodeSessions>> {
         let map = self.inner.map.load();
         let mut candidates: Vec<Arc<NodeSessions>> = Vec::new();
@@ -97,12 +97,12 @@ impl CatalogWatcher {
         candidates
     }
 
-    /// Reads the whole catalog from the first node that gives it, and returns that node.
+    /// Reads the whole catalog from the first node that serves it, and returns that node.
     async fn read(&self, consistency: Consistency) -> Result<Arc<NodeSessions>, Failure> {
         let mut last = Failure::new(Code::Unreachable, "no node is known");
         for node in self.candidates() {
             let mut node = node;
-            // A refusal may name the leader; it is asked next, once.
+            // Follow at most one leader hint.
             for _ in 0..2 {
                 match self.read_from(&node, consistency).await {
                     Ok(catalog) if catalog.cluster().is_none() => {
@@ -116,7 +116,7 @@ impl CatalogWatcher {
                     }
                     Err(failure) => {
                         let leader = failure.leader;
-                        // What a node says tells more than that another one is silent.
+                        // An error from a node is more informative than a connection error.
                         if is_silence(&last) || !is_silence(&failure) {
                             last = failure;
                         }
@@ -163,7 +163,7 @@ impl CatalogWatcher {
         }
     }
 
-    /// Puts a newer catalog in place (MAP-1).
+    /// Installs the catalog unless it is older than the current one (MAP-1).
     fn install(&self, catalog: Catalog) {
         let inner = &self.inner;
         let old = inner.map.load();
@@ -175,7 +175,7 @@ impl CatalogWatcher {
         inner.map.store(Arc::new(new));
     }
 
-    /// Follows the catalog's changes until the watch is lost or a caller asks for a refresh.
+    /// Applies catalog changes until the watch fails or a refresh is requested.
     async fn watch(&self, node: &Arc<NodeSessions>) {
         let mut candidates = self.candidates();
         candidates.insert(0, Arc::clone(node));
@@ -199,7 +199,7 @@ impl CatalogWatcher {
                 }
             }
         }
-        // Nobody delivers events at this moment: look again soon, or when asked.
+        // No node accepted the watch: read again after a pause, or on request.
         let _ = tokio::time::timeout(PAUSE_MAX, self.inner.refresh.notified()).await;
     }
 
@@ -238,7 +238,7 @@ impl CatalogWatcher {
     }
 }
 
-/// Whether this is what comes of asking a node that isn't there.
+/// Whether the failure means that the node could not be reached.
 pub(crate) fn is_silence(failure: &Failure) -> bool {
     let was_never_sent = failure.happened == Happened::No;
     failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
@@ -258,6 +258,6 @@ pub(crate) async fn wait_for_revision(
             }
         }
     };
-    // The map follows by itself; whoever uses it too early asks for a refresh.
+    // A timeout is harmless: a later request refreshes the map if needed.
     let _ = tokio::time::timeout_at(deadline, reached).await;
 }

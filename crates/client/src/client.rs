@@ -24,7 +24,7 @@ use crate::options::Options;
 use crate::stream::Publishers;
 use crate::subjects::SubjectConnection;
 
-/// How long a client that is closed waits for its transactions.
+/// How long `close` waits for unfinished transactions.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of one cluster. Cloning is cheap; all clones share connections, shard map and limits.
@@ -54,12 +54,12 @@ impl Client {
     /// Connects to a cluster through any of its nodes, `host:port` or `http://host:port` each, with
     /// default [`Options`].
     ///
-    /// One reachable node is enough; the others are learned from it. Must be called within a tokio
+    /// One reachable node is enough; the others are discovered. Must be called within a tokio
     /// runtime.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that is none, and why no node could be asked when none
-    /// answered within [`Options::timeout`].
+    /// `InvalidArgument` for a malformed address; the last connection error if no node responds
+    /// within [`Options::timeout`].
     ///
     /// # Examples
     /// ```no_run
@@ -75,16 +75,15 @@ impl Client {
         Self::builder().addresses(addresses).connect().await
     }
 
-    /// A client with other settings.
+    /// Returns a builder for a client with custom settings.
     #[must_use]
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
     }
 
-    /// Ends this client's sessions now: what it holds is released and what it waits for given up,
-    /// of all clones. Waits until its committed transactions have released their locks. For
-    /// programs that end; otherwise the cluster notices when the sessions' time to live is over.
-    /// Takes two seconds at most.
+    /// Ends the sessions of this client and its clones, which releases their locks and cancels
+    /// their lock requests, and waits for committed transactions to release their locks. Call it
+    /// before exiting; otherwise locks are held until their TTL expires. Takes at most two seconds.
     pub async fn close(&self) {
         let transactions = tokio::time::timeout(CLOSE_TIMEOUT, self.transactions_ended());
         let _ = tokio::join!(self.lease_keeper().close(self.inner()), transactions);
@@ -111,7 +110,7 @@ impl Client {
     }
 }
 
-/// Makes a [`Client`].
+/// Configures a [`Client`].
 #[derive(Default)]
 pub struct ClientBuilder {
     addresses: Vec<String>,
@@ -125,22 +124,22 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Nodes to ask first, `host:port` or `http://host:port` each. Blank ones are left out.
+    /// Adds seed nodes, as `host:port` or `http://host:port`. Blank entries are ignored.
     #[must_use]
     pub fn addresses<A: AsRef<str>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.addresses.extend(addresses.into_iter().map(|a| a.as_ref().to_owned()));
         self
     }
 
-    /// Settings.
+    /// Sets timeouts and limits.
     #[must_use]
     pub fn options(mut self, options: Options) -> Self {
         self.options = options;
         self
     }
 
-    /// Reaches the node that the catalog knows by `address` over this link instead of the network:
-    /// how a node asks itself. It is also one of the nodes to ask first.
+    /// Uses `link` instead of the network for the node at `address`, and makes it the first seed.
+    /// Nodes use this to call themselves.
     #[must_use]
     pub fn local(mut self, address: &str, link: Arc<dyn Link>) -> Self {
         self.addresses.insert(0, address.to_owned());
@@ -148,15 +147,14 @@ impl ClientBuilder {
         self
     }
 
-    /// Reaches all other nodes by these links instead of the network.
+    /// Uses this connector instead of the network for all other nodes.
     #[must_use]
     pub fn links(mut self, links: Arc<dyn Connector>) -> Self {
         self.links = Some(links);
         self
     }
 
-    /// Encrypts connections and proves who this client is, if there are certificates. No use
-    /// together with [`ClientBuilder::links`].
+    /// Enables TLS with these certificates. Has no effect together with [`ClientBuilder::links`].
     ///
     /// # Examples
     /// ```no_run
@@ -173,8 +171,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Logs in as a user, and again whenever the token is no longer valid. It takes precedence over
-    /// the name in a certificate, and has no effect while the cluster's users are off.
+    /// Logs in as a user, and again whenever the token becomes invalid. Takes precedence over the
+    /// name in a certificate. Has no effect while access control is off.
     #[must_use]
     pub fn login(mut self, user: impl Into<String>, password: Secret) -> Self {
         self.credentials = Credentials::password(user.into(), password);
@@ -189,8 +187,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Lets [`ClientBuilder::connect`] fail when no node has answered for so long, instead of after
-    /// [`Options::timeout`]: for programs whose user waits.
+    /// Makes [`ClientBuilder::connect`] fail after this time if no node is reachable, instead of
+    /// after [`Options::timeout`]. Useful for interactive programs.
     #[must_use]
     pub fn silence_max(mut self, silence_max: Duration) -> Self {
         self.silence_max = Some(silence_max);
@@ -201,7 +199,7 @@ impl ClientBuilder {
     /// Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that is none, and where all are blank.
+    /// `InvalidArgument` if an address is malformed or all are blank.
     pub fn start(self) -> Result<Client, Failure> {
         let has_tls = if self.tls.is_some() { HasTls::Yes } else { HasTls::No };
         let addresses = addresses(&self.addresses, has_tls)?;
@@ -235,7 +233,7 @@ impl ClientBuilder {
         })
     }
 
-    /// Starts the client and waits until it knows the cluster.
+    /// Starts the client and waits until the shard map is loaded.
     ///
     /// # Errors
     /// As [`Client::connect`].
@@ -253,7 +251,7 @@ impl ClientBuilder {
     }
 }
 
-/// The addresses that were given, as `host:port`.
+/// Normalizes the seed addresses to `host:port`.
 fn addresses(given: &[String], has_tls: HasTls) -> Result<Vec<String>, Failure> {
     let mut addresses = Vec::new();
     for one in given {
@@ -270,10 +268,10 @@ fn addresses(given: &[String], has_tls: HasTls) -> Result<Vec<String>, Failure> 
 }
 
 impl Client {
-    /// Waits until the shard map is known.
+    /// Waits until the shard map is loaded.
     ///
     /// # Errors
-    /// Why the catalog cannot be read, after [`Options::timeout`].
+    /// The last error from reading the catalog, after [`Options::timeout`].
     pub async fn ready(&self) -> Result<(), Failure> {
         let inner = self.inner();
         let mut outcome = inner.outcome.clone();
@@ -293,7 +291,7 @@ impl Client {
         }))
     }
 
-    /// Ready with the reason when no node has answered for `max`; as long as one does, never.
+    /// Resolves to the connection error once `max` has passed and no node is reachable.
     async fn silence(&self, max: Duration) -> Failure {
         tokio::time::sleep(max).await;
         let mut outcome = self.inner().outcome.clone();
@@ -304,12 +302,11 @@ impl Client {
         }
     }
 
-    /// Asks the leader a shard something that changes nothing, within [`Options::timeout`]. For
-    /// gateways that pass on what they were asked; others use [`Keyspace`](crate::Keyspace).
-    /// Cancel safe: yes.
+    /// Sends a raw read request to a shard's leader, with retries until [`Options::timeout`].
+    /// Intended for gateways; applications use [`Keyspace`](crate::Keyspace). Cancel safe: yes.
     ///
     /// # Errors
-    /// What the shard says, or why it could not be asked in time.
+    /// The shard's error, or a connection error or timeout.
     pub async fn ask_leader(
         &self,
         shard: ShardId,
@@ -320,7 +317,7 @@ impl Client {
     }
 }
 
-/// Local links first.
+/// A connector that prefers local links.
 struct Overlay {
     local: BTreeMap<String, Arc<dyn Link>>,
     remote: Arc<dyn Connector>,

@@ -17,11 +17,11 @@ use crate::call::{Inner, Named, Where, unexpected};
 use crate::client::Client;
 use crate::txn_ticket::with_ticket;
 
-/// Time to bring a decided transaction to its end; beyond, the nodes do it.
+/// Time allowed to finish a decided transaction. After that, the nodes finish it.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Inner {
-    /// One attempt to commit. Continues in a task of its own when the caller no longer waits.
+    /// Makes one commit attempt, in a task that continues if the caller is cancelled.
     pub(crate) async fn attempt_txn(
         self: &Arc<Self>,
         parts: Vec<Part>,
@@ -42,7 +42,7 @@ impl Inner {
         })
     }
 
-    /// Sends messages at once; gives what follows from the replies.
+    /// Sends the messages concurrently and returns the follow-up messages for their replies.
     async fn exchange(
         self: &Arc<Self>,
         messages: Vec<Message>,
@@ -71,7 +71,7 @@ impl Inner {
         next
     }
 
-    /// Sends one message until it is answered, or can't be carried out any more.
+    /// Sends one message, retrying until it gets a reply or fails permanently.
     async fn deliver(
         &self,
         message: Message,
@@ -81,7 +81,7 @@ impl Inner {
         let Message { to, shard, op, .. } = message;
         let mut attempts = Attempts::NONE;
         let mut own: Option<Named> = None;
-        // What was sent before may still be carried out.
+        // An earlier attempt may still be applied.
         let maybe = |failure: Failure, attempts: Attempts| match attempts.uncertain {
             true => failure.with_happened(Happened::Maybe),
             false => failure,
@@ -105,18 +105,18 @@ impl Inner {
                 Err(failure) => failure,
             };
             match failure.code {
-                // The shard keeps this refusal as its reply to the id, for earlier copies, too.
+                // The shard records this rejection for the id, so earlier attempts get it too.
                 Code::Conflict if id.is_some() => return Err(failure),
                 Code::StaleEpoch if shard.is_some() => break,
                 Code::SessionExpired if id.is_some() => {
                     own.iter().for_each(Named::retire);
-                    // What was sent once and refused unseen has not happened.
+                    // This attempt was rejected before it was executed.
                     return Err(maybe(failure.with_happened(Happened::No), attempts));
                 }
                 _ => self.after(failure, &mut attempts, &place, deadline).await?,
             }
         }
-        // The part may no longer fit its shard. The reply to an earlier commit went with its key.
+        // The shard was split or merged. The reply to an earlier commit moved with its key.
         let Some(id) = txn.filter(|_| attempts.uncertain && matches!(op, IntentOp::Commit { .. }))
         else {
             return Err(maybe(moved(), attempts));
@@ -129,8 +129,8 @@ impl Inner {
     }
 }
 
-/// Brings one attempt to its end. The caller hears of a commit at once, of anything else when the
-/// locks are released, so that it may try again.
+/// Runs one attempt to completion. Reports a commit immediately, and any other outcome only after
+/// the locks are released, so that the caller can retry.
 async fn coordinate(
     open: Open,
     name: Named,
@@ -163,13 +163,13 @@ async fn coordinate(
                 }
                 other => other,
             };
-            // A caller that has gone away wants no outcome.
+            // The caller may have been cancelled.
             let _ = caller.send(outcome);
         }
     }
 }
 
-/// Counts a transaction until it is at its end.
+/// Counts a transaction as unfinished until dropped.
 struct Open {
     inner: Arc<Inner>,
 }
@@ -192,8 +192,8 @@ pub(crate) fn moved() -> Failure {
 }
 
 impl Client {
-    /// Brings a transaction to its end that its coordinator has abandoned. Nodes do this for what
-    /// their shards report; it may be done twice.
+    /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions
+    /// that their shards report. Idempotent.
     pub async fn settle(&self, found: Unsettled) {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         let (mut settlement, mut messages) = Settlement::begin(found);
@@ -205,7 +205,7 @@ impl Client {
 
     /// Waits until no transaction of this client holds locks any more.
     pub(crate) async fn transactions_ended(&self) {
-        // The sender is here, so that it can't be gone.
+        // Cannot fail: `Inner` owns the sender.
         let _ = self.inner().transactions.subscribe().wait_for(|open| *open == 0).await;
     }
 }

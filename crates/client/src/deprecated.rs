@@ -1,4 +1,4 @@
-//! Names of earlier versions. Programs written with them compile and run as before.
+//! Deprecated aliases, which keep programs written for earlier versions compiling.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use crate::Keys;
 use crate::locks::{HeldLock, Lease, LeaseState, Lock};
 use crate::scan::Scan;
 
-// Enums are exported again, not aliased: an alias can't be used to import variants.
+// Enums are re-exported, because variants cannot be imported through a type alias.
 #[doc(hidden)]
 pub use crate::{
     Include as Told, LeaseState as Standing, Role as Joining, TryAcquireResult as Attempt,

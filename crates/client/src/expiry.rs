@@ -1,7 +1,7 @@
 //! Keys with a time to live.
 //!
-//! Each is attached to a lease that is never renewed. A shard has a limited number of leases, so
-//! puts with the same TTL share one for a short window, and the lease is granted longer by that.
+//! Each key is attached to a lease that is never renewed. Leases per shard are limited, so puts
+//! with the same TTL share a lease for a short window, which is added to the lease's TTL.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,12 +20,12 @@ use crate::keyspace::{Keyspace, PutResponse};
 const WINDOW_MAX: Duration = Duration::from_secs(60);
 /// Bytes of pairs on one lease, far below a shard's limits: they are deleted by one log entry.
 const LEASE_BYTES_MAX: usize = 4 << 20;
-/// What a pair counts at least, which bounds the number of keys on a lease.
+/// Minimum size charged per pair, which bounds the number of keys on a lease.
 const PAIR_BYTES_MIN: usize = 1 << 10;
-/// Leases with different TTLs that are remembered per shard.
+/// Maximum number of shared leases cached per shard.
 const SHARED_MAX: usize = 256;
 
-/// The leases of one shard that still take keys, by TTL.
+/// The leases of one shard that still accept keys, by TTL.
 #[derive(Debug, Default)]
 pub(crate) struct SharedLeases(Mutex<BTreeMap<Duration, SharedLease>>);
 
@@ -44,10 +44,10 @@ struct SharedLease {
 }
 
 impl Keyspace {
-    /// Sets a key that is deleted after `ttl`, unless it is written again before.
+    /// Sets a key that is deleted after `ttl`, unless it is overwritten first.
     ///
-    /// The TTL is a minimum: the key lives at least 2 s and up to 5 % longer than asked, and a new
-    /// leader of the shard counts from the start.
+    /// The TTL is a lower bound: it is raised to at least 2 s, may be up to 5 % longer, and
+    /// restarts when the shard's leader changes.
     ///
     /// # Errors
     /// As [`Keyspace::put`]; `Unsupported` in a leaderless keyspace.

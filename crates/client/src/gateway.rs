@@ -1,5 +1,4 @@
-//! Calls for gateways, which translate other protocols: any question and any change, of a keyspace
-//! that is held to one shard.
+//! Raw requests to single-shard keyspaces, for gateways that translate other protocols.
 
 use std::time::Duration;
 
@@ -13,12 +12,11 @@ use crate::call::{Applied, Where};
 use crate::client::Client;
 use crate::keyspace::Keyspace;
 
-/// The first shard of a keyspace, and where it has no other, the only one.
+/// The empty key, which routes to a keyspace's first shard.
 const FIRST: Bytes = Bytes::new();
 
 impl Keyspace {
-    /// Asks the keyspace's first shard for something that changes nothing. Retried, over whatever
-    /// node, until the handle's timeout.
+    /// Sends a read request to the keyspace's first shard, with retries until the timeout.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -27,7 +25,7 @@ impl Keyspace {
         Ok(self.inner().read(whom, body, self.deadline()).await?.1)
     }
 
-    /// Carries out a change at the keyspace's first shard, exactly once.
+    /// Applies a write to the keyspace's first shard, exactly once.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -39,10 +37,10 @@ impl Keyspace {
 }
 
 impl Client {
-    /// Asks one node about its replica of a shard, once.
+    /// Sends a request to one node's replica of a shard, without retries.
     ///
     /// # Errors
-    /// What the node refuses with, and why it can't be reached.
+    /// The node's error, or a connection error or timeout.
     pub async fn ask_node(
         &self,
         node: NodeId,

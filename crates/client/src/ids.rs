@@ -1,15 +1,13 @@
-//! Names for mutating requests, so that a retry is known wherever it arrives (RIFL 3).
+//! Command ids, which let a shard deduplicate retried writes (RIFL 3).
 //!
-//! A shard keeps the replies that a client may still ask for. What it must keep is bounded by the
-//! span between the oldest request that is still open and the newest, so a client that has many
-//! requests in flight uses several identities, each with a window of [`WINDOW`] sequences. A stuck
-//! request blocks its own identity only.
+//! A shard keeps a client's replies from its oldest unacknowledged sequence to its newest. To bound
+//! that span, a client uses several client ids (identities), each with a window of [`WINDOW`]
+//! sequences. A stuck request blocks only its own identity.
 //!
-//! Identities belong to one shard: a shard that comes into being by a split takes over the replies
-//! of its parent, and new requests to it carry new identities, so that the numbers never clash.
+//! Identities are per shard. A child shard inherits its parent's replies, and new requests to it
+//! use new identities, so sequences never collide.
 //!
-//! An id is given back when its call ends, also when its caller drops the call: from then on nobody
-//! will ask again.
+//! An id is acknowledged when its call completes or is dropped, since no retry can follow.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -18,9 +16,9 @@ use std::sync::{Mutex, PoisonError};
 use atoll_base::{ClientId, Code, Failure, Sequence};
 use atoll_state_machine::CommandId;
 
-/// Sequences of one identity that may be open or wait for an older one.
+/// Maximum span between an identity's oldest unacknowledged sequence and its next one.
 pub(crate) const WINDOW: u32 = 128;
-/// Identities per shard; beyond, callers are refused.
+/// Maximum identities per shard. When all windows are full, writes are rejected.
 const IDENTITIES_MAX: usize = 64;
 
 /// The identities of one shard.
@@ -32,11 +30,11 @@ pub(crate) struct CommandIds {
 #[derive(Debug)]
 struct Identity {
     client: ClientId,
-    /// The oldest sequence that is open; all below are answered.
+    /// The oldest unacknowledged sequence.
     first: u64,
-    /// The next one to give out.
+    /// The next sequence to assign.
     next: u64,
-    /// Bit i: `first + i` is answered.
+    /// Bit i is set if `first + i` is acknowledged.
     answered: u128,
 }
 
@@ -90,7 +88,7 @@ impl CommandIds {
         Ok(id)
     }
 
-    /// The id will not be asked about again.
+    /// Marks the id as finished: it will not be retried.
     pub(crate) fn acknowledge(&self, id: CommandId) {
         let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(identity) = identities.iter_mut().find(|i| i.client == id.client) {
@@ -98,14 +96,14 @@ impl CommandIds {
         }
     }
 
-    /// The shard has forgotten this identity: use it no more.
+    /// Discards an identity whose session has expired on the shard.
     pub(crate) fn retire(&self, id: CommandId) {
         let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
         identities.retain(|i| i.client != id.client);
     }
 }
 
-/// 64 bits that no other client has drawn: hashed with the process' random keys.
+/// A random non-zero client id.
 fn random_client() -> ClientId {
     loop {
         let id = random();

@@ -1,4 +1,4 @@
-//! Which keys a scan, a watch or a delete is about.
+//! Key ranges for scans, watches and deletes.
 
 use atoll_base::ordkey::{prefix_end, successor};
 use atoll_state_machine::KeyEnd;
@@ -18,7 +18,7 @@ impl Keys {
         Self::default()
     }
 
-    /// This key alone.
+    /// A single key.
     #[must_use]
     pub fn one(key: impl Into<Bytes>) -> Self {
         let start = key.into();
@@ -34,7 +34,7 @@ impl Keys {
         Self { start, end }
     }
 
-    /// From `start` up to, and without, `end`.
+    /// From `start` (inclusive) to `end` (exclusive).
     #[must_use]
     pub fn between(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { start: start.into(), end: Some(end.into()) }
@@ -46,25 +46,25 @@ impl Keys {
         Self { start: start.into(), end: None }
     }
 
-    /// The first key.
+    /// The inclusive start.
     #[must_use]
     pub fn start(&self) -> &Bytes {
         &self.start
     }
 
-    /// The first key behind the range; `None`: it reaches to the last key.
+    /// The exclusive end; `None` if unbounded.
     #[must_use]
     pub fn end(&self) -> Option<&Bytes> {
         self.end.as_ref()
     }
 
-    /// Whether no key can lie in the range.
+    /// Whether the range is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// The part that lies in `start..end`.
+    /// The intersection with `start..end`.
     #[must_use]
     pub(crate) fn clip(&self, start: &Bytes, end: Option<&Bytes>) -> Self {
         let start = Bytes::clone((&self.start).max(start));

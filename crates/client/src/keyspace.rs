@@ -16,12 +16,12 @@ use crate::client::Client;
 use crate::keys::Keys;
 use crate::leaderless::LeaderlessOptions;
 
-/// A keyspace by name. Cloning is cheap.
+/// A handle to a keyspace. Cloning is cheap.
 ///
-/// Every call is exactly-once within its timeout: retries carry one idempotency key, over whatever
-/// node and connection. When a call fails, [`Failure::happened`] says whether it took effect.
+/// Calls are exactly-once within their timeout: all retries carry the same idempotency key, across
+/// nodes and connections. On an error, [`Failure::happened`] reports whether the call took effect.
 ///
-/// Cancel safe: dropping a call's future leaves open whether it happens; nothing else is affected.
+/// Cancel safe: a dropped write may or may not be applied; nothing else is affected.
 #[derive(Clone)]
 pub struct Keyspace {
     pub(crate) client: Client,
@@ -31,48 +31,48 @@ pub struct Keyspace {
     pub(crate) leaderless: LeaderlessOptions,
 }
 
-/// The answer to a put.
+/// The result of a put.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PutResponse {
-    /// The shard that took it.
+    /// The shard that applied it.
     pub shard: ShardId,
     /// The shard's revision of the change.
     pub revision: Revision,
-    /// What was there before, if asked for.
+    /// The previous key-value pair, if requested.
     pub previous: Option<KeyValue>,
 }
 
-/// The answer to a delete.
+/// The result of a delete.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeleteResponse {
-    /// How many keys went.
+    /// The number of deleted keys.
     pub count: u64,
-    /// What was there before, if asked for, in key order.
+    /// The deleted pairs in key order, if requested.
     pub previous: Vec<KeyValue>,
-    /// The revision at each shard concerned.
+    /// The resulting revision of each affected shard.
     pub revisions: Vec<(ShardId, Revision)>,
 }
 
-/// The answer to a read of one key.
+/// The result of a get.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GetResponse {
-    /// The key's version, if it exists.
+    /// The key-value pair, if the key exists.
     pub kv: Option<KeyValue>,
     /// The shard that was read.
     pub shard: ShardId,
-    /// Its revision.
+    /// The revision of the shard.
     pub revision: Revision,
-    /// At most so old, counted to when the answer was made; zero for linearizable reads. Centuries
-    /// where the replica has not yet heard how old its state is.
+    /// Upper bound on the staleness when the response was created; zero for linearizable reads.
+    /// Very large (centuries) if the replica does not know its staleness.
     pub staleness: Duration,
 }
 
-/// How to read.
+/// Options of a get.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadOptions {
-    /// How fresh.
+    /// The consistency level.
     pub consistency: Consistency,
-    /// At which revision of the shard; `None`: the newest.
+    /// The shard revision to read at; `None` for the latest.
     pub at: Option<Revision>,
 }
 
@@ -83,8 +83,7 @@ impl Default for ReadOptions {
 }
 
 impl Client {
-    /// A handle to the keyspace of this name. Nothing is asked yet: whether it exists shows when it
-    /// is used.
+    /// Returns a handle to a keyspace. Sends no request: a missing keyspace fails on first use.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace {
         Keyspace::new(self.clone(), name)
@@ -97,38 +96,38 @@ impl Keyspace {
         Self { client, name: Arc::from(name), timeout: None, guards: Arc::new([]), leaderless }
     }
 
-    /// The name.
+    /// The keyspace name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The client that it is a handle of.
+    /// The client that this handle belongs to.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The same keyspace; calls through this handle take at most `timeout`, retries included.
+    /// Sets the timeout of calls through this handle, including retries.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// The same keyspace; every put, delete, transaction and batch through this handle happens only
-    /// while the lock is held with this token, which the store checks itself. Guards add up.
+    /// Makes every put, delete, transaction and batch through this handle conditional on the lock
+    /// being held with this fencing token. The server checks it. All added guards must hold.
     ///
-    /// A refusal is `PreconditionFailed` and names the lock, the token given and what is known
-    /// instead. Locks with several holders at once should guard keys in their own shard only:
-    /// elsewhere the largest token shuts out its fellow holders.
+    /// A failed guard returns `PreconditionFailed` with the lock, the given token and the known
+    /// state. A lock with several holders should only guard keys in its own shard: elsewhere the
+    /// highest token fences out the other holders.
     #[must_use]
     pub fn guarded_by(mut self, guard: Guard) -> Self {
         self.guards = self.guards.iter().cloned().chain([guard]).collect();
         self
     }
 
-    /// The write under the handle's guards.
+    /// Wraps a write in the handle's guards.
     pub(crate) fn guard(&self, op: Op) -> Op {
         if self.guards.is_empty() {
             return op;
@@ -151,10 +150,10 @@ impl Keyspace {
         }
     }
 
-    /// Sets a key. Costs one round to a majority of the shard's replicas.
+    /// Sets a key. Costs one round trip to a majority of the shard's replicas.
     ///
     /// # Errors
-    /// Refusals of the shard; `DeadlineExceeded` or `Indeterminate` when the outcome is not known.
+    /// Errors from the shard; `DeadlineExceeded` or `Indeterminate` if the outcome is unknown.
     ///
     /// # Examples
     /// ```no_run
@@ -174,7 +173,7 @@ impl Keyspace {
         self.put_with(PutOp { key, value, ..PutOp::default() }).await
     }
 
-    /// Sets a key, with everything that can be said about it.
+    /// Sets a key with options, such as a lease or returning the previous value.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -187,7 +186,7 @@ impl Keyspace {
         }
     }
 
-    /// Reads a key as it is now: sees every write acknowledged before.
+    /// Reads a key. In a strict keyspace the read is linearizable: it sees all acknowledged writes.
     ///
     /// # Errors
     /// `NotFound` when there is no such keyspace; a missing key is `None`, not an error.
@@ -205,12 +204,12 @@ impl Keyspace {
         Ok(self.get_with(key, ReadOptions::default()).await?.kv)
     }
 
-    /// Reads a key from any replica, if it is sure to be at most `age` old; without `age`, however
-    /// old it is. The answer says how old it may be. A replica that is not sure asks its leader
-    /// once more before it refuses.
+    /// Reads a key from any replica that is at most `age` stale, or without a bound for `None`. The
+    /// response reports the staleness. A replica that cannot prove the bound checks with its leader
+    /// before it rejects the read.
     ///
     /// # Errors
-    /// As [`Keyspace::get`], and a retryable refusal while no replica is fresh enough.
+    /// As [`Keyspace::get`], and a retryable error while no replica is fresh enough.
     pub async fn get_stale(
         &self,
         key: impl Into<Bytes>,
@@ -220,7 +219,7 @@ impl Keyspace {
         self.get_with(key, ReadOptions { consistency, at: None }).await
     }
 
-    /// Reads a key.
+    /// Reads a key with the given consistency or at a past revision.
     ///
     /// # Errors
     /// As [`Keyspace::get`]; `Compacted` and `FutureRevision` for a revision that cannot be read.
@@ -241,7 +240,7 @@ impl Keyspace {
         }
     }
 
-    /// Deletes a key; true when it existed.
+    /// Deletes a key. Returns whether it existed.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -249,7 +248,7 @@ impl Keyspace {
         Ok(self.delete_with(key, Previous::Drop).await?.count > 0)
     }
 
-    /// Deletes a key, and gives back what was there if asked to.
+    /// Deletes a key and optionally returns its previous value.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -263,8 +262,8 @@ impl Keyspace {
         deleted(self.command(&key, Op::Delete(op)).await?)
     }
 
-    /// Deletes a range of keys. Each shard does its part at once; the shards one after the other,
-    /// in key order, so a failure may leave the later ones undone.
+    /// Deletes a range of keys, atomically per shard. Shards are processed in key order, so a
+    /// failure may leave the later ones unchanged.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -307,8 +306,8 @@ impl Keyspace {
         Ok(all)
     }
 
-    /// Forgets history in every shard except the last `keep` revisions, and returns the oldest
-    /// revision that each can still read.
+    /// Compacts each shard's history to its last `keep` revisions. Returns the oldest readable
+    /// revision of each shard.
     ///
     /// # Errors
     /// As [`Keyspace::put`].
@@ -344,7 +343,7 @@ impl Keyspace {
                 Ok(other) => {
                     return Err(unexpected("a compaction", &ResponseBody::Command(other.reply)));
                 }
-                // Somebody else has compacted further.
+                // The history is already compacted past this revision.
                 Err(failure) if failure.code == Code::Compacted => {
                     done.push((shard.shard, revision));
                 }
@@ -360,7 +359,7 @@ impl Keyspace {
         deadline: Instant,
     ) -> Result<Revision, Failure> {
         let consistency = Consistency::Linearizable;
-        // Any key will do: the answer names the shard's revision.
+        // Any key works: the response includes the shard's revision.
         let key =
             if shard.start.is_empty() { Bytes::from_static(&[0]) } else { shard.start.clone() };
         let body = RequestBody::Get { key, at: None, consistency };
@@ -386,11 +385,11 @@ impl Keyspace {
         map.find_range(&self.name, keys.start(), keys.end().map(|e| &e[..]))
     }
 
-    /// Carries out a command of the shard that holds `key` under the name that the caller gave it,
-    /// for gateways whose callers name their own requests. Retries keep the name.
+    /// Applies a command with a caller-supplied id to the shard that holds `key`. Intended for
+    /// gateways whose clients send their own idempotency keys. Retries reuse the id.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `SessionExpired` when the shard no longer remembers the name.
+    /// As [`Keyspace::put`]; `SessionExpired` if the shard has dropped the id's session.
     pub async fn carry_out(&self, key: &Bytes, command: Command) -> Result<Reply, Failure> {
         let whom = Where::Key { keyspace: &self.name, key };
         let Command { id, op } = command;
@@ -416,12 +415,12 @@ impl Keyspace {
     }
 }
 
-/// Whether a change gives back what was there before.
+/// Whether a write returns the previous value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Previous {
-    /// It does.
+    /// Return it.
     Return,
-    /// It does not.
+    /// Do not return it.
     Drop,
 }
 

@@ -1,4 +1,4 @@
-//! Requests about leases, of which splits leave copies in several shards.
+//! Lease requests. After a split, a lease has a copy in each resulting shard.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::call::{Inner, Where, unexpected};
 
-/// Keys of a lease that are returned, as by one shard.
+/// Maximum number of attached keys returned, the same as for one shard.
 const KEYS_MAX: usize = 10_000;
 
 impl Inner {
@@ -53,7 +53,7 @@ impl Inner {
             let response = match (self.visit(home, &mut walk, request, deadline).await, &mut all) {
                 (Ok(Some(response)), _) => response,
                 (Ok(None), _) => break,
-                // It is lost, but the copies before this one still have their keys.
+                // The lease is lost, but the copies visited so far still have their keys.
                 (Err(failure), Some(all)) if failure.code == Code::NotFound => {
                     all.left = Duration::ZERO;
                     break;

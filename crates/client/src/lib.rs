@@ -16,13 +16,13 @@
 //!
 //! # What it does
 //!
-//! It knows which shard holds a key and which node leads the shard, and asks that node directly. It
-//! learns both from the catalog (read from any node, then watched) and from refusals that say who
-//! knows better. Many tasks share few connections: what they ask at the same time travels together.
+//! The client sends each request directly to the leader of the key's shard. It finds shards and
+//! leaders through the catalog, which it reads from any node and then watches, and through leader
+//! hints in errors. Tasks share a few connections, and concurrent requests are batched.
 //!
-//! Every change carries an idempotency key, so that it is retried, over whatever node and
-//! connection, until its deadline and still happens at most once. Every failure is a [`Failure`]:
-//! did it happen, may I ask again, where.
+//! Every write carries an idempotency key, so it can be retried on any node until its deadline and
+//! is applied at most once. Every error is a [`Failure`], which reports whether the request took
+//! effect, whether it may be retried, and on which node.
 //!
 //! ```text
 //!   keyspace, scan, txn, transaction, snapshot,
@@ -37,13 +37,12 @@
 //! ```
 //!
 //! # Invariants
-//! - CLIENT-1 A change is sent under one name for its whole life; a name is never used for another
-//!   change.
-//! - CLIENT-2 A failure says that nothing happened only when no attempt can have had an effect.
-//! - CLIENT-3 Everything that waits is bounded in number or bytes by [`Options`], and ends by its
+//! - CLIENT-1 All retries of a write carry the same command id, and no other write uses that id.
+//! - CLIENT-2 A failure reports `Happened::No` only if no attempt can have had an effect.
+//! - CLIENT-3 Pending requests are bounded in number or bytes by [`Options`], and end by their
 //!   deadline.
 //!
-//! `docs/design/client.md` has the reasons.
+//! `docs/design/client.md` explains the design.
 
 mod address;
 mod admin;

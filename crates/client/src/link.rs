@@ -17,55 +17,55 @@ use tonic::transport::Channel;
 pub use credentials::{CallToken, Credentials};
 pub use local::{Answers, InProcessNode, LocalLink};
 pub use remote::{RemoteLink, RemoteLinks};
-// Names of earlier versions.
+// Deprecated aliases.
 #[doc(hidden)]
 pub use self::{Connector as Links, InProcessNode as Port};
 
 use crate::admin::NodeInfo;
 
-/// A boxed future. Links are asked once per batch, so that the allocation is shared by many calls.
+/// A boxed future. Links are called once per batch, which amortizes the allocation.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// One call on its way to a node.
+/// One request to a node.
 #[derive(Debug)]
 pub struct Call {
-    /// The asker's number, unique among its calls in flight on one connection.
+    /// Correlation id, unique among the calls in flight on one connection.
     pub id: u64,
-    /// The shard asked.
+    /// The target shard.
     pub shard: ShardId,
-    /// The epoch at which the asker knows the shard; zero for any.
+    /// The shard epoch known to the caller; zero matches any.
     pub epoch: Epoch,
-    /// When the asker stops waiting.
+    /// When the caller stops waiting.
     pub deadline: Instant,
-    /// What is asked.
+    /// The request.
     pub body: RequestBody,
 }
 
-/// The id of a call and what came of it.
+/// The id of a call and its result.
 pub type Reply = (u64, Result<ResponseBody, Failure>);
 
 /// Connects to one node.
 pub trait Link: Send + Sync + 'static {
     /// Opens a connection.
     ///
-    /// The failure says why there is none; nothing that was not sent has happened.
+    /// On failure, no call has been sent.
     fn connect(&self) -> BoxFuture<'_, Result<Connection, Failure>>;
 }
 
 /// The two halves of a connection. Dropping them ends it.
 pub struct Connection {
-    /// Takes calls.
+    /// The sending half.
     pub calls: Box<dyn CallSink>,
-    /// Gives answers.
+    /// The receiving half.
     pub answers: Box<dyn AnswerSource>,
 }
 
-/// Takes calls to a node.
+/// Sends calls to a node.
 pub trait CallSink: Send {
-    /// Sends the calls and empties the list; answers to calls that cannot be sent go to `refused`.
-    /// Waits while the connection takes no more.
+    /// Sends and drains `calls`, and adds an error to `refused` for each that cannot be sent. Waits
+    /// while the connection applies backpressure.
     ///
-    /// A failure ends the connection; calls that were handed over before may have arrived.
+    /// A failure closes the connection; earlier calls may have arrived.
     fn send<'a>(
         &'a mut self,
         calls: &'a mut Vec<Call>,
@@ -73,23 +73,23 @@ pub trait CallSink: Send {
     ) -> BoxFuture<'a, Result<(), Failure>>;
 }
 
-/// Gives a node's answers.
+/// Receives responses from a node.
 pub trait AnswerSource: Send {
-    /// Waits for answers and adds at least one to `out`. Cancel safe: yes.
+    /// Waits for responses and adds at least one to `out`. Cancel safe: yes.
     ///
     /// A failure ends the connection.
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>>;
 }
 
-/// Knows the way to nodes by their client address.
+/// Creates links to nodes by client address.
 pub trait Connector: Send + Sync + 'static {
     /// The link to the node at `address`.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that cannot be one.
+    /// `InvalidArgument` for a malformed address.
     fn link(&self, address: &str) -> Result<Arc<dyn Link>, Failure>;
 
-    /// What the node at `address` says of itself; links that carry calls only can't tell.
+    /// Requests the [`NodeInfo`] of the node at `address`. `Unsupported` by default.
     fn facts<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeInfo, Failure>> {
         let text = format!("the link to {address} carries calls only");
         Box::pin(async { Err(Failure::new(Code::Unsupported, text)) })
@@ -100,8 +100,8 @@ pub trait Connector: Send + Sync + 'static {
         Credentials::default()
     }
 
-    /// A connection to the node at `address` for other services than calls to shards; links that
-    /// carry calls only have none.
+    /// Opens a gRPC channel to the other services of the node at `address`. `Unsupported` by
+    /// default.
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
         let text = format!("the link to {address} carries calls only");
         Box::pin(async { Err(Failure::new(Code::Unsupported, text)) })

@@ -25,9 +25,9 @@ pub struct Loader {
 /// A keyspace that was filled under another name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoadedKeyspace {
-    /// The name that it has.
+    /// Its temporary name.
     pub hidden: String,
-    /// The name that it gets.
+    /// Its final name.
     pub name: String,
     /// The patterns of the subjects that feed its streams, by stream.
     pub subjects: BTreeMap<Bytes, Vec<String>>,
@@ -38,7 +38,7 @@ impl Client {
     /// transaction.
     ///
     /// # Errors
-    /// As that, and `InvalidArgument` for a bad pattern.
+    /// As [`Client::rename_keyspaces`], and `InvalidArgument` for an invalid pattern.
     pub async fn publish_keyspaces(&self, loaded: &[LoadedKeyspace]) -> Result<(), Failure> {
         let names: Vec<_> = loaded.iter().map(|it| (it.hidden.clone(), it.name.clone())).collect();
         let mut wanted = BTreeMap::new();

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use crate::call::{Where, unexpected};
 use crate::keyspace::Keyspace;
 
-/// As good as forever, and still a time that clocks can reach.
+/// An effectively infinite wait that does not overflow an `Instant`.
 pub(crate) const PATIENCE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 impl Keyspace {
-    /// The keyspace's number, as [`Guard`](crate::Guard)s name it.
+    /// Returns the keyspace id, as used in a [`Guard`](crate::Guard).
     ///
     /// # Errors
     /// `NotFound` when there is no such keyspace.
@@ -30,7 +30,7 @@ impl Keyspace {
         Ok(PartKey { keyspace: self.id().await?, key: key.clone() })
     }
 
-    /// Grants or ends a lease of the shard that holds `key`.
+    /// Grants or revokes a lease in the shard that holds `key`.
     ///
     /// # Errors
     /// `AlreadyExists` for an id that is taken, `NotFound` for a lease that has ended, and as
@@ -43,11 +43,11 @@ impl Keyspace {
         }
     }
 
-    /// Keeps leases of the shard that holds `key` alive for another time to live, counted from
-    /// before this was asked.
+    /// Renews leases in the shard that holds `key`. Each is then valid for at least its TTL from
+    /// the start of this call.
     ///
     /// # Errors
-    /// As [`Keyspace::get`]. A lease that has ended is no error: its `ttl` is `None`.
+    /// As [`Keyspace::get`]. An expired lease is not an error: its `ttl` is `None`.
     pub async fn keep_alive(
         &self,
         key: &Bytes,
@@ -56,10 +56,10 @@ impl Keyspace {
         self.inner().keep_alive(&self.part_key(key).await?, leases, self.deadline()).await
     }
 
-    /// How long a lease of the shard that holds `key` still lives, and what is attached to it.
+    /// Returns the remaining TTL and the keys of a lease in the shard that holds `key`.
     ///
     /// # Errors
-    /// `NotFound` when it has ended.
+    /// `NotFound` if the lease has expired or was revoked.
     pub async fn lease_status(
         &self,
         key: &Bytes,
@@ -69,7 +69,7 @@ impl Keyspace {
         self.inner().lease_status(&self.part_key(key).await?, (id, keys), self.deadline()).await
     }
 
-    /// A page of the leases of the shard that holds `key`, behind `after`, in the order of ids.
+    /// Lists up to `limit` lease ids above `after`, in order, from the shard that holds `key`.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -86,8 +86,7 @@ impl Keyspace {
         }
     }
 
-    /// Who holds a lock or leads an election, who waits, what is left of a semaphore. `None`:
-    /// nobody has anything to do with it.
+    /// Returns the holders, waiters and limit of a lock, election or semaphore; `None` if unused.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -98,7 +97,7 @@ impl Keyspace {
         }
     }
 
-    /// Releases, calls back, proclaims, sets permits: what is done at once.
+    /// Runs a lock operation that does not wait: release, cancel, proclaim or set a limit.
     ///
     /// # Errors
     /// `PreconditionFailed` when the session does not hold the lock with that token, and as
@@ -116,13 +115,13 @@ impl Keyspace {
         }
     }
 
-    /// Asks for a lock under a session and a request number of the caller's. A request may be asked
-    /// again with both, here or anywhere, and keeps its place. Without an end to the wait, the call
-    /// ends after `patience` with `DeadlineExceeded`; the request then still waits.
+    /// Requests a lock with a caller-supplied session and request number. Repeating both, from any
+    /// client, keeps the queue position. With an unlimited wait, the call fails with
+    /// `DeadlineExceeded` after `patience`, and the request stays queued.
     ///
     /// # Errors
-    /// `NotFound` when the session has ended; `DeadlineExceeded` that did not happen when it waited
-    /// as long as it wanted to; as [`Keyspace::put`].
+    /// `NotFound` if the session has ended; `DeadlineExceeded` with `Happened::No` if the request's
+    /// own wait limit passed; otherwise as [`Keyspace::put`].
     pub async fn claim(&self, op: &AcquireOp, patience: Duration) -> Result<LockReply, Failure> {
         let now = Instant::now();
         let deadline = now + patience.min(PATIENCE_MAX);

@@ -1,7 +1,7 @@
 //! The client's routing table: the catalog, connections to nodes, cached leaders and request ids.
 //!
-//! A [`ShardMap`] never changes; `follow` puts a new one in place when the catalog does. Sessions
-//! and per-shard state are shared between one map and the next.
+//! A [`ShardMap`] is immutable; the catalog watcher replaces it when the catalog changes.
+//! Successive maps share connections and per-shard state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -20,22 +20,21 @@ use crate::link::Connector;
 use crate::node_connection::NodeConnection;
 use crate::options::Options;
 
-/// How long a replica of a leaderless shard is left alone that gave no answer.
+/// How long to avoid an unresponsive replica of a leaderless shard.
 const DETOUR: Duration = Duration::from_secs(30);
 
-/// What this client keeps about one shard.
+/// The client's mutable state for one shard.
 #[derive(Debug, Default)]
 pub(crate) struct ShardState {
-    /// The leader last heard of, or the replica asked instead of the nearest one; 0: none.
+    /// The last known leader, or the fallback replica of a leaderless shard; 0 for none.
     leader: AtomicU64,
-    /// When that was learned.
+    /// When `leader` was last set.
     learned: Mutex<Option<Instant>>,
-    /// Its parent no longer serves its keys.
+    /// Whether the parent shard has stopped serving this shard's keys.
     is_apart: AtomicBool,
-    /// Names for its changes.
+    /// Command ids for writes.
     pub(crate) ids: CommandIds,
-    /// Names for requests that wait for locks, apart: one that waits for long keeps back what comes
-    /// behind it.
+    /// Command ids for lock requests. Separate, because a long wait blocks its window.
     pub(crate) wait_ids: CommandIds,
     /// Leases that keys with a TTL share.
     pub(crate) ttl_leases: SharedLeases,
@@ -58,7 +57,7 @@ impl ShardState {
         *self.learned.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// The replica to ask instead of the nearest one, which gave no answer a short while ago.
+    /// The replica to use instead of the nearest one, if that failed recently.
     fn detour(&self) -> Option<NodeId> {
         let learned = *self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         self.leader().filter(|_| learned.is_some_and(|at| at.elapsed() < DETOUR))
@@ -85,7 +84,7 @@ impl NodeSessions {
         Ok(Self { address: address.to_owned(), sessions, turn: AtomicUsize::new(0) })
     }
 
-    /// One of the connections, in turn.
+    /// Picks a connection round-robin.
     pub(crate) fn session(&self) -> &NodeConnection {
         match &*self.sessions {
             [only] => only,
@@ -94,7 +93,7 @@ impl NodeSessions {
     }
 }
 
-/// A shard to ask, and where.
+/// The shard and node that a request is sent to.
 #[derive(Clone)]
 pub(crate) struct Place {
     pub(crate) shard: ShardId,
@@ -102,7 +101,7 @@ pub(crate) struct Place {
     pub(crate) node: NodeId,
     pub(crate) protocol: Protocol,
     pub(crate) state: Arc<ShardState>,
-    /// The child for which this shard, its parent, is asked.
+    /// Set if the request goes to this shard on behalf of a child that is being split off.
     pub(crate) child: Option<Arc<ShardState>>,
 }
 
@@ -110,14 +109,14 @@ pub(crate) struct Place {
 #[derive(Default)]
 pub(crate) struct ShardMap {
     pub(crate) catalog: Catalog,
-    /// Where the client was told to ask first.
+    /// The configured seed addresses.
     seeds: Arc<[String]>,
     nodes: BTreeMap<NodeId, Arc<NodeSessions>>,
     shards: BTreeMap<ShardId, Arc<ShardState>>,
 }
 
 impl ShardMap {
-    /// The map of a newer catalog: takes over what is still of use.
+    /// Builds the map for a newer catalog, reusing connections and shard state.
     pub(crate) fn next(&self, catalog: Catalog, links: &dyn Connector, options: &Options) -> Self {
         let mut nodes = BTreeMap::new();
         for node in catalog.reachable_nodes() {
@@ -141,13 +140,13 @@ impl ShardMap {
         Self { catalog, seeds: Arc::clone(&self.seeds), nodes, shards }
     }
 
-    /// The map before anything is known.
+    /// An empty map.
     pub(crate) fn new(seeds: Vec<String>) -> Self {
         Self { seeds: seeds.into(), ..Self::default() }
     }
 
-    /// The replica to ask where all are equal: one on a node that the client was pointed to, since
-    /// others may be cut off from it.
+    /// The preferred replica of a leaderless shard: one on a seed node, since other nodes may be
+    /// unreachable from this client.
     fn nearest(&self, descriptor: &Descriptor) -> Option<NodeId> {
         let is_near = |node: &NodeId| {
             self.nodes.get(node).is_some_and(|sessions| self.seeds.contains(&sessions.address))
@@ -186,7 +185,7 @@ impl ShardMap {
         })
     }
 
-    /// The shard of a key that a transaction names.
+    /// As `find_in`, but rejects leaderless keyspaces, which have no transactions.
     pub(crate) fn find_strict(&self, id: KeyspaceId, key: &[u8]) -> Result<&Descriptor, Failure> {
         let found = self.find_in(id, key)?;
         match found.protocol {
@@ -216,11 +215,11 @@ impl ShardMap {
         Ok(found.map(whole).collect())
     }
 
-    /// Whom to ask about a shard.
+    /// Routes a request for a shard.
     pub(crate) fn place(&self, descriptor: &Descriptor) -> Result<Place, Failure> {
         let shard = descriptor.shard;
         let state = self.shards.get(&shard).ok_or_else(|| no_shard(shard))?;
-        // A leader that the catalog doesn't know can't be asked.
+        // A leader that is missing from the catalog has no known address.
         let is_known = |node: &NodeId| self.nodes.contains_key(node);
         let hint = match descriptor.protocol {
             Protocol::Raft | Protocol::PrimaryBackup => state.leader().filter(is_known),
@@ -241,15 +240,15 @@ impl ShardMap {
         })
     }
 
-    /// Whom to ask about keys of a shard: while it is being split off, its parent serves them until
-    /// it says that it no longer does.
+    /// Routes a request for keys of a shard. During a split it goes to the parent, until the parent
+    /// rejects it.
     pub(crate) fn place_of_keys(&self, descriptor: &Descriptor) -> Result<Place, Failure> {
         let parent = descriptor.parent.and_then(|parent| self.shard(parent).ok());
         let parent = parent.filter(|parent| parent.child == Some(descriptor.shard));
         let state = self.shards.get(&descriptor.shard);
         match (parent, state.filter(|state| !state.is_apart.load(Ordering::Relaxed))) {
             (Some(parent), Some(state)) => {
-                // The parent's descriptor ends before these keys; what it holds decides.
+                // The parent's descriptor excludes these keys, so skip the epoch check.
                 let child = Some(Arc::clone(state));
                 Ok(Place { epoch: Epoch::ZERO, child, ..self.place(parent)? })
             }
@@ -277,12 +276,12 @@ impl ShardMap {
     }
 }
 
-/// What came of the last look at the catalog.
+/// The result of the last catalog read.
 #[derive(Clone, Debug)]
 pub(crate) struct Outcome {
-    /// Requests up to this number are served.
+    /// Refresh requests up to this number are complete.
     pub(crate) served: u64,
-    /// Why the catalog could not be read, if it could not.
+    /// The error, if the read failed.
     pub(crate) failure: Option<Failure>,
 }
 

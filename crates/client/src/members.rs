@@ -1,9 +1,8 @@
 //! Adding and removing nodes and shard members, in idempotent steps.
 //!
-//! A step is a change of the shard's descriptor in the catalog (`cluster::plan::members`). The
-//! group's leader brings its members in line with it; this client waits for that, says meanwhile
-//! what it waits for, and makes the next step. A command that was interrupted is given again: steps
-//! that were made are seen to be made.
+//! Each step changes the shard's descriptor in the catalog (`cluster::plan::members`). The group's
+//! leader then reconfigures the group, while the client waits and reports progress. An interrupted
+//! change can be repeated, and skips the completed steps.
 
 use std::time::Duration;
 
@@ -20,38 +19,38 @@ use crate::admin::PLANS_MAX;
 use crate::call::{Where, unexpected};
 use crate::client::Client;
 
-/// How long the leader is asked to wait before its state is told.
+/// Timeout of one poll, and so the interval between progress reports.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long a node that is to delete its replica is asked before it is left for later.
+/// How long to retry a request to delete a replica.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two such attempts.
 const RETIRE_PAUSE: Duration = Duration::from_millis(100);
-/// The pause between two looks at a node that is to begin as a witness.
+/// Interval between status polls of a new witness.
 const WITNESS_PAUSE: Duration = Duration::from_millis(50);
 
-/// What a change of members is doing.
+/// A progress report of a membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberProgress {
-    /// Which shard.
+    /// The shard being changed.
     pub shard: ShardId,
-    /// What is done or waited for, in words.
+    /// A description of the current step.
     pub text: String,
 }
 
-/// A change of members in progress: what to change, how long to wait, whom to tell.
+/// Builds and runs a membership change for one node.
 pub struct MemberChange<'a> {
     pub(crate) client: &'a Client,
     pub(crate) shard: Option<ShardId>,
     pub(crate) node: NodeId,
     pub(crate) wait: Duration,
-    /// What the balancer must keep of the change.
+    /// The pin that stops the balancer from undoing the change.
     pub(crate) pin: Pin,
     tell: Box<dyn FnMut(MemberProgress) + Send + Sync + 'a>,
 }
 
 impl Client {
-    /// Prepares to change what `node` does. Without [`MemberChange::shard`] the change is made to
-    /// every shard that it concerns, one after the other.
+    /// Prepares a membership change for `node`. Without [`MemberChange::shard`], it applies to all
+    /// affected shards, one at a time.
     ///
     /// # Examples
     /// ```no_run
@@ -70,7 +69,7 @@ impl Client {
         MemberChange { client: self, shard: None, node, wait, pin: Pin::None, tell }
     }
 
-    /// Writes down where a node is reached, unless the catalog says so already.
+    /// Records a node's addresses in the catalog, unless they are unchanged.
     ///
     /// # Errors
     /// `AlreadyExists` where another node has one of its addresses; otherwise as a put.
@@ -79,13 +78,13 @@ impl Client {
         self.change_if_needed(|catalog| members::put_node(catalog, record), deadline).await
     }
 
-    /// The catalog as this client knows it.
+    /// Returns the cached catalog.
     #[must_use]
     pub fn catalog(&self) -> Catalog {
         self.inner().map.load().catalog.clone()
     }
 
-    /// The catalog as it is now.
+    /// Returns the latest catalog, using a linearizable read.
     ///
     /// # Errors
     /// When it cannot be read.
@@ -109,10 +108,10 @@ impl Client {
         }
     }
 
-    /// Hands a shard's leadership to one of its voters, which is preferred from then on.
+    /// Transfers a shard's leadership to a voter and makes it the preferred leader.
     ///
     /// # Errors
-    /// `PreconditionFailed` when the node is no voter of the shard; otherwise as a put.
+    /// `PreconditionFailed` if the node is not a voter of the shard; otherwise as a put.
     pub async fn transfer_leader(&self, shard: ShardId, to: NodeId) -> Result<(), Failure> {
         let mut change = self.change_members(to).shard(shard);
         change.wait = self.inner().options.timeout;
@@ -120,7 +119,7 @@ impl Client {
         change.lead(shard).await
     }
 
-    /// Carries out what `plan` makes of the newest catalog, if that is anything.
+    /// Commits the change that `plan` derives from the latest catalog, if any.
     pub(crate) async fn change_if_needed(
         &self,
         plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
@@ -139,7 +138,7 @@ impl Client {
 }
 
 impl<'a> MemberChange<'a> {
-    /// Only this shard. The balancer then keeps its members, until [`Client::unpin_shards`].
+    /// Restricts the change to one shard, and pins its members until [`Client::unpin_shards`].
     #[must_use]
     pub fn shard(mut self, shard: ShardId) -> Self {
         self.shard = Some(shard);
@@ -147,28 +146,27 @@ impl<'a> MemberChange<'a> {
         self
     }
 
-    /// How long to wait for one shard's group; ten minutes without this. What was begun continues
-    /// when the wait is over.
+    /// Sets how long to wait per shard; ten minutes by default. A started step continues
+    /// afterwards.
     #[must_use]
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Whom to tell what is done and waited for.
+    /// Sets a callback for progress reports.
     #[must_use]
     pub fn tell(mut self, tell: impl FnMut(MemberProgress) + Send + Sync + 'a) -> Self {
         self.tell = Box::new(tell);
         self
     }
 
-    /// Gives the node a replica of the shard, or of every shard, and waits until it has this role
-    /// there. Returns the shards as they are then.
+    /// Adds the node to the selected shard, or to all shards, and waits until it has `role`.
+    /// Returns the updated descriptors.
     ///
     /// # Errors
-    /// `NotFound` for a node that has not joined, `PreconditionFailed` naming what is in the way,
-    /// and
-    /// `DeadlineExceeded` naming what it still waits for.
+    /// `NotFound` if the node has not joined, `PreconditionFailed` if the change is not possible,
+    /// and `DeadlineExceeded` with the pending step.
     pub async fn add(mut self, role: Role) -> Result<Vec<Descriptor>, Failure> {
         let before = self.reserve_node().await?;
         let result = self.add_replicas(role).await;
@@ -202,7 +200,7 @@ impl<'a> MemberChange<'a> {
         Ok(self.descriptors(&shards))
     }
 
-    /// Lets the node vote in the shard, or in every shard where it is a learner.
+    /// Promotes the node to voter in the selected shard, or wherever it is a learner.
     ///
     /// # Errors
     /// As [`MemberChange::add`].
@@ -227,9 +225,9 @@ impl<'a> MemberChange<'a> {
         Ok(self.descriptors(&shards))
     }
 
-    /// Takes the node out of the shard and lets it delete its replica; without a shard out of all
-    /// of them, and then out of the cluster, whereupon it stops. A node that can't be reached keeps
-    /// its replica of a shard until this is repeated while it can.
+    /// Removes the node from the selected shard and deletes its replica. Without a shard, removes
+    /// it from all shards and from the cluster, which stops it. An unreachable node keeps its
+    /// replica until the call is repeated while it is up.
     ///
     /// # Errors
     /// As [`MemberChange::add`]; `NotFound` for a node that is not in the cluster.
@@ -278,7 +276,7 @@ impl<'a> MemberChange<'a> {
         match self.client.inner().read(Where::Shard(shard), body, deadline).await {
             Ok((_, ResponseBody::Transferred)) => Ok(()),
             Ok((_, other)) => Err(unexpected("a transfer", &other)),
-            // The preference is recorded: that is what brings leadership there later.
+            // The preference is recorded, so leadership still moves later.
             Err(mut failure) => {
                 failure.message +=
                     &format!("; it is preferred now, and node {to} leads when it can");
@@ -291,7 +289,7 @@ impl<'a> MemberChange<'a> {
         (self.tell)(MemberProgress { shard, text: text.into() });
     }
 
-    /// The shard that was named, or all those that `concerns` picks.
+    /// The selected shard, or all shards that match `concerns`.
     async fn shards(
         &self,
         concerns: impl Fn(&Descriptor) -> bool,
@@ -316,8 +314,8 @@ impl<'a> MemberChange<'a> {
         descriptors.iter().any(|d| d.members.iter().any(|m| m.node == self.node))
     }
 
-    /// Before the first change ever the group writes its founding members down, so that no replica
-    /// has to guess them from a descriptor that has moved on.
+    /// Before its first membership change, the group must log its initial members, because replicas
+    /// cannot derive them from a later descriptor.
     async fn begin(&mut self, shard: ShardId) -> Result<(), Failure> {
         self.await_move(shard).await?;
         let is_founding = self
@@ -341,7 +339,7 @@ impl<'a> MemberChange<'a> {
         self.client.change_if_needed(plan, self.client.default_deadline()).await
     }
 
-    /// Waits until the group is as the catalog describes it.
+    /// Waits until the group's membership matches the catalog.
     pub(crate) async fn settle(&mut self, shard: ShardId) -> Result<(Epoch, LogIndex), Failure> {
         let end = Instant::now() + self.wait;
         loop {
@@ -370,7 +368,7 @@ impl<'a> MemberChange<'a> {
         }
     }
 
-    /// Waits until the node has what a witness needs to vote: it counts as a member before.
+    /// Waits until the witness is able to vote. It already counts as a member before that.
     async fn await_witness(&mut self, shard: ShardId) -> Result<(), Failure> {
         let (node, end) = (self.node, Instant::now() + self.wait);
         loop {
@@ -395,7 +393,7 @@ impl<'a> MemberChange<'a> {
         }
     }
 
-    /// What the group's leader waits for.
+    /// The step that the group's leader reports as pending.
     async fn waits_for(&self, shard: ShardId) -> Option<String> {
         let deadline = Instant::now() + LOOK;
         let place = self.client.inner().locate(Where::Shard(shard), deadline).await.ok()?;
@@ -415,7 +413,7 @@ impl<'a> MemberChange<'a> {
         inner.ask_once(shard, self.node, RequestBody::Status, deadline).await.is_ok()
     }
 
-    /// Lets the node delete what it still has of the shard, if it can be reached.
+    /// Requests that the node delete its replica. Failure is reported only as progress.
     async fn retire(&mut self, shard: ShardId, epoch: Epoch, index: LogIndex) {
         let end = Instant::now() + RETIRE_TIMEOUT.min(self.wait);
         let mut told = String::new();

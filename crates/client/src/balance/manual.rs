@@ -1,4 +1,4 @@
-//! Keeps the balancer and an operator's changes of members apart.
+//! Prevents conflicts between the balancer and manual membership changes.
 
 use std::time::Duration;
 
@@ -13,8 +13,7 @@ use crate::client::Client;
 use crate::members::MemberChange;
 
 impl Client {
-    /// The newest catalog, once the shards at `key` have no move in progress or a request's time
-    /// is over.
+    /// Returns the latest catalog once the shards at `key` are not moving, or after the timeout.
     pub(crate) async fn catalog_after_moves(
         &self,
         keyspace: &str,
@@ -39,8 +38,7 @@ impl Client {
 }
 
 impl MemberChange<'_> {
-    /// Takes the node from the balancer if the command covers all its shards. Returns its mode
-    /// before that.
+    /// Excludes the node from balancing if the change covers all shards. Returns its previous mode.
     pub(crate) async fn reserve_node(&self) -> Result<Option<NodeMode>, Failure> {
         let catalog = self.client.newest_catalog().await?;
         let mode = catalog.balance().node(self.node).mode;
@@ -89,7 +87,7 @@ impl MemberChange<'_> {
         Err(Failure::new(Code::PreconditionFailed, text))
     }
 
-    /// Whether the group may still count on the node although its descriptor does not name it.
+    /// Whether the node may still be in the group although the descriptor no longer lists it.
     pub(crate) fn is_moving_from(&self, shard: ShardId) -> bool {
         let open = self.client.inner().map.load().catalog.balance().move_of(shard);
         open.is_some_and(|it| it.from == Some(self.node))

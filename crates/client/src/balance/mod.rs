@@ -78,7 +78,8 @@ impl Client {
         Ok(self.inner().map.load().catalog.balance().keyspace(id))
     }
 
-    /// Returns to the balancer all shards whose members or leader were chosen by command.
+    /// Unpins all shards whose members or leader were set manually, so that they are balanced
+    /// again.
     ///
     /// # Errors
     /// As a put.

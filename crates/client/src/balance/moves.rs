@@ -158,7 +158,7 @@ impl<'a> Drain<'a> {
     }
 }
 
-/// The shards that may still count on the node. A move ends after the group has removed it.
+/// Counts the shards that may still depend on the node. A move ends after the group has removed it.
 fn remaining(catalog: &Catalog, node: NodeId) -> usize {
     let is_leaving =
         |shard| catalog.balance().move_of(shard).is_some_and(|it| it.from == Some(node));

@@ -28,7 +28,7 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// A balancer that continues whatever the catalog records.
+    /// Creates a balancer that resumes the operations recorded in the catalog.
     #[must_use]
     pub fn new(client: Client, etcd_keyspace: &str) -> Self {
         let planner = Planner::new(etcd_keyspace);

@@ -25,11 +25,11 @@ use crate::node_connection::{Ask, WatchItem, WatchStream};
 
 /// How long a node may take to start a watch or to confirm a check.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before a range is watched again, after a move and after a refusal.
+/// Delays before a range is watched again: after a move, and after a permanent error.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Held by each range until its watch has started; takes a refusal.
+/// Held by each range until its watch has started; receives a permanent error.
 type Starting = Option<mpsc::Sender<Failure>>;
 
 /// Starts the tasks, and waits until all keys are watched.

@@ -73,14 +73,14 @@ impl Client {
 }
 
 impl CacheBuilder {
-    /// How far a get may be behind when nodes or connections fail: 10 ms to 1 h, by default 1 s.
-    /// Normally a change removes its entry within one network delay.
+    /// Maximum staleness of a get when nodes or connections fail: 10 ms to 1 h, by default 1 s.
+    /// Normally a change invalidates its entry within one network delay.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.max_age = max_age;
         self
     }
 
-    /// Bytes that the entries may take; by default 64 MiB.
+    /// Memory limit for entries in bytes; 64 MiB by default.
     pub fn memory(mut self, bytes: usize) -> Self {
         self.memory = bytes;
         self
@@ -135,7 +135,7 @@ impl Cached {
         let deadline = self.shared.keyspace.deadline();
         let mut request = self.shared.begin(Bytes::copy_from_slice(key), Access::Read);
         if let Some(mut earlier) = request.earlier_read() {
-            // However that read ends, the entry decides.
+            // The result of that read is ignored: only the cache entry matters.
             let _ = timeout_at(deadline, earlier.changed()).await;
             if let Some(kv) = self.shared.hit(key, oldest, Time::ZERO) {
                 return Ok(kv);

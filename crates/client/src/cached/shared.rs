@@ -1,4 +1,4 @@
-//! What the handles of a cache and its tasks share.
+//! State shared by the handles and tasks of a cache.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -24,7 +24,7 @@ pub(super) struct Shared {
 
 pub(super) struct State {
     pub(super) cache: Cache,
-    /// Of each watched range, by its first key.
+    /// The checks of each watched range, keyed by its start.
     pub(super) checks: BTreeMap<Bytes, Arc<Checks>>,
     /// Reads that other misses may wait for; the channel closes at their end.
     reads: BTreeMap<Bytes, watch::Sender<()>>,

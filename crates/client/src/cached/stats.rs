@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What a cache has done since its start.
+/// Counters of a cache since it was started.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct CacheStats {

@@ -1,4 +1,4 @@
-//! Follows the records of jobs.
+//! Watches job records.
 
 use std::time::Instant;
 
@@ -9,14 +9,14 @@ use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::watch::Watch;
 
-/// A view of jobs that is kept up to date: of all of them, or of one.
+/// A view of one job or all jobs, kept current by a watch.
 pub struct JobsFeed {
     keyspace: Keyspace,
     keys: Keys,
     jobs: Jobs,
     /// None until the records were read.
     watch: Option<Watch>,
-    /// The view has every change up to this one.
+    /// The view includes all changes up to this revision.
     through: Revision,
     since: Instant,
 }
@@ -46,14 +46,14 @@ impl JobsFeed {
         self.watch.is_some()
     }
 
-    /// The time by which the view says how long an attempt runs.
+    /// The current time on the clock that the view uses for attempt durations.
     #[must_use]
     pub fn now(&self) -> Time {
         Time::ZERO.after(self.since.elapsed())
     }
 
-    /// Waits for the next change, and takes it in. The first call reads all records. After a
-    /// failure the next call reads them again.
+    /// Waits for the next change and applies it. The first call, and the first after a failure,
+    /// reads all records.
     ///
     /// Cancel safe: yes.
     ///
@@ -80,7 +80,7 @@ impl JobsFeed {
         Ok(())
     }
 
-    /// Waits until the view has the change of a revision, which must be one of its keys.
+    /// Waits until the view includes `revision`, which must have changed one of its keys.
     ///
     /// # Errors
     /// As [`JobsFeed::changed`].
@@ -104,7 +104,7 @@ impl JobsFeed {
         let mut scan = self.keyspace.scan(self.keys.clone());
         let (mut jobs, mut revision) = (Jobs::default(), None);
         while let Some(page) = scan.next_page().await? {
-            // All pages are of the revision of the first.
+            // All pages are read at the same revision.
             revision = Some(page.revision);
             for kv in page.kvs {
                 let put = jobs.put(&kv.key, &kv.value, kv.mod_revision, self.now());

@@ -22,13 +22,13 @@ use crate::snapshot::{Snapshot, SnapshotPart};
 
 /// Bytes of a page of a job's input.
 const PAGE_BYTES: usize = 256 << 10;
-/// Pages of a job's input: more would strain the keyspace.
+/// Maximum pages of a job's input, which limits the load on the jobs keyspace.
 const PAGES_MAX: usize = 64;
 /// Finished jobs that are kept.
 const FINISHED_MAX: usize = 100;
-/// Tries against others that change the same record.
+/// Maximum compare-and-swap attempts on one record.
 const TRIES: u32 = 100;
-/// Attempts of one task, unless the job says otherwise.
+/// The default number of attempts per task.
 pub const ATTEMPTS_MAX: u32 = 4;
 
 /// The jobs of a cluster.
@@ -51,12 +51,12 @@ pub struct Jobs {
 pub struct JobHandle {
     keyspace: Keyspace,
     id: JobId,
-    /// Keeps the history of input keyspaces, as the nodes that run the job do.
+    /// Prevents history compaction of the input keyspaces, as the job's nodes also do.
     _snapshot: Option<Snapshot>,
 }
 
 impl Client {
-    /// The jobs of the cluster.
+    /// Returns a handle for submitting and inspecting jobs.
     #[must_use]
     pub fn jobs(&self) -> Jobs {
         Jobs { keyspace: self.keyspace(KEYSPACE) }
@@ -73,7 +73,7 @@ impl Jobs {
         self.run_with(job, ATTEMPTS_MAX).await
     }
 
-    /// The same with another number of failures of one task after which the job fails.
+    /// As [`Jobs::run`], but the job fails after `attempts_max` failures of one task.
     ///
     /// # Errors
     /// As [`Jobs::run`].
@@ -92,7 +92,7 @@ impl Jobs {
         let prepared = tokio::task::spawn_blocking(prepare).await;
         let Prepared { mut record, input } = prepared.map_err(panicked)??;
         let id = self.take_number().await?;
-        // Nodes take a folder of this name for the job's own.
+        // Nodes treat a folder with this name as owned by the job.
         let name = format!("{id}-{:08x}", random() as u32);
         let staging = record.job.output_path().map(|output| Staging::new(&output, &name));
         let staging = staging.transpose().map_err(refused)?;
@@ -110,13 +110,13 @@ impl Jobs {
         Ok(JobHandle { _snapshot: snapshot, ..self.get(id) })
     }
 
-    /// A job by its number.
+    /// Returns a handle to the job with this id.
     #[must_use]
     pub fn get(&self, id: JobId) -> JobHandle {
         JobHandle { keyspace: self.keyspace.clone(), id, _snapshot: None }
     }
 
-    /// All jobs that run, and the newest that are finished.
+    /// Lists all running jobs and the most recent finished ones.
     ///
     /// # Errors
     /// As a scan.
@@ -131,7 +131,7 @@ impl Jobs {
         }
     }
 
-    /// Follows all jobs.
+    /// Watches all jobs.
     #[must_use]
     pub fn feed(&self) -> JobsFeed {
         JobsFeed::new(self.keyspace.clone(), Keys::prefix("job/"))
@@ -209,14 +209,14 @@ impl Jobs {
         if !self.keyspace.transact(plan::submit(id, record)).await?.succeeded {
             return Err(Failure::new(Code::AlreadyExists, format!("job {id} exists")));
         }
-        // The job runs, whatever becomes of this.
+        // The job is already submitted, so a failed cleanup is only logged.
         if let Err(failure) = self.remove_outdated(id).await {
             tracing::debug!(%failure, "old jobs were not removed");
         }
         Ok(())
     }
 
-    /// Deletes the oldest finished jobs, and what clients left that died while they submitted.
+    /// Deletes the oldest finished jobs, and input pages left by interrupted submissions.
     async fn remove_outdated(&self, newest: JobId) -> Result<(), Failure> {
         if !newest.0.is_multiple_of(10) {
             return Ok(());
@@ -244,7 +244,7 @@ impl Jobs {
 }
 
 impl JobHandle {
-    /// The job's number.
+    /// The job id.
     #[must_use]
     pub fn id(&self) -> JobId {
         self.id
@@ -256,15 +256,15 @@ impl JobHandle {
         JobResults::new(self.keyspace.client().clone(), self.id)
     }
 
-    /// Follows the job.
+    /// Watches the job.
     #[must_use]
     pub fn feed(&self) -> JobsFeed {
-        // `0` is the byte behind `/`.
+        // `0` is the byte after `/`.
         let keys = Keys::between(plan::job_key(self.id), format!("job/{}0", self.id));
         JobsFeed::new(self.keyspace.clone(), keys)
     }
 
-    /// How the job is.
+    /// Reads the current state of the job.
     ///
     /// # Errors
     /// `NotFound`, and as a scan.
@@ -291,7 +291,7 @@ impl JobHandle {
         }
     }
 
-    /// An error if the job failed or was cancelled.
+    /// Returns an error if the job failed or was cancelled.
     ///
     /// # Errors
     /// As [`JobHandle::done`].
@@ -305,7 +305,7 @@ impl JobHandle {
         Err(Failure::new(Code::PreconditionFailed, text))
     }
 
-    /// Cancels the job. False if it was finished before.
+    /// Cancels the job. Returns false if it had already finished.
     ///
     /// # Errors
     /// `NotFound`, and as a put.
@@ -316,7 +316,7 @@ impl JobHandle {
                 return Ok(false);
             }
             if self.keyspace.transact(plan::cancel((self.id, &job))).await?.succeeded {
-                // Nodes remove what they wrote. An empty folder may be one that none of them saw.
+                // Nodes remove their own files, but none may have seen this job's empty folder.
                 let _ = std::fs::remove_dir(&job.record.staging);
                 return Ok(true);
             }
@@ -329,7 +329,7 @@ impl JobHandle {
     }
 }
 
-/// The parts of a snapshot that the job's inputs name.
+/// The shard ranges of the job's input keyspaces in `snapshot`.
 fn shard_ranges(job: &Job, snapshot: &Snapshot) -> Vec<ShardRange> {
     let range = |input, part: &SnapshotPart| ShardRange {
         keyspace: part.keyspace.clone(),

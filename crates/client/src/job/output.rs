@@ -8,8 +8,8 @@ use super::Jobs;
 use crate::admin::{PLANS_MAX, too_many_plans};
 
 impl Jobs {
-    /// Gives the hidden keyspace with a job's output its name. Nodes call this as the job's last
-    /// task; repeating it is harmless.
+    /// Renames the hidden keyspace with a job's output to `name`. Nodes call this as the job's last
+    /// task. Idempotent.
     ///
     /// # Errors
     /// `InvalidArgument` if another keyspace has taken the name; otherwise as a put.

@@ -109,7 +109,7 @@ impl Keyspace {
         Listing { keyspace, keys, shards: None, cursor: Bytes::new(), op, page }
     }
 
-    /// The shards that may hold some of `keys`, where keys are divided by hash.
+    /// The shards of a hash-partitioned keyspace that may hold any of `keys`.
     pub(crate) async fn hashed_shards(&self, keys: &Keys) -> Result<VecDeque<ShardId>, Failure> {
         if *keys == Keys::one(keys.start().clone()) {
             let whom = Where::Key { keyspace: &self.name, key: keys.start() };

@@ -26,7 +26,7 @@ use crate::keyspace::Keyspace;
 use crate::versions::Written;
 use session::Session;
 
-/// What a handle asks of a leaderless keyspace.
+/// The leaderless options of a keyspace handle.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderlessOptions {
     copies: Option<Copies>,
@@ -40,8 +40,8 @@ impl LeaderlessOptions {
 }
 
 impl Keyspace {
-    /// The same leaderless keyspace; so many replicas take part in each read and write through this
-    /// handle. The default is one.
+    /// Sets how many replicas of a leaderless keyspace must respond to each read and write through
+    /// this handle. The default is one.
     ///
     /// # Examples
     /// ```no_run
@@ -147,7 +147,7 @@ impl Keyspace {
         Ok((shard, response.in_form(AnswerForm::of(&body))))
     }
 
-    /// The same for a put or delete.
+    /// As `send`, for a put or delete.
     pub(crate) async fn send_command(
         &self,
         whom: Where<'_>,
@@ -199,7 +199,7 @@ impl Keyspace {
     }
 }
 
-/// A result of another kind than was requested.
+/// The error for a result of the wrong type.
 pub(crate) fn mismatch(result: &LeaderlessResult) -> Failure {
     Failure::new(Code::Internal, format!("unexpected result of a leaderless request: {result:?}"))
 }

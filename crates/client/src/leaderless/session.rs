@@ -11,16 +11,17 @@ use crate::keyspace::Keyspace;
 
 const VERSION: u8 = 1;
 
-/// What a session has written and read. With it another process can continue the session.
+/// The versions that a session has written and read. Another process can resume the session with
+/// it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SessionToken(BTreeMap<ShardId, VersionVector>);
 
 pub(super) struct Session(Mutex<SessionToken>);
 
 impl Keyspace {
-    /// The same leaderless keyspace in a new session, which the handle's clones share. On whatever
-    /// replica, its reads see its writes and never go back, and its writes replace what it has
-    /// seen. Its requests fail while no reachable replica has that.
+    /// Starts a session on a leaderless keyspace, shared by the handle's clones. On any replica it
+    /// guarantees read-your-writes and monotonic reads, and its writes supersede the versions that
+    /// it has seen. Requests fail while no reachable replica has those versions.
     ///
     /// # Examples
     /// ```no_run
@@ -44,7 +45,7 @@ impl Keyspace {
         self
     }
 
-    /// What the handle's session has seen so far; empty without a session.
+    /// The token of the handle's session; empty without a session.
     #[must_use]
     pub fn session_token(&self) -> SessionToken {
         self.leaderless.session.as_ref().map(|session| session.lock().clone()).unwrap_or_default()
@@ -66,7 +67,7 @@ impl Session {
 }
 
 impl SessionToken {
-    /// The token's bytes.
+    /// Serializes the token.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::with_capacity(1 + 40 * self.0.len());
@@ -75,10 +76,10 @@ impl SessionToken {
         Bytes::from(w.finish())
     }
 
-    /// Reads a token. No bytes are the token of a new session.
+    /// Deserializes a token. Empty input yields the token of a new session.
     ///
     /// # Errors
-    /// `InvalidArgument` where the bytes are no token.
+    /// `InvalidArgument` if the bytes are malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, Failure> {
         let invalid =
             |e| Failure::new(Code::InvalidArgument, format!("invalid session token: {e}"));

@@ -1,4 +1,4 @@
-//! How a client identifies itself beyond its certificate: by a token in each call's metadata.
+//! Token authentication: obtains a token and adds it to each call's metadata.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The node in this process.
+//! A link to a node in the same process.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,22 +12,22 @@ use tokio_stream::Stream;
 
 use super::{AnswerSource, BoxFuture, Call, CallSink, Connection, Link, Reply};
 
-/// What a node says to one origin, batch by batch. The node ends it when it stops, or when the
-/// caller lets it wait for too long.
+/// Batches of responses to one caller. The node closes the stream when it stops or the caller reads
+/// too slowly.
 pub type Answers = Pin<Box<dyn Stream<Item = Vec<ShardResponse>> + Send>>;
 
-/// What a node offers to callers in its own process.
+/// The interface of a node for callers in its own process.
 pub trait InProcessNode: Send + Sync + 'static {
-    /// Registers a new origin; its answers come until it is detached.
+    /// Registers a caller, which receives responses until it is detached.
     fn attach(&self) -> (CallerId, Answers);
 
-    /// Forgets an origin: its watches end and its answers are dropped.
+    /// Unregisters a caller, cancels its watches and drops its responses.
     fn detach(&self, origin: CallerId);
 
-    /// Hands requests to the node's lanes, all or none.
+    /// Submits requests to the node's lanes, all or none.
     ///
     /// # Errors
-    /// `Overloaded` or `ShuttingDown`; nothing happened.
+    /// `Overloaded` or `ShuttingDown`; no request was submitted.
     fn submit(&self, requests: Vec<ShardRequest>) -> Result<(), Failure>;
 
     /// The node's clock.
@@ -40,7 +40,7 @@ pub struct LocalLink {
 }
 
 impl LocalLink {
-    /// A link to the node behind `port`.
+    /// Creates a link to an in-process node.
     #[must_use]
     pub fn new(port: Arc<dyn InProcessNode>) -> Self {
         Self { port }
@@ -112,7 +112,7 @@ impl AnswerSource for LocalAnswers {
                     Poll::Ready(Some(answers)) => {
                         out.extend(answers.into_iter().map(|a| (a.id, a.body)))
                     }
-                    // What came is handed on first.
+                    // Deliver the received responses before reporting a closed stream.
                     _ if out.len() > had => return Poll::Ready(Ok(())),
                     Poll::Ready(None) => {
                         let text = "the node in this process hung up on its caller";

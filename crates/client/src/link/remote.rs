@@ -1,4 +1,4 @@
-//! A node over the network: one bidirectional stream that carries frames of calls and of answers.
+//! A link over the network: one bidirectional gRPC stream of request and response frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,15 +26,15 @@ use super::{
 use crate::address::has_port;
 use crate::admin::NodeInfo;
 
-/// Frames that may wait for the stream's window. Few: what waits in the session is batched, what
-/// waits here is not.
+/// Frames that may wait for flow control. Small, because calls are batched only while they are
+/// still in the connection's queue.
 const FRAMES_QUEUED: usize = 2;
-/// A frame is closed once it holds so many bytes.
+/// Target size of a frame.
 const FRAME_BYTES: usize = 1 << 20;
-/// Bytes of a frame around one call.
+/// Framing overhead per call, in bytes.
 const CALL_OVERHEAD: usize = 16;
 
-/// Knows nodes by `host:port`.
+/// Connects to nodes by `host:port`.
 pub struct RemoteLinks {
     limits: WireLimits,
     tls: Option<Tls>,
@@ -42,8 +42,7 @@ pub struct RemoteLinks {
 }
 
 impl RemoteLinks {
-    /// Links whose messages have at most `message_bytes_max` bytes and whose connections are given
-    /// up after `connect_timeout`.
+    /// Creates a connector with a message size limit and a connect timeout.
     #[must_use]
     pub fn new(message_bytes_max: usize, connect_timeout: Duration) -> Self {
         let limits = WireLimits { message_bytes_max, connect_timeout, ..WireLimits::default() };
@@ -113,7 +112,7 @@ impl Connector for RemoteLinks {
             let own = status.nodes.into_iter().next().ok_or_else(|| {
                 Failure::new(Code::Internal, format!("node at {address} said nothing of itself"))
             })?;
-            // Builds that support the first format only don't tell any.
+            // Versions that only support format 1 leave these fields at 0.
             let format = |number: u32| ClusterFormat(u64::from(number.max(1)));
             Ok(NodeInfo {
                 version: own.version,
@@ -185,7 +184,7 @@ impl Link for RemoteLink {
     }
 }
 
-/// The innermost reason, which says more than the layers above it.
+/// The message of the innermost error, which is the most specific one.
 pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(inner) = cause.source() {
@@ -202,7 +201,7 @@ struct RemoteCalls {
 }
 
 impl RemoteCalls {
-    /// The call's bytes, or why it cannot be sent.
+    /// Encodes a call and checks its size.
     fn encode(&self, call: Call, now: Time) -> Result<Bytes, Failure> {
         let deadline = call.deadline.saturating_duration_since(self.started);
         let request = ShardRequest {

@@ -1,4 +1,4 @@
-//! Acquiring a lock: a request from being queued until it is granted or cancelled.
+//! The lifecycle of a lock request, from queueing until it is granted or cancelled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::tracked_lease::LeaseState;
 use crate::keyspace::Keyspace;
 use crate::locks_and_leases::PATIENCE_MAX;
 
-/// The time to live of sessions whose caller does not say.
+/// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(15);
-/// How long a request that nobody wants any more is called back.
+/// Timeout for cancelling an abandoned request.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is asked for.
+/// The parameters of a lock request.
 #[derive(Clone)]
 pub(crate) struct AcquireSpec {
     pub(crate) keyspace: Keyspace,
@@ -31,14 +31,14 @@ pub(crate) struct AcquireSpec {
     pub(crate) lock_delay: Duration,
 }
 
-/// What came of it.
+/// The result of a lock request.
 pub(crate) enum Outcome {
     Granted { lock_session: Arc<LockSession>, token: Token },
     Busy(Busy),
 }
 
 impl AcquireSpec {
-    /// Gives up after so long; the wire counts in milliseconds, and none would mean not to wait.
+    /// Sets the wait limit, to at least 1 ms: the protocol uses milliseconds, and 0 means no wait.
     pub(crate) fn wait_at_most(&mut self, at_most: Duration) {
         self.wait = Some(at_most.max(Duration::from_millis(1)));
     }
@@ -55,8 +55,8 @@ impl AcquireSpec {
         }
     }
 
-    /// Asks until it is granted, or until the time to wait is over. A session that ends meanwhile
-    /// is followed by another one, with a place at the end of the queue.
+    /// Waits until the lock is granted or the wait limit passes. If the session expires meanwhile,
+    /// queues again at the back with a new session.
     pub(crate) async fn acquire(&self) -> Result<Outcome, Failure> {
         let deadline = self.wait.map(|wait| Instant::now() + wait.min(PATIENCE_MAX));
         loop {
@@ -92,7 +92,7 @@ impl AcquireSpec {
             {
                 return Err(failure);
             }
-            // What was not found: the session, or the semaphore, or the keyspace?
+            // `NotFound` may refer to the session, the semaphore or the keyspace.
             if self.lives(&lock_session).await? {
                 return Err(failure);
             }
@@ -105,7 +105,7 @@ impl AcquireSpec {
         }
     }
 
-    /// Whether it does not wait at all.
+    /// Whether the request fails instead of waiting.
     fn is_attempt(&self) -> bool {
         self.wait == Some(Duration::ZERO)
     }
@@ -137,14 +137,14 @@ impl AcquireSpec {
         let answer = self.keyspace.claim(&op, patience).await;
         match &answer {
             Ok(_) => pending.disarm(),
-            // It left the queue, or never was in it.
+            // The request has left the queue or never entered it.
             Err(failure) if failure.happened == Happened::No => pending.disarm(),
             Err(_) => drop(pending),
         }
         answer
     }
 
-    /// Whether the session lives, as the shard sees it.
+    /// Checks with the shard whether the session is still alive.
     async fn lives(&self, lock_session: &LockSession) -> Result<bool, Failure> {
         if lock_session.tracked_lease.lease_state() == LeaseState::Lost {
             return Ok(false);
@@ -154,7 +154,7 @@ impl AcquireSpec {
     }
 }
 
-/// A request that may be in the queue. Called back when no caller waits for it any more (HOLD-3).
+/// A request that may be queued. Dropping it cancels the request (HOLD-3).
 struct Pending<'a> {
     keyspace: &'a Keyspace,
     claim: Option<LockRequestId>,
@@ -170,7 +170,7 @@ impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let Some(claim) = self.claim.take() else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        // The client may be dropped before this is done; the session then ends by itself.
+        // If this task does not finish, the request ends when the session expires.
         let keyspace = self.keyspace.clone().with_timeout(CANCEL_TIMEOUT);
         runtime.spawn(async move {
             let (lock, session) = (claim.lock.clone(), claim.session);
@@ -187,7 +187,7 @@ impl Drop for Pending<'_> {
     }
 }
 
-/// Lets go of what is held; from then on it must not be believed in, whatever the answer.
+/// Releases a lock. The caller must treat it as released even if this fails.
 pub(crate) async fn release(
     keyspace: &Keyspace,
     lock: &Bytes,

@@ -19,7 +19,7 @@ use crate::locks_and_leases::PATIENCE_MAX;
 use crate::map::Place;
 use crate::node_connection::{Ask, WatchItem, WatchStream};
 
-/// An election by name.
+/// A handle to a leader election.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -37,40 +37,40 @@ pub struct Election {
     wish: AcquireSpec,
 }
 
-/// What a candidate says of itself: where it can be reached, for example.
+/// The value that a leader publishes, such as its address.
 pub type Candidacy = Bytes;
 
 impl Client {
-    /// An election of the keyspace `default`.
+    /// Returns an election in the keyspace `default`.
     pub fn election(&self, name: impl Into<Bytes>) -> Election {
         self.keyspace("default").election(name)
     }
 }
 
 impl Keyspace {
-    /// An election by name. Elections are locks, and share their names.
+    /// Returns an election. Elections and locks share one namespace.
     pub fn election(&self, name: impl Into<Bytes>) -> Election {
         Election { wish: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
     }
 }
 
 impl Election {
-    /// Campaigns at most so long. Without this, for as long as it takes.
+    /// Limits how long a campaign waits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.wish.wait_at_most(at_most);
         self
     }
 
-    /// How long the cluster waits for a keepalive before it elects the next one; 15 seconds if
-    /// this is not said, at least 2.
+    /// Sets the time without a keepalive after which the next candidate is elected: 15 seconds by
+    /// default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.wish.ttl = ttl;
         self
     }
 
-    /// Waits until this client leads; those who observe are told `value`.
+    /// Waits until this client is the leader, and publishes `value` to observers.
     ///
-    /// Cancel safe: a call that is dropped leaves the queue.
+    /// Cancel safe: yes; dropping the future leaves the queue.
     ///
     /// # Errors
     /// As [`Lock::acquire`](crate::Lock::acquire).
@@ -82,7 +82,7 @@ impl Election {
         }
     }
 
-    /// Who leads, as of now.
+    /// Returns the current leader.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -91,7 +91,7 @@ impl Election {
         Ok(info.and_then(|info| info.leadership))
     }
 
-    /// Follows who leads.
+    /// Watches for leader changes.
     pub fn observe(&self) -> Observation {
         Observation {
             keyspace: self.wish.keyspace.clone(),
@@ -103,7 +103,7 @@ impl Election {
     }
 }
 
-/// The lead of an election. It renews itself; dropped, it resigns in the background.
+/// Leadership of an election. It is renewed automatically; dropping it resigns in the background.
 #[derive(Debug)]
 #[must_use = "it resigns when it is dropped"]
 pub struct Leader {
@@ -111,20 +111,20 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// The lock behind it: token, guard, standing.
+    /// The underlying lock, with its token, guard and lease state.
     pub fn holding(&self) -> &HeldLock {
         &self.holding
     }
 
-    /// The lock behind it, without the rest.
+    /// Converts into the underlying lock.
     pub fn into_holding(self) -> HeldLock {
         self.holding
     }
 
-    /// Says something else of itself.
+    /// Publishes a new value without a new election.
     ///
     /// # Errors
-    /// `PreconditionFailed` when somebody else leads by now.
+    /// `PreconditionFailed` if this client is no longer the leader.
     pub async fn proclaim(&self, value: impl Into<Candidacy>) -> Result<(), Failure> {
         let (session, token) = (self.holding.session(), self.holding.token());
         let (lock, value) = (self.holding.name().clone(), value.into());
@@ -132,7 +132,7 @@ impl Leader {
         self.holding.keyspace().lock_command(op).await.map(drop)
     }
 
-    /// Gives the lead up; the next candidate has it when this returns.
+    /// Resigns. When this returns, the next candidate is the leader.
     ///
     /// # Errors
     /// As [`HeldLock::release`].
@@ -141,25 +141,25 @@ impl Leader {
     }
 }
 
-/// Who leads an election, as it changes. Of changes that come faster than they are taken the newest
-/// is told; it survives changes of leaders of the shard, and broken connections.
+/// A stream of an election's leader changes. A slow reader skips to the latest one. It resumes
+/// after shard leader changes and connection failures.
 pub struct Observation {
     keyspace: Keyspace,
     name: Bytes,
     stream: Option<(WatchStream, Place)>,
     attempts: Attempts,
-    /// Told last; not told again.
+    /// The last value returned, to suppress duplicates.
     told: Option<Option<Leadership>>,
 }
 
 impl Observation {
-    /// Who leads: at first as of now, then whenever it is somebody else, or says something else, or
-    /// nobody.
+    /// Returns the current leader on the first call, then waits until the leader or its value
+    /// changes. `None` means that there is no leader.
     ///
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `NotFound` when there is no such keyspace. It may be asked again after an error.
+    /// `NotFound` if the keyspace does not exist. The call may be repeated after an error.
     pub async fn next(&mut self) -> Result<Option<Leadership>, Failure> {
         loop {
             let Some((stream, place)) = &mut self.stream else {

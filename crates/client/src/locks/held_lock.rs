@@ -1,4 +1,4 @@
-//! A claim that was granted.
+//! A granted lock request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use super::lock_session::LockSession;
 use super::tracked_lease::LeaseState;
 use crate::keyspace::Keyspace;
 
-/// How long a release may take that no caller waits for.
+/// Timeout of the background release on drop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A lock, or permits of a semaphore, held by this client. It renews itself until it is released,
-/// dropped, or lost.
+/// A lock or semaphore permits held by this client. Renewed automatically until released, dropped
+/// or lost.
 ///
-/// Mutual exclusion by time alone has an end: a holder that sleeps for longer than its time to live
-/// wakes up and still believes. So write under [`HeldLock::guard`], which the store checks, or give
-/// [`HeldLock::token`] to whatever the lock protects and let that refuse smaller ones.
+/// A lease alone cannot guarantee mutual exclusion: a holder that is paused for longer than the TTL
+/// may act on a lock that it has lost. Write with [`HeldLock::guard`], which the server checks, or
+/// pass [`HeldLock::token`] to the protected resource and have it reject lower tokens.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -45,13 +45,13 @@ pub struct HeldLock {
     is_released: bool,
 }
 
-/// What came of an attempt that does not wait.
+/// The result of `try_acquire`.
 #[derive(Debug)]
 #[must_use = "what is held is released when it is dropped"]
 pub enum TryAcquireResult {
-    /// It is held.
+    /// The lock was acquired.
     Held(HeldLock),
-    /// Others hold it, or wait for it.
+    /// Other sessions hold the lock or are waiting for it.
     Busy(Busy),
 }
 
@@ -67,7 +67,6 @@ impl std::fmt::Debug for HeldLock {
 }
 
 impl HeldLock {
-    /// Asks for it.
     pub(crate) async fn acquire(wish: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
         let id = wish.keyspace.id().await?;
         let (lock_session, token) = match wish.acquire().await? {
@@ -92,63 +91,62 @@ impl HeldLock {
         &self.name
     }
 
-    /// How it is held.
+    /// The mode in which the lock is held.
     #[must_use]
     pub fn mode(&self) -> Mode {
         self.mode
     }
 
-    /// The fencing token: larger than those of all who held it before.
+    /// The fencing token, which is higher than that of every earlier holder.
     #[must_use]
     pub fn token(&self) -> Token {
         self.token
     }
 
-    /// The session that it lives by.
+    /// The id of the session that holds the lock.
     #[must_use]
     pub fn session(&self) -> LeaseId {
         self.lock_session.session()
     }
 
-    /// Makes writes conditional on it: see [`Keyspace::guarded_by`].
+    /// A guard that makes writes conditional on this lock; see [`Keyspace::guarded_by`].
     #[must_use]
     pub fn guard(&self) -> Guard {
         self.guard.clone()
     }
 
-    /// How it stands at this moment, by this machine's clock and what was heard of the cluster.
+    /// The current state, based on the local clock and the last acknowledged keepalive.
     #[must_use]
     pub fn lease_state(&self) -> LeaseState {
         self.lock_session.tracked_lease.lease_state()
     }
 
-    /// How long it is sure to be held if nothing more is heard of the cluster; zero once it is
-    /// lost.
+    /// How long the lock remains valid without another keepalive; zero once it is lost.
     #[must_use]
     pub fn valid_for(&self) -> Duration {
         self.lock_session.tracked_lease.left()
     }
 
-    /// Waits until it stands otherwise than `from`, and returns how.
+    /// Waits until the state differs from `from`, and returns the new state.
     ///
     /// Cancel safe: yes.
     pub async fn changed(&self, from: LeaseState) -> LeaseState {
         self.lock_session.tracked_lease.changed(from).await
     }
 
-    /// Waits until it is lost: what was done under its protection must stop now.
+    /// Waits until the lock is lost. Work that it protects must then stop.
     ///
     /// Cancel safe: yes.
     pub async fn lost(&self) {
         self.lock_session.tracked_lease.lost().await;
     }
 
-    /// Lets go of it, and waits until the next one in the queue can have it. Dropping it does the
-    /// same in the background.
+    /// Releases the lock and waits until the next waiter can acquire it. Dropping the handle
+    /// releases it in the background.
     ///
     /// # Errors
-    /// `PreconditionFailed` when it was lost before: somebody else may have held it since. When the
-    /// outcome is not known, it ends at the latest when the session does.
+    /// `PreconditionFailed` if the lock was already lost, so that another client may have held it.
+    /// If the outcome is unknown, the lock is released at the latest when the session ends.
     pub async fn release(mut self) -> Result<(), Failure> {
         self.is_released = true;
         release(&self.keyspace, &self.name, self.session(), self.token).await

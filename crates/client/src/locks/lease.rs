@@ -13,7 +13,7 @@ use super::lock_session::grant;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::keyspace::Keyspace;
 
-/// Leases in one page of a list.
+/// Page size when listing leases.
 const PAGE: usize = 1000;
 
 /// The leases of one shard of a keyspace.
@@ -24,7 +24,7 @@ pub struct Leases {
 }
 
 impl Keyspace {
-    /// The leases of a keyspace that has one shard; of one that has several, those of the first.
+    /// Returns the leases of the keyspace's first shard.
     #[must_use]
     pub fn leases(&self) -> Leases {
         self.leases_for(Bytes::from_static(&[0]))
@@ -42,8 +42,8 @@ impl Leases {
     /// [`PutOp::lease`](crate::PutOp); they are deleted, all in one revision, when it ends.
     ///
     /// # Errors
-    /// `InvalidArgument` for a time to live that is none, `Overloaded` when the shard has as many
-    /// leases as it may, and as [`Keyspace::put`].
+    /// `InvalidArgument` for an invalid TTL, `Overloaded` if the shard has reached its lease limit;
+    /// otherwise as [`Keyspace::put`].
     ///
     /// # Examples
     /// ```no_run
@@ -67,8 +67,8 @@ impl Leases {
         Ok(Lease { keyspace: self.keyspace.clone(), tracked_lease, at_drop: AtDrop::Revoke })
     }
 
-    /// Grants a lease that the caller renews by itself, with [`Leases::renew`]. Returns its id and
-    /// its time to live, which is at least what was asked for.
+    /// Grants a lease that the caller must renew with [`Leases::renew`]. Returns its id and the
+    /// granted TTL, which is at least `ttl`.
     ///
     /// # Errors
     /// `AlreadyExists` for an id that is taken, and as [`Leases::grant`].
@@ -88,7 +88,7 @@ impl Leases {
         }
     }
 
-    /// Renews a lease for another time to live, which is returned; `None` when it has ended.
+    /// Renews a lease once. Returns its TTL, or `None` if it has expired or was revoked.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -97,11 +97,11 @@ impl Leases {
         Ok(kept.first().and_then(|kept| kept.ttl))
     }
 
-    /// Keeps a lease alive that was granted elsewhere, until the handle is dropped or it is lost.
-    /// Dropping the handle ends the renewals only: the lease lives on for its time.
+    /// Keeps an existing lease alive until the handle is dropped or the lease is lost. Dropping the
+    /// handle stops the renewals but does not revoke the lease.
     ///
     /// # Errors
-    /// `NotFound` when it has ended.
+    /// `NotFound` if the lease has expired or was revoked.
     pub async fn keep(&self, id: LeaseId) -> Result<Lease, Failure> {
         let home = self.keyspace.part_key(&self.key).await?;
         let sent = Moment::now();
@@ -114,10 +114,11 @@ impl Leases {
         Ok(Lease { keyspace: self.keyspace.clone(), tracked_lease, at_drop: AtDrop::Leave })
     }
 
-    /// Ends a lease: its keys go in one revision, its locks are released. Returns how many keys.
+    /// Revokes a lease, which deletes its keys in one revision and releases its locks. Returns the
+    /// number of deleted keys.
     ///
     /// # Errors
-    /// `NotFound` when it has ended.
+    /// `NotFound` if the lease has expired or was revoked.
     pub async fn revoke(&self, id: LeaseId) -> Result<u64, Failure> {
         match self.keyspace.lease_command(&self.key, LeaseOp::Revoke { id }).await? {
             LeaseReply::Ended { deleted, .. } => Ok(deleted),
@@ -128,15 +129,15 @@ impl Leases {
         }
     }
 
-    /// How long a lease still lives, and with `keys` what is attached to it.
+    /// Returns the remaining TTL of a lease and, optionally, its keys.
     ///
     /// # Errors
-    /// `NotFound` when it has ended.
+    /// `NotFound` if the lease has expired or was revoked.
     pub async fn status(&self, id: LeaseId, keys: Include) -> Result<LeaseStatus, Failure> {
         self.keyspace.lease_status(&self.key, id, keys).await
     }
 
-    /// All leases of the shard, in the order of their ids.
+    /// Lists the shard's leases, ordered by id.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -154,8 +155,8 @@ impl Leases {
     }
 }
 
-/// A lease that is kept alive. Dropped, one that was granted with the handle is given up in the
-/// background.
+/// A lease that is renewed automatically. If it came from [`Leases::grant`], dropping it revokes it
+/// in the background.
 #[must_use = "it is no longer kept alive when it is dropped"]
 pub struct Lease {
     keyspace: Keyspace,
@@ -163,37 +164,37 @@ pub struct Lease {
     at_drop: AtDrop,
 }
 
-/// What becomes of a lease whose handle is dropped.
+/// The action when a lease handle is dropped.
 enum AtDrop {
     Revoke,
     Leave,
 }
 
 impl Lease {
-    /// Its id.
+    /// The lease id.
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.tracked_lease.lease
     }
 
-    /// Its time to live.
+    /// The granted TTL.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.tracked_lease.ttl
     }
 
-    /// Whether it is sure to live.
+    /// The current state, based on the local clock and the last acknowledged keepalive.
     #[must_use]
     pub fn lease_state(&self) -> LeaseState {
         self.tracked_lease.lease_state()
     }
 
-    /// Waits until it stands otherwise than `from`, and returns how. Cancel safe: yes.
+    /// Waits until the state differs from `from`, and returns the new state. Cancel safe: yes.
     pub async fn changed(&self, from: LeaseState) -> LeaseState {
         self.tracked_lease.changed(from).await
     }
 
-    /// Waits until it is no longer sure to live. Cancel safe: yes.
+    /// Waits until the lease may have expired. Cancel safe: yes.
     pub async fn lost(&self) {
         self.tracked_lease.lost().await;
     }

@@ -14,12 +14,12 @@ use super::lock_session::{LockSession, SessionKey};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::call::Inner;
 
-/// Beats without a claim after which a session is given up: two of its lives.
+/// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_BEATS_MAX: u32 = 12;
-/// How long giving up a lease may take; the shard ends it anyway.
+/// Timeout for revoking a lease, which otherwise expires.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The leases of a client and the sessions among them.
+/// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
 pub(crate) struct LeaseKeeper {
     beating: Mutex<Beating>,
@@ -30,7 +30,7 @@ pub(crate) struct LeaseKeeper {
 struct Beating {
     pulses: Vec<Beat>,
     tenures: BTreeMap<SessionKey, Arc<LockSession>>,
-    /// The grants of sessions that are in progress, so that callers at the same time share one.
+    /// Session grants in progress, so that concurrent callers share one.
     granting: BTreeMap<SessionKey, Arc<tokio::sync::Mutex<()>>>,
 }
 
@@ -51,18 +51,18 @@ impl LeaseKeeper {
         self.wake.notify_one();
     }
 
-    /// The session that claims of these terms live by, if there is one that lives.
+    /// The live session for this key, if any.
     pub(super) fn lock_session(&self, terms: &SessionKey) -> Option<Arc<LockSession>> {
         let found = self.lock().tenures.get(terms).cloned();
         found.filter(|lock_session| lock_session.tracked_lease.lease_state() != LeaseState::Lost)
     }
 
-    /// What those hold who make a session of these terms.
+    /// The mutex that serializes session grants for this key.
     pub(super) fn granting(&self, terms: &SessionKey) -> Arc<tokio::sync::Mutex<()>> {
         Arc::clone(self.lock().granting.entry(*terms).or_default())
     }
 
-    /// Takes a session in and keeps it alive.
+    /// Registers a session and keeps it alive.
     pub(super) fn begin(&self, terms: SessionKey, lock_session: Arc<LockSession>) {
         self.keep(Arc::clone(&lock_session.tracked_lease));
         let mut beating = self.lock();
@@ -70,7 +70,7 @@ impl LeaseKeeper {
         beating.granting.remove(&terms);
     }
 
-    /// Ends all sessions, and with them what they hold and wait for.
+    /// Revokes all sessions, which releases their locks and cancels their requests.
     pub(crate) async fn close(&self, inner: &Arc<Inner>) {
         let tenures = std::mem::take(&mut self.lock().tenures);
         let mut ending = JoinSet::new();
@@ -106,14 +106,14 @@ impl LeaseKeeper {
         }
     }
 
-    /// Those whose turn it is, with those whose turn is soon: what leaves together costs less.
+    /// Returns the leases that are due or almost due, batched by shard, and revokes idle sessions.
     fn take_due(&self, inner: &Arc<Inner>) -> BTreeMap<ShardId, Vec<Arc<TrackedLease>>> {
         let now = Instant::now();
         let mut beating = self.lock();
         let beating = &mut *beating;
         beating.pulses.retain(|beat| beat.tracked_lease.lease_state() != LeaseState::Lost);
         let map = inner.map.load();
-        // Leases of a dropped keyspace have no shard, and are lost in time.
+        // Leases of a dropped keyspace have no shard and eventually time out.
         let shard_of = |lease: &TrackedLease| {
             map.catalog.shard_of(lease.home.keyspace, &lease.home.key).map(|shard| shard.shard)
         };
@@ -133,7 +133,7 @@ impl LeaseKeeper {
             if beats.is_some_and(|beats| {
                 beats.iter().any(|p| Arc::ptr_eq(p, &lock_session.tracked_lease))
             }) {
-                // Nobody can take it up meanwhile: that needs this lock.
+                // A count of 1 cannot rise concurrently: lookups need the mutex held here.
                 if Arc::strong_count(lock_session) > 1 {
                     lock_session.note_use();
                 } else if lock_session.note_idle() > IDLE_BEATS_MAX {
@@ -147,7 +147,7 @@ impl LeaseKeeper {
     }
 }
 
-/// Sends one heartbeat of leases of one shard.
+/// Sends one keepalive for leases of one shard.
 async fn beat(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>) {
     let leases = pulses.iter().map(|tracked_lease| tracked_lease.lease).collect();
     let interval =
@@ -158,7 +158,7 @@ async fn beat(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>)
     let kept = match inner.keep_alive(&first.home, leases, deadline).await {
         Ok(kept) => kept,
         Err(failure) => {
-            // The next one is on its way; time decides how the leases stand.
+            // The next round retries. Lease states follow from the elapsed time.
             tracing::debug!(%shard, %failure, "heartbeat failed");
             return;
         }
@@ -175,7 +175,7 @@ async fn beat(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>)
     }
 }
 
-/// Ends a lease that is no longer needed, in the background.
+/// Revokes a lease in the background.
 pub(super) fn give_up(inner: &Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
     tracked_lease.lose();
     let inner = Arc::clone(inner);

@@ -11,8 +11,7 @@ use super::held_lock::{HeldLock, TryAcquireResult};
 use crate::client::Client;
 use crate::keyspace::Keyspace;
 
-/// A lock by name, and how it is wanted. It needs no making; who asks first gets it, the others
-/// queue, and nobody passes the head of the queue.
+/// A handle to a distributed lock. Locks need not be created, and are granted in FIFO order.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -29,54 +28,53 @@ pub struct Lock {
 }
 
 impl Client {
-    /// A lock of the keyspace `default`.
+    /// Returns a lock in the keyspace `default`.
     pub fn lock(&self, name: impl Into<Bytes>) -> Lock {
         self.keyspace("default").lock(name)
     }
 }
 
 impl Keyspace {
-    /// A lock by name. Locks and keys are apart: a lock may have the name of a key.
+    /// Returns a lock. Locks and keys have separate namespaces.
     pub fn lock(&self, name: impl Into<Bytes>) -> Lock {
         Lock { wish: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
     }
 }
 
 impl Lock {
-    /// Wants it together with others that want it so.
+    /// Requests the lock in shared mode, which allows other shared holders.
     pub fn shared(mut self) -> Self {
         self.wish.mode = Mode::Shared;
         self
     }
 
-    /// Waits at most so long for it. Without this, for as long as it takes.
+    /// Limits how long to wait for the lock. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.wish.wait_at_most(at_most);
         self
     }
 
-    /// How long the cluster waits for a keepalive before it gives the lock to the next one; 15
-    /// seconds if this is not said, at least 2.
+    /// Sets the time without a keepalive after which the cluster releases the lock: 15 seconds by
+    /// default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.wish.ttl = ttl;
         self
     }
 
-    /// Keeps the lock closed for so long after its holder *expired*: for resources that cannot
-    /// check tokens, whose late holder gets this time to stop. Not after a release.
+    /// Keeps the lock unavailable for `delay` after the holder's session expires, but not after a
+    /// release. This gives the holder time to stop using resources that cannot check tokens.
     pub fn lock_delay(mut self, delay: Duration) -> Self {
         self.wish.lock_delay = delay;
         self
     }
 
-    /// Waits in the queue until it is held. Its place is kept through changes of leaders and broken
-    /// connections.
+    /// Waits until the lock is acquired. The queue position survives leader changes and reconnects.
     ///
-    /// Cancel safe: a call that is dropped leaves the queue.
+    /// Cancel safe: yes; dropping the future leaves the queue.
     ///
     /// # Errors
-    /// `DeadlineExceeded` when [`Lock::wait`] is over, `NotFound` when there is no such keyspace,
-    /// and refusals of the shard.
+    /// `DeadlineExceeded` after [`Lock::wait`], `NotFound` if the keyspace does not exist, and
+    /// errors from the shard.
     pub async fn acquire(&self) -> Result<HeldLock, Failure> {
         match HeldLock::acquire(&self.wish).await? {
             TryAcquireResult::Held(holding) => Ok(holding),
@@ -84,7 +82,7 @@ impl Lock {
         }
     }
 
-    /// Takes it if it is free, and says who has it otherwise.
+    /// Acquires the lock if it is available, and otherwise returns its holders.
     ///
     /// # Errors
     /// As [`Lock::acquire`].
@@ -104,7 +102,7 @@ impl Lock {
         HeldLock::acquire(&AcquireSpec { wait: Some(Duration::ZERO), ..self.wish.clone() }).await
     }
 
-    /// Who holds it and who waits; `None` when nobody does either.
+    /// Returns the holders and waiters; `None` if there are none.
     ///
     /// # Errors
     /// As [`Keyspace::get`].
@@ -113,7 +111,7 @@ impl Lock {
     }
 }
 
-/// Only one that does not wait is told that others are before it.
+/// The error for a `Busy` reply, which only a request that does not wait can get.
 pub(super) fn busy_failure(name: &Bytes, busy: &Busy) -> Failure {
     let (held, waiting) = (busy.held, busy.waiting);
     let name = name.escape_ascii();

@@ -14,7 +14,7 @@ use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::call::{Where, unexpected};
 use crate::keyspace::Keyspace;
 
-/// What tells sessions of a client apart.
+/// Lock requests with the same key share a session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SessionKey {
     pub(crate) shard: ShardId,
@@ -22,7 +22,7 @@ pub(crate) struct SessionKey {
     pub(crate) lock_delay: Duration,
 }
 
-/// A lease that claims live by.
+/// The lease that lock requests are attached to.
 #[derive(Debug)]
 pub(crate) struct LockSession {
     pub(crate) tracked_lease: Arc<TrackedLease>,
@@ -35,33 +35,32 @@ impl LockSession {
         self.tracked_lease.lease
     }
 
-    /// A number for a request, never given again.
+    /// Returns a request number that is unique within the session.
     pub(crate) fn next_request(&self) -> u64 {
         self.requests.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Whether it is sure to live.
     pub(crate) fn lease_state(&self) -> LeaseState {
         self.tracked_lease.lease_state()
     }
 
-    /// The shard says that it has ended.
+    /// Marks the session as lost after the shard reported that it ended.
     pub(crate) fn end_here(&self) {
         self.tracked_lease.lose();
     }
 
-    /// A claim lives by it at this beat.
+    /// Records that the session is in use in this keepalive round.
     pub(super) fn note_use(&self) {
         self.idle_beats.store(0, Ordering::Relaxed);
     }
 
-    /// None does; returns at how many beats in a row.
+    /// Records an idle round and returns the number of consecutive ones.
     pub(super) fn note_idle(&self) -> u32 {
         self.idle_beats.fetch_add(1, Ordering::Relaxed) + 1
     }
 }
 
-/// The client's session at the shard that holds `key`; made if there is none that lives.
+/// Returns the client's session for the shard of `key`, and creates one if none is alive.
 pub(crate) async fn lock_session(
     keyspace: &Keyspace,
     key: &Bytes,
@@ -112,7 +111,7 @@ pub(super) async fn grant(
     if sent.elapsed() < ttl / 3 {
         return Ok(TrackedLease::new(home, id, ttl, sent));
     }
-    // The grant took so long to be heard of that little is left of what is sure.
+    // The grant took a third of the TTL or more, so renew before relying on the lease.
     let sent = Moment::now();
     let kept = keyspace.inner().keep_alive(&home, vec![id], deadline).await?;
     if kept.iter().all(|kept| kept.ttl.is_some()) {

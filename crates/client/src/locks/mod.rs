@@ -8,16 +8,14 @@
 //!       heart ── pulse             keeps leases alive; says how much longer they are sure to live
 //! ```
 //!
-//! A claim lives by a **session**, which is a lease. A client has one per shard (and per length),
-//! kept alive by one task: the heartbeats of all of its leases of a shard are one call, and those
-//! of several shards leave together.
+//! Every lock request belongs to a **session**, which is a lease. A client has one per shard, TTL
+//! and lock delay. One task renews all of them, with one keepalive request per shard.
 //!
 //! # When a holder may still believe
 //!
-//! The shard's leader counts a lease's time to live from when it heard of it, which is after the
-//! heartbeat was sent. So a holder is sure of its lease until *send time of the last acknowledged
-//! heartbeat + TTL*, by its own clock; a tenth is taken off for clocks that differ in speed. The
-//! clock is monotonic and counts the time that the machine was suspended.
+//! The shard's leader starts the TTL when it receives a keepalive, which is after it was sent. So a
+//! lease is valid until *send time of the last acknowledged keepalive + TTL* on the holder's clock,
+//! less a tenth for clock drift. The clock is monotonic and includes host suspension.
 //!
 //! ```text
 //!   sent      TTL/6      TTL/3                          TTL·9/10   TTL
@@ -25,13 +23,11 @@
 //! ```
 //!
 //! # Invariants
-//! - HOLD-1 A holding that was lost never comes back: a later heartbeat that succeeds changes
-//!   nothing.
-//! - HOLD-2 [`LeaseState::Held`] is said only while no other client can hold the same lock,
-//!   provided that clocks run at speeds that differ by less than a tenth. What must not rely on
-//!   that writes under [`HeldLock::guard`]: then the store itself refuses those that are late.
-//! - HOLD-3 A request whose caller gives up leaves the queue, and what it was granted meanwhile is
-//!   released.
+//! - HOLD-1 A lost lock stays lost, even if a later keepalive succeeds.
+//! - HOLD-2 [`LeaseState::Held`] is reported only while no other client can hold the same lock,
+//!   provided that clock rates differ by less than a tenth. Writes with [`HeldLock::guard`] do not
+//!   need that assumption: the server rejects stale tokens.
+//! - HOLD-3 A cancelled request leaves the queue, and a lock granted to it meanwhile is released.
 
 mod acquire;
 mod election;

@@ -12,9 +12,9 @@ use super::lock::busy_failure;
 use crate::client::Client;
 use crate::keyspace::Keyspace;
 
-/// A semaphore by name: so many permits, held by clients that live. The limit is kept by the
-/// cluster and set once, by whoever knows it; requests queue in order, and a small one does not
-/// pass a large one.
+/// A handle to a counting semaphore. The limit is stored in the cluster, and permits are released
+/// when their holder's session ends. Requests are granted in FIFO order: a small one never
+/// overtakes a large one.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -32,36 +32,36 @@ pub struct Semaphore {
 }
 
 impl Client {
-    /// A semaphore of the keyspace `default`.
+    /// Returns a semaphore in the keyspace `default`.
     pub fn semaphore(&self, name: impl Into<Bytes>) -> Semaphore {
         self.keyspace("default").semaphore(name)
     }
 }
 
 impl Keyspace {
-    /// A semaphore by name. Locks and semaphores share their names.
+    /// Returns a semaphore. Semaphores and locks share one namespace.
     pub fn semaphore(&self, name: impl Into<Bytes>) -> Semaphore {
         Semaphore { wish: AcquireSpec::new(self, name.into(), Mode::Permits(1)) }
     }
 }
 
 impl Semaphore {
-    /// Waits at most so long for permits. Without this, for as long as it takes.
+    /// Limits how long to wait for permits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
         self.wish.wait_at_most(at_most);
         self
     }
 
-    /// How long the cluster waits for a keepalive before it gives the permits to others; 15
-    /// seconds if this is not said, at least 2.
+    /// Sets the time without a keepalive after which the cluster releases the permits: 15 seconds
+    /// by default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.wish.ttl = ttl;
         self
     }
 
-    /// Makes the semaphore, or changes how many permits it has. When there are fewer than are held,
-    /// none is given until enough came back; requests for more than there are leave the queue. With
-    /// 0 it is closed, and gone once nobody holds any.
+    /// Creates the semaphore or changes its limit. If more permits are held than the new limit,
+    /// none are granted until enough are released. Requests above the limit leave the queue. With
+    /// limit 0, the semaphore is deleted once all permits are released.
     ///
     /// # Errors
     /// `AlreadyExists` for the name of a lock that is in use, and as [`Keyspace::put`].
@@ -72,7 +72,7 @@ impl Semaphore {
 
     /// Waits in the queue for permits.
     ///
-    /// Cancel safe: a call that is dropped leaves the queue.
+    /// Cancel safe: yes; dropping the future leaves the queue.
     ///
     /// # Errors
     /// `NotFound` before a limit was set, `InvalidArgument` for more permits than there are, and as
@@ -85,7 +85,7 @@ impl Semaphore {
         }
     }
 
-    /// Takes permits if there are enough and no caller waits, and says how it stands otherwise.
+    /// Acquires permits if enough are free and the queue is empty; otherwise returns the holders.
     ///
     /// # Errors
     /// As [`Semaphore::acquire`].
@@ -94,7 +94,7 @@ impl Semaphore {
         HeldLock::acquire(&AcquireSpec { mode, wait, ..self.wish.clone() }).await
     }
 
-    /// Its limit, who holds permits and who waits; `None` when no limit was set.
+    /// Returns the limit, holders and waiters; `None` if no limit is set.
     ///
     /// # Errors
     /// As [`Keyspace::get`].

@@ -1,4 +1,4 @@
-//! How long one lease is sure to live.
+//! Tracks the validity of one lease on the client's clock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,19 +8,18 @@ use atoll_state_machine::PartKey;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Whether what is held is still held.
+/// The client's view of a lease or lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaseState {
-    /// It is.
+    /// Valid and recently renewed.
     Held,
-    /// It is, but nothing was heard of the cluster for a third of the time to live: whoever can
-    /// stop here and wait should.
+    /// Still valid, but not renewed for a third of the TTL. The holder should pause if it can.
     Suspended,
-    /// It must be taken for somebody else's. Final.
+    /// Possibly expired, so another client may hold the lock. This state is final.
     Lost,
 }
 
-/// A point in time that knows how long the machine was suspended before it.
+/// A monotonic timestamp that accounts for host suspension.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment {
     at: Instant,
@@ -32,13 +31,13 @@ impl Moment {
         Self { at: Instant::now(), suspended: suspended() }
     }
 
-    /// How long ago it was, suspension included.
+    /// The elapsed time, including suspension.
     pub(crate) fn elapsed(&self) -> Duration {
         self.at.elapsed() + suspended().saturating_sub(self.suspended)
     }
 }
 
-/// How long this machine was suspended since it started.
+/// Total time that the host was suspended since boot.
 #[cfg(target_os = "linux")]
 fn suspended() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
@@ -47,13 +46,12 @@ fn suspended() -> Duration {
         let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
         Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
     };
-    // Read one after the other, the two differ by a little more than the suspension; rounded down,
-    // so that a running machine shows none.
+    // The clocks are not read at the same instant. Rounding down to milliseconds hides that error.
     let gap = read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic));
     Duration::from_millis(u64::try_from(gap.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// How long this machine was suspended since it started: its monotonic clock counts that itself.
+/// Zero: the monotonic clock is assumed to include suspension.
 #[cfg(not(target_os = "linux"))]
 fn suspended() -> Duration {
     Duration::ZERO
@@ -67,19 +65,19 @@ pub(crate) struct TrackedLease {
     pub(crate) lease: LeaseId,
     pub(crate) ttl: Duration,
     state: Mutex<State>,
-    /// Rises when something may have changed; what, is computed when it is asked for.
+    /// Incremented when the state may have changed. The state itself is computed on demand.
     news: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// When the last heartbeat that was acknowledged was sent.
+    /// Send time of the last acknowledged keepalive.
     sure: Moment,
     lost: bool,
 }
 
 impl TrackedLease {
-    /// A lease that was asked for at `sent` and granted.
+    /// Tracks a lease whose grant or renewal request was sent at `sent`.
     pub(crate) fn new(home: PartKey, lease: LeaseId, ttl: Duration, sent: Moment) -> Self {
         let state = Mutex::new(State { sure: sent, lost: false });
         Self { home, lease, ttl, state, news: watch::Sender::new(0) }
@@ -89,12 +87,12 @@ impl TrackedLease {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How often it beats.
+    /// The keepalive interval.
     pub(crate) fn interval(&self) -> Duration {
         self.ttl / 6
     }
 
-    /// How it stands at this moment (HOLD-1).
+    /// The current state. `Lost` is final (HOLD-1).
     pub(crate) fn lease_state(&self) -> LeaseState {
         let mut state = self.lock();
         let silent = state.sure.elapsed();
@@ -106,7 +104,7 @@ impl TrackedLease {
         }
     }
 
-    /// How long it is sure to be held from now; zero when it is lost.
+    /// The remaining validity; zero once the lease is lost.
     pub(crate) fn left(&self) -> Duration {
         let state = self.lock();
         match state.lost {
@@ -115,7 +113,7 @@ impl TrackedLease {
         }
     }
 
-    /// A heartbeat sent at `sent` was acknowledged.
+    /// Records the acknowledgement of a keepalive sent at `sent`.
     pub(crate) fn acknowledged(&self, sent: Moment) {
         if self.lease_state() == LeaseState::Lost {
             return;
@@ -128,13 +126,13 @@ impl TrackedLease {
         self.news.send_modify(|n| *n += 1);
     }
 
-    /// The shard said that the lease is gone, or its owner gave it up.
+    /// Marks the lease as lost, because it ended on the shard or is no longer renewed.
     pub(crate) fn lose(&self) {
         self.lock().lost = true;
         self.news.send_modify(|n| *n += 1);
     }
 
-    /// Waits until it stands otherwise than `from`. Cancel safe: yes.
+    /// Waits until the state differs from `from`. Cancel safe: yes.
     pub(crate) async fn changed(&self, from: LeaseState) -> LeaseState {
         let mut news = self.news.subscribe();
         loop {
@@ -142,7 +140,7 @@ impl TrackedLease {
             if now != from {
                 return now;
             }
-            // Short steps, for a clock that stood still while the machine slept.
+            // Sleep in short steps, because timers stop while the host is suspended.
             let step = (self.ttl / 12).min(self.left().max(Duration::from_millis(1)));
             tokio::select! {
                 () = tokio::time::sleep(step) => {}
