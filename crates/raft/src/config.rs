@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use atoll_base::NodeId;
 
-/// Settings of one core. Start from [`Config::new`] and change what differs.
+/// Settings of one core. [`Config::new`] has the defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This replica's node.
     pub id: NodeId,
-    /// Shortest election timeout; the real one is drawn from `min..2 * min` (thesis 3.4). Also how
-    /// long a leader stays one that hears no quorum (thesis 6.2), and a transfer may take (3.10).
+    /// The minimum election timeout; the actual one is random in `min..2 * min` (thesis 3.4). Also
+    /// the timeout of check-quorum (6.2) and of a leadership transfer (3.10).
     pub election_timeout_min: Duration,
     /// Time between heartbeats of a leader; at most a third of `election_timeout_min`.
     pub heartbeat_interval: Duration,
-    /// Entries' bytes in one append message, at most (one entry may exceed it alone).
+    /// The maximum bytes of entries per append. A larger entry is sent alone.
     pub append_bytes_max: usize,
     /// Append messages in flight to one follower (thesis 10.2); at least 1.
     pub inflight_messages_max: usize,
@@ -22,32 +22,31 @@ pub struct Config {
     pub inflight_bytes_max: usize,
     /// Bytes proposed and not committed; proposals beyond are refused.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of recent entries that the core keeps in memory for appends; a quarter of it, of those
-    /// that every follower has.
+    /// Bytes of recent entries cached for appends. Entries that every follower has may use a
+    /// quarter of it.
     pub tail_bytes_max: usize,
     /// Serve reads under a leader lease instead of a heartbeat round (thesis 6.4.1). Trusts that
     /// clocks drift apart by less than `lease_margin` within `election_timeout_min`. Must be the
     /// same for all members.
     pub lease_reads: bool,
-    /// How much shorter a lease is than `election_timeout_min`, and so how far apart clocks may
-    /// drift within one.
+    /// How much shorter a lease is than `election_timeout_min`: the tolerated clock drift.
     pub lease_margin: Duration,
-    /// Let a group without traffic go quiet: no heartbeats, no election timers. Only where the node
-    /// layer supplies [`Input::PeerLiveness`](crate::Input::PeerLiveness) and refuses
-    /// [`Body::Quiesce`](crate::Body::Quiesce) from nodes that it would not hear of.
+    /// Stop the heartbeats and election timers of an idle group. The driver must then supply
+    /// [`Input::PeerLiveness`](crate::Input::PeerLiveness), and reject
+    /// [`Body::Quiesce`](crate::Body::Quiesce) from nodes whose failure it would not detect.
     pub quiesce: bool,
     /// Run as a primary-backup group: an [`InSyncRecord`](crate::InSyncRecord) names the leader and
     /// the replicas that commit. Must be the same for all members.
     pub primary_backup: bool,
-    /// Seed of the election jitter and of read contexts. Must differ between the replicas of a
-    /// group and between the lives of one replica.
+    /// Seeds the election jitter and read contexts. Must differ between replicas and between
+    /// restarts.
     pub seed: u64,
-    /// A mistake to make on purpose, to prove that the tests see it.
+    /// A bug to inject, to prove that the tests catch it.
     #[cfg(feature = "injected-bugs")]
     pub bug: Option<crate::injected_bug::InjectedBug>,
 }
 
-/// Why settings don't work together.
+/// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("raft settings rejected: {name} is {value}, {rule}")]
 pub struct ConfigError {
@@ -55,7 +54,7 @@ pub struct ConfigError {
     pub name: &'static str,
     /// Its value.
     pub value: String,
-    /// What it should be.
+    /// The rule that it violates.
     pub rule: &'static str,
 }
 
@@ -82,10 +81,10 @@ impl Config {
         }
     }
 
-    /// Checks that the settings work together.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`ConfigError`] names the first setting that doesn't.
+    /// [`ConfigError`] for the first invalid setting.
     pub fn check(&self) -> Result<(), ConfigError> {
         let refuse = |name, value: String, rule| Err(ConfigError { name, value, rule });
         if self.id.0 == 0 {
@@ -112,14 +111,14 @@ impl Config {
     }
 }
 
-/// True when the named mistake was injected; `false` at compile time without `injected-bugs`.
+/// Whether the named bug is injected. Constant `false` without the feature `injected-bugs`.
 #[cfg(feature = "injected-bugs")]
 macro_rules! injected_bug {
     ($config:expr, $bug:ident) => {
         $config.bug == Some($crate::injected_bug::InjectedBug::$bug)
     };
 }
-/// True when the named mistake was injected; `false` at compile time without `injected-bugs`.
+/// Whether the named bug is injected. Constant `false` without the feature `injected-bugs`.
 #[cfg(not(feature = "injected-bugs"))]
 macro_rules! injected_bug {
     ($config:expr, $bug:ident) => {

@@ -1,7 +1,6 @@
 //! Monotonic counters of a core, for metrics.
 //!
-//! Nothing is decided by them, and they cost an addition where something happens. An owner with
-//! many cores adds them up with `+=`.
+//! They don't affect the protocol. A driver sums those of its cores with `+=`.
 
 use std::ops::AddAssign;
 
@@ -9,7 +8,7 @@ use crate::core::RaftCore;
 
 macro_rules! counters {
     ($($(#[doc = $doc:expr])* $name:ident,)*) => {
-        /// See the module. Each is a number of events, not of bytes or entries, unless it says so.
+        /// Event counts of a core.
         #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
         pub struct Counters {
             $($(#[doc = $doc])* pub $name: u64,)*
@@ -31,29 +30,29 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Pre-votes asked for (thesis 9.6).
+    /// Pre-vote rounds started (thesis 9.6).
     pre_campaigns,
-    /// Votes asked for, each in a new term (thesis 3.4).
+    /// Elections started (thesis 3.4).
     campaigns,
     /// Elections won (thesis 3.4).
     elections_won,
-    /// Leaderships given up because no quorum was heard (thesis 6.2).
+    /// Step-downs because no quorum responded (thesis 6.2).
     check_quorum_failures,
-    /// Hand-overs begun (thesis 3.10).
+    /// Leadership transfers started (thesis 3.10).
     transfers,
-    /// Hand-overs that took too long.
+    /// Leadership transfers that timed out.
     transfers_timed_out,
-    /// Batches of proposals refused: too much uncommitted, or a hand-over.
+    /// Proposal batches rejected for too many uncommitted bytes or during a transfer.
     proposals_refused,
     /// Appends sent, probes and empty ones included (thesis 3.5).
     appends,
-    /// Entries sent in them.
+    /// Entries sent in appends.
     entries_sent,
-    /// Appends or answers that a heartbeat found lost (thesis 10.2).
+    /// Lost appends or responses, detected by a heartbeat (thesis 10.2).
     appends_lost,
-    /// Steps back to where a follower's log meets the leader's (thesis 3.5).
+    /// Rejected appends that made the leader probe an earlier index (thesis 3.5).
     conflicts,
-    /// Ends of a follower's log that were replaced (thesis 3.5).
+    /// Conflicting log suffixes that a follower replaced (thesis 3.5).
     log_truncations,
     /// Rounds of heartbeats that confirmed reads; many reads share one (thesis 6.4).
     read_rounds,
@@ -61,22 +60,22 @@ counters! {
     reads,
     /// Reads that could not be confirmed.
     reads_failed,
-    /// Changes of members begun (thesis 4.3).
+    /// Membership changes started (thesis 4.3).
     membership_changes,
-    /// Followers that the log no longer reached (thesis 5).
+    /// Snapshots requested for followers (thesis 5).
     snapshots_wanted,
     /// Snapshots installed (thesis 5).
     snapshots_installed,
-    /// Times that the group went quiet, as its leader.
+    /// Times that this leader quiesced its group.
     quiesced,
-    /// Times that it was woken.
+    /// Times that this replica woke from quiescence.
     woken,
-    /// Logs found damaged (trap T14).
+    /// Logs found damaged (known failure T14).
     log_corruptions,
 }
 
 impl RaftCore {
-    /// What this core did since it was made.
+    /// The counts since this core was created.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters

@@ -1,11 +1,11 @@
-//! How a leader is found: timers, pre-votes, votes, and the protection of a leader that is alive.
+//! Leader election: timers, pre-votes, votes and leader stickiness.
 //!
-//! A replica that hears no leader for a random time asks the others whether they would vote for it
-//! (thesis 9.6); nobody's term moves. Only when enough would, it begins a term and asks for votes.
-//! A vote is durable before it is answered, and a candidate's own vote before it counts. Both kinds
-//! of requests are refused while a leader is heard (thesis 4.2.3), except those that the leader
-//! asked for itself (a transfer). Replicas that forgot what they acknowledged vote as well, with
-//! ballots that count for less (`log_loss`).
+//! After a randomized timeout without a leader, a replica requests pre-votes, which change no term
+//! (thesis 9.6). Only with a quorum of those does it increment its term and request votes. A vote
+//! is durable before it is sent, and a candidate's own vote before it counts.
+//!
+//! A replica in recent contact with a leader grants neither kind of vote (thesis 4.2.3), except
+//! during a leadership transfer. Replicas that lost entries cast a weaker vote (`log_loss`).
 
 use std::time::Duration;
 
@@ -19,16 +19,16 @@ use crate::message::Body;
 use crate::quorum::LogLoss;
 use crate::quorum::{self, Tally, VoteDecision};
 
-/// The first election timeout of a new group's preferred replica. It doubles with each attempt, up to
-/// the usual one: the others may not be there yet.
+/// The first election timeout of a new group's preferred leader. It doubles with each attempt, up
+/// to the normal timeout, because the other replicas may not exist yet.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Why a replica campaigns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// No leader was heard.
+    /// The election timer expired.
     Timeout,
-    /// The leader asked for it.
+    /// The leader sent `TimeoutNow`.
     Transfer,
 }
 
@@ -45,7 +45,7 @@ impl RaftCore {
         }
     }
 
-    /// A follower of `term` and of `leader`, if one is known.
+    /// Becomes a follower in `term`. A higher term clears the vote.
     pub(crate) fn become_follower(
         &mut self,
         t: &mut StepContext<'_>,
@@ -72,7 +72,7 @@ impl RaftCore {
         self.restart_election_timer(t.now);
     }
 
-    /// Takes `leader` as this term's leader; questions to another one are over.
+    /// Sets the known leader. A change fails the reads that were forwarded to the previous one.
     pub(crate) fn follow(&mut self, t: &mut StepContext<'_>, leader: Option<NodeId>) {
         if self.leader != leader {
             self.leader = leader;
@@ -92,7 +92,7 @@ impl RaftCore {
         self.idle_beats = 0;
     }
 
-    /// True while a leader must be assumed to be alive.
+    /// Leader stickiness: whether a leader may be alive, so that votes must be refused.
     pub(crate) fn is_protected(&self, now: Time) -> bool {
         let min = self.config.election_timeout_min;
         self.role == CoreRole::Leader
@@ -108,7 +108,7 @@ impl RaftCore {
         }
     }
 
-    /// Asks whether the others would vote for this replica.
+    /// Becomes a pre-candidate and requests pre-votes.
     fn pre_campaign(&mut self, t: &mut StepContext<'_>) {
         if !self.can_lead() {
             self.election_deadline = None;
@@ -147,7 +147,7 @@ impl RaftCore {
         }
     }
 
-    /// Begins a term and asks for its votes.
+    /// Becomes a candidate in the next term and requests votes.
     pub(crate) fn campaign(&mut self, t: &mut StepContext<'_>, cause: Cause) {
         self.counters.campaigns += 1;
         self.term = self.term.next();
@@ -159,8 +159,8 @@ impl RaftCore {
         self.follow(t, None);
         self.restart_election_timer(t.now);
         self.votes.clear();
-        // The requests wait for the vote's write, and so do the log's entries that they boast of: a
-        // candidate that forgot them could win with answers to a question it no longer asks.
+        // Send the requests only when the vote and the entries that they advertise are durable.
+        // Otherwise a restarted candidate could win with votes for a log that it has lost.
         self.vote_write = Some(self.open_write(t).id);
         let transfer = cause == Cause::Transfer;
         let (last_index, last_term) = (self.log.last(), self.log.last_term());
@@ -169,7 +169,7 @@ impl RaftCore {
         }
     }
 
-    /// The candidate's own vote counts now.
+    /// Counts the candidate's own vote once it is durable.
     pub(crate) fn own_vote_written(&mut self, t: &mut StepContext<'_>, write: u64) {
         if self.vote_write.is_some_and(|w| w <= write) {
             self.vote_write = None;
@@ -271,9 +271,8 @@ impl RaftCore {
         }
     }
 
-    /// True when a log that ends so is at least as current as this one (paper 5.4.1). A replica
-    /// with
-    /// log loss can't tell, and says so in its ballot.
+    /// Whether a candidate's log is at least as up-to-date as this one (paper 5.4.1). A recovering
+    /// replica can't compare, and votes `GrantedTermOnly`.
     fn is_current(&self, last_index: LogIndex, last_term: Term) -> bool {
         injected_bug!(self.config, VoteForStaleLog)
             || self.is_recovering()
@@ -293,7 +292,7 @@ impl RaftCore {
         self.reads.begin_term();
         self.takeover_after = t.now.after(self.config.election_timeout_min);
         self.heartbeat_deadline = Some(t.now.after(self.config.heartbeat_interval));
-        // Nothing of earlier terms commits by counting, so there must be an entry of this one.
+        // Entries of earlier terms commit only through an entry of this term (thesis 3.6.2).
         self.append_own(t, EntryKind::Empty, vec![Bytes::new()], Vec::new());
     }
 
@@ -309,7 +308,7 @@ impl RaftCore {
         self.election_deadline = self.can_lead().then(|| now.after(self.timeout));
     }
 
-    /// Keeps the timer running exactly where it should.
+    /// Runs the election timer if and only if this replica may campaign.
     pub(crate) fn keep_election_timer(&mut self, now: Time) {
         let wanted = self.role != CoreRole::Leader && !self.quiesced && self.can_lead();
         if !wanted {
@@ -319,8 +318,9 @@ impl RaftCore {
         }
     }
 
-    /// Drawn from `min..2 * min`. Where priorities differ, the highest draw from the first half, and
-    /// begins early in a group without a term: there is no leader yet that it could disturb.
+    /// Draws a timeout from `min..2 * min`. If priorities differ, the highest draws from the lower
+    /// half and the rest from the upper. In term 0 the highest starts even earlier, since there is
+    /// no leader to disrupt.
     fn election_timeout(&mut self) -> Duration {
         if self.config.primary_backup {
             return self.takeover_timeout();

@@ -1,10 +1,10 @@
-//! The follower's side of the log: appends, acknowledgements, heartbeats.
+//! Log replication on a follower: appends, acknowledgements and heartbeats.
 //!
-//! An acknowledgement says that everything up to an index is durable here *and* equal to the
-//! leader's log. So it waits for the write that makes it true (invariant RAFT-8), and one that
-//! finds nothing new answers with what is durable already; the rest is acknowledged when its write,
-//! which perhaps an earlier leader caused, is done. A replica with log loss keeps the
-//! acknowledgement that would say that it is whole until that is durable too.
+//! An acknowledgement guarantees that the log up to an index is durable *and* matches the leader's,
+//! so it waits for the write (RAFT-8). An append without new entries is acknowledged up to the
+//! durable index. The rest follows when its write completes, even if an earlier leader caused that
+//! write. A recovering replica withholds the acknowledgement that ends its recovery until that fact
+//! is durable too.
 
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Term};
 
@@ -14,8 +14,8 @@ use crate::membership::Membership;
 use crate::message::Body;
 
 impl RaftCore {
-    /// A message that only this term's leader sends came from `from`. False when this core leads
-    /// that term itself, which no correct peer contradicts.
+    /// Accepts `from` as the leader of this term and resets the election timer. Returns `false` if
+    /// this core is itself the leader, which only a faulty peer can cause.
     pub(crate) fn hear_leader(&mut self, t: &mut StepContext<'_>, from: NodeId) -> bool {
         if self.role == CoreRole::Leader {
             return false;
@@ -43,8 +43,8 @@ impl RaftCore {
             return;
         }
         let (mut prev_index, mut prev_term) = prev;
-        // What is committed here matches every later leader's log (RAFT-4): skip it, also because
-        // the terms before it may be compacted.
+        // Skip committed entries. They match every later leader's log (RAFT-4), and their terms may
+        // be compacted.
         if prev_index < self.commit {
             let skip = (self.commit.0 - prev_index.0) as usize;
             if skip > entries.len() {
@@ -79,14 +79,14 @@ impl RaftCore {
     }
 
     fn reject(&self, t: &mut StepContext<'_>, to: NodeId, prev_index: LogIndex, prev_term: Term) {
-        // The last entry here that could be the leader's (thesis 3.5): one trip per term, not
-        // entry.
+        // Hint at the last entry that can match (thesis 3.5). `on_append_reject` has an example.
         let conflict_index = self.log.last_at_most(prev_index, prev_term);
         let conflict_term = self.log.term(conflict_index).unwrap_or(Term::ZERO);
         self.send(t, to, Body::AppendReject { prev_index, conflict_index, conflict_term });
     }
 
-    /// Acknowledges what this step appended once that is durable; without a write, what is already.
+    /// Acknowledges this step's entries once they are durable or, if there are none, the durable
+    /// part of the matching log.
     pub(crate) fn acknowledge(&mut self, t: &mut StepContext<'_>, to: NodeId) {
         if injected_bug!(self.config, AckUnwritten) {
             let (matched, log_generation) = (self.verified, self.log_generation);
@@ -103,7 +103,7 @@ impl RaftCore {
         self.send_after(t, to, Body::AppendReply { matched, log_generation });
     }
 
-    /// Acknowledges what a write made durable and no message that waited for it said.
+    /// Acknowledges durable entries that no earlier acknowledgement covered.
     pub(crate) fn acknowledge_written(&mut self, t: &mut StepContext<'_>) {
         let matched = self.verified.min(self.durable());
         let Some(leader) = self.leader else { return };
@@ -136,7 +136,7 @@ impl RaftCore {
     }
 }
 
-/// True for entries that follow each other and what came before, none from the leader's future.
+/// Whether `entries` follow `prev` without gaps, with non-decreasing terms up to `leader_term`.
 fn is_sequence(prev: (LogIndex, Term), leader_term: Term, entries: &[Entry]) -> bool {
     let (mut index, mut term) = prev;
     entries.iter().all(|e| {

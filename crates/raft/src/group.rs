@@ -1,20 +1,18 @@
 //! Checks invariants across the current states of a group's replicas.
 //!
-//! [`RaftCore::validate`] sees one core and [`RaftCore::validate_output`] what it wants sent; these
-//! are the invariants that take two. What only history shows (an entry that was committed and is
-//! in no log any more, a vote that was given twice) is for a checker that remembers, as the random
-//! walk's (`tests/world/checks.rs`).
+//! [`RaftCore::validate`] and [`RaftCore::validate_output`] check a single core; this module
+//! compares pairs. Violations that show only over time, such as a lost committed entry or a double
+//! vote, need a stateful checker like that of the random walk (`tests/world/checks.rs`).
 
 use atoll_base::LogIndex;
 
 use crate::core::{CoreRole, RaftCore};
 
-/// Asserts RAFT-1, RAFT-3 and RAFT-4 over `cores`, replicas of one group as they are at one moment;
-/// those that are down may be left out. Cost: every pair of cores, times the terms that their logs
-/// hold.
+/// Asserts RAFT-1, RAFT-3 and RAFT-4 over the replicas of one group at one instant. Replicas that
+/// are down may be omitted. The cost is the number of pairs times the terms in their logs.
 ///
 /// # Panics
-/// When one is broken, naming it, both replicas and the index or the term.
+/// On a violation, naming the invariant, both replicas and the index or term.
 pub fn validate_group(cores: &[&RaftCore]) {
     for (at, a) in cores.iter().enumerate() {
         for b in &cores[at + 1..] {
@@ -26,23 +24,21 @@ pub fn validate_group(cores: &[&RaftCore]) {
     }
 }
 
-/// RAFT-1: at most one leader a term (paper 5.2).
+/// RAFT-1: at most one leader per term (paper 5.2).
 fn check_leaders(a: &RaftCore, b: &RaftCore) {
     let both_lead = a.role() == CoreRole::Leader && b.role() == CoreRole::Leader;
     let (one, other, term) = (a.id(), b.id(), a.term());
     assert!(!both_lead || term != b.term(), "I1: {one} and {other} lead in term {term}");
 }
 
-/// RAFT-3: where two logs hold an entry of one term at one index, all before it are of equal terms
-/// (paper 5.3).
+/// RAFT-3: if two logs have the same term at an index, they do at all earlier indexes (paper 5.3).
 fn check_matching(a: &RaftCore, b: &RaftCore) {
     let from = a.first_index().prev().max(b.first_index().prev());
     let to = a.last_index().min(b.last_index());
     if from > to {
         return;
     }
-    // Between two starts of runs both terms stay as they are: what holds at a start holds up to
-    // the next one.
+    // Terms change only at the start of a run, so comparing those indexes is enough.
     let starts = a.log.runs().iter().chain(b.log.runs()).map(|(start, _)| (*start).max(from));
     let mut starts: Vec<LogIndex> = starts.filter(|start| *start <= to).collect();
     starts.sort_unstable();
@@ -54,8 +50,7 @@ fn check_matching(a: &RaftCore, b: &RaftCore) {
     }
 }
 
-/// RAFT-4: a leader has what anybody of its term or an earlier one knows to be committed (paper
-/// 5.4).
+/// RAFT-4: a leader has every entry committed in its own or an earlier term (paper 5.4).
 fn check_complete(leader: &RaftCore, other: &RaftCore) {
     if leader.role() != CoreRole::Leader || other.term() > leader.term() {
         return;

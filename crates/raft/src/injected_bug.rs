@@ -1,19 +1,19 @@
 //! Known bugs of Raft implementations that can be injected at run time, to prove that the random
 //! walk catches them. Built with the feature `injected-bugs` only.
 
-/// One classic mistake.
+/// A bug that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[non_exhaustive]
 pub enum InjectedBug {
     /// A second candidate gets the same term's vote.
     VoteTwice,
-    /// A vote is answered before it is durable.
+    /// A vote is sent before it is durable.
     VoteBeforeDurable,
     /// A vote for a log that is behind.
     VoteForStaleLog,
-    /// Campaigns without asking first (disturbs, but breaks nothing).
+    /// A replica campaigns without a pre-vote (disruptive, but safe).
     NoPreVote,
-    /// A leader stays one though nobody hears it.
+    /// A leader without contact to a quorum does not step down.
     NoCheckQuorum,
     /// A leader counts entries that its disk doesn't hold yet (trap R3).
     CountUnwritten,
@@ -21,11 +21,11 @@ pub enum InjectedBug {
     HalfQuorum,
     /// Entries of earlier terms commit by counting (paper, figure 8).
     CommitEarlierTerm,
-    /// A heartbeat tells a commit index beyond what the follower holds.
+    /// A heartbeat carries a commit index beyond the follower's match index.
     HeartbeatCommitsUnmatched,
-    /// A follower appends without comparing the entry before.
+    /// A follower appends without checking the previous entry.
     NoPrevCheck,
-    /// A short or delayed append cuts off what follows it.
+    /// A short or delayed append truncates the entries after it.
     TruncateOnShortAppend,
     /// A follower acknowledges before its write is durable (RAFT-8).
     AckUnwritten,
@@ -33,24 +33,24 @@ pub enum InjectedBug {
     ReadBeforeCommit,
     /// Reads are served without a heartbeat round.
     ReadWithoutRound,
-    /// Rounds share a number, so that late answers confirm them (trap R1).
+    /// Rounds share a number, so that late responses confirm them (known failure R1).
     ReuseRound,
     /// Members change before the leader has committed in its term (trap R10).
     ChangeBeforeCommit,
-    /// Voters change in one step, however many.
+    /// Voters change without a joint configuration.
     NoJoint,
     /// A replica that lost entries votes as if it had them (trap T14).
     VoteInAmnesia,
-    /// A rebuilt replica counts as whole before it has all that it acknowledged (trap T20).
+    /// Recovery ends before the replica has all entries that it acknowledged (known failure T20).
     WholeTooEarly,
-    /// Acknowledgements out of an earlier life of a log count in the later one.
+    /// Acknowledgements from an earlier log generation still count.
     OldLifeCounts,
-    /// A configuration stays in force when its entry is cut off (trap R8).
+    /// A configuration stays in effect after its entry is truncated (known failure R8).
     KeepCutMembers,
 }
 
 impl InjectedBug {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 21] = [
         Self::VoteTwice,
         Self::VoteBeforeDurable,

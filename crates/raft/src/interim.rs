@@ -11,7 +11,7 @@ use crate::membership::Role;
 use crate::progress::SendState;
 use crate::snapshot::StateHeld;
 
-/// Election timeouts after its first in which an interim leader must find a successor.
+/// Election timeouts, after the first, that an interim leader has to find a successor.
 const INTERIM_TIMEOUTS: u32 = 3;
 
 impl RaftCore {

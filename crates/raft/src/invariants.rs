@@ -11,10 +11,10 @@ use crate::output::Output;
 use crate::progress::SendState;
 
 impl RaftCore {
-    /// Asserts the invariants that one core can see. Cost: proportional to the followers.
+    /// Asserts the invariants of this core. The cost is linear in the number of followers.
     ///
     /// # Panics
-    /// When one is broken, naming it and both values.
+    /// On a violation, naming the invariant and both values.
     pub fn validate(&self) {
         let (commit, last) = (self.commit, self.log.last());
         assert!(self.applied <= self.handed, "I5: applied {} > {}", self.applied, self.handed);
@@ -40,11 +40,11 @@ impl RaftCore {
         }
     }
 
-    /// Asserts RAFT-8 of what this core's last step, and no other, left in `out`: what may leave at
-    /// once promises only what is durable, and what waits for a write no more than that write.
+    /// Asserts RAFT-8 for `out`, which must hold only the last step's output: immediate messages
+    /// acknowledge only durable state, and deferred ones no more than their write.
     ///
     /// # Panics
-    /// When it is broken, naming the addressee and both values.
+    /// On a violation, naming the recipient and both values.
     pub fn validate_output(&self, out: &Output) {
         let durable = self.durable();
         for Message { to, term, body, .. } in &out.messages {
@@ -171,7 +171,7 @@ pub(crate) mod tests {
         core
     }
 
-    /// What is broken, and what `validate` must say to it.
+    /// The expected panic text, and the corruption that must cause it.
     type Case = (&'static str, fn(&mut RaftCore));
 
     fn caught(make: fn() -> RaftCore, cases: &[Case]) {
@@ -258,7 +258,7 @@ pub(crate) mod tests {
         );
     }
 
-    /// A follower that was asked for its vote: the step's output, before anything is written.
+    /// A follower that received a vote request, and its output before the write.
     fn voter() -> (RaftCore, Output) {
         let mut core = follower();
         let mut out = Output::default();

@@ -1,12 +1,11 @@
 //! The leader's replication progress and flow control for one follower.
 //!
-//! A follower is *probed* (one append at a time) until an answer shows where the logs meet; then it
-//! is *replicated* to: `next` runs ahead of `matched` and several appends are in flight at once
-//! (thesis 10.2). One whose next entry was cut from the log waits for a *snapshot*.
+//! The leader *probes* a follower with one append at a time until it finds where the logs match. It
+//! then *replicates*: `next` runs ahead of `matched`, with several appends in flight (thesis 10.2).
+//! A follower whose next entry was compacted needs a *snapshot*.
 //!
-//! Invariant RAFT-6: `matched < next`. The window is bounded in messages and in bytes; the message
-//! that crosses the byte bound is still sent, so that one large entry can't block a follower for
-//! ever.
+//! RAFT-6: `matched < next`. The window is bounded in messages and bytes. The message that crosses
+//! the byte limit is still sent, so that a large entry can't block a follower forever.
 
 use std::collections::VecDeque;
 
@@ -17,54 +16,54 @@ use crate::rebuild_check::RebuildCheck;
 /// How a leader sends to a follower (thesis 10.2; the states are those of etcd's raft).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SendState {
-    /// One append at a time; `waiting` while one is unanswered.
+    /// One append at a time.
     Probe {
-        /// An append or nothing new is in progress.
+        /// Paused until a response arrives or the probe times out.
         waiting: bool,
     },
-    /// Appends flow, as many as the window allows.
+    /// Appends are pipelined, up to the window.
     Replicate,
-    /// Its next entry is gone from the log: a snapshot is asked for or on its way.
+    /// No appends: a snapshot is requested or in transfer.
     Snapshot,
 }
 
 /// A leader's view of one follower (paper, figure 2: `matchIndex` and `nextIndex`).
 #[derive(Clone, Debug)]
 pub struct Progress {
-    /// The last entry known to be durable there and equal to the leader's.
+    /// The last index known to be durable on the follower and to match the leader's log.
     pub matched: LogIndex,
     /// The next entry to send.
     pub next: LogIndex,
-    /// How to send.
+    /// The replication mode.
     pub state: SendState,
     /// The largest commit index that was sent.
     pub commit_sent: LogIndex,
-    /// When it was last heard of in this term (check-quorum, thesis 6.2).
+    /// The time of its last response in this term (check-quorum, thesis 6.2).
     pub heard_at: Time,
-    /// The latest round that it answered (thesis 6.4).
+    /// The latest heartbeat round that it acknowledged (thesis 6.4).
     pub round: u64,
-    /// What is in flight.
+    /// The appends in flight.
     pub window: Window,
-    /// When unanswered appends are looked into.
+    /// When unacknowledged appends count as lost.
     pub probe_at: Time,
-    /// False when the node layer says that its node is gone.
+    /// `false` while the driver reports its node as down.
     pub alive: bool,
-    /// The life of its log that acknowledges; what earlier ones did counts no more.
+    /// Its latest log generation. Acknowledgements of earlier ones are ignored.
     pub log_generation: u64,
-    /// It forgot what it acknowledged up to here, and is whole when it has that again.
+    /// The index that it must match to finish recovering from log loss.
     pub owed: Option<LogIndex>,
-    /// It holds no data; known also while the entry that leaves it out is being appended.
+    /// Whether it is a witness. Cached, so that it stays known while its removal is appended.
     pub is_witness: bool,
-    /// Its log is whole and its state is not, whatever `state` says.
+    /// It lost its state machine, but not its log. Independent of `state`.
     pub is_stateless: bool,
-    /// A snapshot was asked for its sake and was not reported on yet.
+    /// A snapshot was requested because of `is_stateless`, and `SnapshotSent` is outstanding.
     pub(crate) snapshot_asked: bool,
     /// The proof of leadership that its last loss of data needs.
     pub(crate) rebuild_check: Option<RebuildCheck>,
 }
 
 impl Progress {
-    /// A follower of which nothing is known: probing starts after `last`.
+    /// Creates the progress of an unknown follower. Probing starts after `last`.
     #[must_use]
     pub fn new(last: LogIndex, now: Time) -> Self {
         Self {
@@ -106,9 +105,7 @@ impl Progress {
         self.window.clear();
     }
 
-    /// It speaks of a life of its log; one that is news begins with nothing. `last` ends the
-    /// leader's
-    /// log.
+    /// Adopts a newer log generation, which resets `matched`. `last` is the leader's last index.
     pub(crate) fn meet_life(&mut self, log_generation: u64, last: LogIndex) {
         if log_generation > self.log_generation {
             self.log_generation = log_generation;
@@ -120,13 +117,13 @@ impl Progress {
         }
     }
 
-    /// It no longer says that it has no state.
+    /// Notes that the follower no longer reports a lost state.
     pub(crate) fn has_state_again(&mut self) {
         self.is_stateless = false;
         self.snapshot_asked = false;
     }
 
-    /// It is durable and equal up to `matched`. True when that is news.
+    /// Records an acknowledgement. Returns whether `matched` advanced.
     pub(crate) fn advance(&mut self, matched: LogIndex) -> bool {
         self.window.free_to(matched);
         let news = matched > self.matched;
@@ -138,15 +135,15 @@ impl Progress {
         news
     }
 
-    /// Append messages in flight, probes included.
+    /// Pipelined appends in flight. Probes are not counted.
     #[must_use]
     pub fn inflight(&self) -> usize {
         self.window.messages()
     }
 }
 
-/// Appends sent and not yet acknowledged, oldest first (thesis 10.2). Bounded in messages and in
-/// bytes by a caller that asks [`Window::is_full`] before each push.
+/// Unacknowledged appends, oldest first (thesis 10.2). The caller bounds it by checking
+/// [`Window::is_full`] before each push.
 #[derive(Clone, Default, Debug)]
 pub struct Window {
     sent: VecDeque<(LogIndex, usize)>,
@@ -160,7 +157,7 @@ impl Window {
         self.bytes += bytes;
     }
 
-    /// Forgets what an acknowledgement up to `matched` answers.
+    /// Removes the appends that end at or below `matched`.
     pub fn free_to(&mut self, matched: LogIndex) {
         while let Some((last, bytes)) = self.sent.front().copied() {
             if last > matched {
@@ -171,7 +168,7 @@ impl Window {
         }
     }
 
-    /// Forgets everything.
+    /// Removes all appends.
     pub fn clear(&mut self) {
         self.sent.clear();
         self.bytes = 0;

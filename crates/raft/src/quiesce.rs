@@ -1,19 +1,16 @@
 //! Quiescence: after a few idle heartbeats the leader notifies its followers and stops sending, and
 //! followers that are up to date stop their election timers.
 //!
-//! What heartbeats did is then done by the node layer, which knows for all groups at once whether a
-//! node is alive. Everything wakes a quiet group: a proposal or read at the leader, a message, a
-//! follower that lost the notice and asks for votes, news of the leader's node or a follower's, an
-//! owner that needs the group ([`Input::Wake`](crate::Input::Wake)), a leader that ceases to be
-//! one.
+//! The driver then detects failures, once per node instead of once per group. A group wakes on a
+//! proposal or read at the leader, a message (such as a pre-vote from a follower that missed the
+//! notification), a member's liveness change, [`Input::Wake`](crate::Input::Wake), or a step-down.
 //!
-//! Quiet is never a safety matter: a quiet follower grants votes by the same rules as others. It is
-//! one of liveness, and rests on a contract: the owner tells of a node that it talked with and that
-//! is gone, or was gone for a moment, *always*, and lets no follower go quiet for a leader on a
-//! node
-//! that it does not talk with, since of that one it would have no news. While the leader's node is
-//! not gone a quiet follower protects its leader as if it had just been heard; asked for a vote, it
-//! wakes, asks the leader for a sign, and protects it for one timeout more.
+//! Quiescence does not affect safety, since the voting rules stay the same. Liveness depends on the
+//! driver: it must report *every* outage of a connected node, however brief, and must not let a
+//! follower quiesce under a leader whose node it does not monitor.
+//!
+//! While the leader's node is up, a quiesced follower acts as if it had just received a heartbeat.
+//! On a vote request it wakes itself and the leader, and refuses votes for one more timeout.
 
 use std::time::Duration;
 
@@ -23,17 +20,17 @@ use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::membership::Role;
 use crate::message::Body;
 
-/// Heartbeat intervals without traffic before a leader goes quiet.
+/// Idle heartbeat intervals before a leader quiesces.
 const IDLE_BEATS: u32 = 3;
 
 impl RaftCore {
-    /// True when heartbeats and timers rest ([`Config::quiesce`](crate::Config::quiesce)).
+    /// Whether heartbeats and timers are stopped ([`Config::quiesce`](crate::Config::quiesce)).
     #[must_use]
     pub fn is_quiesced(&self) -> bool {
         self.quiesced
     }
 
-    /// Counts an idle heartbeat interval; true when it was the last one needed.
+    /// Counts idle heartbeat intervals. Returns whether there were enough to quiesce.
     pub(crate) fn may_go_quiet(&mut self) -> bool {
         let idle = self.config.quiesce && self.is_idle();
         self.idle_beats = if idle { self.idle_beats + 1 } else { 0 };
@@ -65,7 +62,7 @@ impl RaftCore {
             && !self.is_set_changing()
     }
 
-    /// True while somebody is there who should rather lead: that is looked at with heartbeats.
+    /// Whether a live voter has a higher priority. The transfer to it needs the heartbeat timer.
     fn awaits_takeover(&self) -> bool {
         let membership = self.membership();
         let mine = membership.priority(self.config.id);
@@ -76,7 +73,7 @@ impl RaftCore {
         })
     }
 
-    /// True when the owner vouches for the leader, as heartbeats do otherwise.
+    /// Whether this is a quiesced follower whose leader's node is up.
     pub(crate) fn is_vouched_for(&self) -> bool {
         self.quiesced
             && self.role == CoreRole::Follower
@@ -113,7 +110,7 @@ impl RaftCore {
         self.quiesced = true;
     }
 
-    /// Takes up heartbeats and timers again.
+    /// Resumes heartbeats and timers.
     pub(crate) fn wake(&mut self, t: &mut StepContext<'_>) {
         self.idle_beats = 0;
         if !self.quiesced {
@@ -131,7 +128,7 @@ impl RaftCore {
         }
     }
 
-    /// The owner needs the group: the leader it must show up, or be replaced.
+    /// Wakes this replica and its leader, which must respond or be replaced.
     pub(crate) fn on_wake(&mut self, t: &mut StepContext<'_>) {
         let was_quiet = self.quiesced;
         self.wake(t);
@@ -144,7 +141,7 @@ impl RaftCore {
         }
     }
 
-    /// A message came: those that show that somebody is not quiet wake this core.
+    /// Wakes this replica on any message except a late response.
     pub(crate) fn wake_for(&mut self, t: &mut StepContext<'_>, from: NodeId, body: &Body) {
         if !self.quiesced || matches!(body, Body::HeartbeatReply { .. } | Body::AppendReply { .. })
         {
@@ -152,7 +149,7 @@ impl RaftCore {
         }
         let is_vouched_for = self.is_vouched_for();
         self.wake(t);
-        // A caller that asks for votes or help has lost sight of the leader.
+        // The sender of these messages has lost contact with the leader.
         let lost = matches!(body, Body::PreVote { .. } | Body::Vote { .. } | Body::Wake);
         if lost && self.role == CoreRole::Leader {
             atoll_base::cov_mark!("a quiet leader was woken by a follower that lost sight of it");
@@ -168,7 +165,7 @@ impl RaftCore {
         }
     }
 
-    /// A leader that rests ceases to be one: nobody would notice.
+    /// Wakes the followers when a quiesced leader steps down, which they could not detect.
     pub(crate) fn wake_all(&mut self, t: &mut StepContext<'_>) {
         if self.quiesced {
             atoll_base::cov_mark!("a quiet leader ceased to lead and said so");
@@ -185,7 +182,7 @@ impl RaftCore {
         };
         if let Some(at) = self.follower(node) {
             self.progress[at].1.alive = alive;
-            // One that is back may lack something, and without one there may be no quorum.
+            // A returning follower may need entries, and a failed one may cost the quorum.
             return self.wake(t);
         }
         if alive || self.leader != Some(node) || self.role == CoreRole::Leader {
@@ -194,9 +191,9 @@ impl RaftCore {
         if self.config.primary_backup {
             return self.on_primary_down(t.now);
         }
-        // The leader's process or link is gone. Asking for pre-votes soon disturbs nobody who still
-        // hears it (thesis 9.6), so a crash costs milliseconds rather than an election timeout.
-        // Under leader leases the promise to protect the leader stands (thesis 6.4.1).
+        // The leader's process or link is down. An early pre-vote can't disrupt a leader that
+        // others still reach (thesis 9.6), so failover need not wait for the election timeout. With
+        // lease reads, votes must still be refused until the lease expires (thesis 6.4.1).
         let min = self.config.election_timeout_min;
         let span = match self.config.lease_reads {
             true => min,

@@ -1,10 +1,8 @@
-//! The core's view of its log: where it begins and ends, the term of every entry, and the recent
-//! entries themselves.
+//! The core's in-memory view of the log: its bounds, the term of every entry, and recent entries.
 //!
-//! Terms are kept as *runs* (first index, term): a log of millions of entries has as many runs as
-//! it saw leaders, so every term is known without a read, and finding a conflict is a walk over
-//! runs. Recent entries are kept up to a bound of bytes, fewer of those that every follower has;
-//! only one that lags behind them makes the core read the owner's log.
+//! Terms are run-length encoded as (first index, term), one *run* per leader. So term lookups and
+//! conflict searches need no IO. Recent entries are cached up to a byte limit; the core reads the
+//! driver's log only for followers that lag behind the cache.
 
 use std::collections::VecDeque;
 
@@ -12,11 +10,10 @@ use atoll_base::{Entry, LogIndex, Term};
 
 use crate::reader::{LogReader, ReadError};
 
-/// Of the bytes that may be kept, those of entries that every follower has are one in so many: a
-/// follower that is behind for a moment still finds some.
+/// Entries that every follower has may use one part in this many of the cache.
 const SETTLED_PART: usize = 4;
 
-/// Where a log begins and ends, its terms, and its recent entries (thesis 3.5); see the module.
+/// A log's bounds, terms and recent entries (thesis 3.5).
 #[derive(Debug)]
 pub struct RaftLog {
     /// `runs[0]` is the entry before the first; each run lasts until the next one starts.
@@ -28,21 +25,20 @@ pub struct RaftLog {
 }
 
 impl RaftLog {
-    /// An empty log after the entry `(prev, prev_term)`; keeps entries of up to `tail_bytes_max`
-    /// bytes.
+    /// Creates an empty log after the entry `(prev, prev_term)`, with a cache of `tail_bytes_max`.
     #[must_use]
     pub fn new(prev: LogIndex, prev_term: Term, tail_bytes_max: usize) -> Self {
         let runs = vec![(prev, prev_term)];
         Self { runs, last: prev, tail: VecDeque::new(), tail_bytes: 0, tail_bytes_max }
     }
 
-    /// The first entry kept; one past the last when none is.
+    /// The first index; `last() + 1` if the log is empty.
     #[must_use]
     pub fn first(&self) -> LogIndex {
         self.runs[0].0.next()
     }
 
-    /// The last entry; the one before the first when none is kept.
+    /// The last index; `first() - 1` if the log is empty.
     #[must_use]
     pub fn last(&self) -> LogIndex {
         self.last
@@ -54,7 +50,7 @@ impl RaftLog {
         self.runs[self.runs.len() - 1].1
     }
 
-    /// The term at `index`, known from the entry before the first on.
+    /// The term at `index`, for `first() - 1..=last()`.
     #[must_use]
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index > self.last || index < self.runs[0].0 {
@@ -63,8 +59,8 @@ impl RaftLog {
         Some(self.runs[self.run_of(index)].1)
     }
 
-    /// The last entry at or before `index` whose term is at most `term` (fast back-up, thesis 3.5);
-    /// what lies before the view when there is none.
+    /// The last index at or before `index` whose term is at most `term`, for fast backtracking
+    /// (thesis 3.5). If there is none, returns an index before the log.
     #[must_use]
     pub fn last_at_most(&self, index: LogIndex, term: Term) -> LogIndex {
         if index < self.runs[0].0 {
@@ -106,7 +102,7 @@ impl RaftLog {
         self.tail.extend(entries.iter().cloned());
     }
 
-    /// Counts an entry that is about to be appended.
+    /// Updates the bounds, terms and cache size for a new entry.
     fn meet(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.next(), "an append leaves no gap");
         let last_term = self.last_term();
@@ -118,9 +114,9 @@ impl RaftLog {
         self.tail_bytes += entry.cost();
     }
 
-    /// Drops the oldest kept entries beyond the bound; what every follower has, up to `settled`,
-    /// takes a part of it at most. Only what the owner's log shows may go, so this is for the end
-    /// of a step, when the entries of earlier steps and no others are there.
+    /// Evicts the oldest entries beyond the cache limit. A lower limit applies up to `settled`,
+    /// which every follower has. Entries after `shown` are not yet in the driver's log and always
+    /// stay.
     pub fn trim(&mut self, shown: LogIndex, settled: LogIndex) {
         while let Some(oldest) = self.tail.front() {
             let is_settled = oldest.index <= settled;
@@ -148,7 +144,7 @@ impl RaftLog {
         self.last = self.last.min(from.prev());
     }
 
-    /// Forgets everything before `first` (thesis 5).
+    /// Discards the entries before `first` (thesis 5).
     ///
     /// # Panics
     /// When `first` lies more than one past the last entry.
@@ -164,7 +160,7 @@ impl RaftLog {
         self.tail_bytes -= self.tail.drain(..gone).map(|e| e.cost()).sum::<usize>();
     }
 
-    /// Forgets everything: the log is empty after the entry `(index, term)`.
+    /// Resets to an empty log after the entry `(index, term)`.
     pub fn reset(&mut self, index: LogIndex, term: Term) {
         self.runs.clear();
         self.runs.push((index, term));
@@ -173,9 +169,8 @@ impl RaftLog {
         self.tail_bytes = 0;
     }
 
-    /// Appends entries from `from` on to `out`: as many as stay within `bytes_max` bytes, one at
-    /// least.
-    /// Reads `reader` only for what is older than the kept tail. Returns what they cost, in bytes.
+    /// Copies entries starting at `from` to `out`, up to `bytes_max` but at least one, and returns
+    /// their size. Uses `reader` only for entries older than the cache.
     ///
     /// # Errors
     /// Those of [`LogReader::entries`].
@@ -205,7 +200,7 @@ impl RaftLog {
             bytes = with;
             count += 1;
         }
-        // By slices: an iterator over a ring asks at each entry whether it wraps.
+        // Copy slices: the ring buffer's iterator checks for wraparound at each entry.
         let (front, back) = self.tail.as_slices();
         let split = front.len();
         out.extend_from_slice(&front[skip.min(split)..(skip + count).min(split)]);

@@ -1,34 +1,34 @@
-//! How a core reads the log that its owner keeps.
+//! The interface through which a core reads the driver's log.
 
 use atoll_base::{Entry, LogIndex, Term};
 
 /// Why an entry could not be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The entry was cut away; a snapshot holds what it did.
+    /// The entry was compacted; only a snapshot has its effects.
     #[error("log read failed: entry {wanted} was compacted, the first kept is {first}")]
     Compacted {
-        /// The entry asked for.
+        /// The requested index.
         wanted: LogIndex,
-        /// The first one kept.
+        /// The log's first index.
         first: LogIndex,
     },
     /// The entry is damaged or the disk failed.
     #[error("log read failed at entry {index}: {reason}")]
     Damaged {
-        /// The entry asked for.
+        /// The requested index.
         index: LogIndex,
-        /// What the storage said.
+        /// The storage error.
         reason: String,
     },
 }
 
-/// The owner's log: everything that outputs handed over, durable or not (thesis 3.5; its start is
-/// the last snapshot's end, thesis 5).
+/// The driver's log: the entries of all outputs since the last compaction or snapshot, durable or
+/// not (thesis 3.5, 5).
 pub trait LogReader {
-    /// The first entry kept; one past the last when none is.
+    /// The first index; `last_index + 1` if the log is empty.
     fn first_index(&self) -> LogIndex;
-    /// The last entry handed over; `first_index - 1` when none is.
+    /// The last index; `first_index - 1` if the log is empty.
     fn last_index(&self) -> LogIndex;
     /// The term of the entry at `index`; also known for `first_index - 1`.
     ///

@@ -40,7 +40,7 @@ impl RaftCore {
         if lost != LogLoss::Votes && !self.config.primary_backup {
             return true;
         }
-        // After a pause in the reports it may be another loss, which also took the generation.
+        // A report after a pause may be a second loss that also reset the generation.
         let pause_max = self.config.election_timeout_min * 2;
         let (node, progress) = (self.progress[at].0, &self.progress[at].1);
         let known = progress.rebuild_check.filter(|it| {

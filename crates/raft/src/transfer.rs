@@ -1,8 +1,8 @@
 //! Leadership transfer (thesis 3.10): refuse proposals, bring the target up to date, then make it
 //! campaign. Aborted after one election timeout.
 //!
-//! Priorities use the same way: a leader that sees a caught-up member with a higher priority than
-//! its own hands over to it; nobody fights for leadership.
+//! Priorities use the same mechanism: the leader transfers to a caught-up voter with a higher
+//! priority, so that voter never has to disrupt it.
 
 use atoll_base::{NodeId, Time};
 
@@ -12,17 +12,17 @@ use crate::membership::Role;
 use crate::message::Body;
 use crate::progress::SendState;
 
-/// A hand-over in progress.
+/// A leadership transfer in progress.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(crate) target: NodeId,
     pub(crate) deadline: Time,
-    /// The target was told to campaign.
+    /// Whether `TimeoutNow` was sent.
     pub(crate) told: bool,
 }
 
 impl RaftCore {
-    /// True while leadership is being handed over.
+    /// Whether a leadership transfer is in progress.
     #[must_use]
     pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
@@ -43,7 +43,7 @@ impl RaftCore {
         self.transfer_if_ready(t);
     }
 
-    /// Tells the target to campaign once it has the whole log.
+    /// Sends `TimeoutNow` once the target has the whole log.
     pub(crate) fn transfer_if_ready(&mut self, t: &mut StepContext<'_>) {
         let Some(transfer) = &mut self.transfer else { return };
         let target = transfer.target;
@@ -76,7 +76,7 @@ impl RaftCore {
         }
     }
 
-    /// Hands over to the caught-up voter with the highest priority above this leader's.
+    /// Transfers leadership to the caught-up voter with the highest priority above the leader's.
     pub(crate) fn take_over_by_priority(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
         if membership.priorities.is_empty()

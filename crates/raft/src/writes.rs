@@ -1,15 +1,15 @@
 //! Tracks log writes in flight, and the durable index that follows from completed ones.
 //!
-//! An entry is durable when no outstanding write holds it. That makes the answer independent of
-//! which suffixes were overwritten while their writes were in progress (trap R6): a completed write
-//! says only that it and those before it are over. Every write remembers the smallest index that it
-//! or a later one holds, so the durable end is one subtraction.
+//! An entry is durable when no pending write covers its index. This holds even if a suffix is
+//! overwritten while its write is in flight (known failure R6), because a completion only removes
+//! writes from the queue. Each write tracks the lowest index in it or any later write, so the
+//! durable index takes constant time.
 
 use std::collections::VecDeque;
 
 use atoll_base::{LogIndex, Term};
 
-/// See the module.
+/// The queue of pending writes.
 #[derive(Debug)]
 pub(crate) struct Writes {
     next_id: u64,
@@ -19,10 +19,10 @@ pub(crate) struct Writes {
 #[derive(Debug)]
 struct Pending {
     id: u64,
-    /// The log's end after this write; what its completion must name.
+    /// The log's last entry after this write. The completion must match it.
     term: Term,
     index: LogIndex,
-    /// The first entry that this write or a later one holds; `None` when none holds any.
+    /// The lowest index in this or any later write, if they have entries.
     floor: Option<LogIndex>,
 }
 
@@ -44,7 +44,7 @@ impl Writes {
         id
     }
 
-    /// The newest write holds entries from `first` on.
+    /// Notes that the newest write has entries starting at `first`.
     pub(crate) fn hold(&mut self, first: LogIndex) {
         for write in self.pending.iter_mut().rev() {
             if write.floor.is_some_and(|f| f <= first) {
@@ -54,14 +54,14 @@ impl Writes {
         }
     }
 
-    /// The newest write leaves the log ending at `(term, index)`.
+    /// Records the log's last entry after the newest write.
     pub(crate) fn seal(&mut self, term: Term, index: LogIndex) {
         if let Some(write) = self.pending.back_mut() {
             (write.term, write.index) = (term, index);
         }
     }
 
-    /// Write `id` and those before it are durable. False when this is not about a pending write.
+    /// Completes write `id` and all earlier ones. Returns `false` if no pending write matches.
     pub(crate) fn complete(&mut self, id: u64, term: Term, index: LogIndex) -> bool {
         let Some(front) = self.pending.front().map(|w| w.id) else { return false };
         let Some(at) = id.checked_sub(front) else { return false };
@@ -74,12 +74,11 @@ impl Writes {
         true
     }
 
-    /// Forgets all pending writes: a snapshot took the place of what they held.
+    /// Drops all pending writes after a snapshot replaced the log.
     pub(crate) fn forget(&mut self) {
         self.pending.clear();
     }
 
-    /// How many are pending.
     pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -88,7 +87,7 @@ impl Writes {
         self.pending.is_empty()
     }
 
-    /// The durable end of a log that ends at `last`.
+    /// The durable index of a log that ends at `last`.
     pub(crate) fn durable(&self, last: LogIndex) -> LogIndex {
         match self.pending.front().and_then(|w| w.floor) {
             Some(floor) => last.min(floor.prev()),

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Commits already wait for a joining backup; under load it would otherwise never have all
-//! committed entries. A backup that fails again and again stays out for longer each time.
+//! committed entries. A backup that fails repeatedly rejoins with exponential backoff.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,17 +21,17 @@ use crate::progress::SendState;
 
 /// Election timeouts in which a backup must respond, and must acknowledge an entry.
 const FAILURE_TIMEOUTS: u32 = 2;
-/// The backoff starts at the failure timeout and doubles so often.
+/// The backoff starts at the failure timeout and doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 9;
 /// Failure timeouts without a failure after which the backoff starts over.
 const STABLE_TIMEOUTS: u32 = 60;
 
-/// How a backup did at the last check.
+/// A backup's health at the last check.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Health {
     /// It has what the primary had at most one election timeout ago.
     KeepsUp,
-    /// It does not, but has time left.
+    /// It lags further, but has not timed out.
     #[default]
     Behind,
     /// It is silent, too slow, or lost data.
@@ -42,7 +42,7 @@ enum Health {
 #[derive(Default, Debug)]
 pub(super) struct Backup {
     health: Health,
-    /// An entry that was durable at the primary at that time, and that the backup must reach next.
+    /// The index that the backup must reach next, and when it was the primary's durable index.
     goal: Option<(LogIndex, Time)>,
     is_joining: bool,
     failures: u32,
@@ -156,8 +156,8 @@ impl RaftCore {
         false
     }
 
-    /// This replica is the primary no longer. A request of its term that succeeds late is harmless:
-    /// nothing was committed without the replicas that it adds.
+    /// Drops the primary's state on step-down. A request of its term that succeeds late is
+    /// harmless: nothing was committed without the replicas that it adds.
     pub(crate) fn forget_backups(&mut self) {
         self.primary_backup.backups.clear();
         self.primary_backup.pending = None;
@@ -204,7 +204,7 @@ impl RaftCore {
             let is_out = !backup.is_joining && !state.record.nodes.contains(node);
             if is_wanted && is_out && backup.health == Health::KeepsUp {
                 backup.is_joining = true;
-                // It did not take part in the lease, and would not wait for its end.
+                // The backup did not confirm the lease, and would not wait for it to expire.
                 self.reads.restart_lease();
             }
         }

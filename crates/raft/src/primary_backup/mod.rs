@@ -1,10 +1,10 @@
 //! Primary-backup: a second mode of the core, which survives `f` failures with `f + 1` replicas.
 //!
-//! A Raft group decides by votes who leads, and by majorities what is committed. Here an external
-//! compare-and-set register, the [`InSyncRecord`], names the primary and the *in-sync set*, and an
-//! entry is committed when all of that set have it (PacificA, MSR-TR-2008-25; Kafka's ISR). Appends,
-//! log repair, flow control and snapshots are Raft's. Configuration entries still decide who
-//! receives the log, but nothing else.
+//! Raft elects its leader and commits by majority. In this mode an external compare-and-set
+//! register, the [`InSyncRecord`], names the primary and the *in-sync set*, and an entry is
+//! committed when the whole set has it (PacificA, MSR-TR-2008-25; Kafka's ISR). Appends, log
+//! repair, flow control and snapshots are Raft's. Configuration entries determine only which
+//! replicas receive the log.
 //!
 //! ```text
 //!   core ── Output::in_sync: "replace revision 7 by this" ──> register
@@ -62,7 +62,7 @@ pub(crate) struct PrimaryBackup {
     backups: BTreeMap<NodeId, Backup>,
     /// Candidate: the term that it was given, while an earlier primary's read lease may be valid.
     appointed: Option<Term>,
-    /// Backup: the primary of this term asked for a takeover and waits until then.
+    /// Backup: the term and deadline of a transfer that the primary requested.
     transfer: Option<(Term, Time)>,
     /// Requests made so far.
     pub(crate) requests: u64,
@@ -99,7 +99,7 @@ impl RaftCore {
     }
 
     /// Whether `message` comes from a primary that was recovered by force after this log was
-    /// written. The log may hold committed entries that the recovery discarded: the owner must
+    /// written. The log may hold committed entries that the recovery discarded: the driver must
     /// step [`Input::Damaged`](crate::Input::Damaged) before the message.
     #[must_use]
     pub fn is_superseded_by(&self, message: &Message) -> bool {
