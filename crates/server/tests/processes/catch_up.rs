@@ -1,4 +1,4 @@
-//! A follower that was away for long is brought back by a snapshot while clients work.
+//! A follower that was down for long catches up by snapshot under load.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::harness::{Cluster, Turn, eventually, leader, sized};
 
-/// A log so short that who is away for long finds it cut.
+/// A short log, so that it is compacted past a follower that is down.
 const SETTINGS: &[&str] = &[
     "--log-keep-entries=100",
     "--persist-interval=200ms",
@@ -18,7 +18,7 @@ const SETTINGS: &[&str] = &[
 const KEYS: u64 = 80 * TASKS;
 const TASKS: u64 = 64;
 const LONG: Duration = Duration::from_secs(180);
-/// What a node may take in all, its caches (24 MiB) and the log's tail in memory included.
+/// Memory limit of a node, including its caches (24 MiB) and the in-memory log tail.
 const RESIDENT_MAX: u64 = 320 << 20;
 
 /// Puts `from..to`, 64 at a time, and returns when all are acknowledged. Put `n` goes to key `n %
@@ -59,7 +59,7 @@ async fn a_follower_away_for_long_catches_up_by_snapshot() {
     cluster.kill_node(away);
     put_all(&keyspace, KEYS, KEYS + writes).await;
 
-    // Clients continue while it comes back.
+    // Clients keep writing during the restart.
     let going_on = tokio::spawn({
         let keyspace = keyspace.clone();
         async move { put_all(&keyspace, KEYS + writes, KEYS + writes + writes / 4).await }
@@ -87,7 +87,7 @@ async fn a_follower_away_for_long_catches_up_by_snapshot() {
     going_on.await.expect("the clients are well");
     assert!(most < RESIDENT_MAX, "a node took {} MiB", most >> 20);
 
-    // What it holds is what the others hold: it leads now, alone with one other.
+    // Make it the leader, so that the scan reads its data.
     cluster.lead(&client, away, shard).await;
     let all = keyspace.scan(Keys::all()).collect().await.expect("the scan goes on");
     assert_eq!(all.len() as u64, KEYS);

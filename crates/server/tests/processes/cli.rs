@@ -1,5 +1,4 @@
-//! The command line as people and programs meet it: what goes to which stream, in which form, and
-//! with which exit code it ends.
+//! The CLI's output streams, output formats and exit codes.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -10,14 +9,14 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Turn, command};
 
-/// A command that is over.
+/// The result of a finished command.
 pub(crate) struct Ran {
     pub(crate) code: i32,
     pub(crate) out: Vec<u8>,
     pub(crate) err: String,
 }
 
-/// Where commands run and whom they ask.
+/// The working folder and endpoint for commands.
 pub(crate) struct Shell<'a> {
     pub(crate) folder: &'a Path,
     pub(crate) endpoint: String,
@@ -39,7 +38,7 @@ impl Shell<'_> {
             .expect("the binary starts");
         let mut stdin = child.stdin.take().expect("it is piped");
         let input = input.to_vec();
-        // Whoever does not read its input closes it; that is no news.
+        // The write fails if the command does not read its input.
         let feeding = std::thread::spawn(move || drop(stdin.write_all(&input)));
         let Output { status, stdout, stderr } = child.wait_with_output().expect("it ends");
         feeding.join().expect("it is fed");
@@ -49,20 +48,20 @@ impl Shell<'_> {
         Ran { code, out: stdout, err }
     }
 
-    /// A command that must succeed; what it printed.
+    /// Runs a command that must succeed and returns its output.
     pub(crate) fn text(&self, args: &[&str]) -> String {
         let ran = self.run(args);
         assert_eq!(ran.code, 0, "{args:?}: {}", ran.err);
         String::from_utf8(ran.out).expect("text")
     }
 
-    /// A command that must succeed; the one JSON value that it printed.
+    /// Runs a command that must succeed and parses its JSON output.
     pub(crate) fn json(&self, args: &[&str]) -> Value {
         let text = self.text(&[args, &["-o", "json"]].concat());
         serde_json::from_str(&text).unwrap_or_else(|e| panic!("{args:?}: {e}: {text}"))
     }
 
-    /// A command that must end with this code and say all of these words on standard error.
+    /// Runs a command that must exit with `code` and print all `words` to standard error.
     pub(crate) fn fails(&self, args: &[&str], code: i32, words: &[&str]) {
         self.fails_with(args, b"", code, words);
     }
@@ -192,7 +191,7 @@ async fn transactions_are_written_as_text_or_json() {
     assert_eq!(String::from_utf8_lossy(&held.out), "put\nput\ndeleted 1\norder/17 = paid\n");
     assert!(held.err.contains("conditions held"), "{}", held.err);
     assert_eq!(sh.text(&["get", "a b"]), "x\ty");
-    // The same again finds 2 in stock.
+    // The second run finds a stock of 2, so its comparison fails.
     let again = sh.run(&["txn", TEXT]);
     assert_eq!((again.code, &again.out[..]), (3, &b"stock = 2\n"[..]), "{}", again.err);
     std::fs::write(cluster.folder().join("t"), "then\n put k v\n get from a to z\n")
@@ -242,7 +241,7 @@ async fn keyspaces_and_the_cluster_are_described() {
     assert_eq!(sh.json(&["keyspace", "drop", "orders", "--yes"])["dropped"], json!("orders"));
     sh.fails(&["keyspace", "describe", "orders"], 1, &["orders", "does not exist"]);
 
-    // A write is answered by a leader: from here on the default keyspace's shard has one as well.
+    // A successful write ensures that the default keyspace has a leader.
     sh.text(&["put", "a", "1"]);
     let status = sh.json(&["cluster", "status"]);
     let node = &status["nodes"][0];

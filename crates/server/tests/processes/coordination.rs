@@ -1,4 +1,4 @@
-//! `atoll.v1.Coordination` as a program in another language uses it: its messages, over gRPC.
+//! `atoll.v1.Coordination` over plain gRPC, without the client library.
 
 use std::time::Duration;
 
@@ -145,7 +145,7 @@ async fn semaphores_and_elections_are_served() {
     let mut other = coordination(&cluster, 2).await;
     let (one, two) = (grant(&mut client).await, grant(&mut client).await);
 
-    // A semaphore of two lets two in.
+    // A semaphore with two permits.
     let limit = pb::SetSemaphoreRequest {
         keyspace: KEYSPACE.to_owned(),
         lock: "seats".into(),

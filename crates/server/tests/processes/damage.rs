@@ -1,5 +1,4 @@
-//! Flipped bits in the log and in the engine: found, told, never served, and repaired from the
-//! others.
+//! Bit flips in the log and the engine are detected, logged, never served, and repaired from peers.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +36,7 @@ fn files_below(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Where the bytes of `wanted` are, in which file.
+/// The files and offsets that contain `wanted`.
 pub(crate) fn places(folder: &Path, wanted: &str) -> Vec<(PathBuf, usize)> {
     let mut found = Vec::new();
     for path in files_below(folder) {
@@ -91,7 +90,7 @@ impl Scene {
         }
     }
 
-    /// Any replica's answer, the damaged one's too, is right or none.
+    /// Stale reads, also from the damaged replica, return the right value or none.
     async fn check_stale(&self) {
         for n in (0..KEYS).step_by(37) {
             if let Ok(read) = self.keyspace.get_stale(key(n), None).await
@@ -102,7 +101,7 @@ impl Scene {
         }
     }
 
-    /// Waits until the victim takes part again, makes it lead, and compares everything.
+    /// Waits until the victim is rebuilt, makes it the leader, and checks all keys.
     async fn repaired(&mut self) {
         let Self { cluster, client, shard, victim, .. } = self;
         eventually("the damaged replica is rebuilt", LONG, async || {
@@ -125,13 +124,13 @@ impl Scene {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_bit_flip_rebuilds_the_replica() {
     let _turn = Turn::among_others();
-    // Nothing is persisted in the engine, so the log is all that there is.
+    // The engine is never persisted, so recovery depends on the log.
     let mut scene = Scene::new(&["--persist-interval=1h", "--persist-bytes=1GiB"]).await;
     scene.cluster.kill_node(scene.victim);
     let log = scene.cluster.data(scene.victim).join("log");
     let (path, at) = places(&log, &value(KEYS / 2)).pop().expect("the value is in the log");
     flip(&path, at + 20);
-    // The engine's journal may have survived the kill: without it the log must tell everything.
+    // Remove the engine, which may have survived the kill, to force a full replay.
     std::fs::remove_dir_all(scene.cluster.data(scene.victim).join("engine")).expect("it is there");
     scene.cluster.start_node(scene.victim);
     let file = path.file_name().expect("a name").to_string_lossy().into_owned();
@@ -171,7 +170,7 @@ async fn engine_bit_flip_rebuilds_the_replica() {
     }
     scene.cluster.start_node(scene.victim);
     scene.cluster.node_ready(scene.victim).await;
-    // Made to lead, it reads what is damaged, and stops rather than serve it. The others continue.
+    // As leader it reads the damaged table and aborts. The others continue.
     let to = NodeId(scene.victim as u64);
     eventually("the damage is found", LONG, async || {
         if scene.cluster.node(scene.victim).ended().is_some() {

@@ -17,8 +17,7 @@ fn args(folder: &Path, port: u16) -> Vec<String> {
     vec!["dev".to_owned(), format!("--port={port}"), format!("--data={}", data.display())]
 }
 
-/// Starts a cluster on these ports and gives its nodes' client addresses once it says that it is
-/// up.
+/// Starts a cluster on these ports, waits until it is up, and returns its client addresses.
 async fn start(folder: &Path, name: &str, port: u16) -> (Process, Vec<String>) {
     let mut process = Process::start(folder, name, &args(folder, port));
     let addresses = eventually("the cluster is up", LONG, async || {
@@ -52,7 +51,7 @@ async fn cluster_keeps_its_data_on_the_same_and_on_other_ports() {
     let (first, other) = (ports.reserve_row(PORTS), ports.reserve_row(PORTS));
     for (round, port) in (0_u64..).zip([first, first, other]) {
         let (mut process, addresses) = start(folder.path(), &format!("dev-{round}"), port).await;
-        // Any node will do as the first to ask.
+        // Any node works as the only endpoint.
         let client = connect(&addresses[round as usize]).await;
         if round == 0 {
             client.create_keyspace(&KeyspaceSpec::new("made")).await.expect("a keyspace");

@@ -1,5 +1,4 @@
-//! A full disk: writes are refused with the reason, reads continue, and all is well once there is
-//! space.
+//! On a full disk, writes are rejected and reads continue. Writes resume once there is space.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,11 +16,11 @@ use crate::harness::{Cluster, Turn, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// A small disk of its own, gone when dropped.
+/// A small file system, unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts one at `path`, or says why that is not possible here.
+    /// Mounts it at `path`, or returns why that is not possible.
     fn mount(path: &Path, size: &str) -> Result<Self, String> {
         std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
         let options = format!("size={size},mode=700");
@@ -41,8 +40,8 @@ impl SmallDisk {
         self.0.join("ballast")
     }
 
-    /// Takes space until no more than `bytes` are left, and never leaves less: a node that looks
-    /// meanwhile would give its reserve up, and that would be space again.
+    /// Fills the disk until `bytes` are free. It never overshoots, since the node would then
+    /// release its reserve and free space again.
     fn fill_up_to(&self, bytes: u64) {
         let mut file = File::create(self.ballast()).expect("a file");
         let block = vec![1_u8; 64 << 10];
@@ -66,7 +65,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Puts until a put is refused because the disk is full; gives those that were acknowledged.
+/// Puts until the disk is full, and returns the acknowledged puts.
 async fn put_until_full(keyspace: &Keyspace, from: u64) -> Vec<u64> {
     let mut acknowledged = Vec::new();
     let work = async {
@@ -78,7 +77,7 @@ async fn put_until_full(keyspace: &Keyspace, from: u64) -> Vec<u64> {
                     assert!(failure.message.contains("disk_reserve_bytes"), "{failure}");
                     return;
                 }
-                // The write that found no space may wait for some.
+                // A write that hit the full disk may block until its deadline.
                 Err(failure) => assert_eq!(failure.code, Code::DeadlineExceeded, "{failure}"),
             }
         }
@@ -108,7 +107,7 @@ async fn check_all(keyspace: &Keyspace, acknowledged: &[u64]) {
     }
 }
 
-/// One node on a small disk, of which somebody else leaves `room` bytes.
+/// Runs one node on a small disk that is filled up to `room` free bytes.
 async fn fill(room: u64) {
     let _turn = Turn::alone();
     let settings = [
@@ -156,7 +155,7 @@ async fn fill(room: u64) {
         acknowledged.push(last);
         check_all(&keyspace, &acknowledged).await;
     }
-    // And a restart finds all of it.
+    // All data survives a restart.
     cluster.kill_node(1);
     cluster.start_node(1);
     cluster.ready().await;

@@ -1,5 +1,4 @@
-//! Kills and pauses under load: nothing acknowledged is lost, nothing is done twice, reads are
-//! true.
+//! Kills and pauses under load: no lost or duplicated writes, and no stale reads.
 
 use std::time::Duration;
 
@@ -27,12 +26,12 @@ async fn scene() -> Scene {
 }
 
 impl Scene {
-    /// Writes that must come through before the next step.
+    /// Writes that must succeed before the next step.
     fn enough() -> u64 {
         sized(300, 20_000)
     }
 
-    /// Everybody is up again: looks whether all that was told was true.
+    /// Waits until all nodes are ready, then checks the history.
     async fn finish(mut self) {
         self.cluster.ready().await;
         self.load.advances(Self::enough()).await;
@@ -111,7 +110,7 @@ async fn paused_leader_serves_no_stale_reads() {
         let paused = leader(&scene.client, shard).await;
         scene.cluster.send(paused, Signal::Stop);
         let pause = std::time::Instant::now();
-        // The others continue while it stands still.
+        // The others continue during the pause.
         scene.load.advances(Scene::enough()).await;
         eventually("the shard is led by another", LONG, async || {
             let now = leader(&scene.client, shard).await;

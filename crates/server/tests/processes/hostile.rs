@@ -1,5 +1,5 @@
-//! Strangers at every port: garbage, half a frame, messages beyond every limit, thousands of idle
-//! connections. Nobody panics, nothing leaks, others are served meanwhile.
+//! Bad input on every port: garbage, partial frames, oversized messages and thousands of idle
+//! connections. Nodes must not panic or leak, and must keep serving other clients.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// An empty SETTINGS frame.
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// An HTTP/2 frame with a length of its own choosing.
+/// An HTTP/2 frame whose declared length may be wrong.
 fn frame(length: u32, kind: u8, flags: u8, stream: u32, content: &[u8]) -> Vec<u8> {
     let mut bytes = length.to_be_bytes()[1..].to_vec();
     bytes.extend([kind, flags]);
@@ -37,7 +37,7 @@ fn call(path: &str, content: &[u8], ends: bool) -> Vec<u8> {
     bytes
 }
 
-/// What strangers say; `rng` fills in.
+/// Malformed inputs, partly random.
 fn lines(rng: &mut Rng) -> Vec<Vec<u8>> {
     let mut noise = |n: usize| (0..n).map(|_| rng.below(256) as u8).collect::<Vec<u8>>();
     let mut lines = vec![
@@ -72,11 +72,10 @@ fn lines(rng: &mut Rng) -> Vec<Vec<u8>> {
     lines
 }
 
-/// Says something and disconnects when the other side does, or when it says nothing more for a
-/// moment.
+/// Sends `line`, then reads until the server disconnects or goes silent.
 async fn intrude(address: &str, line: &[u8]) {
     let Ok(mut stream) = TcpStream::connect(address).await else { return };
-    // Hung up on while speaking is as good as afterwards.
+    // The server may disconnect during the write.
     let _ = stream.write_all(line).await;
     let mut answer = [0; 4096];
     let moment = Duration::from_millis(50);
@@ -146,7 +145,7 @@ async fn garbage_on_every_port_is_harmless() {
         within("the strangers are through", LONG, strangers.join_all()).await;
         served(&keyspace, round).await;
         if round == 0 {
-            // What the first round takes (buffers, arenas) may stay; more of the same may not add.
+            // The first round may allocate buffers and arenas; later rounds must not add memory.
             resident = usage(&mut cluster).1;
         }
     }
@@ -160,7 +159,7 @@ async fn garbage_on_every_port_is_harmless() {
 async fn oversized_message_is_refused_with_its_limit() {
     let _turn = Turn::among_others();
     let (mut cluster, _client, keyspace) = small_cluster().await;
-    // Below a message's limit, above a value's or the other way round: either way it says so.
+    // Sizes around the message limit and the value limit; either error must name its limit.
     for size in [(1 << 20) - 64, 1 << 20, 3 << 20, 12 << 20] {
         let put = within("an answer", LONG, keyspace.put("key/5", vec![7; size])).await;
         match put {
@@ -187,7 +186,7 @@ async fn transactions_at_the_size_limit_are_safe() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(15)).await;
     let (keyspace, _) = cluster.keyspace(&client, "data", &[]).await;
-    // Two values of half a message each: from below what a message may have to above it.
+    // Two values whose total goes from below the message limit to above it.
     for below in [4 << 20, 1 << 16, 1000, 200, 150, 120, 100, 80, 60, 40, 20, 0] {
         let half = ((16 << 20) - below) / 2;
         let half = half.min(8 << 20);
@@ -201,7 +200,7 @@ async fn transactions_at_the_size_limit_are_safe() {
     }
 }
 
-/// Lets this process and its children have so many files open; panics where the system forbids it.
+/// Raises the open file limit for this process and its children, or panics.
 fn allow_files(wanted: u64) {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
@@ -223,7 +222,7 @@ async fn idle_connections_are_cheap() {
     let (files, resident) = usage(&mut cluster);
     let mut idle = Vec::new();
     for n in 0..count {
-        // Some never say a word, some greet and then say nothing; on every port of the first node.
+        // On every port of node 1: some connections send nothing, others only the preface.
         let address = match n % 10 {
             0 => cluster.peer_address(1),
             1 => cluster.http_address(1),
@@ -249,10 +248,10 @@ async fn idle_connections_are_cheap() {
     served(&keyspace, 4).await;
 }
 
-/// Reads until the other side disconnects; what it said.
+/// Reads until the server disconnects and returns the bytes.
 async fn until_hung_up(stream: &mut TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
-    // A reset is as good as an end.
+    // A reset counts as a disconnect.
     let _ = within("the other side hangs up", LONG, stream.read_to_end(&mut said)).await;
     said
 }
@@ -264,7 +263,7 @@ async fn http_port_limits_connections_and_slow_clients() {
     let flag = format!("--http-connections-max={limit}");
     let mut cluster = Cluster::start(1, &[&flag]).await;
     let address = cluster.http_address(1);
-    // Slow ones, each in the middle of its request or before it, take all places.
+    // Fill the connection limit with incomplete requests.
     let mut slow = Vec::new();
     for n in 0..limit {
         let mut stream = TcpStream::connect(&address).await.expect("a connection");
@@ -272,7 +271,7 @@ async fn http_port_limits_connections_and_slow_clients() {
         stream.write_all(says).await.expect("it is listened to");
         slow.push(stream);
     }
-    // One more is hung up on at once; the places come free when the slow ones run out of time.
+    // One more is closed immediately. Capacity returns when the slow ones time out.
     let mut refused = TcpStream::connect(&address).await.expect("the system takes it");
     let _ = refused.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert_eq!(until_hung_up(&mut refused).await, b"", "there was no place for it");
@@ -286,7 +285,7 @@ async fn http_port_limits_connections_and_slow_clients() {
         (code, body) => Err(format!("{code}: {body}")),
     })
     .await;
-    // A head that never ends is not gathered.
+    // Endless headers must not be buffered.
     let mut endless = TcpStream::connect(&address).await.expect("a connection");
     let before = cluster.node(1).resident_bytes();
     let _ = endless.write_all(b"GET /health HTTP/1.1\r\n").await;

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use crate::harness::{Cluster, Process, Turn, eventually, leader, sized};
 
 const LONG: Duration = Duration::from_secs(300);
-/// So many records the package has, about.
+/// The approximate number of records in the package.
 const RECORDS: u64 = 138_000;
 
 /// Key and value of each record.
@@ -69,7 +69,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// One record: a JSON object of everything that the package says about the place.
+/// Converts a place to a record with all its fields as JSON.
 fn city(message: &[u8]) -> Option<(String, String)> {
     let names =
         ["", "id", "name", "country", "other", "town", "part", "feature", "admin", "people"];
@@ -83,7 +83,7 @@ fn city(message: &[u8]) -> Option<(String, String)> {
             2 => json!(String::from_utf8_lossy(fields.bytes()?)),
             _ => return None,
         };
-        // Longitude and latitude are steps from the place before; both are kept.
+        // Longitude and latitude are deltas from the previous place; both are kept.
         let name = if object.contains_key(name) { format!("{name}2") } else { name.to_owned() };
         object.insert(name, value);
     }
@@ -103,7 +103,7 @@ fn read(path: &Path) -> Option<Records> {
     Some(records)
 }
 
-/// Places that don't exist, the same ones each time.
+/// Deterministic synthetic places.
 fn generate() -> Records {
     let mut rng = Rng::new(138);
     let mut record = |id: u64| {

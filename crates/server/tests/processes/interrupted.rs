@@ -1,5 +1,5 @@
-//! Changes of members whose leader is killed in their middle: given again, each command ends with
-//! the members that it names, and nothing that was acknowledged meanwhile is lost.
+//! Membership changes interrupted by killing the leader. Rerunning a command completes it, and no
+//! acknowledged write is lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,11 +15,11 @@ const CLIENTS: u32 = 8;
 /// When the leader is killed.
 #[derive(Clone, Copy, Debug)]
 enum Moment {
-    /// As soon as the command's process is there.
+    /// Right after the command starts.
     Started,
-    /// When the catalog has taken a change in.
+    /// After the catalog records a change.
     Recorded,
-    /// When the command has told of so many steps.
+    /// After the command has printed this many steps.
     Told(usize),
 }
 
@@ -29,13 +29,13 @@ struct Scene {
     client: Client,
     load: Load,
     shard: ShardId,
-    /// Who votes in the beginning.
+    /// The initial voters.
     founders: Vec<u64>,
-    /// Who comes and goes.
+    /// The node that is added and removed.
     newcomer: usize,
-    /// Commands given so far.
+    /// Commands run so far.
     commands: usize,
-    /// Kills that met a command which had not ended.
+    /// Kills that interrupted a running command.
     cut_off: usize,
     _turn: Turn,
 }
@@ -65,8 +65,8 @@ impl Scene {
         Process::start(self.cluster.folder(), &name, &all)
     }
 
-    /// Gives a command, kills the shard's leader at `moment`, and gives the command again until it
-    /// succeeds, while that node is down. Then the node comes back.
+    /// Starts a command, kills the shard's leader at `moment`, and reruns the command until it
+    /// succeeds. Then restarts the node.
     async fn interrupt(&mut self, args: &[&str], moment: Moment) {
         let victim = leader(&self.client, self.shard).await;
         let before = self.client.newest_catalog().await.expect("the catalog is there").revision();
@@ -93,14 +93,14 @@ impl Scene {
         self.repeat(args).await;
         self.cluster.start_node(victim);
         self.cluster.node_ready(victim).await;
-        // And once more when nothing is left to be done.
+        // A further run must succeed as a no-op.
         self.repeat(args).await;
         self.load.advances(sized(100, 2_000)).await;
     }
 
-    /// Gives a command until it succeeds; what it said then.
+    /// Runs a command until it succeeds and returns its output.
     async fn repeat(&mut self, args: &[&str]) -> String {
-        // Each attempt waits by itself, so this bounds a command that never gets there.
+        // Each attempt has its own timeout, so this loop is bounded in time.
         let mut said = String::new();
         for _ in 0..10 {
             let mut command = self.begin(args);
@@ -114,7 +114,7 @@ impl Scene {
         panic!("{args:?} does not succeed: {said}");
     }
 
-    /// The catalog, and the group by what its leader says, have the initial members and `newcomer`.
+    /// Checks that the catalog and the leader both list the initial members and `newcomer`.
     async fn has_members(&self, newcomer: Option<Role>) {
         let mut wanted: BTreeMap<u64, Role> =
             self.founders.iter().map(|node| (*node, Role::Voter)).collect();
@@ -137,26 +137,27 @@ impl Scene {
         .await;
     }
 
-    /// The new member comes, votes, leads and goes, each time with a kill in the middle.
+    /// Adds, promotes, transfers leadership to and removes the new member, with a kill in each
+    /// step.
     async fn round(&mut self, moments: [Moment; 4]) {
         let node = self.newcomer.to_string();
         self.interrupt(&["add", &node, "--learner"], moments[0]).await;
         self.has_members(Some(Role::Learner)).await;
         self.interrupt(&["promote", &node], moments[1]).await;
         self.has_members(Some(Role::Voter)).await;
-        // An initial member leads, and is killed: a dead new member can't be given the lead.
+        // The killed leader must be an initial member, since the transfer target has to be up.
         let founder = *self.founders.first().expect("a cluster has founders");
         self.cluster.lead(&self.client, founder as usize, self.shard).await;
         let to = format!("--to={node}");
         self.interrupt(&["transfer-leader", &to], moments[2]).await;
-        // It was the last one told to lead, and nobody was killed after that.
+        // No node was killed after the last transfer.
         let newcomer = self.newcomer;
         eventually("the newcomer leads", LONG, async || {
             let leads = leader(&self.client, self.shard).await;
             if leads == newcomer { Ok(()) } else { Err(format!("node {leads} does")) }
         })
         .await;
-        // Now the one that is killed is the one that is removed.
+        // This kills the node that is being removed.
         self.interrupt(&["remove", &node], moments[3]).await;
         eventually("its replica is deleted", LONG, async || {
             let said = self.repeat(&["remove", &node]).await;

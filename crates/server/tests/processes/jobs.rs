@@ -35,7 +35,7 @@ fn output(folder: &Path) -> String {
     parts.iter().map(|part| fs::read_to_string(part).expect("a part")).collect()
 }
 
-/// Runs a command of the binary as a client of the cluster: its exit code, and all that it said.
+/// Runs a client command and returns its exit code and output.
 fn run(cluster: &Cluster, args: &[&str]) -> (i32, String) {
     let endpoints = format!("--endpoints={}", cluster.endpoints());
     let is_local = args.contains(&"local");

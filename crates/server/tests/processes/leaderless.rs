@@ -1,5 +1,4 @@
-//! Leaderless keyspaces: every node accepts writes, cut off from the others or not, and all hold
-//! the same again afterwards.
+//! Leaderless keyspaces: every node accepts writes during a partition, and replicas converge.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +20,7 @@ const LONG: Duration = Duration::from_secs(60);
 const NODES: usize = 3;
 const SHORT_LOGS: [&str; 2] = ["--log-keep-entries=0", "--persist-interval=100ms"];
 
-/// A client that asks one node, and writes through it until it is told to stop.
+/// A client that writes through one node until stopped.
 struct Writer {
     client: Client,
     stop: Arc<AtomicBool>,
@@ -56,7 +55,7 @@ impl Writer {
         Self { client, stop, written, task }
     }
 
-    /// Waits until so many more writes came through.
+    /// Waits for this many more successful writes.
     async fn advances(&self, writes: u64) {
         let goal = self.written.load(Ordering::Relaxed) + writes;
         eventually("writes come through", LONG, async || {
@@ -67,7 +66,7 @@ impl Writer {
     }
 }
 
-/// What a node has: of each key all values.
+/// All values of each key on one node.
 async fn contents(client: &Client) -> Result<BTreeMap<String, Vec<String>>, String> {
     let carts = client.keyspace("carts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -82,7 +81,7 @@ async fn contents(client: &Client) -> Result<BTreeMap<String, Vec<String>>, Stri
     Ok(all)
 }
 
-/// Waits until all nodes have the same; what that is.
+/// Waits until all nodes have the same contents, and returns them.
 async fn equal(clients: &[Client]) -> BTreeMap<String, Vec<String>> {
     eventually("all replicas are equal", LONG, async || {
         let first = contents(&clients[0]).await?;
@@ -138,7 +137,7 @@ async fn all_nodes_accept_writes_while_cut_off_and_become_equal() {
     for writer in &writers {
         writer.advances(enough).await;
     }
-    // Every node is alone.
+    // Isolate every node.
     let pairs = vec![(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
     links.cut(&pairs);
     let (one, other) = (writers[0].client.keyspace("carts"), writers[2].client.keyspace("carts"));
@@ -177,7 +176,7 @@ async fn all_nodes_accept_writes_while_cut_off_and_become_equal() {
     fruit.sort_unstable();
     assert_eq!(fruit, ["apple", "pear"], "neither client knew of the other's write");
 
-    // What knows of both replaces both, and a delete leaves nothing.
+    // A write that has seen both values replaces both; a delete leaves none.
     clients[2].keyspace("carts").put("fruit", "plum").await.expect("it is taken");
     clients[1].keyspace("carts").delete("shared/1").await.expect("it is taken");
     let all = equal(&clients).await;

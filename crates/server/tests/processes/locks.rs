@@ -1,5 +1,5 @@
-//! Locks over real processes: commands that run under them, holders that sleep too long, leaders
-//! that die between a grant and its answer, and strangers.
+//! Locks with real processes: commands under a lock, paused holders, leaders killed between a grant
+//! and its response, and releases by other clients.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
@@ -16,7 +16,7 @@ use crate::harness::{Cluster, Process, Signal, Turn, eventually, leader, sized, 
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Commands of the binary, as a user of the cluster types them.
+/// Runs CLI commands against the cluster.
 struct Shell {
     folder: PathBuf,
     endpoints: String,
@@ -41,7 +41,7 @@ impl Shell {
         Process::start_with(&self.folder, &name, &args, &variables)
     }
 
-    /// Its exit code and all that it said.
+    /// Returns the exit code and output.
     async fn run(&mut self, args: &[&str]) -> (i32, String) {
         let mut process = self.start(args);
         let code = process.exit_code(LONG).await;
@@ -88,7 +88,7 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     assert_eq!(shell.run(&["delete", "k", "--guard", "m=1@default"]).await.0, 3);
     assert_eq!(client.keyspace("default").get("k").await.unwrap().unwrap().value, "ok");
 
-    // A signal reaches the command; its end by one is told as shells do.
+    // Signals are forwarded to the command, and the exit code follows the shell's convention.
     let mut process = shell.start(&["lock", "m", "--", "sleep", "1000"]);
     said(&process, "holding m").await;
     let (code, text) = shell.run(&["lock", "m", "--try", "--", "true"]).await;
@@ -101,7 +101,7 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     assert_eq!(process.exit_code(LONG).await, 128 + 15);
     assert!(is_free(&client, "m").await);
 
-    // Who is interrupted while it waits is not in the way.
+    // An interrupted waiter leaves the queue.
     let held = client.lock("m").acquire().await.unwrap();
     let mut waits = shell.start(&["lock", "m", "--", "true"]);
     let waiting = async || client.lock("m").info().await.unwrap().unwrap().busy.waiting;
@@ -118,7 +118,7 @@ async fn a_command_runs_under_a_lock_and_ends_with_it() {
     others(&mut shell).await;
 }
 
-/// Trap T26: a holder that is stopped for longer than its time to live, and wakes.
+/// Known failure T26: a holder resumes after a pause longer than its TTL.
 async fn sleeper(client: &Client, shell: &mut Shell) {
     let script = "trap 'echo told > told; exit 0' TERM; while :; do sleep 0.05; done";
     let mut process = shell.start(&["lock", "m", "--ttl", "2", "--", "sh", "-c", script]);
@@ -181,8 +181,7 @@ async fn others(shell: &mut Shell) {
     assert_eq!(shell.run(&["get", "leased"]).await.0, 1);
 }
 
-/// Takes the lock again and again, and counts under its guard in a way that loses counts when two
-/// do it at once.
+/// Increments a counter under the lock by read and write, which loses updates without exclusion.
 async fn counter(client: Client, rounds: u64) {
     for _ in 0..rounds {
         let held = client.lock("m").acquire().await.expect("it is had at last");
@@ -198,8 +197,8 @@ fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("text")
 }
 
-/// Leaders die while locks are asked for, granted and released; nobody has one twice, everybody
-/// has a turn, and those who wait keep their order.
+/// Leaders are killed during acquires and releases. Exclusion holds, every client gets the lock,
+/// and waiters keep their order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_survive_their_leaders() {
     let _turn = Turn::alone();
@@ -263,7 +262,7 @@ async fn locks_survive_their_leaders() {
     cluster.check_sound();
 }
 
-/// Trap T30: only the holder releases; and two clients with one name are one.
+/// Known failure T30: only the holder can release, and clients with one identity act as one.
 async fn strangers(cluster: &Cluster, client: &Client) {
     let held = client.lock("mine").acquire().await.unwrap();
     let other = cluster.client(Duration::from_secs(20)).await;

@@ -1,13 +1,11 @@
 //! Tests over real `atoll serve` processes: real sockets, files, signals.
 //!
-//! What the simulator can't show is shown here: that the shell around the cores (threads, fsync,
-//! sockets, start, stop, flags) keeps their promises. Each test starts processes of its own in
-//! folders of its own, on loopback ports that were free, waits for conditions with deadlines, and
-//! ends what it started.
+//! They cover what the simulator replaces: threads, fsync, sockets, startup, shutdown and flags.
+//! Each test uses its own processes, folders and free loopback ports, waits for conditions with
+//! deadlines, and stops its processes.
 //!
-//! The quick form of every test runs by default. `ATOLL_TEST_FULL=1` makes the heavy ones as large
-//! as the promise that they check: `ATOLL_TEST_FULL=1 cargo test --release -p atoll-server --test
-//! processes`.
+//! The quick form of every test runs by default. To run the heavy ones at full size:
+//! `ATOLL_TEST_FULL=1 cargo test --release -p atoll-server --test processes`.
 
 mod harness;
 

@@ -1,4 +1,4 @@
-//! Nodes that come and go: joining, adding, promoting, removing, under load and with nodes down.
+//! Joining, adding, promoting and removing nodes, under load and with nodes down.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(60);
 const DEFAULT: ShardId = ShardId(2);
 
-/// Who votes in a shard, ascending.
+/// The voters of a shard, ascending.
 async fn voters(client: &Client, shard: ShardId) -> Vec<u64> {
     let catalog = client.newest_catalog().await.expect("the catalog is there");
     let members = &catalog.shard(shard).expect("the shard is there").record.descriptor.members;
@@ -20,7 +20,7 @@ async fn voters(client: &Client, shard: ShardId) -> Vec<u64> {
     voters
 }
 
-/// A node that was removed says so and stops.
+/// Checks that a removed node reports its removal and exits.
 async fn removed(cluster: &mut Cluster, node: usize) {
     let process = cluster.node(node);
     assert_eq!(process.exit_code(LONG).await, 1, "{}", process.said());
@@ -55,7 +55,7 @@ async fn three_nodes_become_five_and_three_others_under_load() {
     for shard in &shards {
         assert_eq!(voters(&client, *shard).await, [3, 4, 5], "shard {shard}");
     }
-    // The new ones do without the old ones, and with one of them down.
+    // The remaining nodes serve without the removed ones, and tolerate one failure.
     cluster.kill_node(1);
     cluster.kill_node(2);
     load.advances(enough).await;
@@ -63,7 +63,7 @@ async fn three_nodes_become_five_and_three_others_under_load() {
     load.advances(enough).await;
     cluster.start_node(4);
     cluster.node_ready(4).await;
-    // Who was removed and is started as in the beginning founds nothing and leads nothing.
+    // A removed node restarted with its bootstrap flags must not bootstrap again.
     cluster.start_node(1);
     removed(&mut cluster, 1).await;
     load.advances(enough).await;
@@ -96,7 +96,7 @@ async fn membership_commands_are_idempotent() {
         done(&cluster, &["cluster", "transfer-leader", "--shard=2", "--to=4"]).await;
         assert_eq!(leader(&client, DEFAULT).await, 4);
     }
-    // The leader itself goes, twice; and the whole node.
+    // Remove the leader's replica twice, then the whole node.
     for _ in 0..2 {
         done(&cluster, &["cluster", "remove", "4", "--shard=2"]).await;
     }
@@ -111,7 +111,7 @@ async fn membership_commands_are_idempotent() {
     assert!(catalog.node(NodeId(4)).is_none());
     let value = client.keyspace("default").get("k").await.expect("a get");
     assert_eq!(value.expect("it is there").value, "v");
-    // The node stops, and does not come back with this folder.
+    // The node stops and refuses to restart with this folder.
     removed(&mut cluster, 4).await;
     cluster.start_node(4);
     removed(&mut cluster, 4).await;
@@ -159,7 +159,7 @@ async fn removed_node_deletes_its_replica_on_return() {
         if said.contains("keeps its replica") { Err(said) } else { Ok(()) }
     })
     .await;
-    // And the other way: a node that is killed while it joins continues where it was.
+    // A node that is killed while it is being added resumes after a restart.
     let node = cluster.join_node(&client).await;
     let add = ["cluster", "add", "4", "--shard=2", "--wait=1"];
     cluster.kill_node(node);
@@ -215,7 +215,7 @@ async fn wiped_initial_member_does_not_vote() {
     let failure = short.put("k", "w").await.expect_err("one of three can't acknowledge");
     assert!(failure.happened != atoll_client::Happened::Yes, "{failure}");
     assert!(cluster.node(3).ended().is_none(), "it waits until it can know");
-    // With node 2 the cluster can tell it.
+    // With node 2 up, the catalog shows that node 3 lost its data.
     cluster.start_node(2);
     cluster.node_ready(2).await;
     assert_eq!(cluster.node(3).exit_code(LONG).await, 1);
@@ -225,7 +225,7 @@ async fn wiped_initial_member_does_not_vote() {
     }
     assert!(!cluster.data(3).join("IDENTITY").exists(), "it did not take part");
     keyspace.put("k", "x").await.expect("the other two go on");
-    // What it says to do works.
+    // The instructions in the error work.
     done(&cluster, &["cluster", "remove", "3"]).await;
     cluster.kill_node(3);
     let node = cluster.join_node(&client).await;
@@ -244,7 +244,7 @@ async fn late_initial_member_joins() {
     client.keyspace("default").put("k", "v").await.expect("a put");
     cluster.start_node(3);
     cluster.node_ready(3).await;
-    // It holds what the others hold: one of them may go.
+    // Once it has caught up, another node may fail.
     eventually("node 3 has caught up", LONG, async || {
         let replica = cluster.replica(&client, 3, DEFAULT).await;
         let replica = replica.ok_or_else(|| "it has no replica".to_owned())?;

@@ -1,8 +1,7 @@
-//! Shards without traffic rest, and are there when somebody needs them, whatever became of their
-//! leaders meanwhile.
+//! Idle shards quiesce, and stay available when their leaders fail.
 //!
-//! A group that rests has no timers. So the leader after a kill or a pause does so because the
-//! links between nodes told of it: the tests ask nothing of any shard until then, only for metrics.
+//! A quiesced group has no timers, so only the links' failure detection can trigger an election. To
+//! check that, the tests read only metrics until there is a new leader.
 
 use std::time::{Duration, Instant};
 
@@ -60,7 +59,7 @@ async fn rests(cluster: &Cluster, nodes: &[usize], (messages, turns): (f64, f64)
     .await;
 }
 
-/// Waits until `nodes` lead `shards` shards; nobody but the metrics is asked.
+/// Waits until `nodes` lead `shards` shards, using only metrics.
 async fn lead(cluster: &Cluster, nodes: &[usize], shards: u64) {
     eventually(&format!("{nodes:?} lead all shards"), LONG, async || {
         let led = sum(cluster, nodes, "atoll_leading")?;
@@ -69,7 +68,7 @@ async fn lead(cluster: &Cluster, nodes: &[usize], shards: u64) {
     .await;
 }
 
-/// A keyspace of many shards, all of them led.
+/// Creates a keyspace with many shards and waits for their leaders.
 async fn many_shards(cluster: &Cluster, client: &Client, count: u32) {
     let mut spec = KeyspaceSpec::new("many");
     spec.shards = Some(count);
@@ -77,7 +76,7 @@ async fn many_shards(cluster: &Cluster, client: &Client, count: u32) {
     lead(cluster, &[1, 2, 3], u64::from(count) + FOUNDED).await;
 }
 
-/// A cluster that rests when it can, in which `k` is `v`, all shards led.
+/// A cluster in which `k` is `v` and all shards have leaders.
 async fn with_a_key() -> (Cluster, Client) {
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
@@ -101,7 +100,7 @@ async fn idle_shards_quiesce_and_wake_on_write() {
     for key in 0..20_u8 {
         many.put(vec![key * 12], "v").await.expect("a shard that rests takes a write");
     }
-    // They rest again, with the leaders that they had.
+    // They quiesce again with the same leaders.
     rests(&cluster, &[1, 2, 3], (limit, limit)).await;
     assert_eq!(sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics"), before);
     for key in 0..20_u8 {
@@ -128,7 +127,7 @@ async fn killed_leader_of_quiesced_shards_is_replaced() {
         let value = data.get("k").await.expect("a get");
         assert_eq!(value.expect("it is there").value, if round == 0 { "v" } else { "w" });
         data.put("k", "w").await.expect("a put");
-        // One that is down keeps nobody awake.
+        // A node that is down does not prevent quiescing.
         rests(&cluster, &others, (10.0, 20.0)).await;
         cluster.start_node(gone);
         cluster.node_ready(gone).await;
@@ -159,13 +158,13 @@ async fn paused_leader_of_quiesced_shards_is_replaced() {
     cluster.check_sound();
 }
 
-/// The term in which `node` knows its group to be.
+/// The term of the replica on `node`.
 async fn term(cluster: &Cluster, client: &Client, node: usize) -> Term {
     cluster.replica(client, node, DEFAULT).await.expect("it has a replica").term
 }
 
-/// Waits until `node` is in a later term than `before` and holds what that term's leader holds. It
-/// may be that leader itself: leadership goes back to who is preferred.
+/// Waits until `node` is in a later term than `before` and has caught up with the leader. It may be
+/// the leader itself, since leadership returns to the preferred node.
 async fn follows(cluster: &Cluster, client: &Client, node: usize, before: Term) {
     eventually(&format!("node {node} follows"), LONG, async || {
         let newest = leader(client, DEFAULT).await;

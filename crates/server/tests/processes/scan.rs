@@ -62,7 +62,7 @@ async fn large_scan_uses_bounded_memory() {
         assert_eq!(next, keys);
         let grown_here = most_here.saturating_sub(here) >> 20;
         println!("round {round}: this process grew by {grown_here} MiB");
-        // All of it would be 100 bytes of value and as much around it per key.
+        // Buffering the whole scan would take about 200 bytes per key.
         assert!(grown_here < 24, "the client took {grown_here} MiB more");
         for node in &nodes {
             let grown = most_there[node - 1].saturating_sub(at[node - 1]) >> 20;

@@ -12,7 +12,7 @@ const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(120);
 const CLIENTS: u32 = 8;
 
-/// Writes and reads one key after the other, and must never be refused; its longest call.
+/// Writes and reads keys in sequence, allowing no errors. Returns the highest latency.
 pub(crate) async fn write_all_the_time(
     keyspace: Keyspace,
     key: String,

@@ -1,5 +1,4 @@
-//! Starting wrongly: every mistake is named, with what to do, and the exit code says that it
-//! failed.
+//! Startup and shutdown. Each startup error names its cause and remedy, with a nonzero exit code.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use crate::harness::{Cluster, Process, Signal, Turn, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Runs a command that must end by itself soon, since it is refused.
+/// Runs a command that must fail promptly.
 async fn refused(folder: &Path, args: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
     let _ = std::fs::remove_file(folder.join("refused.log"));
     let owned: Vec<String> = args.iter().map(|&a| a.to_owned()).collect();
@@ -24,7 +23,7 @@ async fn refused(folder: &Path, args: &[&str], variables: &[(&str, &str)]) -> (i
     (code, said)
 }
 
-/// What is wrong, how it is given, and words that the error must have.
+/// An invalid configuration, and the words that its error must contain.
 struct Mistake {
     args: &'static [&'static str],
     variables: &'static [(&'static str, &'static str)],
@@ -180,7 +179,7 @@ async fn sigterm_and_sigint_end_a_node_cleanly_and_its_data_stays() {
     }
 }
 
-/// Somebody who keeps a connection open and does nothing with it.
+/// Opens a connection that sends some bytes and then stays idle.
 async fn idler(address: &str, says: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(address).await.expect("a connection is taken");
     stream.write_all(says).await.expect("a greeting");
@@ -214,7 +213,7 @@ async fn idle_connections_do_not_delay_shutdown() {
     for (address, says) in cases {
         idlers.push(idler(address, says).await);
     }
-    // The last one has its answer and keeps its connection.
+    // The last connection gets its response and stays open.
     let mut answer = [0; 12];
     let last = idlers.last_mut().expect("there are some");
     last.read_exact(&mut answer).await.expect("an answer");
@@ -235,7 +234,7 @@ async fn node_of_another_cluster_is_refused() {
     cluster.start_node(1);
     cluster.start_node(2);
     cluster.ready().await;
-    // The third believes in another cluster: same list, another name.
+    // The third node has the same bootstrap list but another cluster name.
     let mut args = cluster.args(3);
     args.push("--cluster-name=foreign".to_owned());
     let stranger = Process::start(cluster.folder(), "stranger", &args);

@@ -9,7 +9,7 @@ use crate::harness::{Cluster, Process, Turn, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Commands of the binary, as a user of the cluster types them.
+/// Runs CLI commands against the cluster.
 struct Shell<'c> {
     cluster: &'c Cluster,
     number: u32,
@@ -25,7 +25,7 @@ impl Shell<'_> {
         Process::start_with(self.cluster.folder(), &name, &args, &variables)
     }
 
-    /// What it said; it must end with `code`.
+    /// Runs a command that must exit with `code`, and returns its output.
     async fn run(&mut self, code: i32, args: &[&str]) -> String {
         let mut process = self.start(args);
         let ended = process.exit_code(LONG).await;

@@ -1,4 +1,4 @@
-//! Publish-subscribe between clients of NATS that are connected to different nodes.
+//! Publish-subscribe between NATS clients on different nodes.
 
 use std::future::IntoFuture as _;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::harness::{Process, Signal, Turn, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
-/// For all that the protocol has.
+/// Enables all protocol features.
 const CONNECT: &str = r#"CONNECT {"verbose":false,"headers":true,"no_responders":true}"#;
 
 /// Three nodes in one process.
@@ -83,10 +83,10 @@ impl Nodes {
     }
 }
 
-/// A message: the words behind MSG or HMSG without sizes, and what followed.
+/// The arguments of MSG or HMSG without sizes, and the payload.
 type NatsMessage = (String, String);
 
-/// As much of a NATS client as it takes.
+/// A minimal NATS client.
 struct Nats {
     stream: BufReader<TcpStream>,
     received: Vec<NatsMessage>,
@@ -114,7 +114,7 @@ impl Nats {
         line.trim_end().to_owned()
     }
 
-    /// Takes one line and what belongs to it; the line if it is no message.
+    /// Reads one operation. Stores a message; returns any other line.
     async fn next(&mut self) -> Option<String> {
         let line = self.line().await;
         let words: Vec<_> = line.split(' ').collect();
@@ -155,7 +155,7 @@ impl Nats {
     /// What the server sends before it ends the connection.
     async fn rest(mut self) -> String {
         let mut rest = Vec::new();
-        // A reset is as good as an end.
+        // A reset counts as a disconnect.
         let _ = within("the end", LONG, self.stream.read_to_end(&mut rest)).await;
         String::from_utf8_lossy(&rest).into_owned()
     }
@@ -256,7 +256,7 @@ async fn broken_or_slow_nats_client_is_isolated() {
         client.say(words).await;
         assert_eq!(client.rest().await, expected, "{words:.50}");
     }
-    // An invalid subject costs only the subscription.
+    // An invalid subject fails the subscription, not the connection.
     a.say("SUB a..b 1").await;
     assert_eq!(a.next().await.as_deref(), Some("-ERR 'Invalid Subject'"));
     a.say("PUB a..b 0\r\n\r\nSUB large.end 2").await;

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::harness::{Cluster, Turn, done, within};
 
-/// The step that a coordinator does not live to take.
+/// The step before which the coordinator dies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Commit,
@@ -181,7 +181,7 @@ async fn keys_messages_and_a_guard_commit_over_shards() -> Result<(), Failure> {
     let consumer = jobs.info().await?.consumers.remove(0);
     assert_eq!((consumer.held, consumer.waiting, consumer.failures), (0, 0, 0));
 
-    // A commit that never arrives has an unknown outcome, until it is asked for.
+    // A lost commit is indeterminate until its outcome is queried.
     let (stopping, _) = cut_client(&cluster, Step::Commit).await;
     let hasty = stopping.keyspace("shop").with_timeout(Duration::from_secs(3));
     let failure = hasty.txn().put("a", "1").put("z", "1").commit().await.expect_err("it is cut");

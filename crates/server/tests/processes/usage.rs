@@ -1,5 +1,5 @@
-//! The command line as scripts use it: empty variables, pipes, files of spreadsheets, locks within
-//! locks. Whatever is ordinary works, and what would lose data is refused with a reason.
+//! The CLI in scripts: empty variables, pipes, spreadsheet files and nested locks. Commands that
+//! would lose data are rejected with a reason.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -45,12 +45,12 @@ fn arguments(sh: &Shell<'_>) {
     let before = Instant::now();
     let nobody = ["get", "a", "--endpoints=127.0.0.1:1"];
     sh.fails(&nobody, 4, &["127.0.0.1:1", "atoll dev", "--endpoints"]);
-    // Ten seconds pass where a call may take as long as it wants.
+    // It must fail before the default timeout of ten seconds.
     assert!(before.elapsed() < Duration::from_secs(8), "{:?}", before.elapsed());
     sh.fails(&["bench", "get", "-d", "0.1"], 2, &["no keys to read", "--fill"]);
 }
 
-/// A variable without a value makes nothing larger than it was meant.
+/// An empty shell variable must not widen a range.
 fn empty_variables(sh: &Shell<'_>) {
     let ranges: [(&[&str], &str); 4] = [
         (&["--prefix", ""], "--prefix is empty"),
@@ -108,7 +108,7 @@ fn output(sh: &Shell<'_>) {
     assert_eq!(sh.json(&["get", "leased"])["lease"], json!(id));
 }
 
-/// What spreadsheets save is read, and exports respect what is there.
+/// Imports accept spreadsheet files; exports keep an existing file's type and permissions.
 fn files(sh: &Shell<'_>) {
     let path = |name: &str| sh.folder.join(name);
     let write = |name: &str, bytes: &[u8]| std::fs::write(path(name), bytes).expect("a file");
@@ -129,7 +129,7 @@ fn files(sh: &Shell<'_>) {
     sh.text(&["import", "old.csv", "--encoding", "windows-1252"]);
     assert_eq!(sh.text(&["get", "Müller"]), "1");
 
-    // A pipe with a name is read from and written to.
+    // Named pipes work in both directions.
     let made = std::process::Command::new("mkfifo").arg(path("pipe")).status();
     assert!(made.expect("mkfifo runs").success());
     let reader = path("pipe");
@@ -153,7 +153,7 @@ fn files(sh: &Shell<'_>) {
     assert_eq!(mode & 0o777, 0o600);
 }
 
-/// What runs under two locks may write while both are held, to the same keyspace.
+/// A command under two locks can write to their keyspace while both are held.
 fn locks(sh: &Shell<'_>) {
     let atoll = env!("CARGO_BIN_EXE_atoll");
     let inner = format!("'{atoll}' put plan mine && echo \"$ATOLL_GUARD\"");
@@ -164,7 +164,7 @@ fn locks(sh: &Shell<'_>) {
     assert!(guards[1].starts_with("crane=") && guards[1].ends_with("@t"), "{guards:?}");
     assert_eq!(sh.text(&["get", "plan", "-k", "t"]), "mine");
 
-    // The outer lock is free again: what a command left behind under both is refused.
+    // The outer lock is released, so a late write with both guards is rejected.
     let late = format!("ATOLL_GUARD='{}\n{}' '{atoll}' put plan late", guards[0], guards[1]);
     let ran = sh.run(&["lock", "other", "-k", "t", "--", "sh", "-c", &late]);
     assert_eq!(ran.code, 3, "{}", ran.err);
@@ -196,7 +196,7 @@ fn watches(sh: &Shell<'_>) {
     assert_eq!(found, [(&json!("a"), &json!("1")), (&json!("z"), &json!("1"))]);
 }
 
-/// An import continues only where its first part is, and can be interrupted while it waits.
+/// An import resumes only if its earlier records still exist, and can be interrupted while idle.
 async fn imports(sh: &Shell<'_>) {
     let endpoints = format!("--endpoints={}", sh.endpoint);
     let start = |name: &str, args: &[&str]| {

@@ -15,7 +15,7 @@ async fn refused(cluster: &Cluster, args: &[&str], words: &str) {
     assert!(code != 0 && said.contains(words), "{args:?} ended with {code}: {said}");
 }
 
-/// The node is a witness of both shards, and says so.
+/// Waits until the node reports being a witness of both shards.
 async fn is_witness(cluster: &Cluster, client: &Client, node: usize) {
     for shard in [ShardId::SYSTEM, DEFAULT] {
         eventually(&format!("node {node} is a witness of shard {shard}"), LONG, async || {
@@ -54,7 +54,7 @@ async fn two_copies_and_a_witness_survive_the_loss_of_either_copy() {
     let said = done(&cluster, &["cluster", "status"]).await;
     assert!(said.contains("witness"), "{said}");
     for round in 0..2 {
-        // The leader the data goes, so the other one is elected with the witness's vote.
+        // Kill the leader; the other data node is elected with the witness's vote.
         let gone = leader(&client, DEFAULT).await;
         assert_ne!(gone, 3);
         cluster.kill_node(gone);
@@ -73,7 +73,7 @@ async fn two_copies_and_a_witness_survive_the_loss_of_either_copy() {
         })
         .await;
     }
-    // The witness itself is killed, misses something, and is what it was.
+    // The witness is killed, misses a write, and restarts as a witness.
     cluster.kill_node(3);
     data.put("without the witness", "v").await.expect("a put");
     cluster.start_node(3);
@@ -101,7 +101,7 @@ async fn unsupported_witness_changes_are_refused() {
     for (args, words) in cases {
         refused(&cluster, args, words).await;
     }
-    // Asked for data, its node asks those who have it.
+    // The witness's node serves reads through the nodes with data.
     let only_three = [format!("--endpoints={}", cluster.client_address(3))];
     for how in [vec!["get", "before"], vec!["get", "before", "--stale"]] {
         let args: Vec<&str> = how.iter().copied().chain([only_three[0].as_str()]).collect();
@@ -121,7 +121,7 @@ async fn unsupported_witness_changes_are_refused() {
     let catalog = client.newest_catalog().await.expect("the catalog is there");
     let members = &catalog.shard(DEFAULT).expect("the shard is there").record.descriptor.members;
     assert!(members.iter().all(|m| m.role == Role::Voter) && members.len() == 3, "{members:?}");
-    // It holds the data now: it does without either of the others.
+    // It has the data now, so another node may fail.
     let gone = leader(&client, DEFAULT).await;
     cluster.lead(&client, 3, DEFAULT).await;
     if gone != 3 {

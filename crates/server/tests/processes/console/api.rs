@@ -1,4 +1,4 @@
-//! The console of `atoll dev`: what it shows, what it can do, and whom it refuses.
+//! The console API of `atoll dev`: state, node controls and access checks.
 
 use std::time::Duration;
 

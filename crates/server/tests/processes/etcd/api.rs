@@ -1,4 +1,4 @@
-//! What etcd's clients rely on, asked with its own messages.
+//! The guarantees of etcd's API, tested over gRPC.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ async fn grant(store: &Store, ttl: i64) -> i64 {
     store.lease().lease_grant(request).await.expect("a grant").into_inner().id
 }
 
-/// Any node answers, in one history, and says who it is.
+/// All nodes serve one history, each with its own member id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_speaks_for_the_same_store() {
     let _turn = Turn::among_others();
@@ -69,7 +69,7 @@ async fn every_node_speaks_for_the_same_store() {
     cluster.check_sound();
 }
 
-/// What is asked of one keyspace is not seen in another.
+/// Keyspaces are isolated from each other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_keyspaces_are_named_by_metadata() {
     let _turn = Turn::among_others();
@@ -133,7 +133,7 @@ async fn refusals_have_the_codes_and_texts_that_clients_match() {
     assert_eq!(text(&status), gone);
 }
 
-/// Ordered, complete, in one piece per revision, cancelled when asked, never behind its own word.
+/// Events are ordered, complete and atomic per revision; progress never overtakes them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_share_a_stream() {
     let _turn = Turn::among_others();
@@ -195,7 +195,7 @@ async fn watches_share_a_stream() {
     assert_eq!((ended.canceled, ended.compact_revision), (true, last), "{ended:?}");
 }
 
-/// A lease lives while it is kept alive, and its keys go with it in one revision.
+/// Keepalives extend a lease. On expiry its keys are deleted in one revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_live_by_keep_alives() {
     let _turn = Turn::among_others();
@@ -221,7 +221,7 @@ async fn leases_live_by_keep_alives() {
         })
         .await;
     assert!(watches.hear().await.created);
-    // Nobody keeps it alive any more.
+    // Without keepalives the lease expires.
     let gone = watches.hear().await;
     assert_eq!(gone.events.len(), 2, "both keys in one revision: {gone:?}");
     sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("it stands");
@@ -232,7 +232,7 @@ async fn leases_live_by_keep_alives() {
     assert_eq!(dead.ttl, -1);
 }
 
-/// The queue is fair, a key stands for holding, and a dead waiter is told so.
+/// Locks are granted in order, and a waiter whose lease ends gets an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_are_handed_on_in_order() {
     let _turn = Turn::among_others();
@@ -262,7 +262,7 @@ async fn locks_are_handed_on_in_order() {
         })
         .await;
     }
-    // The second one's lease ends: it is told, and the third is served in its turn.
+    // The first waiter's lease is revoked: it gets an error, and the next waiter gets the lock.
     let revoke = pb::LeaseRevokeRequest { id: leases[1] };
     stores[0].lease().lease_revoke(revoke).await.expect("revoked");
     assert!(waiting.iter().all(|w| !w.is_finished()) || waiting[0].is_finished());
@@ -277,7 +277,7 @@ async fn locks_are_handed_on_in_order() {
     assert_eq!(held, format!("door/{:x}", leases[2]));
     let third = waiting.next().expect("a waiter");
     assert!(!third.is_finished(), "one at a time");
-    // Who goes away while waiting leaves the queue.
+    // A cancelled waiter leaves the queue.
     third.abort();
     eventually("the queue is left", SOON, async || {
         let queue = stores[0].kv().range(prefix("door/")).await.map_err(|s| text(&s))?;
@@ -331,7 +331,6 @@ async fn elections_are_won_observed_and_resigned() {
     assert_eq!(leader.kv.expect("a key").key, second.key);
 }
 
-/// A node that stops does not wait for those who wait for a lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_waiter_does_not_delay_shutdown() {
     let _turn = Turn::among_others();
@@ -352,7 +351,7 @@ async fn lock_waiter_does_not_delay_shutdown() {
     assert_eq!(cluster.node(1).exit_code(SOON).await, 0);
 }
 
-/// Requests of all sizes are one API, whichever way they take inside, and so are refusals.
+/// The fast path and the general path return the same responses and errors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_and_large_requests_are_answered_alike() {
     let _turn = Turn::among_others();

@@ -1,6 +1,6 @@
-//! The same random requests to etcd and to Atoll: the answers must be the same, field by field, but
-//! for who gave them. Revisions, leases and events are compared as they are, since both stores
-//! begin at revision 1 and see the same.
+//! Sends the same random requests to etcd and Atoll and compares the responses field by field,
+//! except for the server's identity. Revisions, leases and events are compared directly, since both
+//! stores start at revision 1.
 
 use atoll_base::Rng;
 use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
@@ -13,12 +13,12 @@ use super::ties::{untie, untie_all};
 use crate::harness::{Cluster, Turn, sized};
 
 const SEED: u64 = 20_261_122;
-/// How an answer ends that says that a transaction sets a key twice.
+/// The suffix of the error for a transaction that writes a key twice.
 const DUPLICATE_KEY: &str = "duplicate key given in txn request";
 /// Requests of one sequence.
 const REQUESTS: u64 = 25;
 
-/// What an answer says, without who says it.
+/// Sends a request and formats the response without the server's identity.
 async fn ask(store: &Store, ask: Ask) -> String {
     match ask {
         Ask::Range(r) => said(store.kv().range(r.clone()).await, |a| {
@@ -71,7 +71,7 @@ async fn revision(store: &Store) -> i64 {
     answer.header.expect("a header").revision
 }
 
-/// What a watch told, up to the changes of `last`, however it was cut into answers.
+/// A watch's events up to revision `last`, regardless of batching.
 async fn events(watches: &mut Watches, last: i64) -> (Vec<mvccpb::Event>, Option<(i64, i64)>) {
     let mut all = Vec::new();
     loop {
@@ -88,9 +88,8 @@ async fn events(watches: &mut Watches, last: i64) -> (Vec<mvccpb::Event>, Option
     }
 }
 
-/// What was before a change at the oldest revision that is kept, etcd has forgotten, Atoll tells;
-/// and so it is with deletions at that revision. Takes that out of what Atoll told; what etcd told
-/// must be told.
+/// At the oldest retained revision, Atoll reports previous values and deletions that etcd has
+/// dropped. Removes those from Atoll's events, unless etcd reported them too.
 fn forget_what_etcd_forgot(etcd: &[mvccpb::Event], atoll: &mut Vec<mvccpb::Event>) {
     let at = |e: &mvccpb::Event| e.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     let oldest = atoll.first().map_or(0, at);
@@ -106,7 +105,7 @@ fn forget_what_etcd_forgot(etcd: &[mvccpb::Event], atoll: &mut Vec<mvccpb::Event
     }
 }
 
-/// Starts the same watch at both.
+/// Starts the same watch on both stores.
 async fn start(stores: &[Store; 2], request: &pb::WatchCreateRequest) -> Vec<Watches> {
     let mut both = Vec::new();
     for store in stores {
@@ -142,8 +141,8 @@ fn watch_request(asks: &mut Asks, start_revision: i64) -> pb::WatchCreateRequest
     }
 }
 
-/// Sets and deletes the first key of the watch's range, so that it has an end that it must tell,
-/// whatever it filters. Returns the revision of the change that it tells of.
+/// Puts and deletes the first key of the range, so that the watch gets a final event under any
+/// filter. Returns that event's revision.
 async fn close(stores: &[Store; 2], request: &pb::WatchCreateRequest) -> i64 {
     let mut last = 0;
     for store in stores {
@@ -161,7 +160,7 @@ async fn close(stores: &[Store; 2], request: &pb::WatchCreateRequest) -> i64 {
 async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
     let revision_now = revision(&stores[0]).await;
     let mut asks = Asks { rng: Rng::new(seed), revision: revision_now, compacted: 2 };
-    // What was compacted before this sequence is not known; revisions far back are refused alike.
+    // The compacted revision is unknown here; both stores reject older ones alike.
     asks.compacted = (revision_now - 30).max(2);
     let live = watch_request(&mut asks, 0);
     let mut live_watches = start(stores, &live).await;
@@ -170,8 +169,8 @@ async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
         let one = asks.next();
         let atoll = ask(&stores[1], one.clone()).await;
         if atoll.ends_with(DUPLICATE_KEY) {
-            // Nothing happened. etcd overlooks some of these, as docs/etcd.md says, and carries
-            // them out: from there on the stores would differ.
+            // Atoll rejected it. etcd misses some duplicates (see docs/etcd.md) and would apply
+            // them, so the stores would diverge.
             duplicates += 1;
             continue;
         }

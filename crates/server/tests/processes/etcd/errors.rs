@@ -1,4 +1,4 @@
-//! What ends a call, and with which code: etcd's clients decide by it whether to retry.
+//! Status codes, by which etcd's clients decide whether to retry.
 
 use atoll_wire::etcd::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;

@@ -1,4 +1,4 @@
-//! Debian's `etcdctl`: what its users do, done with it.
+//! Common workflows with Debian's `etcdctl`.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
@@ -12,13 +12,13 @@ use crate::harness::{Cluster, Turn, eventually, sized};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// The program and the endpoints that it asks.
+/// The `etcdctl` binary and its endpoints.
 struct Ctl {
     program: PathBuf,
     endpoints: String,
 }
 
-/// A run that continues; killed and awaited when dropped.
+/// A background command; killed and awaited on drop.
 struct Running {
     child: Child,
     output: PathBuf,
@@ -36,7 +36,7 @@ impl Ctl {
         self.command(args).output().expect("etcdctl runs")
     }
 
-    /// What it says when all is well.
+    /// Runs a command that must succeed and returns its output.
     fn run(&self, args: &[&str]) -> String {
         let Output { status, stdout, stderr } = self.output(args);
         let (said, errors) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
@@ -44,7 +44,7 @@ impl Ctl {
         said.into_owned()
     }
 
-    /// Its last line when something is not.
+    /// Runs a command that must fail and returns its last error line.
     fn fails(&self, args: &[&str]) -> String {
         let Output { status, stdout, stderr } = self.output(args);
         assert!(!status.success(), "etcdctl {args:?}: {}", String::from_utf8_lossy(&stdout));
@@ -59,7 +59,7 @@ impl Ctl {
         Running { child: child.expect("etcdctl runs"), output }
     }
 
-    /// Runs a transaction: conditions, one list, the other.
+    /// Runs a transaction: comparisons, success branch, failure branch.
     fn txn(&self, parts: [&str; 3]) -> String {
         use std::io::Write as _;
         let mut child = self
@@ -244,12 +244,12 @@ async fn members_and_endpoints_are_listed() {
     cluster.check_sound();
 }
 
-/// Its own benchmark runs to its end; whether this machine passes is another matter.
+/// `etcdctl check perf` completes. Its result depends on the host and is ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn its_check_of_performance_runs() {
     let _turn = Turn::alone();
     if !sized(false, true) {
-        // A minute; the quick form sees that the load is taken at all.
+        // It takes a minute, so the quick form only checks that it writes.
         let Some((cluster, ctl)) = cluster().await else { return };
         let check = ctl.start(cluster.folder(), &["check", "perf", "--load=s"]);
         eventually("it writes", SOON, async || {

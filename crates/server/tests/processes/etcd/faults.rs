@@ -1,4 +1,4 @@
-//! Locks, leases and watches of etcd's clients while leaders and clients sleep, die and come back.
+//! etcd's locks, leases and watches while leaders and clients are paused, killed and restarted.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ pub(super) async fn stores(cluster: &Cluster) -> Vec<Store> {
     stores
 }
 
-/// Asks until there is an answer: nodes are away now and then.
+/// Retries until the request succeeds, since nodes may be down.
 async fn persist<T>(what: &str, ask: impl AsyncFnMut() -> Result<T, tonic::Status>) -> T {
     let mut ask = ask;
     eventually(what, LONG, async || {
@@ -34,7 +34,7 @@ async fn grant(store: &Store, ttl: i64) -> i64 {
     persist("a grant", async || Ok(store.lease().lease_grant(grant).await?.into_inner().id)).await
 }
 
-/// The node that leads the store, as any node tells.
+/// The store's current leader.
 pub(super) async fn leader(stores: &[Store]) -> usize {
     eventually("the store has a leader", LONG, async || {
         for (n, store) in stores.iter().enumerate() {
@@ -53,7 +53,7 @@ pub(super) async fn leader(stores: &[Store]) -> usize {
     .await
 }
 
-/// What is done only while a lock's key is there, as etcd's users do it: the fence of this API.
+/// A put that requires the lock's key to exist, which is how etcd's users fence writes.
 fn fenced(key: &bytes::Bytes, created: i64, op: pb::PutRequest) -> pb::TxnRequest {
     let compare = pb::Compare {
         result: pb::compare::CompareResult::Equal as i32,
@@ -66,8 +66,8 @@ fn fenced(key: &bytes::Bytes, created: i64, op: pb::PutRequest) -> pb::TxnReques
     pb::TxnRequest { compare: vec![compare], success: vec![op], ..Default::default() }
 }
 
-/// Traps T26, T27, T30: a holder that slept past its lease can do nothing with what it holds, the
-/// next one has the lock, and a leader that sleeps gives it to nobody else.
+/// Known failures T26, T27, T30: a holder paused past its lease cannot write, the next waiter gets
+/// the lock, and a paused leader grants it to no other client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_holder_and_leader_are_fenced() {
     let _turn = Turn::among_others();
@@ -75,7 +75,7 @@ async fn paused_holder_and_leader_are_fenced() {
     let stores = stores(&cluster).await;
     let leads = leader(&stores).await;
     let (one, two) = (leads % 3, (leads + 1) % 3);
-    // The holder never keeps its lease alive: to the store it sleeps.
+    // The holder sends no keepalives, like a paused process.
     let lease = grant(&stores[one], 2).await;
     let held = v3lockpb::LockRequest { name: "door".into(), lease };
     let held = stores[one].lock().lock(held).await.expect("nobody has it").into_inner();
@@ -94,7 +94,7 @@ async fn paused_holder_and_leader_are_fenced() {
         place.map(drop).ok_or_else(|| "its place is not there".to_owned())
     })
     .await;
-    // The leader sleeps longer than the lease lives; the others elect another one.
+    // Pause the leader for longer than the TTL; the others elect a new one.
     cluster.send(leads, Signal::Stop);
     let next = within("the next one has it", LONG, next).await.expect("no panic");
     cluster.send(leads, Signal::Continue);
@@ -111,12 +111,12 @@ async fn paused_holder_and_leader_are_fenced() {
     let write = fenced(&next.key, next_created, put("guarded", "by the second"));
     let done = persist("an answer", async || stores[two].kv().txn(write.clone()).await).await;
     assert!(done.into_inner().succeeded);
-    // What the sleeper unlocks now is not the other one's.
+    // The old holder's unlock must not release the new holder's lock.
     let unlock = v3lockpb::UnlockRequest { key: held.key };
     stores[one].lock().unlock(unlock).await.expect("nothing to do");
     let queue = stores[two].kv().range(prefix("door/")).await.expect("a range").into_inner();
     assert_eq!(queue.kvs.len(), 1, "the second still has it");
-    // Also the one that slept as a leader knows all that.
+    // The resumed old leader returns the new value too.
     eventually("the old leader has the news", LONG, async || {
         let read = stores[leads - 1].kv().range(prefix("guarded")).await.map_err(|s| text(&s))?;
         let value = read.into_inner().kvs[0].value.clone();
@@ -126,16 +126,15 @@ async fn paused_holder_and_leader_are_fenced() {
     cluster.check_sound();
 }
 
-/// What a store has at `key`; nothing, or its value.
+/// The value of `key`, if it exists.
 async fn value_at(store: &Store, key: &str) -> Result<Option<String>, tonic::Status> {
     let read = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
     let found = store.kv().range(read).await?.into_inner().kvs.pop();
     Ok(found.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()))
 }
 
-/// Trap R1: every node answers reads itself, and none tells what was before the newest change that
-/// was acknowledged to anybody: neither a follower that is a little behind, nor a leader that slept
-/// and was replaced.
+/// Known failure R1: every node serves reads locally, and none misses an acknowledged write:
+/// neither a lagging follower nor a paused leader that was replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_write_is_visible_on_every_node() {
     let _turn = Turn::among_others();
@@ -150,7 +149,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
             assert_eq!(read.await.expect("a read"), Some(value.clone()), "node {}", at + 1);
         }
     }
-    // The leader sleeps until another one has acknowledged something, and is asked as it wakes.
+    // Pause the leader until its successor acknowledges a write, then read from it as it resumes.
     cluster.send(leads, Signal::Stop);
     let awake = &stores[leads % 3];
     persist("a put", async || awake.kv().put(put("news", "of the next leader")).await).await;
@@ -161,7 +160,7 @@ async fn acknowledged_write_is_visible_on_every_node() {
     cluster.check_sound();
 }
 
-/// Trap T29: no lease ends before its time because its leader was killed.
+/// Known failure T29: killing the leader makes no lease expire early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_shortens_no_lease() {
     const TTL: Duration = Duration::from_secs(4);
@@ -171,7 +170,7 @@ async fn a_killed_leader_shortens_no_lease() {
     let leads = leader(&stores).await;
     let other = &stores[leads % 3];
     let lease = grant(other, TTL.as_secs() as i64).await;
-    // From before its last renewal is asked for to after its key was seen to be gone.
+    // Measured from before the last renewal until the key's deletion is observed.
     let put = pb::PutRequest { lease, ..put("leased", "v") };
     other.kv().put(put).await.expect("a put");
     let (sender, requests) = tokio::sync::mpsc::channel(1);
@@ -198,8 +197,7 @@ async fn lock(store: Store, lease: i64) -> Result<bytes::Bytes, tonic::Status> {
     store.lock().lock(request).await.map(|held| held.into_inner().key)
 }
 
-/// Asks again when it is refused; a call that waits is left alone, because its end gives up its
-/// place.
+/// Retries on errors, without a timeout: cancelling a waiting call would lose its position.
 async fn lock_in_the_end(store: Store, lease: i64) -> bytes::Bytes {
     let begin = Instant::now();
     loop {
@@ -211,7 +209,7 @@ async fn lock_in_the_end(store: Store, lease: i64) -> bytes::Bytes {
     }
 }
 
-/// A waiter whose node dies comes back through another one, and has its old place.
+/// A waiter whose node dies reconnects to another one and keeps its position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_keep_their_place_when_they_come_back() {
     let _turn = Turn::among_others();
@@ -234,13 +232,13 @@ async fn waiters_keep_their_place_when_they_come_back() {
         })
         .await;
     }
-    // `kill -9`: nobody takes their keys out of the queue.
+    // After `kill -9` the waiters' keys stay in the queue.
     cluster.kill_node(leads);
     for waiter in waiting {
         let lost = within("its call ends", LONG, waiter).await.expect("no panic");
         lost.expect_err("its node is gone");
     }
-    // They come back in the wrong order.
+    // They reconnect in reverse order.
     let mut waiting = BTreeMap::new();
     for lease in leases[1..].iter().rev() {
         waiting.insert(*lease, tokio::spawn(lock_in_the_end(stores[other].clone(), *lease)));
@@ -258,7 +256,7 @@ async fn waiters_keep_their_place_when_they_come_back() {
     cluster.check_sound();
 }
 
-/// What one watcher was told, in order.
+/// The events that one watcher received, in order.
 #[derive(Default)]
 struct Heard {
     events: Vec<mvccpb::Event>,
@@ -267,7 +265,7 @@ struct Heard {
 }
 
 impl Heard {
-    /// Ordered, unique, and in one piece per revision.
+    /// Checks that events are ordered, unique and atomic per revision.
     fn take(&mut self, told: &pb::WatchResponse, keys_per_txn: usize) {
         let events = told.decoded_events().expect("events");
         let mut by_revision: BTreeMap<i64, usize> = BTreeMap::new();
@@ -284,7 +282,7 @@ impl Heard {
             self.through = revision;
         }
         if !told.created && !told.canceled && told.events.is_empty() {
-            // A bookmark: all up to it was told.
+            // A progress notification: all events up to it were delivered.
             let mark = told.header.as_ref().expect("a header").revision;
             assert!(mark >= self.through, "a mark at {mark} behind {}", self.through);
             self.through = mark;
@@ -292,7 +290,7 @@ impl Heard {
     }
 }
 
-/// Watches until a revision is reached; a stream that ends is opened again behind what was told.
+/// Watches up to a revision, resuming after the last event whenever the stream ends.
 async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option<i64>) -> Heard {
     let mut heard = Heard::default();
     let mut turn = first;
@@ -319,7 +317,7 @@ async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option
     }
 }
 
-/// Watches are ordered, unique, complete, atomic, resumable and bookmarkable, the leader.
+/// Watches stay ordered, unique, complete, atomic, resumable and bookmarkable across failovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_keep_their_word_while_leaders_die() {
     let _turn = Turn::among_others();
@@ -347,7 +345,7 @@ async fn watches_keep_their_word_while_leaders_die() {
             };
             let success = ["w/a", "w/b", "w/c"].iter().map(|key| op(key)).collect();
             let txn = pb::TxnRequest { success, ..Default::default() };
-            // A write whose answer is lost is not repeated here: it may have happened.
+            // A write without a response is not retried, since it may have been applied.
             let mut kv = stores[n % 3].kv();
             let asked = kv.txn(txn);
             if let Ok(Ok(done)) = tokio::time::timeout(Duration::from_secs(5), asked)
@@ -384,7 +382,7 @@ async fn watches_keep_their_word_while_leaders_die() {
     cluster.check_sound();
 }
 
-/// Every acknowledged write, to everybody, and to everybody the same.
+/// Checks that all watchers received the same events, including every acknowledged write.
 fn all_were_told(all: &[Heard], written: &[i64]) {
     let end = written.last().copied().expect("there is one");
     for heard in all {

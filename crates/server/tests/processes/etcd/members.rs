@@ -1,4 +1,4 @@
-//! Members and maintenance of a store, asked with etcd's own messages and by `etcdctl`.
+//! etcd's Cluster and Maintenance services, over gRPC and with `etcdctl`.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -26,7 +26,7 @@ fn ids(members: &[pb::Member]) -> Vec<(u64, bool)> {
     ids
 }
 
-/// A fourth node is told of, learns, votes and goes.
+/// A fourth node is added as a learner, promoted and removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_promoted_updated_and_removed() {
     let _turn = Turn::among_others();
@@ -47,7 +47,7 @@ async fn members_are_added_promoted_updated_and_removed() {
     let client = cluster.client(SOON).await;
     let fourth = cluster.join_node(&client).await as u64;
     let url = format!("http://{}", cluster.peer_address(4));
-    // The node that is asked may hear of the fourth one a little later.
+    // This node's catalog may not have the fourth node yet.
     let added = eventually("the fourth is added", SOON, async || {
         let added = members.clone().member_add(add(url.clone(), true)).await;
         added.map(tonic::Response::into_inner).map_err(|status| text(&status))
@@ -98,7 +98,6 @@ async fn members_are_added_promoted_updated_and_removed() {
     cluster.check_sound();
 }
 
-/// The same by the tool that people use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcdctl_changes_members() {
     let _turn = Turn::among_others();
@@ -139,7 +138,7 @@ async fn etcdctl_changes_members() {
     cluster.check_sound();
 }
 
-/// What is told of a store is the same at every node, and what it should be.
+/// All nodes report the same, correct state of the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_serves_maintenance_calls() {
     let _turn = Turn::among_others();

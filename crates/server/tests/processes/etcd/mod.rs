@@ -1,4 +1,4 @@
-//! etcd's API: its own tools, its messages, and etcd itself beside it.
+//! etcd's API, tested with etcd's tools, over gRPC, and against etcd itself.
 
 mod api;
 mod auth;

@@ -1,4 +1,4 @@
-//! etcd itself, one member, as a process.
+//! A single-member etcd process.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use crate::harness::{Ports, eventually, http_get, sized};
 
-/// The program of this name, or the one that `variable` names. Where there is none the test says
-/// so, and the full form of the tests fails.
+/// Finds a program by `variable` or on the path. If it is missing, the quick form of the tests
+/// prints a notice and the full form fails.
 pub(crate) fn program(name: &str, variable: &str) -> Option<PathBuf> {
     let named = std::env::var_os(variable).map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();

@@ -5,19 +5,19 @@ use std::process::{Command, Stdio};
 
 use crate::harness::{Cluster, Turn};
 
-/// The client, and what its tests are known to run with.
+/// The client and the dependency versions that its tests work with.
 const CLIENT: &str = "etcd3==0.12.0";
 const PACKAGES: [&str; 6] =
     [CLIENT, "protobuf<3.21", "hypothesis==4.56.3", "tenacity==6.1.0", "pytest<7", "mock"];
 
 /// Tests that can't pass here, and why.
 const LEFT_OUT: [&str; 9] = [
-    // They stop members of a tool that starts etcd, by its name; one wants members named so.
+    // These depend on the member names of `pifpaf`, the tool that starts etcd for them.
     "TestEtcd3::test_get_key_serializable",
     "TestEtcd3::test_get_prefix_serializable",
     "TestEtcd3::test_member_list",
-    // They ask localhost:2379, whatever endpoint is given. Alarms can't be raised by hand, either,
-    // and there are no users.
+    // These ignore the endpoint and connect to localhost:2379. The alarm tests also raise alarms
+    // manually, which is unsupported.
     "TestAlarms::test_create_alarm_all_members",
     "TestAlarms::test_create_alarm_specific_member",
     "TestAlarms::test_list_alarms",
@@ -26,7 +26,7 @@ const LEFT_OUT: [&str; 9] = [
     "TestClient::test_user_pwd_auth",
 ];
 
-/// Runs a program to its end; what it said.
+/// Runs a program and returns whether it succeeded, and its output.
 fn run(folder: &Path, program: &Path, args: &[&str], variables: &[(&str, &str)]) -> (bool, String) {
     let output = Command::new(program)
         .args(args)
@@ -43,7 +43,7 @@ fn run(folder: &Path, program: &Path, args: &[&str], variables: &[(&str, &str)])
     }
 }
 
-/// The same, of what must succeed.
+/// Runs a program that must succeed.
 pub(super) fn must(folder: &Path, program: &Path, args: &[&str]) {
     let (is_done, said) = run(folder, program, args, &[]);
     assert!(is_done, "{} {args:?}: {said}", program.display());
@@ -60,7 +60,7 @@ async fn the_tests_of_the_python_client_pass() {
     must(&folder, Path::new("python3"), &["-m", "venv", "venv"]);
     let pip = folder.join("venv/bin/pip");
     must(&folder, &pip, &[&["install", "--quiet"][..], &PACKAGES].concat());
-    // Its tests are in the archive of its source alone.
+    // Only the source archive contains the tests.
     let source = ["download", "--quiet", "--no-deps", "--no-binary", ":all:", CLIENT];
     must(&folder, &pip, &source);
     must(&folder, Path::new("tar"), &["xzf", "etcd3-0.12.0.tar.gz"]);

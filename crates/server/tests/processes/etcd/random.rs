@@ -1,4 +1,4 @@
-//! Random requests over few keys, so that they meet.
+//! Random requests over few keys, so that they conflict.
 
 use atoll_base::Rng;
 use atoll_wire::etcd::etcdserverpb as pb;
@@ -8,11 +8,11 @@ use pb::request_op::Request;
 
 const KEYS: [&str; 9] = ["a", "a/1", "a/2", "ab", "b", "b/1", "c", "c\u{1}", "\u{7f}"];
 const VALUES: [&str; 5] = ["", "1", "2", "two", "\u{0}"];
-/// Leases that requests name; not all of them live.
+/// Lease ids for requests; not all of them exist.
 const LEASES: [i64; 4] = [7, 8, 0x7fff_ffff_0000_0001, 10];
 const DEPTH_MAX: u32 = 2;
 
-/// One thing to ask.
+/// A request of any kind.
 #[derive(Clone, Debug)]
 pub(super) enum Ask {
     Range(pb::RangeRequest),
@@ -26,7 +26,7 @@ pub(super) enum Ask {
     Leases(pb::LeaseLeasesRequest),
 }
 
-/// Makes requests; knows about which revision the store is at.
+/// Generates requests near the store's current revision.
 pub(super) struct Asks {
     pub(super) rng: Rng,
     pub(super) revision: i64,
@@ -58,7 +58,7 @@ impl Asks {
                 }
                 end.into()
             }
-            // Also ends that lie before their beginning.
+            // Includes ends before the start.
             _ => self.key(),
         };
         match self.rng.chance(1, 10) {
@@ -67,7 +67,7 @@ impl Asks {
         }
     }
 
-    /// A revision at or about which something happened.
+    /// A revision within or just outside the history.
     pub(super) fn past(&mut self) -> i64 {
         let from = (self.compacted - 2).max(0);
         from + self.rng.below((self.revision + 3 - from) as u64) as i64
@@ -172,7 +172,7 @@ impl Asks {
             15..=24 => Ask::Range(self.range()),
             25..=33 => Ask::Txn(self.txn(0)),
             34 => Ask::Compact(pb::CompactionRequest {
-                // Both begin at revision 1; what compacting there means is listed as different.
+                // Compaction at revision 1 is a documented difference.
                 revision: self.past().max(2),
                 physical: self.rng.chance(1, 2),
             }),

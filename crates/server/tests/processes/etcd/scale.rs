@@ -18,7 +18,7 @@ fn watch_all(key: &'static str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() }
 }
 
-/// A stream of watches that stand.
+/// Opens a stream with `count` established watches.
 async fn watching(store: &Store, count: usize) -> Watches {
     let mut watches = store.watches();
     for _ in 0..count {
@@ -29,7 +29,7 @@ async fn watching(store: &Store, count: usize) -> Watches {
     watches
 }
 
-/// Hears until each of `count` watches has told of all revisions in `first..=last`, in order.
+/// Reads until each of `count` watches has received `first..=last` in order.
 async fn hears_all(mut watches: Watches, count: usize, first: i64, last: i64) {
     let mut next = vec![first; count];
     while next.iter().any(|next| *next <= last) {
@@ -43,7 +43,7 @@ async fn hears_all(mut watches: Watches, count: usize, first: i64, last: i64) {
     }
 }
 
-/// Carries out so many operations, as many in one transaction as etcd takes.
+/// Runs `count` operations in transactions of the maximum size.
 async fn put_all(store: &Store, count: usize, op: impl Fn(usize) -> pb::RequestOp + Copy) {
     let mut done = 0;
     while done < count {
@@ -55,13 +55,13 @@ async fn put_all(store: &Store, count: usize, op: impl Fn(usize) -> pb::RequestO
     }
 }
 
-/// Trap T43: watchers share what happens, and one that does not read costs the others nothing: it
-/// has all of it in the end, whenever it reads.
+/// Known failure T43: a watcher that does not read does not delay the others, and receives all
+/// events once it reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
     let _turn = Turn::alone();
     let watchers = sized(600, 10_000);
-    // More than a stream's queue and the network between hold.
+    // More than the stream's queue and the socket buffers hold.
     let writes = sized(120, 120) as i64;
     let value = "v".repeat(256 << 10);
     let mut cluster = Cluster::start(1, &[]).await;
@@ -100,7 +100,6 @@ async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
     cluster.check_sound();
 }
 
-/// A prefix is watched whatever lies below it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_prefix_of_very_many_keys_is_watched() {
     let _turn = Turn::alone();
@@ -114,7 +113,7 @@ async fn a_prefix_of_very_many_keys_is_watched() {
     };
     put_all(&store, keys, op).await;
     within("all is told", LONG * 4, hearing).await.expect("each once, in order");
-    // One that begins now hears what comes, not what is there; one from the past all of it.
+    // A watch from now gets only new events; one from the past gets all.
     let now = watching(&store, 1).await;
     let last = store.kv().put(put("w/last", "v")).await.expect("a put").into_inner();
     let last = last.header.expect("a header").revision;
@@ -126,11 +125,11 @@ async fn a_prefix_of_very_many_keys_is_watched() {
     cluster.check_sound();
 }
 
-/// Hears of so many keys, in their order.
+/// Reads the events of `keys` keys and checks their order.
 async fn counts(mut watches: Watches, keys: usize) {
     let mut count = 0;
     while count < keys {
-        // What comes behind them may come with them.
+        // The response may also contain later events.
         let events = watches.hear().await.decoded_events().expect("events");
         for event in events.into_iter().take(keys - count) {
             let key = event.kv.expect("a pair").key;
@@ -140,7 +139,7 @@ async fn counts(mut watches: Watches, keys: usize) {
     }
 }
 
-/// All keys of a lease go with it in one revision, and the shard continues.
+/// All keys of a lease are deleted in one revision, and the shard stays available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_with_very_many_keys_is_revoked_at_once() {
     let _turn = Turn::alone();

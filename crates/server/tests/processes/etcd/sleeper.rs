@@ -1,5 +1,4 @@
-//! A holder that is put to sleep, by etcd's own tool: it and what it runs are stopped for longer
-//! than their lease lives.
+//! `etcdctl lock` and its command are paused for longer than their lease's TTL.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -15,10 +14,9 @@ use crate::harness::{Cluster, Turn, eventually};
 
 const LONG: Duration = Duration::from_secs(90);
 
-/// Says what it holds; when it is told to continue, it writes on condition that its key is the one
-/// that it held, which is the fence of this API; and it holds on until it is told to end. It
-/// compares the key's creation: `etcdctl` tells the revision at which it had the lock, which is
-/// later for those who waited.
+/// Records the lock's key, makes a fenced write when signalled, and exits on a second signal. The
+/// write compares the key's create revision, because `etcdctl` reports the revision of the grant,
+/// which is later for a client that waited.
 const SCRIPT: &str = r#"
 ETCD_LOCK_CREATED=$("$CTL" --endpoints="$ENDPOINTS" get "$ETCD_LOCK_KEY" -w json |
     sed 's/.*create_revision":\([0-9]*\).*/\1/')
@@ -88,7 +86,7 @@ impl Drop for Holder {
     }
 }
 
-/// The creations of the keys in the queue, oldest first, when there are so many.
+/// Waits until the queue has `count` keys and returns their create revisions, oldest first.
 async fn queue(store: &Store, count: usize) -> Vec<i64> {
     eventually("the queue is as long as it should be", LONG, async || {
         let asked = store.kv().range(prefix("door/")).await.map_err(|s| text(&s))?.into_inner();
@@ -99,8 +97,8 @@ async fn queue(store: &Store, count: usize) -> Vec<i64> {
     .await
 }
 
-/// Traps T26 and T28: who sleeps past its lease finds its write refused; those who wait keep their
-/// order through a killed leader; what they compare with never goes back.
+/// Known failures T26 and T28: a holder paused past its lease cannot write, waiters keep their
+/// order across a failover, and fencing revisions never decrease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopped_holder_wakes_without_its_lock() {
     let _turn = Turn::among_others();

@@ -1,4 +1,4 @@
-//! A store that speaks etcd's API, and what a client needs of it.
+//! Test clients for a server with etcd's API.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 use crate::harness::within;
 
-/// How long one answer may take.
+/// Timeout of one response.
 pub(super) const SOON: Duration = Duration::from_secs(30);
 
 pub(super) type Kv = stub::kv_client::KvClient<Channel>;
@@ -31,7 +31,7 @@ impl Store {
         Self { channel: endpoint.connect().await.expect("the store is there") }
     }
 
-    /// A store that need not be there; it is looked for when it is needed.
+    /// Connects on first use, so the server may be down.
     pub(super) fn connect_lazily(address: &str) -> Self {
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
         Self { channel: endpoint.connect_lazy() }
@@ -65,7 +65,7 @@ impl Store {
     pub(super) fn watches(&self) -> Watches {
         let (sender, requests) = mpsc::channel(16);
         let mut client = self.watch();
-        // etcd opens its side with its first answer, which there is none of before a request.
+        // etcd sends its response headers only after the first request.
         let opening = tokio::spawn(async move {
             let answers = client.watch(ReceiverStream::new(requests)).await?;
             Ok(answers.into_inner())
@@ -84,7 +84,7 @@ pub(super) struct Watches {
 impl Watches {
     pub(super) async fn say(&self, request: pb::watch_request::RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
-        // A stream that has ended says so when it is listened to.
+        // A closed stream is reported by the next read.
         let _ = self.sender.send(request).await;
     }
 
@@ -92,7 +92,7 @@ impl Watches {
         self.say(pb::watch_request::RequestUnion::CreateRequest(request)).await;
     }
 
-    /// The next answer.
+    /// The next response.
     pub(super) async fn hear(&mut self) -> pb::WatchResponse {
         if let Some(opening) = self.opening.take() {
             let opened = within("a stream of watches opens", SOON, opening).await;
@@ -103,7 +103,7 @@ impl Watches {
         next.expect("the stream stands").expect("it has not ended")
     }
 
-    /// The next answer, or how the stream ended.
+    /// The next response, or how the stream ended.
     pub(super) async fn try_hear(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         if let Some(opening) = &mut self.opening {
             let opened = opening.await.expect("no panic");
@@ -119,7 +119,7 @@ pub(super) fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key, value, ..Default::default() }
 }
 
-/// Everything that begins with `key`, or everything.
+/// A range over the prefix `key`; all keys if it is empty.
 pub(super) fn prefix(key: &str) -> pb::RangeRequest {
     let mut end = key.as_bytes().to_vec();
     match end.last_mut() {

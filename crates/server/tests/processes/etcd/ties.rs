@@ -1,6 +1,5 @@
-//! Ties of a sort. Atoll gives pairs with equal sort values in the order of their keys; etcd in one
-//! that depends on the sorting of the Go that it was built with, so that 3.5.1 and 3.4.23 differ.
-//! This takes out of an answer what no two of them need agree on.
+//! Normalizes ties in sorted ranges. Atoll orders them by key; etcd's order depends on its Go
+//! version, so even 3.5.1 and 3.4.23 differ.
 
 use atoll_wire::etcd::etcdserverpb::request_op::Request;
 use atoll_wire::etcd::etcdserverpb::response_op::Response;
@@ -10,12 +9,11 @@ use atoll_wire::etcd::etcdserverpb::{
 use atoll_wire::etcd::mvccpb::KeyValue;
 use bytes::Bytes;
 
-/// Pairs with equal sort values are put in the order of their keys. Of those at which a limit cut
-/// the answer off, only the sort value and the number stay.
+/// Orders ties by key. Of a tie that the limit truncates, only the sort value and count are kept.
 pub(super) fn untie(request: &RangeRequest, answer: &mut RangeResponse) {
     let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
     let value_of = |kv: &KeyValue| match target {
-        // Keys have no ties; without the values there is no telling which pairs had one.
+        // Keys never tie. Ties of values can't be identified in a keys-only response.
         SortTarget::Key => (0, kv.key.clone()),
         SortTarget::Value => (0, kv.value.clone()),
         SortTarget::Version => (kv.version, Bytes::new()),

@@ -21,14 +21,14 @@ const SETTINGS: &[&str] = &[
     "--disk-reserve-bytes=0",
 ];
 
-/// How long a cluster may take to get somewhere, on a machine that is busy.
+/// Timeout for cluster state changes, generous for a busy host.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Nodes 1 to n, each with a folder and three ports of its own that it keeps over restarts.
 pub(crate) struct Cluster {
     nodes: Vec<Option<Process>>,
     addresses: Vec<Addresses>,
-    /// The nodes after these joined later.
+    /// The number of initial members.
     founders: usize,
     settings: Vec<String>,
     folder: TempDir,
@@ -40,9 +40,9 @@ struct Addresses {
     client: u16,
     peer: u16,
     http: u16,
-    /// Where the list of nodes says that peers reach it, if that is not where it listens.
+    /// The advertised peer port, if it differs from the listen port.
     told_peer: Option<u16>,
-    /// Variables that it is started with.
+    /// Environment variables.
     variables: Vec<(String, String)>,
 }
 
@@ -62,7 +62,7 @@ impl Cluster {
         this
     }
 
-    /// A cluster of which nothing runs yet.
+    /// Creates a cluster without starting its nodes.
     pub(crate) fn prepare(nodes: usize, settings: &[&str]) -> Self {
         let mut ports = Ports::new();
         let addresses = (0..nodes).map(|_| Addresses::reserve(&mut ports)).collect();
@@ -102,18 +102,17 @@ impl Cluster {
         format!("127.0.0.1:{}", self.addresses[node - 1].http)
     }
 
-    /// Before anything runs: the others reach `node` at this port, where something passes on what
-    /// they send.
+    /// Advertises a proxy's port as the peer port of `node`. Call it before starting any node.
     pub(crate) fn tell_peer_port(&mut self, node: usize, port: u16) {
         self.addresses[node - 1].told_peer = Some(port);
     }
 
-    /// Whenever `node` is started from now on, these are in its environment.
+    /// Sets the environment for later starts of `node`.
     pub(crate) fn set_variables(&mut self, node: usize, variables: Vec<(String, String)>) {
         self.addresses[node - 1].variables = variables;
     }
 
-    /// All nodes' client addresses, as `--endpoints` wants them.
+    /// All client addresses, formatted for `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
         let all: Vec<String> = self.all().map(|node| self.client_address(node)).collect();
         all.join(",")
@@ -172,8 +171,7 @@ impl Cluster {
         self.start_node(self.nodes.len());
     }
 
-    /// Runs a command of the binary as a client of this cluster; its exit code and all that it
-    /// said.
+    /// Runs a client command against this cluster and returns its exit code and output.
     pub(crate) async fn run(&self, args: &[&str]) -> (i32, String) {
         let name = format!("command-{}", args.join("-").replace('/', "_"));
         let _ = std::fs::remove_file(self.folder().join(format!("{name}.log")));
@@ -225,7 +223,7 @@ impl Cluster {
         self.node(node).send(signal);
     }
 
-    /// Waits until every node that runs says that it is ready.
+    /// Waits until every running node is ready.
     pub(crate) async fn ready(&mut self) {
         for node in self.all() {
             if self.nodes[node - 1].is_some() {
@@ -234,7 +232,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until a node says that it is ready.
+    /// Waits until a node's `/ready` succeeds.
     pub(crate) async fn node_ready(&mut self, node: usize) {
         let address = self.http_address(node);
         eventually(&format!("node {node} is ready"), PATIENCE, async || {
@@ -249,7 +247,7 @@ impl Cluster {
         .await;
     }
 
-    /// Panics when a node that runs has ended, panicked or quarantined something.
+    /// Panics if a started node has exited, panicked or quarantined a replica.
     pub(crate) fn check_sound(&mut self) {
         self.nodes.iter_mut().flatten().for_each(Process::check_sound);
     }
@@ -279,7 +277,7 @@ impl Cluster {
     }
 }
 
-/// What every node that answers says of its replica of a shard.
+/// The status of a shard's replicas on all responding nodes.
 pub(crate) async fn replicas(client: &Client, shard: ShardId) -> Vec<ReplicaStatus> {
     let Ok(status) = client.cluster_status().await else { return Vec::new() };
     let answered = status.nodes.into_iter().filter_map(|n| n.replicas.ok());
@@ -298,7 +296,7 @@ pub(crate) async fn leader(client: &Client, shard: ShardId) -> usize {
 }
 
 impl Cluster {
-    /// What `node` says of its replica of a shard.
+    /// The status of a shard's replica on `node`.
     pub(crate) async fn replica(
         &self,
         client: &Client,
@@ -324,12 +322,12 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Stopped ones too: SIGKILL ends them.
+        // SIGKILL also ends paused processes.
         self.nodes.iter_mut().for_each(|node| drop(node.take()));
     }
 }
 
-/// A command that must succeed; what it said.
+/// Runs a command that must succeed and returns its output.
 pub(crate) async fn done(cluster: &Cluster, args: &[&str]) -> String {
     let (code, said) = cluster.run(args).await;
     assert_eq!(code, 0, "{args:?}: {said}");

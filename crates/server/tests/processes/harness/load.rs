@@ -1,4 +1,4 @@
-//! Clients that read and write without pause, what they were told, and whether it can be true.
+//! A continuous read and write workload whose history is recorded and checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use super::cluster::Cluster;
 use super::wait::{eventually, within};
 
-/// Where the shards of a load's keyspace begin, the first one apart.
+/// The split keys of the workload's keyspace.
 const SPLITS: [&str; 3] = ["k2", "k4", "k6"];
 /// Keys that are read and written.
 const REGISTERS: u64 = 160;
@@ -47,8 +47,8 @@ struct Shared {
 }
 
 impl Load {
-    /// Makes a keyspace `load` of four shards and starts `clients` clients on it. Every fourth
-    /// gives up soon when it gets no answer, so that some outcomes stay unknown.
+    /// Creates the keyspace `load` with four shards and starts `clients` clients. Every fourth has
+    /// a short timeout, so that some outcomes are indeterminate.
     pub(crate) async fn start(cluster: &Cluster, clients: u32) -> Self {
         let client = cluster.client(Duration::from_secs(20)).await;
         let (keyspace, info) = cluster.keyspace(&client, "load", &SPLITS).await;
@@ -122,8 +122,8 @@ impl Load {
         .await;
     }
 
-    /// Stops the clients and checks everything that they were told against each other and against
-    /// what the cluster holds: linearizable, nothing acknowledged lost, nothing done twice.
+    /// Stops the clients and checks their history against the cluster's final state: it must be
+    /// linearizable, with no lost or duplicated writes.
     pub(crate) async fn finish(mut self, client: &Client) {
         self.shared.stop.store(true, Ordering::SeqCst);
         within("the clients end", PATIENCE, async {
@@ -133,7 +133,7 @@ impl Load {
         })
         .await;
         let history = std::mem::take(&mut *self.shared.history.lock().expect("no panic"));
-        // Shards may have been split: what a child tells of its keys continues from its parent.
+        // Shards may have split. A child's history of its keys continues its parent's.
         let info = client.describe_keyspace("load").await.expect("it is there");
         let is_in = |op: &Operation| shard_of(&info, &encode_key(op.key));
         let operations = history.operations().iter();
@@ -167,9 +167,8 @@ impl Load {
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// The operations, those of unknown outcome that left no trace in the shards' whole histories
-/// without effect: each possible effect doubles the orders that must be tried. A reader who saw
-/// such a value after all has no explanation.
+/// Marks indeterminate operations that are in no shard's history as having no effect, since each
+/// doubles the checker's search space. A read of such a value then fails the check.
 fn settled(operations: &[Operation], after: &BTreeMap<ShardId, FinalState>) -> Vec<Operation> {
     let effects = after.iter().flat_map(|(shard, after)| {
         after.effects.iter().filter_map(|e| e.value.map(|value| (*shard, value)))
@@ -186,7 +185,7 @@ fn settled(operations: &[Operation], after: &BTreeMap<ShardId, FinalState>) -> V
     operations.iter().map(settle).collect()
 }
 
-/// Those that were told a revision; who deletes what is not there is told none.
+/// The operations that returned a revision. A delete of a missing key returns none.
 fn with_revisions(operations: &[Operation]) -> Vec<Operation> {
     let told = |op: &&Operation| match op.outcome {
         Outcome::Done { revision, .. } => revision > Revision::ZERO,
@@ -228,7 +227,7 @@ struct Worker {
     keyspace: Keyspace,
     number: u32,
     rng: Rng,
-    /// What it last saw of each key.
+    /// The last observed value of each key.
     seen: BTreeMap<KeyNumber, Option<u64>>,
 }
 
@@ -302,7 +301,7 @@ fn decode_key(key: &[u8]) -> KeyNumber {
     KeyNumber(number.unwrap_or_else(|| panic!("a foreign key: {}", key.escape_ascii())))
 }
 
-/// The write's number and padding that follows from it, so that a changed byte shows.
+/// The write's number and padding derived from it, so that corruption is detected.
 fn encode_value(number: u64) -> Bytes {
     let mut text = format!("{number}:");
     text.extend(std::iter::repeat_n(char::from(b'a' + (number % 26) as u8), number as usize % 200));
@@ -318,8 +317,7 @@ fn decode_value(value: &Bytes) -> u64 {
 
 type Versions = BTreeMap<(ShardId, KeyNumber), u64>;
 
-/// Everything that the shards tell: all their changes in order, and the newest version of every
-/// key.
+/// Reads each shard's full history and the latest version of every key.
 async fn aftermath(
     keyspace: &Keyspace,
     info: &KeyspaceInfo,

@@ -1,4 +1,4 @@
-//! What the tests share: processes, clusters of them, waiting, and a load whose history is checked.
+//! The test harness: processes, clusters, waits, and a checked workload.
 
 mod cluster;
 mod dev_cluster;

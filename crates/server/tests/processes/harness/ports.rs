@@ -1,11 +1,11 @@
-//! Ports that stay this test's while its processes come and go.
+//! Ports that stay reserved for a test across restarts of its processes.
 
 use tokio::net::TcpSocket;
 
 /// Loopback ports, held by bound sockets that don't listen.
 ///
-/// The kernel gives a bound port to nobody else, and with `SO_REUSEADDR` on both sides it still
-/// lets the process under test listen there, also after it was killed and started again.
+/// The kernel does not assign a bound port to other sockets. With `SO_REUSEADDR` on both sides, the
+/// process under test can still listen on it, also after a restart.
 pub(crate) struct Ports {
     held: Vec<TcpSocket>,
 }

@@ -13,7 +13,6 @@ use super::wait::eventually;
 /// The binary under test.
 const BINARY: &str = env!("CARGO_BIN_EXE_atoll");
 
-/// What a process can be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Signal {
     Kill,
@@ -30,8 +29,7 @@ pub(crate) struct Process {
     name: String,
 }
 
-/// A command of the binary under test that knows nothing of the surroundings: no variables of
-/// Atoll, no `atoll.toml`.
+/// A command for the binary under test, isolated from `ATOLL_*` variables and `atoll.toml`.
 pub(crate) fn command(folder: &Path) -> Command {
     command_of(Path::new(BINARY), folder)
 }
@@ -49,8 +47,7 @@ fn command_of(binary: &Path, folder: &Path) -> Command {
 }
 
 impl Process {
-    /// Starts `atoll ARGS` in `folder`; what it says goes to `NAME.log` there, behind what earlier
-    /// ones of this name said.
+    /// Starts `atoll ARGS` in `folder`, appending its output to `NAME.log` there.
     pub(crate) fn start(folder: &Path, name: &str, args: &[String]) -> Self {
         Self::start_with(folder, name, args, &[])
     }
@@ -89,7 +86,7 @@ impl Process {
         self.child.id()
     }
 
-    /// Everything it and its predecessors have said.
+    /// The output of this process and of earlier ones with the same name.
     pub(crate) fn said(&self) -> String {
         let bytes = std::fs::read(&self.output).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -109,7 +106,7 @@ impl Process {
         kill_process(pid, number).expect("the process is there: nobody has awaited it");
     }
 
-    /// `kill -9`, and waits until it is gone.
+    /// Sends SIGKILL and waits for the exit.
     pub(crate) fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -140,7 +137,7 @@ impl Process {
         std::fs::read_dir(format!("/proc/{}/fd", self.id())).map_or(0, Iterator::count)
     }
 
-    /// Panics when it has ended or said that something panicked.
+    /// Panics if the process has exited or logged a panic.
     pub(crate) fn check_sound(&mut self) {
         let said = self.said();
         if let Some(status) = self.ended() {
@@ -173,7 +170,7 @@ fn tail(text: &str) -> String {
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
-/// Asks `path` of an HTTP server: status code and body, or why not.
+/// Sends a GET request and returns the status code and body.
 pub(crate) fn http_get(address: &str, path: &str) -> Result<(u16, String), String> {
     let ask = || -> std::io::Result<String> {
         let address = address.parse().map_err(std::io::Error::other)?;

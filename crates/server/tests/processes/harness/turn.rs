@@ -1,4 +1,4 @@
-//! Whose turn it is: heavy tests run alone, light ones together, whatever runs the tests.
+//! A file lock that runs heavy tests alone and light ones concurrently, under any test runner.
 
 use std::fs::File;
 use std::path::Path;

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// How often a condition is looked at.
+/// The poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Looks until `probe` gives something; panics with what it said last when `deadline` has passed.
+/// Polls until `probe` succeeds. Panics with its last error after `deadline`.
 pub(crate) async fn eventually<T>(
     what: &str,
     deadline: Duration,

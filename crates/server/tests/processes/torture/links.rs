@@ -1,9 +1,8 @@
 //! A loopback proxy in front of every node's peer port, which cuts, delays and drops.
 //!
-//! Each node dials each other for what it sends it, so a connection is one direction of a pair.
-//! Who dialled is looked up with the kernel: the socket that holds the other end is among the open
-//! files of one of the processes. What a connection carries is bytes of a stream, so nothing can be
-//! lost from its middle: a cut holds everything back, a drop ends the connection.
+//! Each node dials each peer to send to it, so a connection is one direction of a pair. The
+//! dialling node is identified by finding its socket among the processes' open files. A TCP stream
+//! cannot lose bytes in the middle, so a cut buffers all data and a drop closes the connection.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +37,7 @@ struct Shared {
     processes: Mutex<BTreeMap<u32, usize>>,
 }
 
-/// How a pair fares.
+/// The current faults of a pair.
 #[derive(Clone, Copy, Default, Debug)]
 struct Condition {
     /// How many cuts are in force.
@@ -49,7 +48,7 @@ struct Condition {
 }
 
 impl Links {
-    /// Opens a proxy before each of these nodes' peer ports.
+    /// Opens a proxy for each of these peer ports.
     pub(crate) async fn open(targets: &[(usize, String)]) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let (mut ports, mut tasks) = (BTreeMap::new(), JoinSet::new());
@@ -138,7 +137,7 @@ async fn serve(shared: Arc<Shared>, listener: TcpListener, to: usize, target: St
         let shared = shared.clone();
         let target = target.clone();
         connections.spawn(async move {
-            // A process that is gone by now does not need the connection.
+            // The dialling process has exited.
             let Some(from) = shared.dialler(dialler, proxy) else { return };
             carry(shared.pair((from, to)).subscribe(), stream, &target).await;
         });
@@ -200,7 +199,7 @@ async fn write(
     mut receiver: mpsc::Receiver<Chunk>,
 ) {
     while let Some((due, bytes)) = receiver.recv().await {
-        // The delay that this link is to have: it is the fault, nothing is waited for.
+        // This sleep is the injected delay.
         tokio::time::sleep_until(due).await;
         if condition.wait_for(|c| c.cuts == 0).await.is_err() {
             return;

@@ -1,14 +1,12 @@
-//! Real processes under load while everything fails at once, again and again.
+//! Real processes under load with repeated, overlapping faults.
 //!
-//! Where the simulator has virtual time and replaced sockets, threads and the engine, this has the
-//! binary itself: nodes are killed, lose their power, stand still; the links between them are cut,
-//! slowed and dropped by a proxy. A seed gives the schedule (what the machine makes of it is never
-//! twice the same). Faults come in rounds; after each the cluster must be whole again within a
-//! generous bound, and in the end everything that clients were told is judged, by the checkers of
-//! the simulator.
+//! Unlike the simulator, this runs the real binary. Nodes are killed, paused and lose power; a
+//! proxy cuts, delays and drops their links. A seed determines the schedule, though not the timing.
+//! After each round of faults the cluster must recover within a generous bound. At the end the
+//! simulator's checkers verify the clients' history.
 //!
-//! `cargo x torture` runs it longer and prints the schedule. With `ATOLL_TORTURE_LIES=1` the disks
-//! lie about the last syncs of the log, and it must fail.
+//! `cargo x torture` runs it longer and prints the schedule. With `ATOLL_TORTURE_LIES=1` the last
+//! syncs of the log are not durable, and the test must fail.
 
 pub(crate) mod links;
 mod schedule;
@@ -32,7 +30,7 @@ const CLIENTS: u32 = 24;
 const ROUND: Duration = Duration::from_secs(12);
 /// Writes that a healed cluster must acknowledge.
 const HEALED: u64 = 200;
-/// Small enough that logs are cut, engines persisted and followers sent snapshots all the time.
+/// Small limits, for frequent log compactions, engine flushes and snapshots.
 const SETTINGS: &[&str] = &[
     "--history-revisions=100000000",
     "--persist-interval=200ms",
@@ -79,7 +77,7 @@ struct Torture {
     preload: Option<Preload>,
     client: Client,
     load: Load,
-    /// What was asked besides, whatever becomes of it.
+    /// Background requests whose results are ignored.
     asides: JoinSet<()>,
     tally: BTreeMap<&'static str, u64>,
     lost: Lost,
@@ -120,7 +118,7 @@ impl Torture {
         Self { cluster, links, preload, client, load, asides, tally, lost }
     }
 
-    /// Faults for so long, and the proof that they are over.
+    /// Injects faults for `length`, then checks that the cluster recovers.
     async fn round(&mut self, rng: &mut Rng, length: Duration) {
         let begin = Instant::now();
         for step in schedule::round(rng, self.cluster.all().count(), length) {

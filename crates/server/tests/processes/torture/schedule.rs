@@ -1,4 +1,4 @@
-//! What happens when: a function of the seed, the number of nodes and the time.
+//! The fault schedule: a function of the seed, the number of nodes and the duration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,47 +6,47 @@ use std::time::Duration;
 
 use atoll_base::Rng;
 
-/// Something that is done to the cluster. Nodes are numbered from 1.
+/// A fault, or the end of one. Nodes are numbered from 1.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
     /// `kill -9`.
     Kill(usize),
-    /// The power fails: `kill -9`, and what was not synced is gone.
+    /// `kill -9`, and unsynced writes are lost.
     PowerFails(Vec<usize>),
     /// A killed node is started.
     Start(usize),
-    /// The process stands still.
+    /// SIGSTOP.
     Pause(usize),
-    /// It continues.
+    /// SIGCONT.
     Resume(usize),
-    /// Nothing gets from the first to the second any more.
+    /// Blocks traffic.
     Cut(Pairs),
-    /// It does again; what was in progress arrives late.
+    /// Ends a cut; buffered data arrives late.
     Mend(Pairs),
-    /// All that gets from the first to the second takes so long.
+    /// Adds latency.
     Delay(Pairs, Duration),
-    /// It does not any more.
+    /// Ends a delay.
     Hasten(Pairs),
-    /// Connections end and lose what they carry.
+    /// Closes connections and discards their data.
     Drop(Pairs),
-    /// Nodes with leaders are asked to hand one over to this node.
+    /// Transfers a shard's leadership to this node.
     Lead(usize),
 }
 
-/// Who sends to whom.
+/// Directed links: sender and receiver.
 pub(crate) type Pairs = Vec<(usize, usize)>;
 
-/// A fault and when it strikes.
+/// A fault and its time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Step {
     pub(super) at: Duration,
     pub(super) fault: Fault,
 }
 
-/// The faults of one round, each of which has ended when the round has: `round` seeds it.
+/// The faults of one round. All end within `length`.
 pub(super) fn round(rng: &mut Rng, nodes: usize, length: Duration) -> Vec<Step> {
     let mut plan = Plan { rng, nodes, length: length.as_millis() as u64, steps: Vec::new() };
-    // What a process suffers must not overlap; what links suffer may.
+    // Faults of one process must not overlap; link faults may.
     let mut free_from: BTreeMap<usize, u64> = BTreeMap::new();
     let mut now = plan.rng.range(200, 800);
     while now < plan.length {
@@ -98,7 +98,7 @@ impl Plan<'_> {
                 self.push(now, Fault::PowerFails(vec![node]));
                 self.push(end, Fault::Start(node));
             }
-            // Everybody who is up.
+            // All running nodes.
             4 => {
                 self.push(now, Fault::PowerFails(free.clone()));
                 for &node in &free {
@@ -135,7 +135,7 @@ impl Plan<'_> {
         }
     }
 
-    /// A partition, a node alone, a node that only hears or only speaks, or any one direction.
+    /// A partition, an isolated node, a node that only receives or only sends, or a single link.
     fn pairs(&mut self) -> Pairs {
         let all = || (1..=self.nodes).flat_map(|a| (1..=self.nodes).map(move |b| (a, b)));
         let all: Pairs = all().filter(|(a, b)| a != b).collect();
@@ -154,7 +154,7 @@ impl Plan<'_> {
 }
 
 impl Fault {
-    /// What it is counted as, unless it only ends another.
+    /// The name in the summary; `None` for the end of a fault.
     pub(super) fn name(&self) -> Option<&'static str> {
         match self {
             Self::Kill(_) => Some("kill"),

@@ -1,10 +1,9 @@
-//! Power failures: what a killed process had written and not synced is taken back.
+//! Simulates power failures by undoing a killed process's unsynced writes.
 //!
-//! A preload (`unsynced.c`) notes in a journal what each write destroys, and each sync. After a
-//! kill the notes behind a file's last sync are undone, the newest first: all of them, or only
-//! some, since a disk may have written what nobody asked it to. Files made and renamed stay made
-//! and renamed. The preload is compiled by the machine's C compiler, which Rust's linker needs
-//! anyway; without one nothing is taken back, and the summary says so.
+//! A preloaded library (`unsynced.c`) journals the data that each write overwrites, and each sync.
+//! After a kill, the writes since a file's last sync are undone, newest first: all or only some,
+//! since a disk may persist unsynced data. Creates and renames are not undone. The library is built
+//! with the host's C compiler; without one nothing is undone, and the summary reports that.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -25,7 +24,7 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Compiles it into `folder`, or says why it can't be.
+    /// Compiles the library into `folder`.
     pub(super) fn compile(folder: &Path) -> Result<Self, String> {
         let (source, library) = (folder.join("unsynced.c"), folder.join("unsynced.so"));
         std::fs::write(&source, SOURCE).map_err(|e| e.to_string())?;
@@ -62,16 +61,15 @@ impl Preload {
 /// How a process may write its log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Writes {
-    /// As it likes: past the page cache, where the file system can.
+    /// With direct IO, where the file system supports it.
     Direct,
     /// Through the page cache, with syncs.
     Buffered,
-    /// The same, but the last few syncs of the log are not done yet when they return: acknowledged
-    /// writes are lost with the power.
+    /// Buffered, but the last few log syncs are not durable, so acknowledged writes are lost.
     Lying,
 }
 
-/// What the power failure took.
+/// The writes lost in a power failure.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Lost {
     pub(super) writes: u64,
@@ -82,7 +80,7 @@ fn journal(data: &Path) -> PathBuf {
     data.with_extension("unsynced")
 }
 
-/// Undoes what the dead process of `data` had not synced, and forgets its journal.
+/// Undoes the unsynced writes of the killed process in `data`, and deletes its journal.
 pub(super) fn lose_unsynced(data: &Path, rng: &mut Rng) -> io::Result<Lost> {
     let bytes = std::fs::read(journal(data))?;
     let mut lost = Lost::default();
@@ -106,7 +104,7 @@ pub(super) fn lose_unsynced(data: &Path, rng: &mut Rng) -> io::Result<Lost> {
     Ok(lost)
 }
 
-/// Forgets what was noted about the dead process of `data`: its machine lives on.
+/// Deletes the journal without undoing anything, for a kill without a power failure.
 pub(super) fn forget(data: &Path) -> io::Result<()> {
     std::fs::remove_file(journal(data))
 }
@@ -130,7 +128,7 @@ fn files_by_number(folder: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     Ok(found)
 }
 
-/// What a write or a cut was about to destroy.
+/// The undo record of a write or truncation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Change<'a> {
     offset: u64,
@@ -139,8 +137,7 @@ struct Change<'a> {
     bytes: &'a [u8],
 }
 
-/// The changes of each file that no sync covers, in order. A last record that is not whole was
-/// never acted upon.
+/// Each file's unsynced changes, in order. A partial last record is ignored: its write never ran.
 fn unsynced(journal: &[u8]) -> BTreeMap<u64, Vec<Change<'_>>> {
     let mut files: BTreeMap<u64, Vec<(u64, Change<'_>)>> = BTreeMap::new();
     let mut rest = journal;
@@ -174,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    /// In the process under the preload: everything that a file can suffer.
+    /// Runs under the preload and makes every kind of file change.
     fn suffer() {
         let open = |name: &str| {
             let mut options = OpenOptions::new();
