@@ -1,7 +1,7 @@
-//! Calls that all keyspaces share, as a leaderless one takes and answers them.
+//! Translates key-value requests and responses for leaderless keyspaces.
 //!
-//! A leaderless shard has no revisions, and so nothing that needs one order of all changes. What it
-//! can do of those calls, it does; the rest is refused with the reason.
+//! A leaderless shard has no revisions. Requests that need a total order of changes are refused
+//! with the name of the missing feature.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use bytes::Bytes;
 use crate::leaderless::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};
 use crate::request::{RequestBody, ResponseBody};
 
-/// What plain reads of a replica say of their age: it is not known.
+/// The staleness that plain reads report.
 const AGE_UNKNOWN: Duration = Duration::MAX;
 
 impl LeaderlessOp {
-    /// What a call that all keyspaces share asks of a leaderless one.
+    /// Translates a request for a leaderless shard.
     ///
     /// # Errors
-    /// What such a keyspace does not have.
+    /// The name of the unsupported feature.
     pub fn of(body: &RequestBody) -> Result<Self, &'static str> {
         match body {
             RequestBody::Leaderless(request) => Ok(request.op.clone()),
@@ -79,23 +79,23 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
     }
 }
 
-/// How the caller wants the answer: in the form of the call that it made.
+/// The kind of response that the original request expects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AnswerForm {
-    /// As a put is answered.
+    /// A put response.
     Put,
-    /// As a delete is answered.
+    /// A delete response.
     Delete,
-    /// As a get of this key is answered.
+    /// A get response for this key.
     Get(Bytes),
-    /// As a range is answered.
+    /// A range response.
     Range,
-    /// As it is.
+    /// The untranslated response.
     Leaderless,
 }
 
 impl AnswerForm {
-    /// The form of the answer to this call.
+    /// The form that this request expects.
     #[must_use]
     pub fn of(body: &RequestBody) -> Self {
         match body {
@@ -109,7 +109,7 @@ impl AnswerForm {
 }
 
 impl LeaderlessResponse {
-    /// The answer in the form of the call.
+    /// Translates the response.
     #[must_use]
     pub fn in_form(self, form: AnswerForm) -> ResponseBody {
         let revision = Revision::ZERO;

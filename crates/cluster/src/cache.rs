@@ -22,7 +22,7 @@ use bytes::Bytes;
 
 /// Larger values are not stored.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// What an entry costs besides its key and value, about.
+/// The approximate size of an entry without its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// The entries of a near cache, and how current they are.
@@ -38,7 +38,7 @@ pub struct Cache {
     usage: CacheUsage,
 }
 
-/// What a cache holds and has removed.
+/// The size and removal counters of a cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CacheUsage {
     /// Bytes of its entries.
@@ -127,7 +127,7 @@ impl Cache {
     pub fn on_read(&mut self, key: &[u8], sent: Time, revision: Revision, kv: Option<&KeyValue>) {
         let Some(in_flight) = self.in_flight.get_mut(key) else { return };
         if revision < in_flight.newest && !injected_bug!(CacheEventOvertaken) {
-            // What overtook it has also removed any older entry.
+            // The newer event or response has also removed any older entry.
             return;
         }
         in_flight.newest = revision;
@@ -208,7 +208,7 @@ impl Cache {
         range.confirm()
     }
 
-    /// What it holds and has removed.
+    /// The size and removal counters.
     #[must_use]
     pub fn usage(&self) -> CacheUsage {
         self.usage

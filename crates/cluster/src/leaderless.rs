@@ -8,7 +8,7 @@ use atoll_state_machine::versions::{ListPage, ListQuery};
 use atoll_state_machine::{KeyEnd, RangePage, RangeQuery, Version, Write};
 use bytes::Bytes;
 
-/// How many replicas take part in a request before it returns.
+/// How many replicas a request waits for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Copies {
     /// The replica that receives it.
@@ -23,9 +23,9 @@ pub enum Copies {
 /// One request to a shard of a leaderless keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeaderlessRequest {
-    /// What to do.
+    /// The operation.
     pub op: LeaderlessOp,
-    /// How many replicas take part.
+    /// How many replicas to wait for.
     pub copies: Copies,
     /// The replica must have these updates first: what the caller's session has seen.
     pub after: VersionVector,
@@ -65,9 +65,9 @@ pub enum LeaderlessResult {
     Written {
         /// Keys and elements that lost a version by them.
         replaced: u64,
-        /// Replicas that are known to have them,
+        /// Replicas that are known to have the writes.
         copies: u32,
-        /// of so many.
+        /// All replicas of the shard.
         replicas: u32,
     },
     /// The key's versions, the one that plain reads return first.
@@ -81,7 +81,7 @@ pub enum LeaderlessResult {
 }
 
 impl Copies {
-    /// How many of so many replicas these are.
+    /// The required count for a shard with this many replicas.
     #[must_use]
     pub fn of(self, replicas: usize) -> usize {
         match self {
@@ -139,7 +139,7 @@ impl LeaderlessOp {
 }
 
 impl LeaderlessResult {
-    /// Bytes that it takes on the wire, about.
+    /// The approximate encoded size in bytes.
     #[must_use]
     pub fn cost(&self) -> usize {
         let items: usize = match self {
@@ -153,7 +153,7 @@ impl LeaderlessResult {
     }
 }
 
-/// The refusal of something that only leaderless keyspaces have.
+/// The error for a leaderless operation on a strict keyspace.
 #[must_use]
 pub fn only_leaderless(holder: impl Display) -> Failure {
     let text = format!(
@@ -163,8 +163,7 @@ pub fn only_leaderless(holder: impl Display) -> Failure {
     Failure::new(Code::Unsupported, text)
 }
 
-/// The refusal of something that leaderless keyspaces don't have. `holder` is the keyspace or shard
-/// of the request.
+/// The error for a feature that leaderless keyspaces lack. `holder` names the keyspace or shard.
 #[must_use]
 pub fn unsupported(holder: impl Display, what: &str) -> Failure {
     let text = format!(

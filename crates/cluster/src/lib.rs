@@ -1,16 +1,16 @@
 //! Cluster-wide logic without IO: requests, the catalog, routing, retries, placement.
 //!
-//! - [`request`], [`stream`]: what can be asked of a shard and how it answers, on every path.
+//! - [`request`], [`stream`]: requests to a shard and their responses.
 //! - [`cache`]: when a client may serve a key from its own memory.
-//! - [`leaderless`]: the same for keyspaces without leaders, and what they refuse.
-//! - [`descriptor`], [`catalog`]: what the cluster knows of itself, and a view of it.
+//! - [`leaderless`]: requests and responses of leaderless keyspaces.
+//! - [`descriptor`], [`catalog`]: cluster metadata, and a local view of it.
 //! - [`auth`]: users, roles, and the permission that each request needs.
-//! - [`plan`], [`placement`]: changes of the catalog, as transactions to be carried out.
+//! - [`plan`], [`placement`]: changes of the catalog, as transactions.
 //! - [`balance`]: which replicas move and which shards split or merge.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
-//! - [`routing`], [`retry`]: how a caller finds a shard's leader and lives with refusals.
+//! - [`routing`], [`retry`]: how a caller finds a shard's leader and retries failed requests.
 //! - [`txn`]: transactions over several shards; [`snapshot`]: several shards at one moment.
-//! - [`txn`]: transactions over several shards.
+//! - [`lease_walk`]: visits the copies of a lease after splits.
 //! - [`subjects`]: publish-subscribe: which subscriptions and peers get a message.
 
 mod answer_form;

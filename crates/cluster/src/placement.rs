@@ -1,9 +1,9 @@
 //! Chooses the nodes of a new shard from their current load.
 //!
-//! Greedy, one shard at a time: the leader's place goes to the node that leads least, the others to
-//! the nodes that hold least. Ties fall to the node with fewer of the other kind, then to the lower
-//! id. From level loads, replicas stay level to within one and preferred leaders, whose choice is
-//! limited to the nodes that got a replica, nearly so; `plan`'s property test holds both.
+//! Greedy, one shard at a time: the preferred leader is the node with the fewest leaders, the other
+//! members those with the fewest replicas. Ties go to the lower other count, then to the lower id.
+//! From even loads, replica counts stay within one of each other and leader counts nearly so; the
+//! property test of `plan` checks both.
 //!
 //! Two rules come before load: draining, lost and manually managed nodes are used last, and the
 //! replicas of a shard go to different zones.
@@ -15,7 +15,7 @@ use atoll_base::NodeId;
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode};
 
-/// What a node carries.
+/// The load of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Load {
     /// Replicas, leading or not.
@@ -24,7 +24,7 @@ pub struct Load {
     pub leaders: u64,
 }
 
-/// What each node of the catalog carries. A shard's preferred leader is its first member.
+/// The load of each node. A shard's preferred leader is its first member.
 #[must_use]
 pub fn loads(catalog: &Catalog) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> =
@@ -43,8 +43,7 @@ pub fn loads(catalog: &Catalog) -> BTreeMap<NodeId, Load> {
 /// The first member of each is its preferred leader. There must be at least `replicas` nodes.
 ///
 /// # Panics
-/// When `loads` has fewer nodes than `replicas`: the caller checks that, because it can say what
-/// the user asked for.
+/// If `loads` has fewer nodes than `replicas`. The caller validates that first.
 #[must_use]
 pub fn place(
     shards: usize,

@@ -14,28 +14,28 @@ use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
 use crate::stream::{StreamQuery, StreamQueryResponse};
 
-/// Who asks: a connection or an in-process caller of one node. Answers go back to it.
+/// A connection or an in-process caller of one node. Responses are routed by it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CallerId(pub u64);
 
-/// One call to one shard.
+/// One request to one shard.
 #[derive(Clone, Debug)]
 pub struct ShardRequest {
-    /// Who asks.
+    /// The caller.
     pub origin: CallerId,
-    /// The asker's number for this call, unique among its calls in flight.
+    /// Unique among the caller's requests in flight.
     pub id: u64,
-    /// The shard asked.
+    /// The target shard.
     pub shard: ShardId,
-    /// The epoch at which the asker knows the shard; zero for any.
+    /// The shard's epoch as the caller knows it; zero for any.
     pub epoch: Epoch,
-    /// When the asker stops waiting, on this node's clock.
+    /// When the caller stops waiting, on this node's clock.
     pub deadline: Time,
-    /// What is asked.
+    /// The operation.
     pub body: RequestBody,
 }
 
-/// The kinds of calls.
+/// The kinds of requests.
 #[derive(Clone, Debug)]
 pub enum RequestBody {
     /// A mutating command (also transactions, compaction).
@@ -46,50 +46,50 @@ pub enum RequestBody {
         key: Bytes,
         /// At which revision; `None` for the newest.
         at: Option<Revision>,
-        /// How fresh.
+        /// The consistency level.
         consistency: Consistency,
     },
     /// One page of a range.
     Range {
-        /// Which page.
+        /// The range and its limits.
         query: RangeQuery,
-        /// How fresh.
+        /// The consistency level.
         consistency: Consistency,
     },
-    /// Starts a watch; answers with this call's id keep coming.
+    /// Starts a watch. All its responses carry this request's id.
     Watch(WatchSpec),
-    /// Ends the watch that this origin started with this call id.
+    /// Cancels a watch of the same caller.
     CancelWatch {
         /// The watch call's id.
         watch: u64,
     },
-    /// One batch of events of this watch was handed on: another may come. Not answered. A watch may
-    /// be [`WATCH_CREDIT`] batches ahead of its reader.
+    /// Flow control: allows one more batch of events. It has no response. A watch may be
+    /// [`WATCH_CREDIT`] batches ahead of its reader.
     WatchCredit {
         /// The watch call's id.
         watch: u64,
     },
-    /// Keeps these leases alive for another time to live. Costs no log entry: the leader confirms
-    /// that it leads and counts again. A client sends those of all its leases of a shard in one.
+    /// Renews leases without a log entry: the leader confirms its leadership and restarts their
+    /// timers. A client batches all its leases of a shard.
     KeepAlive {
-        /// Which.
+        /// The lease ids.
         leases: Vec<LeaseId>,
     },
-    /// How long a lease still lives.
+    /// The remaining TTL of a lease.
     Lease {
-        /// Which.
+        /// The lease id.
         id: LeaseId,
-        /// Whether its keys are told.
+        /// Whether to return its keys.
         keys: Include,
     },
     /// The shard's leases, in the order of their ids.
     Leases {
-        /// Those behind this one.
+        /// The page starts after this id.
         after: Option<LeaseId>,
-        /// At most so many.
+        /// The page size.
         limit: usize,
     },
-    /// Who holds a lock, who leads an election, what is left of a semaphore.
+    /// The state of a lock, election or semaphore.
     Lock {
         /// Its name.
         lock: Bytes,
@@ -101,25 +101,25 @@ pub enum RequestBody {
         /// The page size; a node returns at most 1000.
         limit: u32,
     },
-    /// Who leads an election now, and every change from then on, as answers to this call; ended and
-    /// paced as watches are. Of changes that come faster than they are read the newest is told.
+    /// Streams the leader of an election, cancelled and flow-controlled like a watch. A slow reader
+    /// receives only the newest change.
     Observe {
         /// The lock's name.
         lock: Bytes,
     },
-    /// Messages of a stream, what a worker was given, or how a stream is.
+    /// Reads the messages, deliveries or state of a stream.
     Stream(StreamQuery),
     /// Describes all replicas of the lane that the shard id maps to. The shard need not exist.
     Report,
-    /// Hands leadership to a member.
+    /// Transfers leadership to a member.
     Transfer(NodeId),
-    /// Waits until these are the members in force, committed and alone. The leader brings that
-    /// about by itself from the shard's descriptor in the catalog, and refuses when that names
-    /// others. An empty list stands for whatever the descriptor names.
+    /// Waits until this membership is committed and not joint. The leader follows the shard's
+    /// descriptor, and refuses the request if that has other members. An empty list stands for the
+    /// descriptor's members.
     Members(Vec<Member>),
-    /// Orders a node to delete its replica. Obeyed only where the shard's descriptor of this epoch
-    /// or a later one leaves the node out, and the replica knows of no configuration after `index`
-    /// that includes it: absence alone never deletes (trap T15).
+    /// Orders a node to delete its replica. It does so only if the descriptor of this or a later
+    /// epoch excludes the node, and no known configuration after `index` includes it: absence alone
+    /// never deletes (T15).
     Retire {
         /// The epoch whose descriptor leaves the node out.
         epoch: Epoch,
@@ -136,23 +136,23 @@ pub enum RequestBody {
     /// The shard's revision, with the writes of every transaction over several shards that was
     /// committed before. Refused with `StaleEpoch` when the shard does not hold all of the range.
     Revision {
-        /// The keys that the asker takes for the shard's.
+        /// The shard's range as the caller knows it.
         range: KeyRange,
     },
     /// Keeps history readable for [`HISTORY_KEPT_FOR`]. Refused as [`RequestBody::Revision`].
     KeepHistory {
-        /// The keys that the asker takes for the shard's.
+        /// The shard's range as the caller knows it.
         range: KeyRange,
         /// From this revision on; zero: the current one.
         from: Revision,
     },
-    /// Keeps new writes back, at most for [`WRITES_DELAYED_MAX`] and a fifth of the time. Zero ends
-    /// it. Transactions over several shards that are prepared continue.
+    /// Delays new writes, at most for [`WRITES_DELAYED_MAX`] and a fifth of the time. Zero ends the
+    /// delay. Prepared transactions continue.
     DelayWrites {
         /// How long.
         time: Duration,
     },
-    /// What only shards of leaderless keyspaces do.
+    /// An operation of a leaderless shard.
     Leaderless(LeaderlessRequest),
 }
 
@@ -163,8 +163,8 @@ pub const HISTORY_KEPT_FOR: Duration = Duration::from_secs(60);
 pub const WRITES_DELAYED_MAX: Duration = Duration::from_millis(200);
 
 impl RequestBody {
-    /// Whether it may wait for a lock or for messages, for as long as its asker likes. Such calls
-    /// are not counted among those in flight, which they would crowd out.
+    /// Whether it may wait indefinitely for a lock or for messages. Such requests do not count
+    /// towards the in-flight limit, which they would exhaust.
     #[must_use]
     pub fn may_wait(&self) -> bool {
         match self {
@@ -176,7 +176,7 @@ impl RequestBody {
         }
     }
 
-    /// Whether answers to it keep coming until it is cancelled.
+    /// Whether it streams responses until it is cancelled.
     #[must_use]
     pub fn keeps_coming(&self) -> bool {
         matches!(self, Self::Watch(_) | Self::Observe { .. })
@@ -188,10 +188,9 @@ impl RequestBody {
 pub enum Consistency {
     /// Sees every write acknowledged before the read began.
     Linearizable,
-    /// Any replica's state, refused when it may be older than `max` (`None`: any age). With a `max`
-    /// of zero it sees every write acknowledged before the read began, as a linearizable read does,
-    /// and a follower answers it, too: it asks its leader how far the log is and waits until it has
-    /// applied that.
+    /// Any replica's state, refused when it may be older than `max` (`None`: any age). A `max` of
+    /// zero is a linearizable read that a follower can serve: it gets a read index from the leader
+    /// and waits until it has applied that.
     Stale {
         /// The oldest state accepted.
         max: Option<Duration>,
@@ -201,7 +200,7 @@ pub enum Consistency {
 /// How many batches of events a watch may be ahead of its reader.
 pub const WATCH_CREDIT: u32 = 4;
 
-/// What a watch wants to see.
+/// The range and options of a watch.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
     /// First key.
@@ -210,49 +209,49 @@ pub struct WatchSpec {
     pub end: KeyEnd,
     /// The first revision to deliver; `None`: from now.
     pub from: Option<Revision>,
-    /// Whether puts are told.
+    /// Whether to deliver puts.
     pub puts: Include,
-    /// Whether deletes are told.
+    /// Whether to deliver deletes.
     pub deletes: Include,
-    /// Whether events carry what was there before.
+    /// Whether events carry the previous value.
     pub previous: Include,
-    /// Whether an idle watch is told how far it got.
+    /// Whether an idle watch receives progress notifications.
     pub progress: Include,
     /// Whether puts carry their values. Without them the watch serves a cache, and its progress is
     /// reported within milliseconds.
     pub values: Include,
 }
 
-/// Whether a watch is told of something.
+/// Whether a response includes an optional part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Include {
-    /// It is.
+    /// Include it.
     Yes,
-    /// It is not.
+    /// Omit it.
     No,
 }
 
-/// What a watch is told at once: whole revisions, in order.
+/// One batch of a watch: whole revisions, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchEvents {
     /// The changes.
     pub events: Vec<Event>,
-    /// Everything up to this revision was told with it.
+    /// All events up to this revision have been delivered.
     pub through: Revision,
 }
 
-/// One answer to one call.
+/// One response to a request.
 #[derive(Clone, Debug)]
 pub struct ShardResponse {
-    /// Who asked.
+    /// The caller.
     pub origin: CallerId,
-    /// The asker's number of the call.
+    /// The request's id.
     pub id: u64,
-    /// What came of it.
+    /// The result.
     pub body: Result<ResponseBody, Failure>,
 }
 
-/// The kinds of answers; each belongs to the request of the same name.
+/// The kinds of responses; each belongs to the request of the same name.
 #[derive(Clone, Debug)]
 pub enum ResponseBody {
     /// A command was applied (a `Reply::Failed` becomes a failure before it gets here).
@@ -263,7 +262,7 @@ pub enum ResponseBody {
         kv: Option<KeyValue>,
         /// The shard's revision that was read.
         revision: Revision,
-        /// An upper bound of the answer's age; zero for linearizable reads.
+        /// An upper bound of the data's age; zero for linearizable reads.
         staleness: Duration,
     },
     /// One page.
@@ -272,48 +271,48 @@ pub enum ResponseBody {
         page: RangePage,
         /// The shard's newest revision, also where an older one was read.
         newest: Revision,
-        /// An upper bound of the answer's age; zero for linearizable reads.
+        /// An upper bound of the data's age; zero for linearizable reads.
         staleness: Duration,
     },
-    /// The watch stands; events follow from this revision on.
+    /// The watch has started.
     WatchStarted {
         /// The first revision that it will deliver.
         from: Revision,
     },
     /// Events of a watch.
     Watch(WatchEvents),
-    /// The watch ended: it wanted revisions at or below this one, which are no longer kept.
+    /// The watch ended: revisions that it needs are compacted, or its keys have moved.
     WatchCompacted {
         /// The oldest revision still readable.
         compacted: Revision,
     },
-    /// The watch was cancelled as asked.
+    /// The watch was cancelled.
     WatchCancelled,
-    /// Which leases live on, in the order in which they were named.
+    /// One result per lease, in the order of the request.
     KeptAlive(Vec<KeepAliveResponse>),
     /// A lease.
     Lease(LeaseStatus),
     /// `KeptAlive` or `Lease` from a shard that was split or merged: it covers that shard only.
     LeaseCopies(Box<(ResponseBody, LeaseExtent)>),
-    /// A page of leases; the next one begins behind the last.
+    /// A page of lease ids, ascending.
     Leases(Vec<LeaseId>),
-    /// A lock; `None` where nobody holds it or waits for it.
+    /// A lock; `None` if it has no holders or waiters.
     Lock(Option<LockInfo>),
     /// A page of locks.
     Locks(Vec<ListedLock>),
-    /// Who leads an election.
+    /// The leader of an election.
     Observed(Option<Leadership>),
-    /// About a stream.
+    /// The result of a stream query.
     Stream(StreamQueryResponse),
     /// The replicas of a lane.
     Report(crate::balance::LaneReport),
-    /// Leadership was handed over (or is on its way: look at the status).
+    /// The leadership transfer has started; the status shows when it is complete.
     Transferred,
-    /// The members that were asked for are in force, committed and alone.
+    /// The requested membership is committed and not joint.
     Members {
         /// The epoch of the descriptor that names them.
         epoch: Epoch,
-        /// The entry that made them so.
+        /// The index of its log entry.
         index: LogIndex,
     },
     /// The replica is deleted, or was not there.
@@ -329,18 +328,18 @@ pub enum ResponseBody {
         /// From this revision on.
         from: Revision,
     },
-    /// New writes are kept back, or no longer.
+    /// The delay of writes has started or ended.
     WritesDelayed,
-    /// What a shard of a leaderless keyspace did.
+    /// The result of a leaderless operation.
     Leaderless(LeaderlessResponse),
 }
 
-/// What came of a keep-alive.
+/// The result of renewing one lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeepAliveResponse {
     /// The lease.
     pub id: LeaseId,
-    /// It lives for at least so long from when it was asked for; `None`: it ended, or is about to.
+    /// Its minimum lifetime from when the request was sent; `None`: it has ended or is expiring.
     pub ttl: Option<Duration>,
 }
 
@@ -351,11 +350,11 @@ pub struct LeaseStatus {
     pub id: LeaseId,
     /// Its time to live.
     pub ttl: Duration,
-    /// What is left of it; zero when its end is proposed.
+    /// The remaining TTL; zero once its expiry is proposed.
     pub left: Duration,
     /// How many keys are attached to it.
     pub attached: u64,
-    /// Those keys in order, as many as are told at once; empty if not asked for.
+    /// The first page of those keys, in order; empty unless requested.
     pub keys: Vec<Bytes>,
 }
 
@@ -373,8 +372,7 @@ pub struct ReplicaStatus {
     /// The leader, if known.
     pub leader: Option<NodeId>,
     /// `leader`, `follower`, `candidate`, `learner`, `witness`, `joining`, `rebuilding`,
-    /// `installing`,
-    /// `left`, `quarantined`; of a leaderless shard `leaderless`.
+    /// `installing`, `left`, `quarantined` or `leaderless`.
     pub state: &'static str,
     /// First entry kept in the log.
     pub first_index: LogIndex,
@@ -384,7 +382,7 @@ pub struct ReplicaStatus {
     pub commit_index: LogIndex,
     /// Last entry applied.
     pub applied_index: LogIndex,
-    /// What it applied up to here survives power loss.
+    /// Last applied entry whose effects survive a power loss.
     pub persisted_index: LogIndex,
     /// The epoch that ordered its last split or step of a merge; zero until that is on disk.
     pub shape_epoch: Epoch,
@@ -392,12 +390,11 @@ pub struct ReplicaStatus {
     pub revision: Revision,
     /// The oldest revision that can be read.
     pub compacted: Revision,
-    /// The members in force.
+    /// The current membership.
     pub members: Vec<Member>,
-    /// On the leader: what it waits for on the way to the members that the catalog names; empty
-    /// when they are in force.
+    /// On the leader: what a pending membership change waits for; empty if there is none.
     pub waits_for: String,
-    /// On the leader: how far each follower is.
+    /// On the leader: the replication progress of each follower.
     pub progress: Vec<FollowerStatus>,
 }
 

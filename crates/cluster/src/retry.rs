@@ -1,14 +1,11 @@
 //! The retry policy: whether, when and where to repeat a request. Time and randomness are inputs.
 //!
-//! A call that changes something carries an idempotency key, so that it may be sent again whatever
-//! became of it; a call that has none is sent again only if it did not happen. A retry waits longer
-//! each time (exponential, with full jitter above half, so that callers that failed together do not
-//! come back together), except when the refusal says where to go: a redirection is followed at
-//! once, a few times.
+//! A command with an idempotency key can always be retried; one without only if it had no effect.
+//! Backoff is exponential, with jitter over the upper half so that callers that failed together do
+//! not retry together. The first few redirects are followed at once.
 //!
-//! A budget keeps retries from multiplying an overload: retries may be a tenth of all calls, on top
-//! of a small reserve. Beyond that nothing fails, it only gets slow: such retries wait the longest
-//! time there is. The deadline ends everything.
+//! A budget keeps retries from amplifying an overload: a tenth of all requests, plus a small
+//! reserve. Retries beyond it use the maximum backoff. All retries end at the deadline.
 
 use std::time::Duration;
 
@@ -17,12 +14,12 @@ use atoll_base::{Code, Failure, Happened, NodeId, Retry, Rng};
 /// Redirections that are followed without waiting.
 const REDIRECTIONS_AT_ONCE: u32 = 3;
 
-/// How long to wait.
+/// The backoff limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetryPolicy {
-    /// Before the first retry.
+    /// The backoff before the first retry.
     pub backoff_min: Duration,
-    /// Before any retry.
+    /// The longest backoff.
     pub backoff_max: Duration,
 }
 
@@ -32,7 +29,7 @@ impl Default for RetryPolicy {
     }
 }
 
-/// Whether a call may be sent again when nobody knows if it happened.
+/// Whether a request may be retried after an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Repeatable {
     /// Reads, and commands with an idempotency key.
@@ -41,7 +38,7 @@ pub enum Repeatable {
     IfNotHappened,
 }
 
-/// Whom to ask next.
+/// The target of a retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
     /// This node, which the refusal named.
@@ -50,21 +47,21 @@ pub enum Target {
     Another,
     /// The same one.
     Same,
-    /// Whoever the shard map names once it has been fetched again.
+    /// The node found after refreshing the shard map.
     Refreshed,
 }
 
-/// What to do.
+/// Whether to retry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Decision {
-    /// Ask again.
+    /// Send the request again.
     Retry {
-        /// Not before this long.
+        /// The backoff.
         wait: Duration,
-        /// Whom.
+        /// Where to send it.
         target: Target,
     },
-    /// Tell the caller.
+    /// Return this failure to the caller.
     GiveUp(Failure),
 }
 
@@ -75,12 +72,12 @@ pub struct Attempts {
     pub failed: u32,
     /// Redirections among them.
     pub redirected: u32,
-    /// Whether an attempt ended without anybody knowing whether it happened.
+    /// Whether an attempt had an unknown outcome.
     pub uncertain: bool,
 }
 
 impl Attempts {
-    /// Before the first.
+    /// The state before the first attempt.
     pub const NONE: Self = Self { failed: 0, redirected: 0, uncertain: false };
 }
 
@@ -141,8 +138,7 @@ fn target(failure: &Failure) -> Target {
     }
 }
 
-/// The failure as the caller must read it: an earlier attempt may have happened although the last
-/// one did not.
+/// The failure to return: an earlier attempt may have taken effect even if the last one did not.
 fn settle(failure: Failure, attempts: Attempts) -> Failure {
     match (failure.happened, attempts.uncertain) {
         (Happened::No, true) => failure.with_happened(Happened::Maybe),
@@ -153,7 +149,7 @@ fn settle(failure: Failure, attempts: Attempts) -> Failure {
 fn deadline(last: &Failure, attempts: Attempts) -> Failure {
     let happened = if attempts.uncertain { Happened::Maybe } else { last.happened };
     let failed = attempts.failed;
-    // When the cluster has refused for want of space all the time, that is what callers must know.
+    // Report a full disk rather than the timeout that it caused.
     let code = match (last.code, happened) {
         (Code::DiskFull | Code::Overloaded | Code::Conflict, Happened::No) => last.code,
         _ => Code::DeadlineExceeded,
@@ -174,7 +170,7 @@ pub struct RetryBudget {
 }
 
 impl RetryBudget {
-    /// Retries that are always allowed after a quiet time.
+    /// Retries that are always allowed after an idle period.
     pub const RESERVE: u64 = 100;
     const TENTHS_MAX: u64 = Self::RESERVE * 10 * 10;
 
@@ -184,7 +180,7 @@ impl RetryBudget {
         Self { calls_seen: 0, tenths: Self::RESERVE * 10 }
     }
 
-    /// Takes in how many calls the client has made in all; each allows a tenth of a retry.
+    /// Records the client's total number of requests; each earns a tenth of a retry.
     pub fn observe(&mut self, calls: u64) {
         let new = calls.saturating_sub(self.calls_seen);
         self.calls_seen = self.calls_seen.max(calls);

@@ -1,14 +1,14 @@
 //! Chooses the replica to send a request to, from the descriptor and the last known leader.
 //!
-//! A hint is only a guess; a wrong one costs a redirection, never a wrong answer, because the node
-//! that is asked checks for itself whether it leads.
+//! A wrong hint costs a redirect but never yields a wrong response, because the receiving node
+//! checks its own leadership.
 
 use atoll_base::{Epoch, NodeId};
 use atoll_raft::Role;
 
 use crate::descriptor::Descriptor;
 
-/// A node to ask, and the epoch to ask under.
+/// The target node and epoch of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Route {
     /// The node.
@@ -17,8 +17,8 @@ pub struct Route {
     pub epoch: Epoch,
 }
 
-/// Whom to ask about a shard: the leader last heard of (`hint`), else the preferred one. A hint
-/// counts even when the descriptor doesn't name the node: the catalog may be behind the group.
+/// Routes to the last known leader (`hint`), else to the preferred one. The hint is used even if
+/// the descriptor lacks that node: the catalog may lag behind the group.
 #[must_use]
 pub fn route(descriptor: &Descriptor, hint: Option<NodeId>) -> Option<Route> {
     let node = hint.or_else(|| first_voter(descriptor))?;
@@ -31,8 +31,7 @@ pub fn first_voter(descriptor: &Descriptor) -> Option<NodeId> {
     descriptor.members.iter().find(|m| m.role == Role::Voter).map(|m| m.node)
 }
 
-/// The member after `node` in the shard's list of voters, round and round; the first one when
-/// `node` is none of them.
+/// The voter after `node`, wrapping around; the first one if `node` is not a voter.
 #[must_use]
 pub fn next_member(descriptor: &Descriptor, node: NodeId) -> Option<NodeId> {
     let voters: Vec<NodeId> =

@@ -1,12 +1,11 @@
-//! The state of several shards at one moment: asks each for its revision until two rounds agree.
+//! A consistent snapshot of several shards: reads their revisions until two rounds agree.
 //!
-//! A round is sent when all replies of the one before are there. So when no revision differs, every
-//! shard had its revision at the moment between the two. A transaction over several shards that was
-//! committed by then has its writes in the revisions, because a shard that still holds its intent
-//! answers only when that is resolved.
+//! A round starts after the previous one is complete. If no revision differs, all shards had these
+//! revisions at the moment between the two. They include every cross-shard transaction committed by
+//! then, because a shard with an intent responds only after resolving it.
 //!
-//! Under load revisions always differ. After `ROUNDS_FREE` rounds the leaders are asked to keep
-//! new writes back for a moment.
+//! Under load revisions always differ, so after `ROUNDS_FREE` rounds the leaders briefly delay new
+//! writes.
 //!
 //! - **TXN-6** A snapshot is the state at one moment.
 
@@ -19,29 +18,29 @@ use crate::request::{RequestBody, ResponseBody};
 
 /// Rounds before writes are delayed.
 const ROUNDS_FREE: u32 = 4;
-/// How long writes are delayed, from the first time on.
+/// The lengths of successive write delays.
 const DELAYS_MS: [u64; 4] = [20, 50, 100, 200];
 
 /// What to do next.
 #[derive(Debug)]
 pub enum Progress {
-    /// Wait for the other answers.
+    /// Wait for the other responses.
     Waiting,
-    /// Ask these parts, all at once.
+    /// Send these requests concurrently.
     Ask(Vec<(usize, RequestBody)>),
     /// Every part's revision at one moment.
     Taken(Vec<Revision>),
-    /// A part could not be asked.
+    /// A request failed.
     Failed(Failure),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// History is to be kept from now on.
+    /// Requesting that history is kept.
     Keeping,
-    /// Revisions are asked for.
+    /// Reading revisions.
     Round,
-    /// Writes are to be delayed.
+    /// Requesting write delays.
     Delaying,
 }
 
@@ -58,7 +57,7 @@ pub struct SnapshotRounds {
 }
 
 impl SnapshotRounds {
-    /// Begins with the ranges of at least one shard; asks all of them to keep their history.
+    /// Starts with the ranges of at least one shard, and requests that they keep their history.
     #[must_use]
     pub fn begin(parts: Vec<KeyRange>) -> (Self, Vec<(usize, RequestBody)>) {
         let mut rounds = Self {
@@ -75,7 +74,7 @@ impl SnapshotRounds {
         (rounds, messages)
     }
 
-    /// Takes in the answer of one part.
+    /// Handles the response of one part.
     pub fn on_answer(&mut self, part: usize, answer: Result<ResponseBody, Failure>) -> Progress {
         self.open -= 1;
         match answer {
@@ -85,7 +84,7 @@ impl SnapshotRounds {
                 let text = format!("a question about a snapshot was answered with {other:?}");
                 self.failure = Some(Failure::new(Code::Internal, text));
             }
-            // Writes were delayed lately: another round may do without.
+            // The shard delayed writes recently; the next round may succeed without a delay.
             Err(_) if self.phase == Phase::Delaying => {}
             Err(failure) => self.failure = Some(failure),
         }
@@ -116,7 +115,7 @@ impl SnapshotRounds {
         }
     }
 
-    /// Whether writes may be delayed still: the leaders are to be told that the snapshot is taken.
+    /// Whether writes may still be delayed; the caller then ends the delay at the leaders.
     #[must_use]
     pub fn has_delayed(&self) -> bool {
         self.rounds >= ROUNDS_FREE

@@ -3,24 +3,24 @@
 use atoll_state_machine::{Delivery, MessagePage, StreamInfo, Token, Worker};
 use bytes::Bytes;
 
-/// Reads something of a stream.
+/// A read of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamQuery {
     /// A page of messages.
     Messages(MessagesQuery),
-    /// The messages that a worker has and has not seen yet. Answered when there is one, or empty
-    /// when the time is over: so a worker always has one such request in progress.
+    /// Long-polls for messages newly assigned to a worker; the response is empty on timeout. A
+    /// worker always has one such request in flight.
     Deliveries {
         /// The stream.
         stream: Bytes,
         /// The consumer.
         consumer: Bytes,
-        /// Who asks.
+        /// The polling worker.
         worker: Worker,
         /// The last token seen; deliveries come in the order of tokens.
         after: Token,
     },
-    /// How the stream and its consumers are.
+    /// The state of the stream and its consumers.
     Info {
         /// The stream.
         stream: Bytes,
@@ -34,11 +34,11 @@ pub enum StreamQuery {
 pub struct MessagesQuery {
     /// The stream.
     pub stream: Bytes,
-    /// The stream's birth, for a reader that continues; a later stream of the same name is refused.
+    /// Identifies the stream for a resuming reader; a recreated stream of that name is refused.
     pub birth: Option<u64>,
     /// Where to begin.
     pub from: ReadFrom,
-    /// How many at most.
+    /// The page size.
     pub limit: u64,
     /// Whether to wait for a message when there is none yet.
     pub waits: bool,
@@ -53,12 +53,12 @@ pub enum ReadFrom {
     Age(u64),
     /// At the first message appended at this time or later, milliseconds since 1970.
     Time(u64),
-    /// Behind the last message.
+    /// After the last message.
     End,
 }
 
 impl StreamQuery {
-    /// The stream that it is about, if it is about one.
+    /// The stream that it reads, if any.
     #[must_use]
     pub fn stream(&self) -> Option<&Bytes> {
         match self {
@@ -69,7 +69,7 @@ impl StreamQuery {
         }
     }
 
-    /// Whether it may take as long as its caller likes.
+    /// Whether it may wait until its deadline.
     #[must_use]
     pub fn may_wait(&self) -> bool {
         match self {
@@ -90,7 +90,7 @@ pub enum StreamQueryResponse {
         /// The offset that the next page begins with.
         resume: u64,
     },
-    /// What a worker was given.
+    /// The messages assigned to a worker.
     Deliveries(Vec<Delivery>),
     /// A stream.
     Info(StreamInfo),

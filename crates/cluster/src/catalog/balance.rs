@@ -46,7 +46,7 @@ impl Default for BalanceSettings {
     }
 }
 
-/// Who places replicas on a node. The numbers are persisted.
+/// How replicas are placed on a node. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum NodeMode {
     /// The balancer.
@@ -64,7 +64,7 @@ pub enum NodeMode {
 pub struct NodePolicy {
     /// Its failure domain; empty when it shares none with other nodes.
     pub zone: String,
-    /// Who places replicas on it.
+    /// How replicas are placed on it.
     pub mode: NodeMode,
     /// It did not respond for [`BalanceSettings::replace_after`].
     pub is_lost: bool,

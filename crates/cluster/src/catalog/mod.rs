@@ -1,9 +1,8 @@
 //! The catalog: nodes, keyspaces and the placement of their shards.
 //!
-//! It is data like any other: records under ordinary keys of the keyspace `system`, whose only
-//! shard is [`ShardId::SYSTEM`]. So it is replicated, made durable, watched and changed by
-//! compare-and-set with what the store has anyway, and there is no second mechanism that could
-//! disagree with it.
+//! Its records are ordinary keys of the keyspace `system`, whose only shard is [`ShardId::SYSTEM`].
+//! They are replicated, watched and changed by compare-and-set like any other data, so there is no
+//! second mechanism to keep consistent.
 //!
 //! [`Catalog`] is a view: it is built from the records of one read of the shard and kept up to date
 //! by the shard's events. Nodes follow it to learn which replicas they hold, clients to find
@@ -18,8 +17,7 @@
 //! - CATALOG-1 A shard's epoch never goes down in a view.
 //! - CATALOG-2 Shards of a keyspace that are not dropped don't overlap, so a key has at most one
 //!   shard.
-//! - CATALOG-3 A record that is missing deletes nothing: a shard is given up only where a record
-//!   says `dropped`.
+//! - CATALOG-3 A missing record deletes nothing: only the flag `dropped` removes a shard.
 //! - CATALOG-4 Keys of unknown kinds are ignored; records keep fields of later versions.
 
 pub mod balance;
@@ -74,14 +72,14 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The view before anything is known.
+    /// An empty view.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The descriptor of shard 1 in a cluster that begins with `nodes`: each of them votes. It is
-    /// known before the catalog is, because the catalog lies there.
+    /// The descriptor of shard 1 in a new cluster, with `nodes` as voters. It can't come from the
+    /// catalog, which that shard stores.
     #[must_use]
     pub fn system_descriptor(nodes: &[NodeId]) -> Descriptor {
         let member = |&node| ReplicaMember { node, incarnation: Incarnation(1), role: Role::Voter };
@@ -104,7 +102,7 @@ impl Catalog {
         }
     }
 
-    /// Takes in one change of shard 1 and returns the descriptors that changed by it.
+    /// Applies an event of shard 1 and returns the changed descriptors.
     ///
     /// # Errors
     /// [`RecordError`] when the record cannot be read; the view is then as before.
@@ -118,8 +116,7 @@ impl Catalog {
         }
     }
 
-    /// Takes in one record that a read of shard 1 returned (or that an event put there) and returns
-    /// the descriptors that changed by it.
+    /// Applies a record from a read or an event and returns the changed descriptors.
     ///
     /// # Errors
     /// [`RecordError`] when the record cannot be read; the view is then as before.
@@ -180,8 +177,7 @@ impl Catalog {
         vec![new]
     }
 
-    /// Takes in that a key of shard 1 was deleted at `revision`. Deleting a shard's record changes
-    /// no descriptor (CATALOG-3).
+    /// Applies the deletion of a key. Deleting a shard's record changes no descriptor (CATALOG-3).
     ///
     /// # Errors
     /// [`RecordError`] when the key is malformed.
@@ -218,8 +214,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Says that the view includes everything up to `revision`, though the last changes touched
-    /// nothing that it holds.
+    /// Marks the view as current up to `revision`.
     pub fn advance(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
@@ -230,20 +225,19 @@ impl Catalog {
         self.revision
     }
 
-    /// Who the cluster is; `None` before its first records are written.
+    /// The cluster record; `None` before bootstrap.
     #[must_use]
     pub fn cluster(&self) -> Option<&ClusterRecord> {
         self.cluster.as_ref().map(|c| &c.record)
     }
 
-    /// Who the cluster is, and the revision of that record.
+    /// The cluster record with its revision.
     #[must_use]
     pub fn cluster_at(&self) -> Option<&At<ClusterRecord>> {
         self.cluster.as_ref()
     }
 
-    /// What the cluster writes; the first format until its records are known. Ask it by
-    /// [`ClusterFormat::require`].
+    /// The cluster format; 1 until the cluster record is known. See [`ClusterFormat::require`].
     #[must_use]
     pub fn format(&self) -> ClusterFormat {
         self.cluster().map_or(ClusterFormat::V1, |cluster| ClusterFormat(cluster.format))
@@ -329,8 +323,7 @@ impl Catalog {
         self.shards.get(&id)
     }
 
-    /// These descriptors, as a node's replicas know them, and behind each what this view says of
-    /// the shard, if that is newer.
+    /// Returns each descriptor, followed by this view's version if that is newer.
     #[must_use]
     pub fn with_newer(&self, described: Vec<Descriptor>) -> Vec<Descriptor> {
         let newer = |old: &Descriptor| {
@@ -364,7 +357,7 @@ impl Catalog {
         Some(&self.shards.get(id)?.record.descriptor)
     }
 
-    /// Whether the keyspace divides keys by hash. All its shards say the same.
+    /// Whether the keyspace is partitioned by hash. All its shards have the same protocol.
     fn is_hashed(&self, keyspace: KeyspaceId) -> bool {
         let first = self.order.get(&keyspace).and_then(|starts| starts.values().next());
         let first = first.and_then(|id| self.shards.get(id));

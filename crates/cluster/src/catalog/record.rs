@@ -24,7 +24,7 @@ pub const NODE_PREFIX: &[u8] = b"node/";
 const LEASE_READS: u8 = 1;
 const DROPPED: u8 = 2;
 
-/// Why a record cannot be understood.
+/// Why a record can't be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     /// The value's bytes are damaged, or of a kind that this program doesn't know.
@@ -46,12 +46,12 @@ pub enum RecordError {
     },
 }
 
-/// Who this cluster is: `meta/cluster`.
+/// The cluster's identity: `meta/cluster`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterRecord {
-    /// Drawn at random when the cluster is made; nodes of different clusters refuse each other.
+    /// Chosen at random at bootstrap; nodes of different clusters refuse each other.
     pub cluster_id: u64,
-    /// What the cluster writes, see [`ClusterFormat`].
+    /// The [`ClusterFormat`].
     pub format: u64,
     /// Fields of later versions.
     pub unknown: Bytes,
@@ -68,18 +68,18 @@ pub struct NextRecord {
     pub unknown: Bytes,
 }
 
-/// Where a node is reached: `node/<id>`.
+/// A node's addresses: `node/<id>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeRecord {
     /// The node.
     pub id: NodeId,
-    /// Which life of its disks.
+    /// The incarnation of its data folder.
     pub incarnation: Incarnation,
-    /// Where clients reach it, `host:port`.
+    /// The address for clients, `host:port`.
     pub client_address: String,
-    /// Where other nodes reach it.
+    /// The address for other nodes.
     pub peer_address: String,
-    /// Where its console and metrics are; may be empty.
+    /// The address of its console and metrics; may be empty.
     pub http_address: String,
     /// The fields after these, as they are stored: see [`NodeRecord::format`]. Empty for a record
     /// as the first version wrote it.
@@ -113,18 +113,18 @@ impl NodeRecord {
     }
 }
 
-/// What a keyspace is: `keyspace/<name>`.
+/// A keyspace: `keyspace/<name>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyspaceRecord {
     /// Its name, from the key.
     pub name: String,
     /// Its id, part of every key that the engine stores.
     pub id: KeyspaceId,
-    /// How its copies agree.
+    /// The replication protocol.
     pub protocol: Protocol,
-    /// How many copies each shard has.
+    /// Replicas per shard.
     pub replicas: u32,
-    /// What holds for each of its shards.
+    /// The options of its shards.
     pub options: ShardOptions,
     /// Fields of later versions.
     pub unknown: Bytes,
@@ -133,7 +133,7 @@ pub struct KeyspaceRecord {
 /// A shard's descriptor: `shard/<id>`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ShardRecord {
-    /// What it says.
+    /// The descriptor.
     pub descriptor: Descriptor,
     /// Fields of later versions.
     pub unknown: Bytes,
@@ -156,7 +156,7 @@ pub enum Record {
     Shard(ShardRecord),
 }
 
-/// What a key of the catalog names.
+/// A parsed catalog key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum RecordKey {
     /// `meta/cluster`.
@@ -477,7 +477,7 @@ fn rest(r: &mut Reader) -> Result<Bytes, DecodeError> {
     r.raw(r.remaining(), "later fields")
 }
 
-/// The reader's offset is not known to its user, so the place of a strange value is given as 0.
+/// The reader does not expose its offset, so the error reports 0.
 fn unknown(what: &'static str, value: u64) -> DecodeError {
     DecodeError::Unknown { what, offset: 0, value }
 }

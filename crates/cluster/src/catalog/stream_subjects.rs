@@ -74,7 +74,7 @@ impl StreamSubjects {
         self.0.keys().any(|(name, _)| name == keyspace).then_some(TxnStep::Delete(delete))
     }
 
-    /// Takes in a record; ignores keys of other kinds.
+    /// Applies a record; ignores keys of other kinds.
     pub(super) fn put(&mut self, key: &[u8], value: &Bytes) -> Result<(), RecordError> {
         let Some(name) = parse_key(key) else { return Ok(()) };
         let patterns = decode(value.clone()).ok_or_else(|| RecordError::Key {

@@ -7,7 +7,7 @@ use atoll_base::{NodeId, Time};
 use super::record::{JobId, Task};
 use super::view::{JobState, Jobs};
 
-/// What a second attempt waits for beyond 1.5 times the median of the phase.
+/// The delay of a backup attempt beyond 1.5 times the median of the phase.
 const BACKUP_DELAY: Duration = Duration::from_secs(1);
 
 /// What a node can do next.
@@ -49,7 +49,7 @@ pub fn choose(
             return Some(Step::Advance(id));
         }
         tasks.retain(|task| job.claims_of(*task).next().is_none() && can_run(id, *task));
-        // Nodes start at different tasks, so that few transactions lose against another.
+        // Nodes start at different tasks, so that few transactions conflict.
         let first = node.0.wrapping_mul(0x9e37_79b1) % tasks.len().max(1) as u64;
         tasks.rotate_left(first as usize);
         let failed_here = |task| job.fails_of(task).any(|fail| fail.node == node);

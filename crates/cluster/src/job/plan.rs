@@ -16,7 +16,7 @@ use super::view::JobState;
 /// The number of the next job.
 pub const NEXT_KEY: &str = "next";
 
-/// Results that one transaction gives up.
+/// The most results that one transaction discards.
 const REDONE_MAX: usize = 60;
 
 /// How an attempt ended.
@@ -99,7 +99,7 @@ pub fn end_attempt(
     match outcome {
         Outcome::Done(_) if task == Task::Publish => Some(finish(this)),
         Outcome::Done(done) => Some(commit(this, task, done)),
-        // Without its claim the failure is recorded already, or the node was taken for lost.
+        // Without its claim, the failure is recorded already or the node's lease expired.
         Outcome::Failed(record) => is_own.then(|| fail(this, task, number, record)),
         Outcome::InputLost(attempt) => redo(this, *attempt, (task, number)).or_else(release),
         Outcome::Cancelled => release(),
@@ -130,16 +130,15 @@ fn fail((id, job): (JobId, &JobState), task: Task, claim: u32, fail: &FailRecord
     txn(compares, steps)
 }
 
-/// Ends a claim whose task was not run to its end.
+/// Releases the claim of an unfinished task.
 fn release(id: JobId, task: Task, claim: u32, record: ClaimRecord) -> TxnOp {
     let key = claim_key(id, task, claim);
     let is_own = CompareTarget::Value(record.encode());
     txn(vec![compare(key.clone(), is_own)], vec![delete(key)])
 }
 
-/// Makes the task run again whose result cannot be read, and ends the claim of the reader. Where
-/// results are on the nodes' own disks, the others of that node go too: each would cost a timeout.
-/// `None` if that was done before.
+/// Reschedules the task whose result is unreadable, and releases the reader's claim. Results on the
+/// same node's disk are discarded too: each would cost a timeout. `None` if already done.
 fn redo(
     (id, job): (JobId, &JobState),
     attempt: u64,
@@ -201,7 +200,7 @@ pub fn cancel((id, job): (JobId, &JobState)) -> TxnOp {
     txn(vec![unchanged(id, job)], end(id, record))
 }
 
-/// Tells why a node cannot take part in a job.
+/// Records why a node cannot run a job.
 #[must_use]
 pub fn block((id, job): (JobId, &JobState), why: &FailRecord) -> TxnOp {
     let key = format!("job/{id}/blocked/{}", why.node);
@@ -215,7 +214,7 @@ pub fn remove((id, job): (JobId, &JobState)) -> TxnOp {
     txn(vec![unchanged(id, job)], vec![delete(job_key(id)), delete_below(below)])
 }
 
-/// A final record, and the end of what only a running job needs.
+/// Writes the final record and deletes those that only a running job needs.
 fn end(id: JobId, record: JobRecord) -> Vec<TxnStep> {
     vec![
         put(job_key(id), record.encode(), None),

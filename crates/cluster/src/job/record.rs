@@ -89,7 +89,7 @@ impl std::str::FromStr for Task {
     }
 }
 
-/// How far a job is. It only moves forward (JOB-2).
+/// The phase of a job. It only advances (JOB-2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Phase {
     /// Map tasks run.
@@ -110,7 +110,7 @@ impl Phase {
     const ALL: [Self; 6] =
         [Self::Map, Self::Reduce, Self::Publish, Self::Done, Self::Failed, Self::Cancelled];
 
-    /// True if nothing will happen any more.
+    /// Whether the phase is final.
     #[must_use]
     pub fn is_final(self) -> bool {
         self >= Self::Done
@@ -130,15 +130,15 @@ impl fmt::Display for Phase {
     }
 }
 
-/// `job/ID`: a job and how far it is.
+/// `job/ID`: a job and its progress.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JobRecord {
-    /// What is done. The programs' files are in [`JobInput`].
+    /// The job's definition. The programs' files are in [`JobInput`].
     pub job: Job,
     /// The folder for files until the job is done, which the client made beside the output folder.
     /// Empty without one: results are then on the disks of the nodes.
     pub staging: String,
-    /// How far it is.
+    /// The current phase.
     pub phase: Phase,
     /// The number of map tasks.
     pub maps: u32,
@@ -207,7 +207,7 @@ impl JobRecord {
     }
 
     /// # Errors
-    /// [`DecodeError`] if the bytes are no such record.
+    /// [`DecodeError`] if the record is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         let job = decode_job(&mut input)?;
@@ -253,7 +253,7 @@ impl ClaimRecord {
     }
 
     /// # Errors
-    /// [`DecodeError`] if the bytes are no such record.
+    /// [`DecodeError`] if the record is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         Ok(Self { node: NodeId(input.varint("node")?), attempt: input.u64_fixed("attempt")? })
@@ -305,7 +305,7 @@ impl DoneRecord {
     }
 
     /// # Errors
-    /// [`DecodeError`] if the bytes are no such record.
+    /// [`DecodeError`] if the record is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         Ok(Self {
@@ -323,12 +323,12 @@ impl DoneRecord {
     }
 }
 
-/// `job/ID/fail/TASK/N`: an attempt failed, or `job/ID/blocked/NODE`: a node cannot take part.
+/// `job/ID/fail/TASK/N`: a failed attempt, or `job/ID/blocked/NODE`: a node can't run the job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FailRecord {
     /// The node.
     pub node: NodeId,
-    /// Why.
+    /// The error message.
     pub error: String,
     /// The end of the programs' log.
     pub log: String,
@@ -345,7 +345,7 @@ impl FailRecord {
     }
 
     /// # Errors
-    /// [`DecodeError`] if the bytes are no such record.
+    /// [`DecodeError`] if the record is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         let node = NodeId(input.varint("node")?);
@@ -353,7 +353,7 @@ impl FailRecord {
     }
 }
 
-/// What tasks need and the scheduler does not: `input/ID/PAGE` has the pages of its bytes.
+/// Data that tasks need and the scheduler does not, stored in pages at `input/ID/PAGE`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct JobInput {
     /// The input of each map task.
@@ -388,7 +388,7 @@ impl JobInput {
     }
 
     /// # Errors
-    /// [`DecodeError`] if the bytes are none of these.
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         let range = |input: &mut Reader| {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::record::{ClaimRecord, DoneRecord, FailRecord, JobId, JobRecord, Phase, Task};
 
-/// A claim and when this node heard of it.
+/// A claim and when this node first saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Claim {
     /// The record.
@@ -44,7 +44,7 @@ pub struct JobState {
     pub done: BTreeMap<Task, (DoneRecord, Revision)>,
     /// Failed attempts, by task and number.
     pub fails: BTreeMap<(Task, u32), FailRecord>,
-    /// Nodes that cannot take part, by number, and why.
+    /// Nodes that cannot run the job, by id, with the reason.
     pub blocked: BTreeMap<u64, FailRecord>,
 }
 
@@ -117,7 +117,7 @@ impl JobState {
     }
 }
 
-/// What a key under `job/` names.
+/// A parsed key under `job/`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Key {
     Job,
@@ -173,7 +173,7 @@ impl Jobs {
         self.jobs.values().any(|job| !job.record.phase.is_final())
     }
 
-    /// Takes in a change.
+    /// Applies an event.
     ///
     /// # Errors
     /// [`DecodeError`] if the record is damaged or of a later version; the view is as before then.
@@ -187,7 +187,7 @@ impl Jobs {
         }
     }
 
-    /// Takes in a record.
+    /// Applies a record.
     ///
     /// # Errors
     /// As [`Jobs::apply`].

@@ -17,16 +17,16 @@ use crate::placement::{self, Load};
 /// Votes that a new keyspace's shard has where there are enough nodes.
 const REPLICAS: usize = 3;
 
-/// One of the nodes that a cluster begins with.
+/// An initial member of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootstrapNode {
     /// Its id, never 0.
     pub id: NodeId,
-    /// Where clients reach it.
+    /// The address for clients.
     pub client_address: String,
-    /// Where other nodes reach it.
+    /// The address for other nodes.
     pub peer_address: String,
-    /// Where its console is; may be empty.
+    /// The console's address; may be empty.
     pub http_address: String,
 }
 
@@ -62,7 +62,7 @@ pub fn bootstrap(cluster_id: u64, nodes: &[BootstrapNode]) -> Result<TxnOp, Fail
     then.extend(nodes.iter().map(|n| {
         put(&Record::Node(NodeRecord {
             id: n.id,
-            // Listed, and not known to have been here: each node marks itself when it is.
+            // Not started yet: each node records its incarnation itself.
             incarnation: Incarnation::ZERO,
             client_address: n.client_address.clone(),
             peer_address: n.peer_address.clone(),
@@ -98,8 +98,7 @@ fn check(nodes: &[BootstrapNode]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `default` lies on an odd number of nodes, led elsewhere than shard 1's first member where there
-/// is a choice.
+/// `default` has an odd number of replicas and, if possible, another leader than shard 1.
 fn default_descriptor(system: &Descriptor) -> Descriptor {
     let mut loads: BTreeMap<NodeId, Load> =
         system.members.iter().map(|m| (m.node, Load { replicas: 1, leaders: 0 })).collect();

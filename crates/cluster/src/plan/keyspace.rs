@@ -25,7 +25,7 @@ pub struct CreatePlan {
     pub shards: Vec<Descriptor>,
 }
 
-/// Plans a new keyspace in the catalog as it is.
+/// Plans a new keyspace.
 ///
 /// # Errors
 /// `InvalidArgument` for a specification that cannot be met, `AlreadyExists`, and `NoLeader`
@@ -105,11 +105,11 @@ fn create_txn(next: &At<NextRecord>, keyspace: &KeyspaceRecord, shards: &[Descri
     TxnOp { compares, then, otherwise: Vec::new() }
 }
 
-/// Plans the end of a keyspace: its record goes, and each of its shards is marked as dropped, which
-/// is the order to delete the data.
+/// Plans to drop a keyspace: deletes its record and marks its shards as dropped, which makes nodes
+/// delete the data.
 ///
 /// # Errors
-/// `NotFound`, and `PreconditionFailed` for the keyspaces that are always there.
+/// `NotFound`, and `PreconditionFailed` for built-in keyspaces.
 pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
     if KEPT.contains(&name) {
         return Err(Failure::new(
@@ -131,7 +131,7 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
     Ok(txn)
 }
 
-/// Adds the order to delete the data of a keyspace.
+/// Adds the steps that mark a keyspace's shards as dropped.
 fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
     for shard in catalog.shards_in(keyspace, b"", None) {
         let at = catalog.shard(shard.shard).expect("a shard in order is a shard of the catalog");

@@ -1,9 +1,9 @@
 //! Plans single-step changes of a shard's members, and the addition and removal of nodes.
 //!
-//! A descriptor is a wish. The leader of the shard's group brings its members in line with it;
-//! whoever plans the next step waits until that is done (`RequestBody::Members`), so that a group
-//! is at most one step behind the catalog. Each function answers `None` where its step was made
-//! already: a command that is repeated continues where it ended.
+//! A descriptor is the desired membership, and the shard's leader reconfigures its group to match.
+//! The caller waits for that (`RequestBody::Members`) before the next step, so a group is at most
+//! one step behind the catalog. Each function returns `None` if its step is done already, so a
+//! repeated command resumes.
 
 use atoll_base::{Code, Failure, Incarnation, NodeId, ShardId};
 use atoll_raft::Role;
@@ -19,9 +19,9 @@ use crate::descriptor::{Descriptor, Protocol, ReplicaMember};
 /// which votes and holds no data. A node that has a replica already keeps its role.
 ///
 /// # Errors
-/// `NotFound` for a shard or node that is not there, `InvalidArgument` for a voter, with which
-/// nobody starts, `PreconditionFailed` where the node is a witness and is to hold data or the other
-/// way round, and where there would be too many votes or witnesses.
+/// `NotFound` for an unknown shard or node, `InvalidArgument` for the role voter,
+/// `PreconditionFailed` for a change between witness and data replica, or for too many votes or
+/// witnesses.
 pub fn add(
     catalog: &Catalog,
     shard: ShardId,
@@ -55,7 +55,7 @@ pub fn add(
     descriptor.members.push(ReplicaMember { node, incarnation, role });
     super::in_sync::check_members(catalog, &descriptor)?;
     check_votes(&descriptor)?;
-    // The node must still be there: its removal and this step exclude each other.
+    // Conflicts with a concurrent removal of the node.
     let node_key = RecordKey::Node(node);
     let mut txn = change(at, descriptor);
     txn.compares.push(unchanged(&node_key, Some(record.revision)));
@@ -65,8 +65,8 @@ pub fn add(
 /// Plans to let a learner vote. The group makes it a voter once it has caught up.
 ///
 /// # Errors
-/// `NotFound` for a shard that is not there, `PreconditionFailed` where the node is no learner of
-/// it or there would be too many votes.
+/// `NotFound` for an unknown shard, `PreconditionFailed` if the node is not a learner or there
+/// would be too many votes.
 pub fn promote(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<TxnOp>, Failure> {
     let at = shard_of(catalog, shard)?;
     let mut descriptor = at.record.descriptor.clone();
@@ -88,11 +88,11 @@ pub fn promote(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option
     Ok(Some(change(at, descriptor)))
 }
 
-/// Plans to take `node` out of the group.
+/// Plans to remove `node` from the group.
 ///
 /// # Errors
-/// `NotFound` for a shard that is not there, `PreconditionFailed` where nobody with data and a vote
-/// would be left, or no more of them than witnesses.
+/// `NotFound` for an unknown shard, `PreconditionFailed` unless the remaining voters with data
+/// outnumber the witnesses.
 pub fn remove(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<TxnOp>, Failure> {
     let at = shard_of(catalog, shard)?;
     let mut descriptor = at.record.descriptor.clone();
@@ -134,7 +134,7 @@ pub(crate) fn replace(
 /// Plans to prefer `node` as the leader: it becomes the first member.
 ///
 /// # Errors
-/// `NotFound` for a shard that is not there, `PreconditionFailed` where the node is no voter of it.
+/// `NotFound` for an unknown shard, `PreconditionFailed` if the node is not a voter.
 pub fn prefer(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<TxnOp>, Failure> {
     let at = shard_of(catalog, shard)?;
     let mut descriptor = at.record.descriptor.clone();
@@ -159,8 +159,8 @@ pub fn prefer(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<
     Ok(Some(change(at, descriptor)))
 }
 
-/// Plans to forget a node that holds nothing any more. Nothing may be placed on it meanwhile: what
-/// places shards takes ids from `meta/next`, which is compared here.
+/// Plans to delete the record of a node without replicas. Comparing `meta/next` makes it conflict
+/// with the concurrent placement of new shards.
 ///
 /// # Errors
 /// `PreconditionFailed` while it is a member of a shard.
@@ -178,8 +178,8 @@ pub fn forget_node(catalog: &Catalog, node: NodeId) -> Result<Option<TxnOp>, Fai
     Ok(Some(TxnOp { compares, then: vec![delete(&key)], otherwise: Vec::new() }))
 }
 
-/// Plans to write down where a node is reached: a new node, or one that moved. It may take the
-/// addresses of a draining or lost node, which then has no client address.
+/// Plans to record the addresses of a new or moved node. It may take the addresses of a draining or
+/// lost node, which then has no client address.
 ///
 /// # Errors
 /// `InvalidArgument` for node 0, `AlreadyExists` where another node has one of its addresses.
@@ -231,8 +231,8 @@ fn take_addresses(catalog: &Catalog, record: &NodeRecord) -> Result<TxnOp, Failu
     Ok(txn)
 }
 
-/// A node of an older build can't read what the cluster writes. Who was only named by the founding
-/// list begins with the build that founds.
+/// Refuses a node whose build can't read the cluster format. An initial member that has never
+/// started is assumed to have the bootstrap build.
 fn check_format(catalog: &Catalog, node: &NodeRecord) -> Result<(), Failure> {
     let (needed, has) = (catalog.format(), node.format());
     if has >= needed || node.incarnation == Incarnation::ZERO {
@@ -278,8 +278,8 @@ fn check_votes(descriptor: &Descriptor) -> Result<(), Failure> {
     Err(Failure::new(Code::PreconditionFailed, text))
 }
 
-/// Fewer witnesses than voters with data: else a majority could do without all but one copy of the
-/// data, and a group of one of each would need both where one alone needs nobody.
+/// Requires fewer witnesses than voters with data. Otherwise a majority could contain a single copy
+/// of the data, and one voter with a witness is less available than one alone.
 fn check_witnesses(descriptor: &Descriptor) -> Result<(), Failure> {
     let count = |role| descriptor.members.iter().filter(|m| m.role == role).count();
     let (witnesses, voters) = (count(Role::Witness), count(Role::Voter));

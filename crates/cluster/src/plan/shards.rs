@@ -1,9 +1,8 @@
-//! Shards that split.
+//! Plans shard splits.
 //!
-//! A split is ordered by the catalog and carried out by the parent's group: [`split`] shortens the
-//! parent, names its child and adds that; the parent's leader then proposes the split, and every
-//! replica makes the child in place. [`finish_split`] lets the parent forget the child, once a
-//! majority of the members keeps the child on disk. Neither shard is changed in between.
+//! [`split`] shortens the parent's range and adds the child's descriptor. The parent's leader then
+//! proposes the split, and every replica creates the child locally. [`finish_split`] clears the
+//! parent's `child` field once a majority has the child on disk. Neither shard changes in between.
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
 use atoll_state_machine::{CHILD_START, TxnOp};
@@ -16,11 +15,11 @@ use crate::catalog::{Catalog, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol};
 use crate::request::ReplicaStatus;
 
-/// Shards of a cluster that are not dropped.
+/// The maximum number of shards in a cluster; dropped and merged ones don't count.
 pub const SHARDS_OF_CLUSTER_MAX: usize = 10_000;
 
-/// Keyspaces that keep the shards that they were made with: the catalog, and etcd's revisions are
-/// counted over a whole keyspace. So do Atoll's own, whose names begin with `atoll.`.
+/// Keyspaces that never split: the catalog and etcd's API need a single revision counter. Internal
+/// keyspaces, whose names begin with `atoll.`, don't split either.
 const KEPT_WHOLE: [&str; 2] = ["system", "etcd"];
 
 /// Whether the shards of such a keyspace can split and merge.
@@ -34,18 +33,17 @@ pub fn can_split(keyspace: &str, protocol: Protocol) -> bool {
 pub struct SplitPlan {
     /// The transaction on shard 1.
     pub txn: TxnOp,
-    /// The shard that gives keys away, as it is described then.
+    /// The parent after the split.
     pub parent: Descriptor,
-    /// The shard that takes them.
+    /// The new shard.
     pub child: Descriptor,
 }
 
-/// Plans that a shard of the keyspace begins at `key`; `None` where one does already.
+/// Plans a split at `key`; `None` if a shard already begins there.
 ///
 /// # Errors
-/// `NotFound` for a keyspace that is not there, `InvalidArgument` for a key that can't be one,
-/// `PreconditionFailed` naming what is in the way, `Overloaded` (retry) while another split of the
-/// shard is not finished.
+/// `NotFound` for an unknown keyspace, `InvalidArgument` for an empty or oversized key,
+/// `PreconditionFailed` with the cause, `Overloaded` (retry) during a split, merge or move.
 pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<SplitPlan>, Failure> {
     let known = catalog.keyspace(keyspace).ok_or_else(|| {
         Failure::new(Code::NotFound, format!("keyspace {keyspace} does not exist"))
@@ -79,11 +77,11 @@ pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<Sp
     Ok(Some(SplitPlan { txn, parent, child }))
 }
 
-/// Plans to end the split that made `child`; `None` where that was done. A majority of the child's
-/// members must keep it on disk.
+/// Plans to finish the split that created `child`; `None` if it is finished. A majority of the
+/// child's members must have it on disk.
 ///
 /// # Errors
-/// `NotFound` for a child that is not there.
+/// `NotFound` for an unknown child.
 pub fn finish_split(catalog: &Catalog, child: ShardId) -> Result<Option<TxnOp>, Failure> {
     let found = catalog.shard(child).map(|at| &at.record.descriptor).filter(|d| !d.dropped);
     let missing = || Failure::new(Code::NotFound, format!("shard {child} does not exist"));
@@ -111,7 +109,7 @@ pub(super) fn majority_waits_for(
     if done.len() > missing.len() { Vec::new() } else { missing }
 }
 
-/// Refuses a step for a shard that is being split or merged, or that is not whole yet.
+/// Refuses a shard that is part of an unfinished split or merge.
 pub(super) fn check_no_split(catalog: &Catalog, shard: &Descriptor) -> Result<(), Failure> {
     if shard.merge.is_some() {
         return Err(busy(format!("shard {} is being merged", shard.shard)));
@@ -142,7 +140,7 @@ fn check_key(key: &Bytes) -> Result<(), Failure> {
     Err(Failure::new(Code::InvalidArgument, text))
 }
 
-/// Refuses a shard whose range must stay as it is, for now or for good.
+/// Refuses a shard whose range can't change, temporarily or permanently.
 pub(super) fn check_reshapable(
     catalog: &Catalog,
     name: &str,
@@ -156,7 +154,7 @@ pub(super) fn check_reshapable(
         let protocol = shard.protocol.name();
         return refuse(format!("keyspace {name} is {protocol} and keeps its shards"));
     }
-    // The new shard would inherit a learner that no move knows.
+    // The new shard would inherit a learner without a move record.
     if catalog.balance().move_of(shard.shard).is_some() {
         return Err(busy(format!("a replica of shard {} is being moved", shard.shard)));
     }

@@ -9,9 +9,9 @@ use crate::descriptor::{Protocol, ShardOptions};
 pub const NAME_BYTES_MAX: usize = 64;
 /// Shards that a keyspace can be created with.
 pub const SHARDS_MAX: u32 = 256;
-/// Shards of a keyspace that divides keys by hash, where its creator doesn't say.
+/// The default shard count of a keyspace partitioned by hash.
 const HASHED_SHARDS: u64 = 16;
-/// Copies of a shard without a leader.
+/// The maximum replicas of a leaderless shard.
 const LEADERLESS_REPLICAS_MAX: u32 = 7;
 /// Replicas of a primary-backup shard; every write waits for all of them.
 const PRIMARY_BACKUP_REPLICAS_MAX: u32 = 5;
@@ -20,12 +20,12 @@ pub(super) const SPLIT_KEY_BYTES_MAX: usize = 16 << 10;
 /// Bytes of all split keys together, so that the plan fits into one log entry.
 const SPLIT_KEYS_BYTES_MAX: usize = 1 << 20;
 
-/// A keyspace to be.
+/// The specification of a new keyspace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyspaceSpec {
     /// 1 to 64 of `a-z 0-9 . _ -`.
     pub name: String,
-    /// How its copies agree.
+    /// The replication protocol.
     pub protocol: Protocol,
     /// Copies of each shard, with raft an odd number; `None`: 3, or 1 where there are fewer than
     /// three nodes, and 2 with primary-backup.
@@ -35,12 +35,12 @@ pub struct KeyspaceSpec {
     pub shards: Option<u32>,
     /// Where shards begin, ascending; none: they are spaced evenly over the first bytes of keys.
     pub split_keys: Vec<Bytes>,
-    /// What holds for each shard.
+    /// The options of its shards.
     pub options: ShardOptions,
 }
 
 impl KeyspaceSpec {
-    /// A keyspace of one shard with the usual number of replicas.
+    /// A keyspace of one shard with the default number of replicas.
     #[must_use]
     pub fn new(name: impl Into<String>) -> Self {
         Self {
@@ -107,7 +107,7 @@ impl KeyspaceSpec {
     /// The shards' first keys: the empty key and then the split keys.
     ///
     /// # Errors
-    /// `InvalidArgument` naming what does not fit.
+    /// `InvalidArgument` naming the invalid value.
     pub(super) fn starts(&self) -> Result<Vec<Bytes>, Failure> {
         if self.protocol.is_hashed() && !self.split_keys.is_empty() {
             return Err(self.refuse(format!(

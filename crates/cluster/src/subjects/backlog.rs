@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use atoll_base::injected_bug;
 
-/// What a subscription gets.
+/// An item that a subscription receives.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Received<M> {
     /// A message.
     Message(M),
-    /// Messages were lost here: so many, or an unknown number.
+    /// Messages were lost here; the count if it is known.
     Lost(Option<u64>),
 }
 
@@ -19,7 +19,7 @@ pub enum Received<M> {
 pub struct Backlog<M> {
     items: VecDeque<Item<M>>,
     bytes: usize,
-    /// What subscriptions lost behind their last item.
+    /// Messages that each subscription lost after its last queued item.
     lost: BTreeMap<u64, Option<u64>>,
 }
 
@@ -50,7 +50,7 @@ impl<M> Backlog<M> {
         self.items.push_back(Item { subscription, bytes, received });
     }
 
-    /// Notes that messages are missing here: so many that did not fit, or an unknown number.
+    /// Records lost messages, with their count if it is known.
     pub fn lose(&mut self, subscription: u64, count: Option<u64>) {
         if !injected_bug!(LossNotCounted) {
             let lost = self.lost.entry(subscription).or_insert(Some(0));
@@ -58,7 +58,7 @@ impl<M> Backlog<M> {
         }
     }
 
-    /// Drops what a subscription has not got yet.
+    /// Drops a subscription's undelivered items.
     pub fn end(&mut self, subscription: u64) {
         self.lost.remove(&subscription);
         let bytes = &mut self.bytes;
@@ -79,7 +79,7 @@ impl<M> Backlog<M> {
         Some((subscription, Received::Lost(count)))
     }
 
-    /// Bytes of the messages that wait.
+    /// Bytes of the queued messages.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes

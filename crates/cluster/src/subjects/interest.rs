@@ -12,13 +12,13 @@ pub struct SubscriptionId(pub u64);
 /// at least one outside of queues.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Interest {
-    /// What matches.
+    /// The subject pattern.
     pub pattern: Pattern,
     /// The name of the queue group.
     pub queue: Option<Arc<str>>,
 }
 
-/// The first subscription of its kind on a node came, or the last one went.
+/// A node added the first subscription of an interest, or removed the last one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum InterestChange {
     /// The node now wants matching messages.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use atoll_base::{NodeId, Rng, injected_bug};
 
-/// Whether a subscription took a message.
+/// Whether a subscription accepted a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Taken {
     /// Yes.
@@ -28,7 +28,7 @@ pub trait Deliver<S> {
     fn to_peer(&mut self, peer: NodeId, queues: &[&str]) -> bool;
 }
 
-/// All that matches one subject. Valid until the table changes.
+/// The subscriptions and peers that match one subject. Valid until the table changes.
 #[derive(Debug)]
 pub struct Matches<S> {
     /// Subscriptions of this node outside of queues.
@@ -58,8 +58,8 @@ impl<S> Default for QueueMatches<S> {
 }
 
 impl<S> Matches<S> {
-    /// Delivers a message that a client of this node published. Returns for how many subscriptions
-    /// of this node and peers it is, those with full buffers included.
+    /// Delivers a message from a local client. Returns the number of matching local subscriptions
+    /// and peers, including those with full buffers.
     pub fn publish(&self, rng: &mut Rng, deliver: &mut impl Deliver<S>) -> usize {
         let mut count = self.to_local(deliver);
         if self.queues.is_empty() {

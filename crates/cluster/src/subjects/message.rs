@@ -9,9 +9,9 @@ const VERSION: &str = "NATS/1.0";
 /// A message that is being delivered: borrowed, since it is copied into the buffers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Message<'a> {
-    /// Where it goes.
+    /// The destination subject.
     pub subject: &'a str,
-    /// Where responses go; empty for none.
+    /// The reply subject; empty for none.
     pub reply: &'a str,
     /// The block of headers as [`Headers`] writes it; empty for none.
     pub headers: &'a [u8],
@@ -20,7 +20,7 @@ pub struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// What counts against [`MESSAGE_BYTES_MAX`].
+    /// The size that counts against [`MESSAGE_BYTES_MAX`].
     #[must_use]
     pub fn size(&self) -> usize {
         self.headers.len() + self.payload.len()
@@ -30,13 +30,13 @@ impl Message<'_> {
 /// Why headers can't be sent or read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HeadersError {
-    /// A name is empty or holds what would end it.
+    /// A name is empty or contains a separator.
     #[error("header name {0:?} is empty or has a colon, a space or a line break in it")]
     Name(String),
-    /// A value would end its line.
+    /// A value contains a line break.
     #[error("the value of header {0:?} has a line break in it")]
     Value(String),
-    /// The block does not look like one.
+    /// The header block is malformed.
     #[error("headers don't begin with {VERSION} or have a line without a colon")]
     Malformed,
 }
@@ -66,10 +66,10 @@ impl Headers {
         Ok(Self(headers))
     }
 
-    /// Reads a block. Bytes that are no text are replaced; a status behind the version is skipped.
+    /// Parses a header block. Invalid UTF-8 is replaced; a status after the version is skipped.
     ///
     /// # Errors
-    /// When it is none.
+    /// If the block is malformed.
     pub fn decode(block: &[u8]) -> Result<Self, HeadersError> {
         if block.is_empty() {
             return Ok(Self::default());

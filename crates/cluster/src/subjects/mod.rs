@@ -14,7 +14,7 @@
 //! - **SUBJECT-1** A message goes only to subscriptions whose pattern matches, each at most once.
 //! - **SUBJECT-2** Messages of one connection reach a subscriber in the order of their publishing.
 //! - **SUBJECT-3** Of the subscriptions with one queue name, one in the cluster gets a message.
-//! - **SUBJECT-4** While links stand, a subscriber that can't keep up knows how many it lost.
+//! - **SUBJECT-4** While links are up, a slow subscriber learns how many messages it lost.
 //! - **SUBJECT-5** After a flush, what any node publishes arrives or counts as lost.
 //! - **SUBJECT-6** Buffers are bounded, each one and all of a node together.
 

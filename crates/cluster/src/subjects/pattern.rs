@@ -6,19 +6,19 @@ use std::sync::Arc;
 /// The longest subject or pattern, bytes.
 pub const SUBJECT_BYTES_MAX: usize = 1 << 10;
 
-/// Why a text is no subject or no pattern.
+/// Why a subject or pattern is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SubjectError {
     /// Nothing between two dots, before the first or after the last one.
     #[error("subject {0:?} has an empty token")]
     EmptyToken(String),
-    /// It would end the line that names it.
+    /// Whitespace and NUL would break the line protocol.
     #[error("subject {0:?} has whitespace or a NUL character in it")]
     Whitespace(String),
     /// A message goes to one subject, not to a pattern.
     #[error("subject {0:?} has a wildcard: only subscriptions take `*` and `>`")]
     Wildcard(String),
-    /// `>` stands for all that follows.
+    /// `>` must be the last token.
     #[error("pattern {0:?} goes on after `>`")]
     AfterRest(String),
     /// Too long.
@@ -26,8 +26,8 @@ pub enum SubjectError {
     TooLong(usize),
 }
 
-/// What a subscription asks for: tokens separated by dots, where `*` matches any one token and `>`,
-/// as the last one, one or more. Cloning is cheap.
+/// A subscription's filter: tokens separated by dots, where `*` matches one token and a final `>`
+/// one or more. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pattern(Arc<str>);
 
@@ -51,8 +51,7 @@ impl Pattern {
         &self.0
     }
 
-    /// Whether messages to `subject` are for this pattern. The table of subscriptions finds all
-    /// that match at once; this is for one.
+    /// Whether `subject` matches. To match many patterns, use the subscription table.
     #[must_use]
     pub fn matches(&self, subject: &str) -> bool {
         let mut subject = subject.split('.');
@@ -92,7 +91,7 @@ pub fn check_subject(text: &str) -> Result<(), SubjectError> {
     Ok(())
 }
 
-/// What subjects and patterns have in common.
+/// The checks shared by subjects and patterns.
 fn check_tokens(text: &str) -> Result<(), SubjectError> {
     if text.len() > SUBJECT_BYTES_MAX {
         return Err(SubjectError::TooLong(text.len()));

@@ -10,15 +10,15 @@ use super::matches::Matches;
 use super::pattern::Pattern;
 use super::tree::TokenNode;
 
-/// The number of a connection from one node to another, unique among all of these two.
+/// Identifies a connection among all connections from one node to another.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ConnectionNumber(pub u64);
 
-/// What a node knows of subscriptions; `S` is what it needs to reach one.
+/// A node's subscriptions and its peers' interests; `S` is the handle of a subscription.
 ///
-/// Of each peer it knows the connection on which the peer speaks, whose end ends the peer's
-/// interest, and the connection on which it is spoken to, on which the peer has to confirm this
-/// node's interest before a flush is done.
+/// Each peer has two connections. The incoming one carries the peer's interests, which end with it.
+/// The outgoing one carries this node's interests, which the peer must confirm before a flush
+/// completes.
 ///
 /// Methods that return [`Gap`] report when subscribers may have lost messages of a peer.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct Table<S> {
     changes: u64,
     peers: BTreeMap<NodeId, PeerInterest>,
     links: BTreeMap<NodeId, Link>,
-    /// Peers that can be talked with, whether or not their connection for messages is open already.
+    /// Reachable peers, even if their connection for messages is not open yet.
     alive: BTreeSet<NodeId>,
     /// Peers whose messages all arrive: both connections are open, and the interests known.
     complete: BTreeSet<NodeId>,
@@ -82,7 +82,7 @@ impl<S> Default for Table<S> {
 }
 
 impl<S: Clone> Table<S> {
-    /// Adds a subscription of this node; `make` gets its id. Returns what peers must know of it.
+    /// Adds a local subscription; `make` gets its id. Returns the change to send to peers.
     pub fn subscribe(
         &mut self,
         pattern: Pattern,
@@ -105,7 +105,7 @@ impl<S: Clone> Table<S> {
         (subscription, is_first.then_some(InterestChange::Added(interest)))
     }
 
-    /// Removes a subscription of this node, if it is there. Returns what peers must know of it.
+    /// Removes a local subscription, if it exists. Returns the change to send to peers.
     pub fn unsubscribe(&mut self, id: SubscriptionId) -> Option<InterestChange> {
         let (interest, _) = self.local.remove(&id)?;
         self.tree.change(interest.pattern.as_str(), interest.queue.as_ref(), |members| {
@@ -121,7 +121,7 @@ impl<S: Clone> Table<S> {
         Some(InterestChange::Removed(interest))
     }
 
-    /// All that match a subject.
+    /// The subscriptions and peers that match a subject.
     #[must_use]
     pub fn matches(&self, subject: &str) -> Matches<S> {
         let mut found = Matches::default();
@@ -129,7 +129,7 @@ impl<S: Clone> Table<S> {
         found
     }
 
-    /// What a peer is sent on a new connection.
+    /// The interests to send to a peer on a new connection.
     pub fn interests(&self) -> impl Iterator<Item = &Interest> {
         self.interests.keys()
     }
@@ -188,8 +188,7 @@ impl<S: Clone> Table<S> {
         }
     }
 
-    /// What the peer has to know of its changes: the connection on which they came, and the last
-    /// one that was taken in.
+    /// The confirmation to send to a peer: its connection, and its last applied change.
     #[must_use]
     pub fn taken_in(&self, peer: NodeId) -> Option<(ConnectionNumber, u64)> {
         self.peers.get(&peer).map(|known| (known.connection, known.last_change))
@@ -213,8 +212,8 @@ impl<S: Clone> Table<S> {
         self.gap(peer)
     }
 
-    /// Looks whether all messages of a peer arrive now. Before and after the time in which they did
-    /// not, some may have been lost.
+    /// Updates whether all messages of a peer arrive. Reports a gap at both the start and the end
+    /// of an interruption.
     fn gap(&mut self, peer: NodeId) -> Gap {
         let is_told = |link: &Link| link.confirmed.is_some_and(|number| number >= link.opened_at);
         let is_complete =
@@ -226,7 +225,7 @@ impl<S: Clone> Table<S> {
         if has_changed { Gap::Unknown } else { Gap::None }
     }
 
-    /// A peer can, or can no longer, be talked with.
+    /// Records whether a peer is reachable.
     pub fn peer_alive(&mut self, peer: NodeId, is_alive: bool) {
         match is_alive {
             true => self.alive.insert(peer),
@@ -247,8 +246,8 @@ impl<S: Clone> Table<S> {
         self.gap(peer)
     }
 
-    /// A peer has taken in the changes of this node's interest up to `number`. What it says about a
-    /// connection that ended since is ignored.
+    /// A peer has confirmed this node's interest changes up to `number`. Confirmations for a closed
+    /// connection are ignored.
     pub fn link_confirmed(
         &mut self,
         peer: NodeId,
@@ -261,7 +260,7 @@ impl<S: Clone> Table<S> {
         self.gap(peer)
     }
 
-    /// Whether every peer that can be reached has taken in the changes up to `number` (SUBJECT-5).
+    /// Whether every reachable peer has confirmed the changes up to `number` (SUBJECT-5).
     #[must_use]
     pub fn is_confirmed(&self, number: u64) -> bool {
         injected_bug!(FlushUnconfirmed)

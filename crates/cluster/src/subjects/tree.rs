@@ -1,4 +1,4 @@
-//! Patterns by their tokens, so that one walk finds all that match a subject.
+//! A trie of pattern tokens: one walk finds all patterns that match a subject.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,12 +8,11 @@ use atoll_base::NodeId;
 use super::interest::SubscriptionId;
 use super::matches::Matches;
 
-/// A token's place in the tree. A walk visits each place at most once, whatever the wildcards: they
-/// have places of their own.
+/// A node of the trie. Wildcards have their own nodes, so a walk visits each at most once.
 #[derive(Debug)]
 pub(super) struct TokenNode<S> {
     exact: BTreeMap<Box<str>, TokenNode<S>>,
-    /// Behind `*`.
+    /// The child for `*`.
     any: Option<Box<TokenNode<S>>>,
     /// Patterns that end here.
     here: Takers<S>,
@@ -21,7 +20,7 @@ pub(super) struct TokenNode<S> {
     rest: Takers<S>,
 }
 
-/// Who takes the messages of one pattern.
+/// The subscribers of one pattern.
 #[derive(Debug)]
 pub(super) struct Takers<S> {
     plain: Members<S>,
@@ -54,7 +53,7 @@ impl<S> Default for Members<S> {
 }
 
 impl<S: Clone> TokenNode<S> {
-    /// Changes who takes a pattern. Places that nothing needs any more are removed.
+    /// Changes the subscribers of a pattern and prunes empty nodes.
     pub(super) fn change(
         &mut self,
         pattern: &str,
@@ -81,7 +80,7 @@ impl<S: Clone> TokenNode<S> {
         }
     }
 
-    /// Adds all that match a subject, or what is left of it.
+    /// Adds the subscribers that match the remaining tokens of a subject.
     pub(super) fn find(&self, subject: &str, found: &mut Matches<S>) {
         self.rest.add_to(found);
         let (token, behind) = split(subject);

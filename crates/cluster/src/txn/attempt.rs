@@ -9,7 +9,7 @@ use super::{Message, Part, Settlement};
 /// How an attempt ended for its caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It was carried out, or its conditions did not hold.
+    /// It was committed, or its conditions did not hold.
     Done {
         /// The shard that decided, or whose condition did not hold.
         shard: ShardId,
@@ -22,14 +22,14 @@ pub enum Outcome {
     },
     /// It had no effect; a new attempt may have one.
     Repeat(Failure),
-    /// What the failure says.
+    /// It failed; the failure reports whether it may have taken effect.
     Failed(Failure),
 }
 
 enum Phase {
     Preparing,
     Committing,
-    /// The decision is known, or nobody can tell.
+    /// The decision is known, or this coordinator can't learn it.
     Settling(Option<Settlement>),
 }
 
@@ -84,7 +84,7 @@ impl Attempt {
         self.outcome.as_ref()
     }
 
-    /// Takes in the reply to a message; gives the next ones after the last.
+    /// Handles a reply; returns the next messages after the last reply.
     pub fn on_reply(&mut self, number: usize, reply: Result<IntentReply, Failure>) -> Vec<Message> {
         if let Phase::Settling(settlement) = &mut self.phase {
             return settlement.as_mut().map_or_else(Vec::new, |it| it.on_reply(reply));
@@ -156,8 +156,8 @@ impl Attempt {
         self.outcome = Some(refused(failure));
         match happened {
             Happened::No => self.settle(Decision::Abort),
-            // A reply that was not kept may have been that the conditions failed. Only the deciding
-            // shard knows; recovery will ask it.
+            // The lost reply may have reported failed conditions. Recovery gets the decision from
+            // the anchor shard.
             Happened::Yes | Happened::Maybe => {
                 self.phase = Phase::Settling(None);
                 Vec::new()

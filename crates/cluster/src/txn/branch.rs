@@ -12,7 +12,7 @@ use super::{Outcome, Plan, RangeRead};
 pub struct Branch {
     /// The transactions that are being evaluated, the innermost last.
     stack: Vec<Level>,
-    /// The selected steps without nesting, and the conditions under which the selection stands.
+    /// The selected steps without nesting, and the conditions that validate the selection.
     flat: Plan,
     shape: Shape,
 }
@@ -78,7 +78,7 @@ impl Branch {
         }
     }
 
-    /// Takes in the finished read.
+    /// Handles the finished read.
     pub fn on_read(&mut self, read: RangeRead) {
         let Some(level) = self.stack.last_mut() else { return };
         self.flat.compares.extend(read.unchanged);

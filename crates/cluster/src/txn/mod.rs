@@ -1,9 +1,9 @@
-//! Transactions over several shards, as their coordinator sees them: which shard gets which part
-//! ([`Plan`]), what to send next ([`Attempt`]), and how an abandoned one is brought to its end
-//! ([`Settlement`]). How a shard takes part is described in `atoll_state_machine`, module `intent`.
+//! The coordinator of cross-shard transactions: partitioning by shard ([`Plan`]), the commit
+//! protocol ([`Attempt`]) and recovery ([`Settlement`]). The participant's side is the module
+//! `intent` of `atoll_state_machine`.
 //!
-//! Nothing here sends or waits. A coordinator sends all [`Message`]s that it was given at once and
-//! hands in every reply; with the last one it gets the next messages. None are left at the end.
+//! There is no IO here. The caller sends a batch of [`Message`]s concurrently and passes each reply
+//! back. The last reply yields the next batch, which is empty at the end.
 
 mod attempt;
 mod branch;
@@ -24,14 +24,14 @@ pub use settlement::Settlement;
 /// A command to send.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
-    /// Which of the messages sent at once; the reply is handed in with it.
+    /// Its index in the batch, passed back with the reply.
     pub number: usize,
     /// A key of the shard that it is for.
     pub to: PartKey,
-    /// The only shard that may carry it out. When another one holds the key, the shard was split or
-    /// merged, and the reply is `StaleEpoch`.
+    /// The only shard that may execute it. If a split or merge has moved the key, the reply is
+    /// `StaleEpoch`.
     pub shard: Option<ShardId>,
-    /// What to do. A prepare needs a command id of its own; a commit has the transaction's; the
-    /// others may happen twice and have none.
+    /// The operation. A prepare needs its own command id, and a commit uses the transaction's. The
+    /// others are idempotent and have none.
     pub op: IntentOp,
 }

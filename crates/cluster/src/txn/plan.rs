@@ -28,7 +28,7 @@ pub struct Plan {
     pub guards: Vec<Guard>,
 }
 
-/// What one shard does for a transaction over several.
+/// One shard's part of a cross-shard transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Part {
     /// The shard.
@@ -110,7 +110,7 @@ impl Plan {
         ranges
     }
 
-    /// The transaction as one shard carries it out.
+    /// The transaction as a single-shard command.
     fn whole(&self) -> TxnOp {
         let steps =
             |steps: &[(KeyspaceId, TxnStep)]| steps.iter().map(|(_, s)| s.clone()).collect();
@@ -145,7 +145,7 @@ impl Plan {
                 part.places.push((number, piece));
             }
         }
-        // The lock's own shard takes part, so that the lock is held at the moment of the commit.
+        // The lock's shard participates, so that the lock is held at the moment of the commit.
         for guard in &self.guards {
             let shard = find(guard.keyspace, &guard.lock)?.shard;
             if shard != ShardId::SYSTEM {

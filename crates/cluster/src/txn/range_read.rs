@@ -27,7 +27,7 @@ pub struct RangeRead {
     bytes: u64,
     /// What was found, in key order.
     pub kvs: Vec<KeyValue>,
-    /// They hold as long as the range is as it was read.
+    /// Conditions that hold while the range is unchanged.
     pub unchanged: Vec<(KeyspaceId, Compare)>,
 }
 
@@ -61,7 +61,7 @@ impl RangeRead {
         Ok(Some((PartKey { keyspace: self.keyspace, key: query.start.clone() }, query)))
     }
 
-    /// Takes in the response to the last query.
+    /// Handles the response to the last query.
     ///
     /// # Errors
     /// `TooLarge` beyond 100,000 keys or 64 MiB.

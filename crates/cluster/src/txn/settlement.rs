@@ -13,8 +13,8 @@ enum Phase {
     Forgetting,
 }
 
-/// Ends one transaction. It may be done twice, at the same time and by several coordinators. When a
-/// message fails, what is left stays for the next one who finds it.
+/// Settles one transaction. It is idempotent, and several coordinators may run it concurrently.
+/// After a failure, a later settlement completes the rest.
 #[derive(Debug)]
 pub struct Settlement {
     txn: TxnId,
@@ -61,7 +61,7 @@ impl Settlement {
         (settlement, messages)
     }
 
-    /// Takes in a reply; gives the next messages after the last.
+    /// Handles a reply; returns the next messages after the last reply.
     pub fn on_reply(&mut self, reply: Result<IntentReply, Failure>) -> Vec<Message> {
         self.open -= 1;
         self.has_failed |= reply.is_err();
@@ -72,7 +72,7 @@ impl Settlement {
             (Phase::Asking, Ok(IntentReply::Outcome(Some(intents)))) => {
                 self.resolve(Decision::Commit, intents)
             }
-            // A decision that was found and is gone was forgotten meanwhile.
+            // Another settlement has deleted the decision meanwhile.
             (Phase::Asking, _) if self.found == self.anchor => Vec::new(),
             (Phase::Asking, _) => self.resolve(Decision::Abort, vec![self.found.clone()]),
             (Phase::Resolving(Decision::Commit), _) => self.forget(),
