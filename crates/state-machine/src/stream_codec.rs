@@ -1,4 +1,4 @@
-//! The bytes of stream commands and replies: see `docs/formats/commands.md`.
+//! The encoding of stream commands and replies: see `docs/formats/commands.md`.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{LeaseId, Term};
@@ -179,7 +179,7 @@ impl StreamOp {
         }
     }
 
-    /// Appends what stands behind the number.
+    /// Appends the body that follows the opcode.
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Create { stream, options } => options.encode(w.bytes(stream)),
@@ -205,7 +205,7 @@ impl StreamOp {
         }
     }
 
-    /// `None` for a number that is not a stream command's.
+    /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         (CREATE..=DELETE_CONSUMER).contains(&number).then(|| Self::decode_body(number, r))
     }
@@ -251,13 +251,13 @@ impl StreamOp {
     }
 }
 
-/// What a transaction publishes.
+/// The tag of a transaction's publish step.
 const STEP_PUBLISH: u8 = 5;
-/// What a transaction acknowledges.
+/// The tag of a transaction's ack step.
 const STEP_ACK: u8 = 6;
 
 impl StreamStep {
-    /// Appends the step, its number first.
+    /// Appends the step's tag and body.
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Publish { stream, message } => message.encode(w.u8(STEP_PUBLISH).bytes(stream)),
@@ -265,7 +265,7 @@ impl StreamStep {
         }
     }
 
-    /// `None` for a number that is not of a step on a stream.
+    /// Returns `None` for the tag of another kind of step.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         match number {
             STEP_PUBLISH => Some(Self::decode_publish(r)),
@@ -292,7 +292,7 @@ pub(crate) fn decode_publish(r: &mut Reader) -> Result<(Bytes, Vec<NewMessage>),
     Ok((stream, messages))
 }
 
-/// Offsets that follow each other are one run: most publishes have one.
+/// Run-length encodes offsets; most publishes have one run.
 pub(crate) fn encode_appended(all: &[Appended], w: &mut Writer) {
     let follows = |a: &Appended, b: &Appended| {
         b.offset == a.offset.wrapping_add(1) && a.duplicate == b.duplicate
@@ -305,7 +305,7 @@ pub(crate) fn encode_appended(all: &[Appended], w: &mut Writer) {
     }
 }
 
-/// Published messages, at most as many as a command may have.
+/// Decodes the offsets of a publish, bounded by the limit of messages per publish.
 pub(crate) fn decode_appended(r: &mut Reader) -> Result<Vec<Appended>, DecodeError> {
     let mut all = Vec::new();
     for _ in 0..count(r, "runs of offsets")? {
@@ -333,7 +333,7 @@ impl StreamReply {
         }
     }
 
-    /// `None` for a tag that is not of a stream's reply.
+    /// Returns `None` for the tag of another kind of reply.
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
         Some(match tag {
             REPLY_DONE => Ok(Self::Done),

@@ -10,7 +10,7 @@ pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
 /// Bytes of the messages of one publish.
 pub const PUBLISH_BYTES_MAX: u64 = 1 << 20;
 
-/// What the name of a dead-letter stream ends with.
+/// The name suffix of dead-letter streams.
 const DEAD_SUFFIX: &[u8] = b".dead";
 
 /// The name whose shard holds the stream: `jobs.dead` is in the shard of `jobs`.
@@ -22,7 +22,7 @@ pub fn stream_home(name: &Bytes) -> Bytes {
     }
 }
 
-/// The stream that takes the messages of `stream` whose tries are used up.
+/// Returns the name of the dead-letter stream of `stream`.
 #[must_use]
 pub fn dead_letters_of(stream: &[u8]) -> Bytes {
     Bytes::from([stream, DEAD_SUFFIX].concat())
@@ -37,22 +37,23 @@ pub fn is_dead_letters(name: &[u8]) -> bool {
 /// When messages are removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retention {
-    /// The oldest ones, when the stream is beyond a limit.
+    /// The oldest messages are removed when the stream exceeds a limit.
     Limits,
-    /// Once every consumer has acknowledged them. A full stream refuses messages.
+    /// Messages are removed once every consumer has acknowledged them. A full stream refuses new
+    /// ones.
     Work,
 }
 
-/// How much a stream keeps.
+/// The retention options of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StreamOptions {
     /// When messages are removed.
     pub retention: Retention,
-    /// The age from which messages are removed, milliseconds; not for work streams.
+    /// Maximum age of messages, milliseconds; not for work streams.
     pub max_age_ms: Option<u64>,
-    /// Bytes of all messages as they are stored.
+    /// Maximum encoded size of all messages.
     pub max_bytes: u64,
-    /// Number of messages.
+    /// Maximum number of messages.
     pub max_messages: Option<u64>,
 }
 
@@ -67,23 +68,23 @@ impl Default for StreamOptions {
     }
 }
 
-/// A name and a value that travel with a message.
+/// A message header: name and value.
 pub type Header = (Bytes, Bytes);
 
-/// A message that is to be appended.
+/// A message to publish.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct NewMessage {
-    /// What it is about; may be empty.
+    /// The subject; may be empty.
     pub subject: Bytes,
-    /// Messages of one key may be processed in order; empty: the subject is the key.
+    /// The key for ordered processing; if empty, the subject is used.
     pub key: Bytes,
-    /// Another message with this id is not appended again for two minutes.
+    /// Messages with the same id are deduplicated for two minutes.
     pub id: Option<Bytes>,
-    /// What travels with it.
+    /// The headers.
     pub headers: Vec<Header>,
     /// The content.
     pub body: Bytes,
-    /// Consumers get it only so many milliseconds after it was appended; readers see it at once.
+    /// Delay from append to delivery to consumers, milliseconds. Readers see the message at once.
     pub delay_ms: u64,
 }
 
@@ -105,25 +106,25 @@ pub struct Message {
     pub offset: u64,
     /// When it was appended, by the log's clock.
     pub appended_at: Timestamp,
-    /// What it is about; may be empty.
+    /// The subject; may be empty.
     pub subject: Bytes,
-    /// Its key for processing in order; empty: the subject is the key.
+    /// The key for ordered processing; if empty, the subject is used.
     pub key: Bytes,
-    /// What travels with it.
+    /// The headers.
     pub headers: Vec<Header>,
     /// The content.
     pub body: Bytes,
-    /// Consumers get it only so many milliseconds after it was appended; readers see it at once.
+    /// Delay from append to delivery to consumers, milliseconds. Readers see the message at once.
     pub delay_ms: u64,
 }
 
 impl Message {
-    /// From when consumers get it.
+    /// When consumers may receive it.
     pub(crate) fn due(&self) -> Timestamp {
         Timestamp(self.appended_at.0.saturating_add(self.delay_ms))
     }
 
-    /// What decides about processing in order.
+    /// The key for ordered processing.
     pub(crate) fn order_key(&self) -> &Bytes {
         if self.key.is_empty() { &self.subject } else { &self.key }
     }
@@ -137,42 +138,42 @@ impl Message {
     }
 }
 
-/// A client that takes messages for a consumer, as long as its lease lives.
+/// A client that receives messages for a consumer until it leaves or its lease ends.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Worker {
     /// Its lease.
     pub lease: LeaseId,
-    /// Tells workers of one lease apart.
+    /// Distinguishes the workers of one lease.
     pub number: u64,
 }
 
-/// Adds a worker to a consumer, which the first one creates. Repeated by the same worker, it
-/// changes the prefetch.
+/// Adds a worker to a consumer, creating the consumer if needed. Joining again changes the worker's
+/// prefetch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinOp {
     /// The stream.
     pub stream: Bytes,
     /// The consumer.
     pub consumer: Bytes,
-    /// Who joins.
+    /// The worker.
     pub worker: Worker,
     /// How many unacknowledged messages it may have.
     pub prefetch: u64,
-    /// Where a new consumer begins; `None`: at the first message of a work stream, else behind the
+    /// Where a new consumer begins; `None`: at the first message of a work stream, else after the
     /// last one.
     pub from: Option<u64>,
     /// Whether messages of one key are processed one at a time, in order. Fixed when the consumer
     /// is created.
     pub by_key: bool,
-    /// After how many failures a message goes to the dead-letter stream; 0: never. `None`: as it
-    /// is, and 5 for a new consumer.
+    /// After how many failures a message goes to the dead-letter stream; 0: never. `None`:
+    /// unchanged, or 5 for a new consumer.
     pub tries: Option<u64>,
-    /// How long a worker may have a message, milliseconds; 0: as long as its lease lives. `None`:
-    /// as it is, and 0 for a new consumer.
+    /// The acknowledgement timeout, milliseconds; 0: none. `None`: unchanged, or 0 for a new
+    /// consumer.
     pub hold_ms: Option<u64>,
 }
 
-/// Names one delivery of a message to a worker.
+/// Identifies one delivery of a message to a worker.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DeliveryId {
     /// The stream.
@@ -192,7 +193,7 @@ pub enum StreamOp {
     Create {
         /// Its name.
         stream: Bytes,
-        /// How much it keeps.
+        /// The retention options of a stream.
         options: StreamOptions,
     },
     /// Deletes a stream with its messages, consumers and dead letters.
@@ -209,20 +210,20 @@ pub enum StreamOp {
     },
     /// Adds a worker.
     Join(JoinOp),
-    /// Removes a worker; its messages go to others, and this is no failure.
+    /// Removes a worker. Its messages are reassigned without counting a failure.
     Leave {
         /// The stream.
         stream: Bytes,
         /// The consumer.
         consumer: Bytes,
-        /// Who leaves.
+        /// The worker.
         worker: Worker,
     },
-    /// A message is processed.
+    /// Acknowledges a message.
     Ack(DeliveryId),
     /// A message could not be processed; it is delivered again after a pause.
     Nak {
-        /// Which delivery.
+        /// The delivery.
         delivery: DeliveryId,
         /// The pause, milliseconds; `None`: one that doubles with each failure.
         pause_ms: Option<u64>,
@@ -231,14 +232,14 @@ pub enum StreamOp {
     EndPause {
         /// The delivery that failed.
         delivery: DeliveryId,
-        /// The term in which the leader counted.
+        /// The proposing leader's term; the command is refused in an entry of another term.
         term: Term,
     },
-    /// A worker had a message for too long. Proposed by the leader only.
+    /// A delivery was not acknowledged in time. Proposed by the leader only.
     EndHold {
         /// The delivery.
         delivery: DeliveryId,
-        /// The term in which the leader counted.
+        /// The proposing leader's term; the command is refused in an entry of another term.
         term: Term,
     },
     /// Deletes a consumer.
@@ -251,7 +252,7 @@ pub enum StreamOp {
 }
 
 impl StreamOp {
-    /// The stream that it is about.
+    /// Returns the name of the stream.
     #[must_use]
     pub fn stream(&self) -> &Bytes {
         match self {
@@ -284,7 +285,7 @@ pub enum StreamStep {
 }
 
 impl StreamStep {
-    /// The stream that it is about.
+    /// Returns the name of the stream.
     #[must_use]
     pub fn stream(&self) -> &Bytes {
         match self {
@@ -293,30 +294,30 @@ impl StreamStep {
     }
 }
 
-/// Where a published message is.
+/// The result of publishing one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Appended {
     /// Its offset.
     pub offset: u64,
-    /// A message with this id was there already, at this offset.
+    /// The id was a duplicate; `offset` is that of the original message.
     pub duplicate: bool,
 }
 
 /// The reply to a command on streams.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamReply {
-    /// It is done.
+    /// The command succeeded.
     Done,
-    /// The messages are in the stream.
+    /// The messages were appended.
     Published(Vec<Appended>),
-    /// The worker takes part.
+    /// The worker joined.
     Joined {
-        /// The next offset that the consumer takes up.
+        /// The next offset that the consumer reads from the stream.
         cursor: u64,
     },
 }
 
-/// A message that a worker has.
+/// A message assigned to a worker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Delivery {
     /// The token to acknowledge it with; later deliveries have larger ones.
@@ -327,21 +328,21 @@ pub struct Delivery {
     pub message: Message,
 }
 
-/// Where a delivery stands.
+/// The state of a delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DeliveryState {
     /// The worker has the message.
     Held,
     /// It failed, and the pause is not over.
     Paused,
-    /// Neither: the message went on without it.
+    /// Neither: the delivery has ended.
     Over,
 }
 
-/// Some messages of a stream, in order.
+/// One page of a stream's messages, in order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessagePage {
-    /// Tells the stream from an earlier one of the same name.
+    /// Distinguishes the stream from an earlier one with the same name.
     pub birth: u64,
     /// The first offset that is kept.
     pub first: u64,
@@ -351,24 +352,24 @@ pub struct MessagePage {
     pub messages: Vec<Message>,
 }
 
-/// A consumer as readers see it.
+/// The state of a consumer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsumerInfo {
     /// Its name.
     pub name: Bytes,
-    /// The next offset that it takes up.
+    /// The next offset that the consumer reads from the stream.
     pub cursor: u64,
     /// The offsets below the cursor that are not acknowledged, ascending.
     pub unacknowledged: Vec<u64>,
-    /// Messages that no worker has been given yet.
+    /// Messages not assigned to a worker yet.
     pub waiting: u64,
-    /// Messages that workers have.
+    /// Messages assigned to workers and not acknowledged yet.
     pub held: u64,
     /// Messages in the pause after a failure.
     pub paused: u64,
-    /// Delayed messages that it has taken up and that are not due yet.
+    /// Delayed messages below the cursor that are not due yet.
     pub delayed: u64,
-    /// Messages whose tries are used up and that the dead-letter stream has no space for.
+    /// Messages without tries left that wait for space in the dead-letter stream.
     pub spent: u64,
     /// Messages that retention removed before they were acknowledged.
     pub lost: u64,
@@ -380,22 +381,22 @@ pub struct ConsumerInfo {
     pub by_key: bool,
     /// After how many failures a message goes to the dead-letter stream; 0: never.
     pub tries: u64,
-    /// How long a worker may have a message, milliseconds; 0: as long as its lease lives.
+    /// The acknowledgement timeout, milliseconds; 0: none.
     pub hold_ms: u64,
 }
 
-/// A stream as readers see it.
+/// The state of a stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StreamInfo {
-    /// How much it keeps.
+    /// The retention options of a stream.
     pub options: StreamOptions,
-    /// Tells it from an earlier one of the same name.
+    /// Distinguishes the stream from an earlier one with the same name.
     pub birth: u64,
     /// The first offset that is kept.
     pub first: u64,
     /// The offset of the next message that is published.
     pub next: u64,
-    /// Bytes of all messages as they are stored.
+    /// Total encoded size of its messages.
     pub bytes: u64,
     /// When the first message that is kept was appended.
     pub oldest: Option<Timestamp>,

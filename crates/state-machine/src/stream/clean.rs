@@ -1,8 +1,8 @@
 //! Incremental cleanup on each entry: unneeded messages, expired ids, deleted streams, and moves to
 //! the dead-letter stream.
 //!
-//! All of it is bounded by the entry, never by the batch, so that every replica does the same.
-//! While work is left, and when something reaches its age, the leader proposes an empty entry.
+//! The work is bounded per entry, never per batch, so that all replicas do the same. The leader
+//! proposes an empty entry while work remains, and when a message or id expires.
 
 use atoll_base::{Timestamp, injected_bug};
 use atoll_storage::Direction;
@@ -21,15 +21,15 @@ use crate::lock::Step;
 use crate::overlay::Reads;
 use crate::stream_op::{Header, NewMessage, Retention, dead_letters_of};
 
-/// Messages that one entry removes, beside one for each that it appended or settled.
+/// Messages that one entry removes, plus one for each that it appended or settled.
 const REMOVED_PER_ENTRY: u64 = 64;
-/// Messages that one entry moves to dead-letter streams,
+/// Messages that one entry moves to dead-letter streams.
 const MOVED_PER_ENTRY: usize = 64;
-/// and about how many bytes of them.
+/// Approximate limit on the bytes of those messages.
 const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
 
 impl StreamState {
-    /// Whether the first message may be removed, of a stream that has `first` and `bytes`.
+    /// Whether the first message may be removed, given the stream's `first` offset and `bytes`.
     fn is_removable(&self, first: u64, bytes: u64, stamp: Timestamp, now: Timestamp) -> bool {
         if self.is_deleted {
             return true;
@@ -50,7 +50,7 @@ impl StreamState {
         }
     }
 
-    /// When the first message or the first id reaches its age, or a delayed message is due.
+    /// When the first message or the first id expires, or a delayed message is due.
     fn next_age(&self) -> Option<Timestamp> {
         let message = self.options.max_age_ms.zip(self.oldest);
         let message = message.map(|(age, oldest)| Timestamp(oldest.0.saturating_add(age)));
@@ -61,16 +61,14 @@ impl StreamState {
 }
 
 impl StreamTable {
-    /// Keeps in mind when something of the stream reaches its age. An earlier note may stay: it
-    /// only makes somebody look.
+    /// Schedules the stream's next expiry. An outdated time may remain; it only causes a check.
     pub(super) fn note_age(&mut self, name: &Bytes) {
         if let Some(at) = self.streams.get(name).and_then(StreamState::next_age) {
             self.ages.insert((at, name.clone()));
         }
     }
 
-    /// When the leader is to propose an entry, if there is no other, so that cleaning continues: a
-    /// time of the log's clock.
+    /// Returns the log time by which the leader must propose an entry for cleanup to continue.
     pub(crate) fn next_cleaning(&self) -> Option<Timestamp> {
         if !self.removable.is_empty() || self.has_more_spent {
             return Some(Timestamp(0));
@@ -78,13 +76,12 @@ impl StreamTable {
         self.ages.first().map(|(at, _)| *at)
     }
 
-    /// Whether the shard has no streams, not even deleted ones with messages left to remove. One
-    /// that has streams can be neither split nor merged.
+    /// Whether the shard has no streams, not even deleted ones with messages left to remove.
     pub(crate) fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }
 
-    /// Ends an entry.
+    /// Runs the cleanup at the end of an entry.
     pub(crate) fn clean(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         if self.is_empty() {
             return Ok(());
@@ -164,7 +161,7 @@ impl StreamTable {
         changed.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
 
-    /// Consumers that were behind what was removed continue at the first message.
+    /// Advances consumers past removed messages.
     fn skip_removed(&mut self, name: &Bytes, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
         let first = stream.first;
@@ -178,7 +175,7 @@ impl StreamTable {
     }
 
     /// Appends spent messages to the dead-letter stream and settles them, in one entry (STREAM-4).
-    /// What that stream has no space for stays spent.
+    /// If that stream is full, they stay spent.
     fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         self.has_more_spent = false;
         let (mut count, mut bytes) = (0, 0);
@@ -228,7 +225,7 @@ impl StreamTable {
     }
 }
 
-/// Removes messages from the head, as many as may go and the budget allows.
+/// Removes messages from the head, as retention and the budget allow.
 fn remove_messages(
     name: &Bytes,
     stream: &mut StreamState,
@@ -265,7 +262,7 @@ fn remove_messages(
     Ok(())
 }
 
-/// A spent message as its dead-letter stream keeps it: with headers that say where it was.
+/// Encodes a spent message for the dead-letter stream, with headers that name its origin.
 fn dead_letter(
     stream: &Bytes,
     consumer: &Bytes,

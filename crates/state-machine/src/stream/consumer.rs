@@ -10,18 +10,18 @@ use super::{DELAYED_MAX, OPEN_MAX};
 use crate::lock_op::Token;
 use crate::stream_op::{ConsumerInfo, Worker};
 
-/// The pause after the first failure; each one after it is twice as long.
+/// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
 
-/// Where an open message stands.
+/// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// It may be delivered, unless one of its key is before it.
+    /// It may be delivered, unless an earlier message with its key is open.
     Ready,
-    /// A worker has it.
+    /// It is assigned to a worker.
     Held { token: Token, place: u64 },
-    /// It failed, and is not delivered for a while. The token is that of the delivery that failed.
+    /// The delivery with this token failed; the message is redelivered after the pause.
     Paused { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,
@@ -29,12 +29,12 @@ pub(super) enum State {
     Delayed { due: Timestamp },
 }
 
-/// A message that is taken up and not settled.
+/// A message below the cursor that is not settled.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Open {
     pub(super) state: State,
     pub(super) failures: u64,
-    /// What orders it; empty for consumers that keep no order.
+    /// The ordering key; empty unless the consumer orders by key.
     pub(super) key: Bytes,
 }
 
@@ -43,11 +43,11 @@ pub(super) struct Open {
 pub(super) struct Member {
     pub(super) worker: Worker,
     pub(super) prefetch: u64,
-    /// The offsets of what it has, by token.
+    /// The offsets of its messages, by delivery token.
     pub(super) held: BTreeMap<Token, u64>,
 }
 
-/// A message that a worker was given.
+/// A new assignment of a message to a worker.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Given {
     pub(super) offset: u64,
@@ -55,7 +55,7 @@ pub(super) struct Given {
     pub(super) worker: Worker,
 }
 
-/// What became of a message that failed.
+/// The state of a message after a failed delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Failed {
     Paused { offset: u64, token: Token, pause_ms: u64 },
@@ -65,16 +65,16 @@ pub(super) enum Failed {
 #[derive(Debug)]
 pub(super) struct Consumer {
     pub(super) by_key: bool,
-    /// 0: without end.
+    /// Maximum tries per message; 0: unlimited.
     pub(super) tries: u64,
-    /// 0: as long as the lease lives.
+    /// The acknowledgement timeout; 0: none.
     pub(super) hold_ms: u64,
-    /// The next offset to take up. What is below and not open is settled.
+    /// The next offset to open. Lower offsets are open or settled.
     pub(super) cursor: u64,
     pub(super) lost: u64,
     pub(super) failures: u64,
     open: BTreeMap<u64, Open>,
-    /// Ready and first of their key.
+    /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
     spent: BTreeSet<u64>,
     delayed: BTreeSet<(Timestamp, u64)>,
@@ -82,9 +82,9 @@ pub(super) struct Consumer {
     keys: BTreeMap<Bytes, BTreeSet<u64>>,
     members: BTreeMap<u64, Member>,
     places: BTreeMap<Worker, u64>,
-    /// Workers that may have more: how many messages they have, and their places.
+    /// Workers below their prefetch limit, as `(messages held, place)`.
     free: BTreeSet<(usize, u64)>,
-    /// Open messages and workers whose records are old.
+    /// Open messages and workers changed since the last flush.
     pub(super) changed_open: BTreeSet<u64>,
     pub(super) changed_members: BTreeSet<u64>,
 }
@@ -135,7 +135,7 @@ impl Consumer {
         self.open.first_key_value().map_or(self.cursor, |(offset, _)| *offset)
     }
 
-    /// Adds a worker at `place`, or changes the prefetch of one that is there. Returns its place.
+    /// Adds a worker at `place`, or changes the prefetch of an existing one. Returns its place.
     pub(super) fn join(&mut self, worker: Worker, prefetch: u64, place: u64) -> u64 {
         let place = *self.places.entry(worker).or_insert(place);
         self.members.entry(place).or_insert(Member { worker, prefetch, held: BTreeMap::new() });
@@ -144,7 +144,7 @@ impl Consumer {
         place
     }
 
-    /// Changes what a worker has or may have.
+    /// Modifies a worker and updates the `free` index.
     fn change_member(&mut self, place: u64, change: impl FnOnce(&mut Member)) {
         let Some(member) = self.members.get_mut(&place) else { return };
         self.free.remove(&(member.held.len(), place));
@@ -154,7 +154,7 @@ impl Consumer {
         }
     }
 
-    /// Takes a worker out. Returns its place and the messages that it had, which are ready.
+    /// Removes a worker and makes its messages ready. Returns its place and those messages.
     pub(super) fn leave(&mut self, worker: Worker) -> Option<(u64, Vec<(u64, Token)>)> {
         let place = self.places.remove(&worker)?;
         let member = self.members.remove(&place)?;
@@ -167,7 +167,7 @@ impl Consumer {
         Some((place, held))
     }
 
-    /// Takes in an open message, in the order of offsets.
+    /// Adds an open message. Must be called in offset order.
     pub(super) fn insert(&mut self, offset: u64, open: Open) {
         let (state, key) = (open.state, open.key.clone());
         if self.by_key {
@@ -277,7 +277,7 @@ impl Consumer {
         true
     }
 
-    /// Whether the message at the cursor may be taken up, in a stream that ends before `end`.
+    /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
     fn can_take(&self, end: u64) -> bool {
         let delayed = self.delayed.len();
         self.cursor < end && self.open.len() - delayed < OPEN_MAX && delayed < DELAYED_MAX
@@ -300,9 +300,9 @@ impl Consumer {
         Failed::Paused { offset, token, pause_ms }
     }
 
-    /// Gives messages to workers, as long as one may have more and there is one for it (STREAM-6).
-    /// `end` is the offset behind the last message, `take` opens the one at an offset, `fence` is
-    /// the last fencing token.
+    /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
+    /// stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
+    /// token.
     pub(super) fn deliver<E>(
         &mut self,
         end: u64,
@@ -310,7 +310,7 @@ impl Consumer {
         mut take: impl FnMut(u64) -> Result<Open, E>,
     ) -> Result<Vec<Given>, E> {
         let mut given = Vec::new();
-        // The worker with the fewest messages; of several the one that joined first.
+        // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
             let Some(offset) = self.deliverable.first().copied() else {
                 if !self.can_take(end) {
@@ -332,7 +332,7 @@ impl Consumer {
         Ok(given)
     }
 
-    /// Messages before `first` were removed. Returns whether some of them were not settled.
+    /// Skips the removed messages before `first`. Returns whether any of them were not settled.
     pub(super) fn skip_to(&mut self, first: u64) -> bool {
         let lost = self.lost;
         while let Some((&offset, _)) = self.open.first_key_value()
@@ -370,7 +370,7 @@ impl Consumer {
         }
     }
 
-    /// What must hold between commands.
+    /// Checks the invariants that hold between commands.
     pub(super) fn validate(&self, first: u64, next: u64) -> Result<(), String> {
         if self.cursor > next || self.floor() < first {
             let (floor, cursor) = (self.floor(), self.cursor);

@@ -1,13 +1,13 @@
-//! Which message ids are known, so that a message that is published twice is appended once.
+//! Deduplication of published messages by id.
 
 use std::collections::BTreeMap;
 
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
-/// How long an id is known, by the log's clock, milliseconds.
+/// The deduplication window, in milliseconds of log time.
 const KNOWN_FOR_MS: u64 = 120_000;
-/// Ids of one stream.
+/// Maximum ids per stream.
 const IDS_MAX: usize = 100_000;
 
 /// The ids of one stream, with the offsets of their messages.
@@ -18,7 +18,7 @@ pub(super) struct MessageIds {
 }
 
 impl MessageIds {
-    /// The offset of the message that has this id, if it is still known.
+    /// The offset of the message that has this id, unless the id has expired.
     pub(super) fn find(&self, id: &Bytes, now: Timestamp) -> Option<u64> {
         let offset = *self.offsets.get(id)?;
         let (at, _) = self.by_offset.get(&offset)?;
@@ -30,7 +30,7 @@ impl MessageIds {
         self.by_offset.insert(offset, (at, id));
     }
 
-    /// Drops the first id if it is old, or one too many. Returns its offset.
+    /// Drops the oldest id if it has expired or there are too many. Returns its offset.
     pub(super) fn take_old(&mut self, now: Timestamp) -> Option<u64> {
         let (offset, (at, _)) = self.by_offset.first_key_value()?;
         let offset = *offset;
@@ -47,13 +47,13 @@ impl MessageIds {
         if let Some((_, id)) = self.by_offset.remove(&offset)
             && self.offsets.get(&id) == Some(&offset)
         {
-            // An id that was old may have been given to a later message.
+            // A later message may have reused an expired id.
             self.offsets.remove(&id);
         }
         offset
     }
 
-    /// When the first id becomes old.
+    /// When the oldest id expires.
     pub(super) fn next_old(&self) -> Option<Timestamp> {
         let (_, (at, _)) = self.by_offset.first_key_value()?;
         Some(Timestamp(at.0.saturating_add(KNOWN_FOR_MS)))

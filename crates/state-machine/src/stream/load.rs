@@ -1,5 +1,5 @@
 //! Restores streams from a backup. Each step checks everything before it changes anything, and
-//! ignores what is there already.
+//! ignores data that is already loaded.
 
 use atoll_base::Code;
 use bytes::Bytes;

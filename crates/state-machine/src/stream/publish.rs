@@ -14,7 +14,7 @@ use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::stream_op::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
 
-/// A message as it is stored, with what the stream's state notes of it.
+/// An encoded message, with the fields that the stream's state tracks.
 pub(super) struct Encoded {
     id: Option<Bytes>,
     delay_ms: u64,
@@ -43,7 +43,7 @@ impl StreamTable {
         Ok(appended)
     }
 
-    /// What publishing these messages comes to, or why it is refused.
+    /// Validates and encodes a publish and computes its offsets, without changing the stream.
     pub(super) fn prepare(
         &self,
         name: &Bytes,
@@ -81,7 +81,7 @@ impl StreamTable {
         Ok((appended, records))
     }
 
-    /// Appends one stored message. What it makes possible is delivered by the caller.
+    /// Appends one encoded message. The caller must then deliver to workers.
     pub(super) fn append(
         &mut self,
         name: &Bytes,
@@ -134,7 +134,7 @@ fn check_messages(messages: &[NewMessage]) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Refuses what a work stream has no space for, and what no stream of this size could keep.
+/// Refuses messages that don't fit into a work stream, or that alone exceed the size limit.
 fn check_room(name: &Bytes, stream: &StreamState, records: &[Encoded]) -> Result<(), Stop> {
     let (more, limit) = (records.len() as u64, stream.options.max_bytes);
     let bytes: u64 = records.iter().map(|record| record.bytes.len() as u64).sum();

@@ -1,4 +1,4 @@
-//! How streams are read.
+//! Read-only queries on streams.
 
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_storage::{Direction, Engine, ReadView};
@@ -15,10 +15,10 @@ use crate::stream_op::{
 };
 
 impl StateMachine {
-    /// A stream with its consumers.
+    /// Returns the state of a stream and its consumers.
     ///
     /// # Errors
-    /// `NotFound` when there is none.
+    /// `NotFound` if the stream does not exist.
     pub fn stream_info(&self, name: &Bytes) -> Result<StreamInfo, Failure> {
         let stream = self.streams.live(name)?;
         let consumers = stream.consumers.iter();
@@ -38,13 +38,11 @@ impl StateMachine {
         self.streams.streams.iter().filter(|(_, s)| !s.is_deleted).map(|(name, _)| name)
     }
 
-    /// Messages of a stream from `from` on, or from the first one that is kept; at most `limit`,
-    /// and about `bytes_max` bytes, but one if there is one. `birth` is that of the stream that the
-    /// reader began with.
+    /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about
+    /// `bytes_max` bytes, but at least one if any exists. `birth` comes from an earlier page.
     ///
     /// # Errors
-    /// `NotFound` when there is no such stream, or another one by now; `Damaged` when the engine
-    /// fails.
+    /// `NotFound` if the stream does not exist or was recreated; `Damaged` when the engine fails.
     pub fn messages(
         &self,
         engine: &dyn Engine,
@@ -103,7 +101,7 @@ impl StateMachine {
     ) -> Result<u64, Failure> {
         let stream = self.streams.live(name)?;
         let view: &dyn ReadView = &*engine.view();
-        // The log's clock never goes back.
+        // Binary search: timestamps never decrease.
         let (mut low, mut high) = (stream.first, stream.next);
         while low < high {
             let middle = low + (high - low) / 2;
@@ -117,7 +115,7 @@ impl StateMachine {
         Ok(low)
     }
 
-    /// Where a delivery stands.
+    /// The state of a delivery.
     #[must_use]
     pub fn delivery_state(&self, delivery: &DeliveryId) -> DeliveryState {
         let DeliveryId { stream, consumer, offset, token } = delivery;
@@ -129,8 +127,8 @@ impl StateMachine {
         }
     }
 
-    /// The messages that a worker has, with tokens after `after`, in the order of tokens; about
-    /// `bytes_max` bytes, but one if there is one.
+    /// Returns a worker's deliveries with tokens above `after`, in token order: about `bytes_max`
+    /// bytes, but at least one if any exists.
     ///
     /// # Errors
     /// `NotFound` when the worker has left or never joined; `Damaged` when the engine fails.

@@ -1,4 +1,4 @@
-//! Where the records of streams are, and their bytes: see `docs/formats/commands.md`.
+//! The keys and encoding of stream records: see `docs/formats/commands.md`.
 
 use std::ops::Bound;
 
@@ -29,7 +29,7 @@ fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
     DecodeError::Unknown { what, offset: 0, value: value.into() }
 }
 
-/// A stream and its dead letters are neighbours, so that no split parts them.
+/// A stream and its dead letters have adjacent keys, so that no split separates them.
 fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
     key.string(&stream_home(stream)).u8(u8::from(is_dead_letters(stream)))
 }
@@ -75,12 +75,12 @@ impl Scope {
     }
 }
 
-/// Where a message is in the tree of messages.
+/// The key of a message in the `Messages` tree.
 pub(super) fn message_key(stream: &Bytes, offset: u64) -> Vec<u8> {
     stream_part(KeyWriter::with_capacity(stream.len() + 12), stream).u64(offset).finish()
 }
 
-/// A key of one of the tags about streams, taken apart.
+/// The parsed key of a stream's record in `Meta`.
 pub(super) enum Place {
     Stream(Bytes),
     Consumer(Bytes, Bytes),

@@ -16,13 +16,13 @@ pub(crate) struct StreamState {
     pub(super) birth: u64,
     pub(super) first: u64,
     pub(super) next: u64,
-    /// Of all messages as they are stored.
+    /// Total encoded size of its messages.
     pub(super) bytes: u64,
     /// When the first message was appended.
     pub(super) oldest: Option<Timestamp>,
     /// When the last delayed message is due; 0 if there never was one.
     pub(super) delayed_until: Timestamp,
-    /// It is removed piece by piece, and nothing else can be done with it.
+    /// The stream is being deleted incrementally and accepts no commands.
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
     pub(super) ids: MessageIds,

@@ -13,7 +13,7 @@ use crate::keys::Scope;
 use crate::overlay::{Overlay, Reads};
 
 impl StreamTable {
-    /// Takes in a record of the engine; they come in the order of their keys.
+    /// Loads a record from the engine. Must be called in key order.
     pub(crate) fn load(&mut self, key: &Bytes, value: Bytes) -> Result<(), DecodeError> {
         let orphan = || DecodeError::Truncated { what: "stream key", offset: 0, needed: 1 };
         let place = record::parse_key(key).ok_or_else(orphan)?;
@@ -51,7 +51,7 @@ impl StreamTable {
         Ok(())
     }
 
-    /// After all records: what follows from them and from the messages.
+    /// Rebuilds the derived state after all records are loaded.
     pub(crate) fn loaded(&mut self, scope: &Scope, reads: &impl Reads) -> Result<(), MachineError> {
         let names: Vec<Bytes> = self.streams.keys().cloned().collect();
         for name in names {
@@ -70,7 +70,7 @@ impl StreamTable {
         Ok(())
     }
 
-    /// Writes what changed since the last flush.
+    /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for key in std::mem::take(&mut self.gone) {
             overlay.delete(Tree::Meta, key);
@@ -102,7 +102,7 @@ impl StreamTable {
         }
     }
 
-    /// The records that the engine should hold. Fails when the streams are not what they must be.
+    /// Checks the stream invariants and returns the records that the engine should hold.
     pub(crate) fn inspect(&self, scope: &Scope) -> Result<BTreeMap<Bytes, Bytes>, String> {
         let mut all = BTreeMap::new();
         let mut put = |key: Vec<u8>, value: Vec<u8>| {
@@ -128,7 +128,7 @@ impl StreamTable {
         Ok(all)
     }
 
-    /// Every stream has the messages from its first one to its last one, and there are no others.
+    /// Checks that the stored messages are exactly those in the streams' offset ranges.
     pub(crate) fn check_messages(&self, stored: &[(Bytes, Bytes)]) -> Result<(), String> {
         let mut count = 0;
         for (name, stream) in &self.streams {
@@ -154,7 +154,7 @@ impl StreamTable {
     }
 }
 
-/// A message as it is stored.
+/// Reads an encoded message.
 pub(super) fn read_message(
     scope: &Scope,
     reads: &impl Reads,

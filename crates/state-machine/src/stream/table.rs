@@ -17,7 +17,7 @@ use crate::stream_op::{
     is_dead_letters, stream_home,
 };
 
-/// A worker's place in a consumer of a stream.
+/// Stream, consumer and worker.
 type Membership = (Bytes, Bytes, Worker);
 
 /// The streams of a shard.
@@ -25,17 +25,17 @@ type Membership = (Bytes, Bytes, Worker);
 pub(crate) struct StreamTable {
     pub(super) streams: BTreeMap<Bytes, StreamState>,
     pub(super) by_lease: BTreeMap<LeaseId, BTreeSet<Membership>>,
-    /// Streams with records that are old.
+    /// Streams changed since the last flush.
     pub(super) changed: BTreeSet<Bytes>,
     /// Records of consumers that were deleted.
     pub(super) gone: Vec<Vec<u8>>,
     /// Messages that the entry appended or settled.
     pub(super) handled: u64,
-    /// Streams that may have something to remove. All that have are among them.
+    /// A superset of the streams with removable messages or ids.
     pub(super) removable: BTreeSet<Bytes>,
-    /// Streams that may have spent messages. All that have are among them.
+    /// A superset of the streams with spent messages.
     pub(super) with_spent: BTreeSet<Bytes>,
-    /// When messages and ids reach their age.
+    /// When messages and ids expire, by stream.
     pub(super) ages: BTreeSet<(Timestamp, Bytes)>,
     /// The last entry left spent messages that can be moved.
     pub(super) has_more_spent: bool,
@@ -58,7 +58,7 @@ pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
     refuse(Code::InvalidArgument, text)
 }
 
-/// A refusal that waiting may change, but not under the same command id.
+/// An `Overloaded` refusal. It is stored, so only a retry with a new command id can succeed.
 pub(super) fn full(text: String) -> Stop {
     Stop::Refused(Failure { retry: Retry::Never, ..Failure::new(Code::Overloaded, text) })
 }
@@ -76,7 +76,7 @@ impl StreamTable {
         found.ok_or_else(|| not_found(name))
     }
 
-    /// Makes every stream a new one for its readers, whose offsets may name lost messages.
+    /// Gives every stream a new birth, since its readers' offsets may refer to lost messages.
     pub(crate) fn renew_births(&mut self, mut next_birth: impl FnMut() -> u64) {
         for (name, stream) in &mut self.streams {
             stream.birth = next_birth();
@@ -100,7 +100,7 @@ impl StreamTable {
         })
     }
 
-    /// Does one command.
+    /// Applies one command.
     pub(crate) fn apply(
         &mut self,
         op: StreamOp,
@@ -174,7 +174,7 @@ impl StreamTable {
         if options.max_bytes == 0 {
             return refuse(Code::InvalidArgument, "max bytes of a stream is 0, 1 is the least");
         }
-        // Its dead letters may take longer.
+        // Deleting the dead-letter stream may take longer than deleting the stream.
         for name in [&name, &dead_letters_of(&name)] {
             if let Some(found) = self.streams.get(name).filter(|found| found.is_deleted) {
                 let left = found.next - found.first;

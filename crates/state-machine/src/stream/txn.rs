@@ -1,7 +1,7 @@
 //! Publish and acknowledge as steps of a transaction.
 //!
-//! All steps are checked before any is done, so that a refusal has no effect. The keys are written
-//! first; what streams then do can't be refused any more.
+//! All steps are checked before any runs, so that a refusal has no effect. Keys are written first;
+//! the stream steps that follow can't be refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +41,8 @@ impl ApplyBatch<'_> {
         Ok(reply)
     }
 
-    /// Checks the steps on streams of a part and fills in their results. Removes duplicates from
-    /// the part, since their ids may expire before it is resolved. Returns the leases of the workers
+    /// Checks the stream steps of a part and fills in their results. Removes duplicates from the
+    /// part, since their ids may expire before it is resolved. Returns the leases of the workers
     /// that acknowledge.
     pub(crate) fn prepare_stream_steps(
         &mut self,
@@ -74,7 +74,7 @@ impl ApplyBatch<'_> {
         Ok(workers)
     }
 
-    /// Applies the steps on streams of a committed part. No limit is checked again.
+    /// Applies the stream steps of a committed part. No limit is checked again.
     pub(crate) fn resolve_stream_steps(&mut self, part: TxnOp) -> Result<(), MachineError> {
         let (_, streams, mut step) = self.tables();
         for one in part.then {
@@ -96,7 +96,7 @@ impl ApplyBatch<'_> {
     }
 }
 
-/// Puts the results of steps on streams where they belong.
+/// Replaces the placeholder results of stream steps.
 fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>) {
     for result in results {
         match result {
@@ -108,8 +108,8 @@ fn fill(results: &mut [TxnResult], done: &mut impl Iterator<Item = StreamReply>)
 }
 
 impl StreamTable {
-    /// Refuses steps of which one could be refused when it is done. Returns the offsets that the
-    /// messages get, by stream.
+    /// Validates all steps before any runs. Returns the offsets that the messages will get, by
+    /// stream.
     fn check_steps(
         &self,
         steps: &[StreamStep],

@@ -39,7 +39,7 @@ impl StreamTable {
         }
     }
 
-    /// A worker left.
+    /// Records that a worker left.
     pub(super) fn forget_worker(
         &mut self,
         stream: &Bytes,
@@ -71,12 +71,12 @@ impl StreamTable {
             return refuse(Code::InvalidArgument, text);
         }
         let is_new = self.check_join(&name, &consumer, worker, by_key)?;
-        // Dead letters have nowhere to go.
+        // A dead-letter stream has no dead-letter stream of its own.
         let tries = if is_dead_letters(&name) { Some(0) } else { tries };
         let before = self.live(&name)?.consumers.get(&consumer).map(|found| found.tries);
         let tries = tries.or(before).unwrap_or(TRIES_DEFAULT);
         if tries > 0 {
-            // The last thing that may be refused.
+            // This is the last step that can fail.
             self.create_dead_letters(&name, step)?;
         }
         if is_new {
@@ -104,7 +104,7 @@ impl StreamTable {
         Ok(StreamReply::Joined { cursor })
     }
 
-    /// Whether the first worker joins. Refuses what can't be.
+    /// Validates a join. Returns whether it creates the consumer.
     fn check_join(
         &self,
         name: &Bytes,
@@ -149,7 +149,7 @@ impl StreamTable {
         self.insert(dead, options, step)
     }
 
-    /// Refuses a token that is not that of the present delivery (STREAM-3).
+    /// Refuses a token that is not that of the current delivery (STREAM-3).
     pub(super) fn check_held(&self, delivery: &DeliveryId) -> Result<(), Stop> {
         let DeliveryId { stream, consumer, offset, token } = delivery;
         let found = self.live(stream)?.consumers.get(consumer);
@@ -212,7 +212,8 @@ impl StreamTable {
         }
     }
 
-    /// The workers of a lease leave; what they had has failed. Then others get messages (STREAM-7).
+    /// Removes the workers of a lease and fails their deliveries, then delivers to others
+    /// (STREAM-7).
     pub(crate) fn lease_ended(
         &mut self,
         lease: LeaseId,
@@ -238,7 +239,7 @@ impl StreamTable {
         Ok(())
     }
 
-    /// Messages were appended: tells readers, and gives them to workers.
+    /// Notifies readers of appended messages and delivers them to workers.
     pub(super) fn deliver_all(
         &mut self,
         name: &Bytes,
@@ -250,7 +251,7 @@ impl StreamTable {
         consumers.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
 
-    /// Gives a consumer's workers what they may have.
+    /// Delivers messages to a consumer's workers, up to their prefetch limits.
     pub(super) fn deliver(
         &mut self,
         name: &Bytes,
@@ -269,7 +270,7 @@ impl StreamTable {
                 let message = record::decode_message(offset, message);
                 let message = message.map_err(|e| scope.record("message", e))?;
                 if by_key {
-                    // A copy: the body must not stay in memory with it.
+                    // Copy the key, or it would keep the body in memory.
                     open.key = Bytes::copy_from_slice(message.order_key());
                 }
                 if message.due() > now {
