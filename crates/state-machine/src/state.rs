@@ -11,13 +11,13 @@ pub(crate) struct State {
     /// The last entry applied, and its term.
     pub(crate) applied: LogIndex,
     pub(crate) term: Term,
-    /// The last change. An empty shard is at 1, so that 0 can mean "no such key" in compares.
+    /// The current revision. An empty shard is at 1, so that 0 can mean "no such key" in compares.
     pub(crate) revision: Revision,
     /// The oldest revision that can be read.
     pub(crate) compacted: Revision,
-    /// Changes before this place are cleared away.
+    /// Changes before this `(revision, sub)` are garbage-collected.
     pub(crate) collected: (Revision, u32),
-    /// The latest stamp of a batch.
+    /// The log's clock: the latest timestamp of any batch.
     pub(crate) clock: Timestamp,
     /// The number of the next client that is forgotten.
     pub(crate) forgotten_next: u64,
@@ -38,7 +38,7 @@ impl Default for State {
 }
 
 impl State {
-    /// Whether changes below the compact revision are left to clear away.
+    /// Whether changes below the compact revision await garbage collection.
     pub(crate) fn must_collect(&self) -> bool {
         self.collected.0 < self.compacted
     }

@@ -1,11 +1,11 @@
 //! One shard's state machine: in-memory state, opening and reads.
 //!
-//! Whoever owns a state machine drives it so: [`StateMachine::begin`](crate::StateMachine::begin),
-//! then [`ApplyBatch::apply`](crate::ApplyBatch::apply) for every committed entry in order, then
-//! [`ApplyBatch::finish`](crate::ApplyBatch::finish), then write the engine batch, then replies,
-//! events and reads. Reads between `finish` and the engine's write would see the old state under
-//! the new revision: don't. After any error, from the state machine or from the engine's write, the
-//! machine in memory may be ahead of the engine: drop it and open it again.
+//! The owner calls [`StateMachine::begin`](crate::StateMachine::begin), then
+//! [`ApplyBatch::apply`](crate::ApplyBatch::apply) for every committed entry in order, then
+//! [`ApplyBatch::finish`](crate::ApplyBatch::finish). It writes the engine batch before it serves
+//! replies, events and reads. Reads between `finish` and the engine's write would see the old state
+//! under the new revision. After any error, from the state machine or from the engine's write, the
+//! in-memory state may be ahead of the engine: drop it and open it again.
 
 use atoll_base::{
     Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp, codec::DecodeError,
@@ -49,12 +49,13 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Opens the state machine of `shard`, whose user data are the keys `range` of `keyspace`, as
-    /// the engine has it; empty if it has nothing. `limits` count only for a shard that is new.
+    /// Opens the state machine of `shard`, which holds the keys `range` of `keyspace`. If the
+    /// engine has no state for it, it starts empty; `limits` apply only then.
     ///
     /// # Errors
-    /// [`MachineError::SnapshotUnfinished`] when an install was cut off, [`MachineError::Record`]
-    /// and [`MachineError::Engine`] when the engine's content can't be read.
+    /// [`MachineError::SnapshotUnfinished`] when an install was interrupted,
+    /// [`MachineError::Record`] and [`MachineError::Engine`] when the engine's content can't be
+    /// read.
     pub fn open(
         shard: ShardId,
         keyspace: KeyspaceId,
@@ -106,7 +107,7 @@ impl StateMachine {
         })
     }
 
-    /// Whether the engine has a state of `shard`, whole or not.
+    /// Whether the engine has a state of `shard`, complete or not.
     ///
     /// # Errors
     /// When the engine fails.
@@ -139,7 +140,7 @@ impl StateMachine {
         self.state.term
     }
 
-    /// The shard's last change; 1 before the first.
+    /// The current revision; 1 before the first change.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.state.revision
@@ -151,7 +152,7 @@ impl StateMachine {
         self.state.compacted
     }
 
-    /// The latest stamp of a batch: the log's clock.
+    /// The log's clock: the latest timestamp of any batch.
     #[must_use]
     pub fn clock(&self) -> Timestamp {
         self.state.clock
@@ -163,27 +164,27 @@ impl StateMachine {
         &self.limits
     }
 
-    /// Whether history below the compact revision is left to clear away. Every entry clears a
-    /// little; on an idle shard the leader may propose empty batches.
+    /// Whether compacted history awaits garbage collection. Every entry collects some; on an idle
+    /// shard the leader may propose empty batches.
     #[must_use]
     pub fn must_collect(&self) -> bool {
         self.state.must_collect()
     }
 
-    /// Clients whose replies are kept.
+    /// The number of client sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
-    /// The oldest last use of a session, if there is one: when to propose
+    /// The last use of the least recently used session, which decides when to propose
     /// [`Op::ExpireSessions`](crate::Op::ExpireSessions).
     #[must_use]
     pub fn oldest_session_use(&self) -> Option<Timestamp> {
         self.sessions.oldest_use()
     }
 
-    /// The pair of `key` at revision `at`, or now.
+    /// Reads `key` at revision `at`, or at the current one.
     ///
     /// # Errors
     /// `StaleEpoch` for a key that is not the shard's, `Compacted` and `FutureRevision` for a
@@ -211,8 +212,8 @@ impl StateMachine {
         Ok(found.map(|record| record.with_key(Bytes::copy_from_slice(key))))
     }
 
-    /// One page of a range. Pages of one scan that must see one state carry the first page's
-    /// `revision` as their `at`; the view then need not be the same.
+    /// Reads one page of a range. For a consistent scan, pass the first page's `revision` as `at`
+    /// for later pages; they may use another view.
     ///
     /// # Errors
     /// As [`StateMachine::get`].
@@ -272,7 +273,7 @@ impl Scope {
     }
 }
 
-/// What a reader is told when the replica can't read its own data.
+/// The failure returned to a reader when the replica can't read its own data.
 pub(crate) fn damaged(error: &MachineError) -> Failure {
     use std::error::Error;
     let cause = error.source().map(|source| format!(": {source}")).unwrap_or_default();

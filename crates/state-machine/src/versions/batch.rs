@@ -13,7 +13,7 @@ use super::{Kind, VersionStore, bounds};
 use crate::error::MachineError;
 use crate::query::KeyEnd;
 
-/// An update as its replica's log holds it.
+/// The position of an update in the local log and in causal order.
 #[derive(Clone, Copy, Debug)]
 pub struct UpdatePlace<'a> {
     /// The entry of this replica's log.
@@ -22,7 +22,7 @@ pub struct UpdatePlace<'a> {
     pub origin: ReplicaId,
     /// The origin's number of the update.
     pub number: u64,
-    /// What the origin had before it.
+    /// The origin's version vector before the update.
     pub before: &'a VersionVector,
 }
 
@@ -66,7 +66,7 @@ impl VersionBatch<'_> {
         Ok(changed)
     }
 
-    /// What to write to the engine.
+    /// Returns the writes for the engine.
     #[must_use]
     pub fn finish(self) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity(self.rows.len() + 1);

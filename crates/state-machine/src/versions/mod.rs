@@ -8,14 +8,13 @@
 //! that origin's additions. A set has one row per element, so an insert survives a concurrent
 //! remove as a put survives a concurrent delete.
 //!
-//! Updates are applied after all that their origin had before them. So no version arrives after its
-//! deletion, and a delete needs no tombstone.
+//! An update is applied after all updates that its origin had applied before it. So no version
+//! arrives after its deletion, and a delete needs no tombstone.
 //!
 //! Invariants:
 //! - **LEADERLESS-5** The rows are a function of the set of updates applied, whatever their order,
 //!   and whether they came from a log or in a snapshot.
-//! - **LEADERLESS-6** The applied index and the vector are in the same engine batch as what was
-//!   applied.
+//! - **LEADERLESS-6** The applied index and the vector are in the same engine batch as the rows.
 
 mod batch;
 mod row;
@@ -50,7 +49,7 @@ const STAMPS_PER_MS_BITS: u32 = 16;
 const SHARD_BYTES: usize = 8;
 /// Counters or elements in one page.
 const PAGE_ITEMS_MAX: usize = 1000;
-/// Bytes of their names, about.
+/// Approximate limit on the bytes of their names.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The namespaces of a shard. The numbers are persisted.
@@ -88,7 +87,7 @@ pub struct VersionStore {
     keyspace: KeyspaceId,
     limits: MachineLimits,
     state: VersionState,
-    /// The largest stamp given.
+    /// The largest stamp issued.
     stamp: u64,
 }
 
@@ -104,7 +103,7 @@ impl VersionStore {
         Self { shard, keyspace, limits, state, stamp: 0 }
     }
 
-    /// The state that the engine holds; `None` where there is none.
+    /// Loads the state from the engine; `None` if there is none.
     ///
     /// # Errors
     /// [`MachineError`] when it can't be read.
@@ -116,7 +115,7 @@ impl VersionStore {
         bytes.map(VersionState::decode).transpose().map_err(damaged)
     }
 
-    /// What is applied.
+    /// Returns the applied state.
     #[must_use]
     pub fn state(&self) -> &VersionState {
         &self.state
@@ -128,7 +127,7 @@ impl VersionStore {
         batch.put(Tree::Meta, state_key(self.shard), self.state.encode());
     }
 
-    /// The stamp for an update that is made now: the clock's, but larger than all seen. So clocks
+    /// Returns the stamp for a new update: the wall clock, raised above all stamps seen. So clocks
     /// decide only between concurrent writes, and a clock that is ahead can't hide later writes.
     pub fn next_stamp(&mut self, wall: Timestamp) -> u64 {
         let clock = wall.0.saturating_mul(1 << STAMPS_PER_MS_BITS);
@@ -145,7 +144,7 @@ impl VersionStore {
         self.decode_row(found.map_err(|e| self.engine(e))?)
     }
 
-    /// One page of a range: of each key the version that plain reads return.
+    /// Reads one page of a range, with the winning version of each key.
     ///
     /// # Errors
     /// [`MachineError`] when the engine can't be read.

@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 const VERSION: u8 = 1;
 
-/// Names a version of a key, the same on every replica.
+/// Identifies a version of a key, the same on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct VersionId {
     /// The replica that accepted the put.
     pub origin: ReplicaId,
-    /// That replica's update with the put in it.
+    /// The number of the update that contains the put.
     pub number: u64,
-    /// The put's place in the update.
+    /// The put's position in the update.
     pub part: u32,
 }
 
@@ -24,16 +24,16 @@ impl VersionId {
         vector.has(self.origin, self.number)
     }
 
-    /// Appends the name: node, incarnation, number, part.
+    /// Appends the id: node, incarnation, number, part.
     pub fn write(&self, w: &mut Writer) {
         w.varint(self.origin.node.0).varint(self.origin.incarnation.0);
         w.varint(self.number).varint(u64::from(self.part));
     }
 
-    /// Takes a name off the front of `r`.
+    /// Decodes an id from `r`.
     ///
     /// # Errors
-    /// [`DecodeError`] where there is none.
+    /// [`DecodeError`] if the encoding is malformed.
     pub fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let node = NodeId(r.varint("version node")?);
         let incarnation = Incarnation(r.varint("version incarnation")?);
@@ -47,16 +47,15 @@ impl VersionId {
 /// One value of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Version {
-    /// Its name.
+    /// Its id.
     pub id: VersionId,
-    /// Decides between versions that were written without knowledge of each other: the larger one
-    /// is read. See `versions`.
+    /// Orders concurrent versions: plain reads return the largest. See `versions`.
     pub stamp: u64,
     /// The value.
     pub value: Bytes,
 }
 
-/// The versions of a key, the one that plain reads give first.
+/// The versions of a key, largest stamp first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Row {
     versions: Vec<Version>,
@@ -69,20 +68,20 @@ impl Row {
         &self.versions
     }
 
-    /// The version that plain reads give.
+    /// The version that plain reads return.
     #[must_use]
     pub fn first(&self) -> Option<&Version> {
         self.versions.first()
     }
 
-    /// Removes the versions that `goes` says; true when there were any.
+    /// Removes the versions that match the predicate. Returns whether there were any.
     pub(super) fn remove(&mut self, goes: impl Fn(&VersionId) -> bool) -> bool {
         let before = self.versions.len();
         self.versions.retain(|version| !goes(&version.id));
         self.versions.len() < before
     }
 
-    /// Adds a version in its place.
+    /// Inserts a version in sort order.
     pub(super) fn add(&mut self, version: Version) {
         let order = |v: &Version| std::cmp::Reverse((v.stamp, v.id));
         let at = self.versions.partition_point(|other| order(other) < order(&version));
@@ -105,7 +104,7 @@ impl Row {
         }
     }
 
-    /// Of a counter: the sum over the selected origins. It wraps, so that order never matters.
+    /// Returns a counter's sum over the selected origins. It wraps, so that order never matters.
     pub(super) fn sum(&self, selects: impl Fn(ReplicaId) -> bool) -> Result<i128, DecodeError> {
         let mut selected = self.versions.iter().filter(|version| selects(version.id.origin));
         selected.try_fold(0_i128, |sum, version| {
@@ -113,7 +112,7 @@ impl Row {
         })
     }
 
-    /// Of a counter: replaces the sum of `version`'s origin by one that is larger by `amount`.
+    /// Adds `amount` to a counter's sum for the origin of `version`.
     pub(super) fn increase(&mut self, version: Version, amount: i128) -> Result<(), DecodeError> {
         let own = version.id.origin;
         let sum = self.sum(|origin| origin == own)?.wrapping_add(amount);
@@ -126,7 +125,7 @@ impl Row {
         Ok(())
     }
 
-    /// The row's bytes; `None` where nothing is left to store.
+    /// Encodes the row; `None` if it has no versions.
     pub(super) fn encode(&self) -> Option<Bytes> {
         if self.versions.is_empty() {
             return None;

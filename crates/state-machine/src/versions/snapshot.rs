@@ -16,7 +16,7 @@ use super::row::Row;
 use super::{SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
 
-/// Where rows are.
+/// The location of rows in the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Area {
     /// The replica's own rows.
@@ -40,7 +40,7 @@ impl RowChunk {
         self.rows.last().filter(|_| self.has_more).map(|(name, _)| name.clone())
     }
 
-    /// The bytes that are sent.
+    /// Encodes the chunk for sending.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let size: usize = self.rows.iter().map(|(name, row)| name.len() + row.len() + 8).sum();
@@ -55,7 +55,7 @@ impl RowChunk {
     /// Reads a chunk.
     ///
     /// # Errors
-    /// [`DecodeError`] where the bytes are no chunk.
+    /// [`DecodeError`] if the encoding is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let mut chunk = Self { rows: Vec::new(), has_more: r.u8("end of a chunk")? != 0 };

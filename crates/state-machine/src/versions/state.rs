@@ -1,4 +1,4 @@
-//! The record that a leaderless replica keeps about itself.
+//! The persisted state of a leaderless replica.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::KeyWriter;
@@ -11,7 +11,7 @@ use super::row::unknown;
 const TAG: u8 = 64;
 const VERSION: u8 = 1;
 
-/// Where a replica is in its life. The numbers are persisted.
+/// The lifecycle state of a replica. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lifecycle {
     /// It serves requests.
@@ -24,12 +24,12 @@ pub enum Lifecycle {
     Retired = 3,
 }
 
-/// What a replica has applied.
+/// The identity and applied state of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct VersionState {
     /// The replica.
     pub id: ReplicaId,
-    /// Where it is in its life.
+    /// Its lifecycle state.
     pub lifecycle: Lifecycle,
     /// The last entry of its log that is applied.
     pub applied: LogIndex,

@@ -1,4 +1,4 @@
-//! The writes of one update, as its origin's log holds them.
+//! The encoding of an update's writes.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
@@ -24,7 +24,7 @@ pub enum Write {
         key: Bytes,
         /// Where the range ends.
         end: KeyEnd,
-        /// Which versions go.
+        /// Which versions it removes.
         replaces: Replaces,
     },
     /// Adds to a counter.
@@ -110,13 +110,13 @@ impl Write {
 /// Which versions of a key a write removes. Those that its origin did not have always stay.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Replaces {
-    /// All that its origin had.
+    /// All versions that its origin had.
     All,
-    /// These: what the writer had read.
+    /// Only the versions that the writer had read.
     These(Vec<VersionId>),
 }
 
-/// Numbers of writes. Never reuse one.
+/// Opcodes of writes. Never reuse one.
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const ADD: u8 = 3;
@@ -133,7 +133,7 @@ pub struct WritesWriter {
 }
 
 impl WritesWriter {
-    /// An empty list under a stamp.
+    /// Starts an empty update with this stamp.
     #[must_use]
     pub fn new(stamp: u64) -> Self {
         let mut w = Writer::with_capacity(256);
@@ -203,7 +203,7 @@ fn write_kind(w: &mut Writer, kind: u8, replaces: &Replaces) {
 /// The stamp and the writes in the body of an update.
 ///
 /// # Errors
-/// [`DecodeError`] at the first byte that means nothing to this build.
+/// [`DecodeError`] if the encoding is malformed or unknown to this build.
 pub fn read_writes(body: Bytes) -> Result<(u64, Vec<Write>), DecodeError> {
     let mut r = Reader::new(body);
     let stamp = r.varint("stamp of an update")?;
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(body[..], expected);
         assert_eq!(read_writes(body.clone()), Ok((300, writes)));
         for end in 3..body.len() {
-            // Cut anywhere it is an error or a shorter list, never a panic.
+            // Truncated input gives an error or a shorter list, never a panic.
             let _ = read_writes(body.slice(..end));
         }
         assert!(read_writes(Bytes::from_static(&[1, 9, 0])).is_err());

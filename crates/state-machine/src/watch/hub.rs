@@ -15,37 +15,37 @@ use crate::kv::{ChangeKind, ChangeRecord, check_covers, read_version};
 use crate::query::KeyEnd;
 use crate::state_machine::StateMachine;
 
-/// Names a watcher within a hub; chosen by its owner.
+/// Identifies a watcher within a hub; chosen by its owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct WatchId(pub u64);
 
-/// What a watcher wants.
+/// The parameters of a watch.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct WatchRequest {
     /// The key, or the first of the range.
     pub start: Bytes,
     /// Where the range ends.
     pub end: KeyEnd,
-    /// The first revision wanted; may lie in the future. `None`: what comes from now on.
+    /// The first revision to deliver, which may be in the future; `None` for the next one.
     pub from: Option<Revision>,
-    /// Leave puts out.
+    /// Omit puts.
     pub no_put: bool,
-    /// Leave deletes out.
+    /// Omit deletes.
     pub no_delete: bool,
-    /// Give what was there before.
+    /// Include each key's previous version.
     pub prev_kv: bool,
-    /// Revisions over the limits of a poll may come in pieces.
+    /// A revision that exceeds the limits of a poll may be delivered in fragments.
     pub fragment: bool,
 }
 
 /// The bounds of a hub.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WatchLimits {
-    /// Bytes of recent events kept in memory; an eighth of it while nobody watches.
+    /// Bytes of recent events kept in memory; an eighth of it without watchers.
     pub ring_bytes_max: u64,
-    /// Watchers.
+    /// Maximum number of watchers.
     pub watchers_max: usize,
-    /// Changes that one poll looks at, whether they concern the watcher or not.
+    /// Maximum changes that one poll scans, matching or not.
     pub visits_max: usize,
 }
 
@@ -55,11 +55,11 @@ impl Default for WatchLimits {
     }
 }
 
-/// The bounds of one poll. A revision that crosses them is still delivered whole, unless the
-/// watcher takes fragments.
+/// The bounds of one poll. A revision that exceeds them is still delivered whole, unless the
+/// watcher accepts fragments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PollLimits {
-    /// Events.
+    /// Maximum number of events.
     pub events_max: usize,
     /// Bytes of keys and values.
     pub bytes_max: u64,
@@ -71,33 +71,33 @@ impl Default for PollLimits {
     }
 }
 
-/// What a poll gives.
+/// The result of a poll.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Poll {
     /// Events, or progress alone when there are none.
     Batch(WatchBatch),
-    /// The watcher is gone.
+    /// The watch has ended.
     Ended(WatchEnd),
 }
 
 /// Events of a watcher, in order.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct WatchBatch {
-    /// In order; those of one revision are neighbours.
+    /// The events, ordered by revision.
     pub events: Vec<Event>,
-    /// Every event of the watcher up to here was delivered, this batch included. A watcher that is
-    /// lost resumes behind it.
+    /// All events up to this revision were delivered, counting this batch. A client that reconnects
+    /// resumes at the next revision.
     pub through: Revision,
     /// The last revision continues in the next batch.
     pub is_fragment: bool,
-    /// More is there already: the watcher is queued again.
+    /// More events are available; the watcher is queued again.
     pub more: bool,
 }
 
-/// Why a watcher is gone.
+/// Why a watch ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WatchEnd {
-    /// What it needs next is no longer kept.
+    /// Its next revision is compacted.
     Compacted {
         /// The oldest revision to start from.
         compact_revision: Revision,
@@ -106,34 +106,34 @@ pub enum WatchEnd {
     Unknown,
 }
 
-/// A place among the changes.
+/// A position in the change history: `(revision, sub)`.
 type Cursor = (Revision, u32);
 
 #[derive(Debug)]
 struct Watcher {
     request: WatchRequest,
-    /// Events below are not for it.
+    /// Events below this revision are skipped.
     from: Revision,
-    /// It was told everything up to here before the state machine went back.
+    /// The revision delivered before an older snapshot rewound the state machine.
     told: Revision,
-    /// Where to look next; `None` when everything up to the hub's `through` was looked at.
+    /// The next change to scan; `None` when caught up with the hub's `through`.
     next: Option<Cursor>,
     is_queued: bool,
     /// It began below the compact revision.
     is_late: bool,
 }
 
-/// The watchers of one shard, the ring they share and the queue of those with something to get.
+/// The watchers of one shard, their shared event ring, and the queue of those with pending events.
 #[derive(Debug)]
 pub struct WatchHub {
     limits: WatchLimits,
-    /// Events up to here were fed.
+    /// The last revision fed to the hub.
     through: Revision,
     ring: EventRing,
     watchers: BTreeMap<WatchId, Watcher>,
     index: WatchIndex,
     queue: VecDeque<WatchId>,
-    /// Watchers that want to know what was there before.
+    /// The number of watchers with `prev_kv`.
     want_previous: usize,
 }
 
@@ -153,7 +153,7 @@ impl WatchHub {
         }
     }
 
-    /// Watchers registered.
+    /// The number of watchers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.watchers.len()
@@ -165,7 +165,7 @@ impl WatchHub {
         self.watchers.is_empty()
     }
 
-    /// Events up to here were fed.
+    /// The last revision fed to the hub.
     #[must_use]
     pub fn through(&self) -> Revision {
         self.through
@@ -181,8 +181,8 @@ impl WatchHub {
     ///
     /// # Errors
     /// `StaleEpoch` for a range that is not wholly the shard's, `AlreadyExists` for an id in use,
-    /// `Overloaded` at the limit. A start that is compacted away is told by the first poll, also
-    /// where memory still has what it wants: what a watch gets must not depend on that.
+    /// `Overloaded` at the limit. The first poll reports a compacted start, even if the ring still
+    /// has its events: results must not depend on the cache.
     pub fn register(
         &mut self,
         id: WatchId,
@@ -222,7 +222,7 @@ impl WatchHub {
         self.watchers.get(&id).is_some_and(|watcher| watcher.next.is_none())
     }
 
-    /// Removes a watcher, if it is there.
+    /// Removes a watcher, if it exists.
     pub fn cancel(&mut self, id: WatchId) {
         if let Some(watcher) = self.watchers.remove(&id) {
             self.index.remove(id, &watcher.request.start, &watcher.request.end);
@@ -230,8 +230,8 @@ impl WatchHub {
         }
     }
 
-    /// Takes in what a batch of the state machine changed. `through` is the state machine's
-    /// revision after it; the engine has it written.
+    /// Adds the events of a batch that is already written to the engine. `through` is the state
+    /// machine's revision after it.
     pub fn feed(&mut self, events: Vec<Event>, through: Revision) {
         let previous = match self.want_previous {
             0 => Previous::Unwanted,
@@ -253,13 +253,13 @@ impl WatchHub {
         }
         self.through = self.through.max(through);
         let bytes_max = self.limits.ring_bytes_max;
-        // Who comes back finds older events in the engine.
+        // A watcher that reconnects reads older events from the engine.
         self.ring.shrink(if self.watchers.is_empty() { bytes_max / 8 } else { bytes_max });
     }
 
-    /// Continues after the state machine was replaced by a snapshot's: what the watchers missed is
-    /// read from the engine, if it is kept there. The snapshot may be older than what was fed,
-    /// where a replica is rebuilt: what a watcher was told already comes again, and is not for it.
+    /// Resumes after a snapshot install: watchers read missed events from the engine, unless they
+    /// are compacted. On a rebuilt replica the snapshot may be older than the events already fed;
+    /// watchers then skip the replayed events that they have received.
     pub fn reset(&mut self, through: Revision) {
         let missed = self.through.next();
         for watcher in self.watchers.values_mut() {
@@ -279,8 +279,8 @@ impl WatchHub {
         }
     }
 
-    /// The next watcher that has something to get. It leaves the queue: poll it now, or, if its
-    /// reader has no space, when it has; nothing is lost meanwhile.
+    /// Dequeues the next watcher with pending events. The caller must poll it, now or once its
+    /// client has capacity; no events are lost meanwhile.
     pub fn next_ready(&mut self) -> Option<WatchId> {
         while let Some(id) = self.queue.pop_front() {
             if let Some(watcher) = self.watchers.get_mut(&id) {
@@ -291,11 +291,10 @@ impl WatchHub {
         None
     }
 
-    /// Delivers the next events of a watcher and moves its cursor behind them. A watcher with
-    /// nothing to get is told how far it is.
+    /// Returns a watcher's next events and advances its cursor. Without events, reports progress.
     ///
     /// # Errors
-    /// When the engine fails or contradicts itself: the replica is damaged.
+    /// When the engine fails or is inconsistent: the replica is damaged.
     pub fn poll(
         &mut self,
         id: WatchId,
@@ -417,14 +416,14 @@ fn is_wanted(request: &WatchRequest, kind: &EventKind) -> bool {
     }
 }
 
-/// A batch in the making.
+/// Builds the batch of one poll.
 struct Delivery<'w> {
     request: &'w WatchRequest,
     limits: PollLimits,
     visits_left: usize,
     events: Vec<Event>,
     bytes: u64,
-    /// The revision being looked at.
+    /// The revision being scanned.
     revision: Revision,
     /// Where it stopped, if it did.
     stopped: Option<Cursor>,
@@ -443,8 +442,8 @@ impl<'w> Delivery<'w> {
         }
     }
 
-    /// Whether the change at `place` may be looked at in this batch. Stops between revisions, or
-    /// anywhere if the watcher takes fragments (WATCH-2).
+    /// Whether the change at `place` fits into this batch. Stops between revisions, or anywhere if
+    /// the watcher accepts fragments (WATCH-2).
     fn has_room(&mut self, place: Cursor) -> bool {
         let is_full = self.events.len() >= self.limits.events_max.max(1)
             || self.bytes >= self.limits.bytes_max.max(1)

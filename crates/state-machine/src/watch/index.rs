@@ -1,4 +1,4 @@
-//! Which watchers a key concerns.
+//! Finds the watchers of a key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::WatchId;
 use crate::query::KeyEnd;
 
-/// Watchers by range. Single keys and prefixes, which is what nearly all watch, are looked up;
-/// other ranges are gone through, each distinct one once.
+/// Watchers by range. Single keys and prefixes, the common cases, are looked up; other ranges are
+/// scanned linearly, each distinct one once.
 #[derive(Default, Debug)]
 pub struct WatchIndex {
     keys: BTreeMap<Bytes, BTreeSet<WatchId>>,
@@ -34,7 +34,7 @@ impl WatchIndex {
         }
     }
 
-    /// Takes out a watcher that was added with this range.
+    /// Removes a watcher that was added with this range.
     pub fn remove(&mut self, id: WatchId, start: &Bytes, end: &KeyEnd) {
         if *end == KeyEnd::Single {
             remove_from(&mut self.keys, start, id);
@@ -69,7 +69,7 @@ impl WatchIndex {
     }
 }
 
-/// True when nobody is left under `key`.
+/// Returns whether it removed the last watcher under `key`.
 fn remove_from<K: Ord>(map: &mut BTreeMap<K, BTreeSet<WatchId>>, key: &K, id: WatchId) -> bool {
     let Some(watchers) = map.get_mut(key) else { return false };
     watchers.remove(&id);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::event::Event;
 
-/// Whether a watcher asked for what was there before an event.
+/// Whether any watcher requests previous values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Previous {
     Wanted,
@@ -19,16 +19,16 @@ pub(super) enum Previous {
 pub(super) struct EventRing {
     events: VecDeque<Event>,
     bytes: u64,
-    /// Every event from this revision on is here.
+    /// The ring has all events from this revision on.
     first: Revision,
-    /// From this revision on with what was there before, as far as events are here.
+    /// Events from this revision on include their previous values.
     previous_from: Revision,
 }
 
-/// Places that are kept however few are taken.
+/// The ring never shrinks below this capacity.
 const ROOM_MIN: usize = 64;
 
-/// What an event takes here: its place, and the bytes that it leads to.
+/// The memory of an event: its slot and the bytes that it references.
 fn cost(event: &Event) -> u64 {
     size_of::<Event>() as u64 + event.cost()
 }
@@ -38,12 +38,12 @@ impl EventRing {
         Self { events: VecDeque::new(), bytes: 0, first, previous_from: first }
     }
 
-    /// Every event from this revision on is here.
+    /// The ring has all events from this revision on.
     pub(super) fn first(&self) -> Revision {
         self.first
     }
 
-    /// Every event from this revision on is here, and what was there before it.
+    /// The ring has all events, with previous values, from this revision on.
     pub(super) fn first_with_previous(&self) -> Revision {
         self.first.max(self.previous_from)
     }
@@ -52,12 +52,12 @@ impl EventRing {
         self.bytes
     }
 
-    /// Adds an event; its revision is not below those before it. Keeps what was there before only
-    /// if a caller wants to know: it has to be copied.
+    /// Adds an event; revisions must not decrease. Keeps the previous value only if it is wanted,
+    /// since that takes a copy.
     pub(super) fn push(&mut self, mut event: Event, previous: Previous) {
         match (&mut event.previous, previous) {
             (None, _) => {}
-            // As the engine gave it, it keeps all that lies beside it there.
+            // Copy the value, or it would pin the engine's whole buffer.
             (Some(record), Previous::Wanted) => {
                 record.value = Bytes::copy_from_slice(&record.value);
             }
@@ -70,8 +70,7 @@ impl EventRing {
         self.events.push_back(event);
     }
 
-    /// Drops the oldest revisions until at most `bytes_max` are left, the newest revision included
-    /// if it must be.
+    /// Drops the oldest revisions, if necessary all, until at most `bytes_max` are left.
     pub(super) fn shrink(&mut self, bytes_max: u64) {
         while self.bytes > bytes_max {
             let Some(oldest) = self.events.front() else { break };
