@@ -257,7 +257,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
     .collect()
 }
 
-/// A state machine that has one of everything.
+/// A state machine with one record of each kind.
 fn world() -> Replica {
     let limits = MachineLimits { clients_max: 1, ..MachineLimits::default() };
     let mut replica = Replica::new(limits);
@@ -326,7 +326,7 @@ fn bytes_stay_as_they_are() {
     }
     let mut replica = Replica::new(MachineLimits::default());
     let mut steps: Vec<Op> = intents().take(2).map(|(_, op)| op).collect();
-    // The commit first: it would meet the locks of the prepare.
+    // The commit first: it would conflict with the locks of the prepare.
     steps.reverse();
     for (at, op) in (1..).zip(steps) {
         replica.run(1000, identified(9, at, 1, op));
@@ -363,7 +363,7 @@ fn commands_and_replies_survive_a_round_trip() {
     }
 }
 
-/// Whatever the bytes, decoding ends, with a value or an error.
+/// Decoding arbitrary bytes terminates with a value or an error.
 #[test]
 fn broken_bytes_are_errors() {
     let mut rng = Rng::new(2);
@@ -394,7 +394,7 @@ fn broken_bytes_are_errors() {
             drop(Chunk::decode(&bytes));
         }
     }
-    // A nest of transactions is cut off before it takes the stack.
+    // Deep nesting is refused before it overflows the stack.
     let deep = [vec![3, 0], [0, 1, 3].repeat(100_000)].concat();
     assert!(Command::decode(&mut Reader::new(Bytes::from(deep))).is_err());
     // A batch is refused whole.

@@ -1,4 +1,4 @@
-//! One shard's part in transactions over several (TXN-1 to TXN-5).
+//! The participant's side of cross-shard transactions (TXN-1 to TXN-5).
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -124,7 +124,7 @@ fn locks_stop_others_until_the_decision() {
         TxnOp { compares: vec![unchanged], ..steps(vec![TxnStep::Put(put("a", "9")), get("b")]) };
     replica.run(2, identified(7, 1, 1, prepare(part)));
     let read = |key| Op::Txn(steps(vec![get(key)]));
-    // What is written can't be read, what is read can't be written.
+    // Write locks block reads, and read locks block writes.
     for (op, is_refused) in [
         (Op::Put(put("a", "x")), true),
         (read("a"), true),
@@ -167,7 +167,7 @@ fn a_refused_prepare_and_its_late_copies_lock_nothing() {
     };
     assert_eq!(code(&replica.run(3, identified(7, 2, 1, second()))), Some(Code::Conflict));
     replica.run(4, resolve(Decision::Commit));
-    // Both are known: the first one was done, the second one refused.
+    // Both replies are stored: the first prepare succeeded, the second was refused.
     assert_eq!(code(&replica.run(5, identified(7, 2, 1, second()))), Some(Code::Conflict));
     replica.run(5, identified(7, 1, 1, prepare(part())));
     assert!(!replica.state_machine.has_unsettled());

@@ -1,4 +1,4 @@
-//! The state machine against the model, and named corners of its rules.
+//! Compares the state machine with the model, and tests edge cases.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -141,7 +141,7 @@ fn a_shard_refuses_what_is_not_its_own() {
     assert_eq!(state_machine.get(&engine, b"d", None).unwrap_err().code, Code::StaleEpoch);
 }
 
-/// APPLY-2: a transaction that is refused late in its list has done nothing of what stands before.
+/// APPLY-2: if a later step is refused, the earlier steps have no effect.
 #[test]
 fn a_refused_transaction_has_no_effect() {
     let mut replica = Replica::new(small());
@@ -186,7 +186,7 @@ fn what_is_over_a_limit_is_refused() {
     assert_eq!(replica.state_machine.revision(), Revision(5));
 }
 
-/// After a compaction the shard ends up with what is needed from there on, and nothing else.
+/// After a compaction the shard keeps only the data needed from that revision on.
 #[test]
 fn garbage_is_collected_incrementally() {
     let mut replica = Replica::new(small());
@@ -216,7 +216,7 @@ fn garbage_is_collected_incrementally() {
     assert_eq!(view.scan(history, all, atoll_storage::Direction::Forward).count(), 0);
 }
 
-/// Of two faults the one is named that etcd names: puts are looked at before reads, nested or not.
+/// With two errors, the result matches etcd's: puts are checked before reads, nested or not.
 #[test]
 fn puts_of_a_transaction_are_checked_before_its_reads() {
     let mut replica = Replica::new(MachineLimits::default());

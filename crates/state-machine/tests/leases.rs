@@ -1,5 +1,5 @@
-//! Leases, locks and guards: named corners of their rules. The rules themselves are compared with a
-//! model in `kv.rs`, batches, restarts and snapshots in `replicas.rs`.
+//! Edge cases of leases, locks and guards. `kv.rs` compares them with a model; `replicas.rs` covers
+//! batches, restarts and snapshots.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -62,7 +62,7 @@ fn birth(replica: &Replica, id: LeaseId) -> u64 {
     replica.state_machine.lease(id).unwrap().birth
 }
 
-/// The random operations of the other tests reach what they are for.
+/// The random operations of the other tests produce every kind of effect.
 #[test]
 fn random_operations_reach_every_effect() {
     let mut seen = [0; 8];
@@ -95,7 +95,7 @@ fn random_operations_reach_every_effect() {
     assert!(seen.iter().all(|count| *count >= 20), "{seen:?}");
 }
 
-/// LEASE-2, trap T28: another term, or another lease of the same id.
+/// LEASE-2, T28: an expiry is refused in another term, or for a new lease with the same id.
 #[test]
 fn an_expiry_fits_only_its_term_and_its_lease() {
     let mut replica = with_leases(MachineLimits::default());
@@ -118,7 +118,7 @@ fn sized(quick: u64, full: u64) -> u64 {
     if std::env::var("ATOLL_TEST_FULL").is_ok_and(|v| v == "1") { full } else { quick }
 }
 
-/// LEASE-3: one revision, whatever it held; LEASE-4: attached to one lease at most.
+/// LEASE-3: all keys are deleted in one revision; LEASE-4: a key has at most one lease.
 #[test]
 fn the_keys_of_a_lease_go_in_one_revision() {
     let keys = sized(5000, 1_000_000);
@@ -136,7 +136,7 @@ fn the_keys_of_a_lease_go_in_one_revision() {
         let entry = replica.entry(0, &commands);
         replica.apply(&[entry]);
     }
-    // One moves away, one is let go, one is deleted.
+    // One key moves to another lease, one is detached, one is deleted.
     run(&mut replica, Op::Put(PutOp { lease: Some(B), ..put("k1") }));
     run(&mut replica, Op::Put(put("k2")));
     let delete = DeleteOp { key: Bytes::from("k3"), end: KeyEnd::Single, prev_kv: false };
@@ -188,7 +188,7 @@ fn generated_lease_id_is_new_and_positive() {
     assert_eq!(code(&lease(&mut replica, grant(ids[0]))), Code::AlreadyExists);
 }
 
-/// LOCK-1: through deletion of the lock, restarts, and a floor from elsewhere.
+/// LOCK-1: across deletion of the lock, restarts and `RaiseFence`.
 #[test]
 fn tokens_only_grow() {
     let mut replica = with_leases(MachineLimits::default());
@@ -237,7 +237,7 @@ fn a_storm_of_waiters_is_served_in_order() {
         _ => None,
     });
     assert!(granted.eq((1..=WAITERS).map(|n| (n, Token(n + 1)))));
-    // All of a session's claims go with it.
+    // Ending a session removes all its requests.
     let end = LeaseOp::Expire { id: B, birth: birth(&replica, B), term: Term(1) };
     lease(&mut replica, end);
     assert_eq!(replica.state_machine.lock(b"m"), None);
@@ -265,7 +265,7 @@ fn permits_are_counted_and_the_head_is_not_passed() {
         (place(&replica, B, 1), place(&replica, B, 2)),
         (LockRequestState::Waits, LockRequestState::Waits)
     );
-    // What can't be had any more leaves the queue, and no longer holds up the rest.
+    // A request above the new limit leaves the queue and no longer blocks the others.
     lock(&mut replica, limit(2));
     assert_eq!(
         (place(&replica, B, 1), place(&replica, B, 2)),
@@ -297,7 +297,7 @@ fn a_guard_holds_while_its_token_does() {
     assert_eq!(code(&run(&mut replica, write(1))), Code::PreconditionFailed);
 }
 
-/// LOCK-7 elsewhere: a key remembers, also when it is deleted by somebody else.
+/// LOCK-7 in other shards: a key's seen token applies even after an unguarded delete.
 #[test]
 fn elsewhere_a_smaller_token_is_refused() {
     const AWAY: KeyspaceId = KeyspaceId(99);
@@ -316,11 +316,11 @@ fn elsewhere_a_smaller_token_is_refused() {
     };
     let all = || delete("a", KeyEnd::ToEnd);
     assert_eq!(code(&run(&mut replica, guarded(AWAY, 4, all()))), Code::PreconditionFailed);
-    // Nobody's delete: what it forgets is kept for the lock as a whole.
+    // An unguarded delete raises the lock's floor to the key's seen token.
     assert!(is_done(&run(&mut replica, delete("x", KeyEnd::Single))));
     assert_eq!(code(&run(&mut replica, write(4, "x"))), Code::PreconditionFailed);
     assert!(is_done(&run(&mut replica, write(3, "y"))), "its own mark is known");
-    // Only the side of a transaction that is done leaves marks.
+    // Only the branch that runs records tokens.
     let step = |key: &str| vec![TxnStep::Put(put(key))];
     let txn = TxnOp { compares: Vec::new(), then: step("t"), otherwise: step("e") };
     assert!(is_done(&run(&mut replica, guarded(AWAY, 6, Op::Txn(txn)))));
@@ -331,7 +331,7 @@ fn elsewhere_a_smaller_token_is_refused() {
     assert!(is_done(&run(&mut replica, write(7, "new"))));
 }
 
-/// A shard that was made before there were leases has the limits of today for them.
+/// A version 1 record of limits gets the defaults for leases and locks.
 #[test]
 fn limits_of_the_first_version_are_read() {
     let engine = MemEngine::new();

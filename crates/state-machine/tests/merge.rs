@@ -1,4 +1,4 @@
-//! Whatever two halves of a shard went through, a merge keeps all of it (SHARD-3).
+//! A merge preserves the state of both shards, after any history (SHARD-3).
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;

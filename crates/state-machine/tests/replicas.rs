@@ -22,7 +22,7 @@ fn limits() -> MachineLimits {
     }
 }
 
-/// A log of random commands; compactions in it fit the revisions that it leads to.
+/// A log of random commands whose compactions have valid revisions.
 fn random_log(rng: &mut Rng, entries: u64) -> Vec<Entry> {
     let mut replica = Replica::new(limits());
     let mut log = Vec::new();
@@ -113,7 +113,7 @@ fn install(
     Ok(open(engine, &MachineLimits::default()))
 }
 
-/// SNAP-2: an installed replica equals its source, and continues equal, whatever it held before.
+/// SNAP-2: an installed replica equals its source and stays equal, regardless of its old state.
 #[test]
 fn a_snapshot_makes_an_equal_replica() {
     for seed in 0..25 {
@@ -129,7 +129,7 @@ fn a_snapshot_makes_an_equal_replica() {
         let size = rng.range(1, 400) as usize;
         let chunks = source.state_machine.snapshot_chunks(source.engine.view(), size).unwrap();
         assert_eq!(chunks.applied(), LogIndex(60));
-        // The view does not see what comes later.
+        // The view does not see later writes.
         follow(&mut rng, &mut source, late);
         target.state_machine = install(&target.engine, chunks.map(Result::unwrap)).unwrap();
         assert_eq!(target.state_machine.applied(), LogIndex(60));
@@ -138,8 +138,7 @@ fn a_snapshot_makes_an_equal_replica() {
     }
 }
 
-/// SNAP-1: cut off anywhere, an install leaves a state machine that does not open, until one is
-/// finished.
+/// SNAP-1: after an install is interrupted at any point, opening fails until one completes.
 #[test]
 fn a_half_installed_snapshot_is_recognised() {
     let mut rng = Rng::new(3);
@@ -194,13 +193,13 @@ fn chunks_that_do_not_belong_are_refused() {
         let done = install(&engine, chunks.into_iter());
         matches!(done, Err(MachineError::Chunk { .. }))
     };
-    // Out of order, a gap, a piece of another shard's, another keyspace's.
+    // Out of order, a gap, a chunk of another shard, a chunk of another keyspace.
     assert!(refused(chunks[1..].to_vec()));
     assert!(refused([&chunks[..2], &chunks[3..]].concat()));
     let mut foreign = chunks.clone();
     foreign[2].shard = atoll_base::ShardId(8);
     assert!(refused(foreign));
-    // Twice the same is not refused.
+    // Duplicate chunks are accepted.
     let twice = [&chunks[..3], &chunks[1..]].concat();
     assert_eq!(install(&engine, twice.into_iter()).unwrap().applied(), LogIndex(60));
     // A flipped bit anywhere is found.

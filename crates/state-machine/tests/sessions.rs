@@ -20,15 +20,15 @@ fn failure(reply: &Reply) -> &Failure {
     }
 }
 
-/// Commands are retried at random, out of order, over restarts: each is done once and always gives
-/// its first reply.
+/// Commands are retried at random, out of order, over restarts: each is applied once and always
+/// returns its first reply.
 #[test]
 fn retries_get_the_first_reply() {
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
         let limits = MachineLimits { collect_per_entry: 3, ..MachineLimits::default() };
         let mut replica = Replica::new(limits);
-        // Of each client: what it sent, with the reply once there was one.
+        // Each client's commands, with their replies once known.
         let mut sent: Vec<Vec<(Op, Option<Reply>)>> = vec![Vec::new(); 3];
         let mut acknowledged = [1_u64; 3];
         for turn in 0..150 {
@@ -113,7 +113,7 @@ fn a_client_with_too_many_replies_loses_the_oldest() {
     }
 }
 
-/// The longest silent clients go for new ones, and are refused from then on (SESSION-3).
+/// New clients evict the least recently used ones, which are then refused (SESSION-3).
 #[test]
 fn clients_over_the_limit_are_forgotten_oldest_first() {
     let limits =
@@ -132,8 +132,7 @@ fn clients_over_the_limit_are_forgotten_oldest_first() {
         replica.reopen();
     }
     assert_eq!(replica.state_machine.revision(), revision);
-    // Three more are forgotten, so client 2 is not even known as forgotten any more: the stated
-    // limit.
+    // Three more evictions drop the record that client 2 was forgotten: the limit in SESSION-3.
     for client in 6..=8 {
         replica.run(client + 2, identified(client, 1, 1, put("1")));
     }
@@ -147,7 +146,7 @@ fn silent_sessions_expire_by_log_time() {
     let mut replica = Replica::new(MachineLimits::default());
     replica.run(100, identified(1, 1, 1, put("1")));
     replica.run(200, identified(2, 1, 1, put("1")));
-    // A stamp that goes back does not move the clock.
+    // An older timestamp does not move the clock.
     replica.run(50, identified(3, 1, 1, put("1")));
     assert_eq!(replica.state_machine.clock(), Timestamp(200));
     assert_eq!(replica.state_machine.oldest_session_use(), Some(Timestamp(100)));

@@ -1,4 +1,4 @@
-//! Whatever a shard went through, a split leaves two whole ones (SHARD-3).
+//! A split leaves two consistent shards, after any history (SHARD-3).
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -65,7 +65,7 @@ fn split_leaves_two_whole_shards_that_are_equal_on_all_replicas() {
             [&one, &all].map(|replica| child(replica, &key).state_hash(&replica.engine).unwrap());
         assert_eq!(hashes[0], hashes[1], "seed {seed}: the children");
 
-        // The child carries out what the parent refused, under the same id, and continues.
+        // The child applies the write that the parent refused, under the same id, and continues.
         let mut at_one = at_one;
         let late = Op::Put(PutOp { key: Bytes::from("z"), ..PutOp::default() });
         let newest = at_one.revision();

@@ -1,8 +1,7 @@
-//! Random commands on streams, and what must be true of them a caller that asks: the invariants of
-//! `atoll_state_machine::stream`, checked by what publishers and workers see.
+//! Random stream commands. Checks the invariants of `atoll_state_machine::stream` against the
+//! results that publishers and workers see.
 //!
-//! With the feature `injected-bugs` it also shows that each mistake injected into the state machine
-//! is seen.
+//! With the feature `injected-bugs`, also checks that each injected bug is detected.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -26,10 +25,10 @@ const BY_KEY: Bytes = Bytes::from_static(b"by key");
 const CONSUMERS: [(Bytes, Bytes); 3] = [(WORK, PLAIN), (WORK, BY_KEY), (LOG, PLAIN)];
 const TRIES: u64 = 3;
 
-/// What publishers and workers were told.
+/// The replica under test and the results that publishers and workers received.
 struct World {
     replica: Replica,
-    /// One that applies the same entries and is never restarted.
+    /// A replica that applies the same entries and is never restarted.
     twin: Replica,
     rng: Rng,
     now: u64,
@@ -37,10 +36,10 @@ struct World {
     published: BTreeMap<(Bytes, u64), (Bytes, Bytes)>,
     ids: BTreeMap<(Bytes, Bytes), (u64, u64)>,
     settled: BTreeSet<(Bytes, Bytes, u64)>,
-    /// Messages that failed as often as they may.
+    /// Messages without tries left.
     dead: BTreeSet<(Bytes, Bytes, u64)>,
     workers: BTreeSet<(Bytes, Bytes, Worker)>,
-    /// The first message that is for a consumer.
+    /// The start offset of each consumer.
     starts: BTreeMap<(Bytes, Bytes), u64>,
     /// Deliveries that are over.
     old: Vec<DeliveryId>,
@@ -160,7 +159,7 @@ impl World {
         }
     }
 
-    /// Something that a worker does with a message that it has, or had.
+    /// Runs a random worker action on a current or past delivery.
     fn work(&mut self) {
         let all: Vec<_> = self.workers.iter().cloned().collect();
         let Some(of) = self.rng.pick(&all).cloned() else { return };
@@ -247,7 +246,7 @@ impl World {
         }
     }
 
-    /// Puts a replica in place of this one that was made from its snapshot.
+    /// Replaces the replica with one installed from its snapshot.
     fn move_by_snapshot(&mut self) {
         let Replica { state_machine, engine, .. } = &self.replica;
         let hash = state_machine.state_hash(engine).unwrap();
@@ -282,7 +281,7 @@ impl World {
         self.check();
     }
 
-    /// What must be so whatever was done.
+    /// Checks the invariants.
     fn check(&self) {
         if !cfg!(feature = "injected-bugs") {
             assert_eq!(

@@ -1,4 +1,4 @@
-//! Watches against the model (WATCH-1 to WATCH-6), and named corners.
+//! Watches against the model (WATCH-1 to WATCH-6), and edge cases.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod support;
@@ -21,7 +21,7 @@ struct Reader {
     request: WatchRequest,
     /// The first revision not yet delivered whole.
     next: Revision,
-    /// What came of revision `next`, when in fragments.
+    /// The fragments received of revision `next`.
     part: Vec<Event>,
     got: Vec<Event>,
     from: Revision,
@@ -118,11 +118,11 @@ fn every_watcher_gets_what_the_model_says() {
                 resume_one(&mut rng, &mut hub, &replica, &mut readers);
             }
         }
-        // In the end everybody reaches the end.
+        // Finally, every watcher catches up.
         while let Some(id) = hub.next_ready() {
             ends += poll_one(&mut rng, id, &mut hub, &replica, &mut readers);
         }
-        // A watcher with nothing to get learns how far it is.
+        // A watcher without events gets progress.
         for id in readers.keys().copied().collect::<Vec<_>>() {
             poll_one(&mut rng, id, &mut hub, &replica, &mut readers);
         }
@@ -175,7 +175,7 @@ fn poll_one(
     }
 }
 
-/// A reader loses its connection and registers again behind what it got whole.
+/// A reader loses its connection and registers again after its last complete revision.
 fn resume_one(
     rng: &mut Rng,
     hub: &mut WatchHub,
@@ -229,7 +229,7 @@ impl World {
     }
 }
 
-/// Trap T42, WATCH-4.
+/// Known failure T42, WATCH-4.
 #[test]
 fn a_watch_from_the_future_gets_nothing_older() {
     let mut world = World::new(WatchLimits::default());
@@ -245,7 +245,7 @@ fn a_watch_from_the_future_gets_nothing_older() {
     assert_eq!(revisions, [5]);
 }
 
-/// Trap T41, WATCH-3: while events wait, progress stays below them.
+/// Known failure T41, WATCH-3: while events wait, progress stays below them.
 #[test]
 fn progress_never_overtakes_events() {
     let mut world = World::new(WatchLimits::default());
@@ -265,8 +265,8 @@ fn progress_never_overtakes_events() {
     assert_eq!((batch.events.len(), batch.through, batch.more), (1, Revision(4), false));
 }
 
-/// WATCH-1, WATCH-3: a replica that is rebuilt may begin again with a snapshot older than what its
-/// watchers know: they hear nothing twice, and progress does not go back.
+/// WATCH-1, WATCH-3: a rebuilt replica may restart from a snapshot older than the delivered events.
+/// No event is repeated, and progress does not go back.
 #[test]
 fn rewound_state_machine_repeats_no_event() {
     let values = ["1", "2", "3", "4", "5"];
@@ -285,7 +285,7 @@ fn rewound_state_machine_repeats_no_event() {
             Poll::Ended(end) => panic!("{end:?}"),
         }
         let progress = Revision(1 + told.len() as u64);
-        // Twice, as a rebuild may be cut off and begin again.
+        // Twice, since a rebuild may be interrupted and restart.
         for kept in [1, 0] {
             world.replica = Replica::new(MachineLimits::default());
             world.hub.reset(world.replica.state_machine.revision());
@@ -308,11 +308,11 @@ fn rewound_state_machine_repeats_no_event() {
     }
 }
 
-/// APPLY-4, WATCH-5: a watch may start at the compact revision itself and gets it whole, the value
-/// before included; one revision earlier it is told where to start.
+/// APPLY-4, WATCH-5: a watch may start at the compact revision and gets all its events with
+/// previous values. One revision earlier it ends with the compact revision.
 #[test]
 fn a_watch_starts_at_the_compact_revision_or_ends() {
-    // Whether memory still has what was forgotten makes no difference.
+    // The result is the same whether or not the ring still has the compacted events.
     for ring_bytes_max in [0, 1 << 20] {
         starts_at_the_compact_revision_or_ends(ring_bytes_max);
     }
@@ -347,8 +347,7 @@ fn starts_at_the_compact_revision_or_ends(ring_bytes_max: u64) {
     assert_eq!(end, Poll::Ended(WatchEnd::Compacted { compact_revision }));
 }
 
-/// WATCH-1: what was there before is told of all events, also of those that nobody wanted it of
-/// when they happened, and that memory has without.
+/// WATCH-1: previous values are delivered even for events that the ring stored without them.
 #[test]
 fn earlier_events_include_previous_values() {
     let mut world = World::new(WatchLimits::default());
@@ -380,7 +379,7 @@ fn earlier_events_include_previous_values() {
     assert_eq!(told(&mut world, 4, 4), [(4, value(b"2")), (5, value(b"3"))]);
 }
 
-/// WATCH-2: a transaction comes whole, or in marked pieces to who takes them.
+/// WATCH-2: a transaction arrives whole, or in marked fragments if the watcher accepts them.
 #[test]
 fn a_revision_is_split_only_on_demand() {
     for (ring_bytes_max, fragment) in [(0, false), (0, true), (1 << 20, false), (1 << 20, true)] {
@@ -406,7 +405,7 @@ fn a_revision_is_split_only_on_demand() {
     }
 }
 
-/// WATCH-6, trap T43: watchers that never read hold a cursor each, and the ring stays at its bound.
+/// WATCH-6, T43: watchers that never read hold a cursor each, and the ring stays at its bound.
 #[test]
 fn many_slow_watchers_cost_no_memory() {
     let ring_bytes_max = 2000;

@@ -1,4 +1,4 @@
-//! Leases and locks as one would write them without an index: lists, gone through every time.
+//! A reference model of leases and locks: linear scans, no indexes.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ struct ModelClaim {
 struct ModelLock {
     limit: Option<u64>,
     delay: Option<(u64, u64)>,
-    /// In the order in which they came.
+    /// In arrival order.
     claims: Vec<ModelClaim>,
 }
 

@@ -1,4 +1,4 @@
-//! What the tests share: a replica to drive, random operations, and the model.
+//! Shared test support: a replica to drive, random operations, and the model.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
 pub(crate) mod lock_model;
@@ -21,7 +21,7 @@ pub(crate) struct Replica {
     pub(crate) engine: MemEngine,
     pub(crate) state_machine: StateMachine,
     limits: MachineLimits,
-    /// What the leader would have heard of.
+    /// The effects for the leader.
     pub(crate) effects: Vec<Effect>,
 }
 
@@ -36,7 +36,7 @@ impl Replica {
         Self { engine, state_machine, limits, effects: Vec::new() }
     }
 
-    /// The next entry of a log that this replica is at the end of.
+    /// Builds the entry that follows the last applied one.
     pub(crate) fn entry(&self, stamp: u64, commands: &[Command]) -> Entry {
         entry(self.state_machine.applied().next(), stamp, commands)
     }

@@ -1,4 +1,4 @@
-//! The state machine as one would write it without a disk: the whole state of every revision, kept.
+//! A reference model of the state machine: a full in-memory copy of every revision.
 
 use std::collections::BTreeMap;
 
@@ -151,7 +151,7 @@ impl Model {
         Ok((self.revision(), results))
     }
 
-    /// Puts are refused before anything else is.
+    /// Puts are validated first.
     fn refuse_puts(&self, steps: &[TxnStep]) -> Result<(), Code> {
         for step in steps {
             match step {
@@ -365,7 +365,7 @@ fn conflicts(steps: &[TxnStep]) -> Result<(), Code> {
     Ok(())
 }
 
-/// Replies are equal when all but the words of a failure are.
+/// Asserts that replies are equal, ignoring failure messages.
 pub(crate) fn assert_same(got: &Reply, want: &Reply, context: &str) {
     match (got, want) {
         (Reply::Failed(got), Reply::Failed(want)) => {

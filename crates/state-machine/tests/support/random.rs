@@ -1,4 +1,4 @@
-//! Random operations over few keys, so that they meet.
+//! Random operations over few keys, so that they conflict.
 
 use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term};
 use atoll_state_machine::{
@@ -155,7 +155,7 @@ fn lock(rng: &mut Rng) -> LockOp {
     }
 }
 
-/// What a leader may find run out: one of the things that are counted, mostly in the right term.
+/// The expiry of a random timer, usually in the right term.
 pub(crate) fn expiry(rng: &mut Rng, state_machine: &StateMachine) -> Option<Op> {
     let timed = state_machine.timed();
     let term = term(rng);
@@ -175,8 +175,8 @@ pub(crate) fn expiry(rng: &mut Rng, state_machine: &StateMachine) -> Option<Op> 
     })
 }
 
-/// An operation on locks that fits what there is: those drawn blindly seldom name a token that
-/// is held, a request that waits or a session that lives.
+/// A lock operation based on the current state. Purely random ones rarely name a held token, a
+/// waiting request or a live session.
 fn fitting(rng: &mut Rng, state_machine: &StateMachine) -> Option<Op> {
     let name = lock_name(rng);
     let op = match rng.below(5) {
@@ -212,7 +212,7 @@ fn fitting(rng: &mut Rng, state_machine: &StateMachine) -> Option<Op> {
     Some(Op::Lock(op))
 }
 
-/// Any operation; one in six is an expiry, one in four fits the locks, if there is what to do.
+/// Any operation. If possible, one in six is an expiry and one in four uses current lock state.
 pub(crate) fn op_on(rng: &mut Rng, revision: Revision, state_machine: &StateMachine) -> Op {
     let chosen = match rng.below(12) {
         0 | 1 => expiry(rng, state_machine),
