@@ -1,4 +1,4 @@
-//! Counts words by own Rust functions, or runs a built-in job:
+//! Counts words with custom Rust functions, or runs a built-in job:
 //!
 //! ```text
 //! cargo run --release -p atoll-job --example own -- own INPUT OUTPUT

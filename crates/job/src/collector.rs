@@ -48,18 +48,18 @@ impl Collector {
         self.combine
     }
 
-    /// Adds keys of a block to their totals, for all ways of combining but `Nothing`.
+    /// Starts adding the keys of a block to their totals. Not for `Combine::Nothing`.
     pub(crate) fn tally<'c, 't>(&'c mut self, lines: &Lines<'t>) -> Tally<'c, 't> {
         let batch = [Addition::default(); BATCH];
         Tally { owner: self, padded: lines.padded(), file: lines.name, batch, len: 0 }
     }
 
-    /// Adds a pair to those that are sorted.
+    /// Adds a pair to the sorter.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), JobError> {
         self.sorter.push(key, value, &mut self.runs)
     }
 
-    /// Adds one pair, however pairs are combined.
+    /// Adds one pair, in any combine mode.
     pub(crate) fn pair(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), JobError> {
         let number = match self.combine {
             Combine::Nothing | Combine::Files => return self.push(key, value),
@@ -137,7 +137,7 @@ impl Tally<'_, '_> {
     }
 }
 
-/// The integer that a value stands for. A carriage return behind it is no part of it.
+/// Parses a value as an integer, ignoring a trailing carriage return.
 pub(crate) fn number(value: Option<&[u8]>) -> Result<i64, String> {
     let value = value.unwrap_or_default();
     let digits = value.strip_suffix(b"\r").unwrap_or(value);

@@ -1,4 +1,4 @@
-//! Cuts the keys of a job into parts of about equal size.
+//! Range-partitions the keys of a job into parts of about equal size.
 
 use bytes::Bytes;
 
@@ -7,16 +7,16 @@ use crate::function::end_of_fields;
 /// Bytes of map results per part.
 const PART_BYTES: u64 = 64 << 20;
 
-/// How many parts a job gets whose map results have `bytes` bytes, on so many slots.
+/// Returns the number of parts for `bytes` of map results on `slots` slots.
 #[must_use]
 pub fn parts(bytes: u64, slots: u32) -> u32 {
     let wanted = bytes.div_ceil(PART_BYTES).max(1);
     u32::try_from(wanted).unwrap_or(u32::MAX).min(2 * slots.max(1))
 }
 
-/// The first keys of all parts but the first, from samples of all map results: keys, each with the
-/// bytes that it stands for. Fewer than `parts - 1` if there are not so many keys: a key is never
-/// in two parts, nor are keys that are equal in their first `fields` fields.
+/// Returns the boundary keys between parts, from key samples of all map results weighted by bytes.
+/// There may be fewer than `parts - 1`: a key is never in two parts, nor are keys with the same
+/// first `fields` fields.
 #[must_use]
 pub fn cuts(mut samples: Vec<(Bytes, u64)>, parts: u32, fields: Option<u32>) -> Vec<Bytes> {
     for (key, _) in &mut samples {

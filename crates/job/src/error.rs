@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 /// Why a job was refused or failed. Every text names the file and the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum JobError {
-    /// The job's description makes no sense, or its output cannot be written. Nothing was run.
+    /// The job's specification is invalid, or its output cannot be written. Nothing was run.
     #[error("job refused: {0}")]
     Refused(String),
     /// The file system reported an error.
     #[error("{operation} {} failed: {source}", path.display())]
     Io {
-        /// What was tried, for example `read`.
+        /// The operation, for example `read`.
         operation: &'static str,
-        /// With which file.
+        /// The file.
         path: PathBuf,
-        /// What the system reported.
+        /// The I/O error.
         source: io::Error,
     },
     /// A function cannot process an input record.
@@ -24,24 +24,23 @@ pub enum JobError {
     BadRecord {
         /// The input file.
         file: String,
-        /// Where the record starts, in bytes; of a compressed file after decompression.
+        /// The byte offset of the record; for a compressed file, after decompression.
         offset: u64,
-        /// What is wrong with it.
+        /// The cause.
         cause: String,
     },
-    /// The result of a task is missing, or its bytes are not those that were written: the task has
-    /// to run again.
+    /// The result of a task is missing or corrupt: the task must run again.
     #[error("result {} is damaged: {cause}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         cause: String,
     },
-    /// A function refused its input. Own functions return this.
+    /// A function refused its input. Custom functions return this.
     #[error("{0}")]
     Function(String),
-    /// A program of the user failed.
+    /// A user's program failed.
     #[error("{command} {cause}")]
     Program {
         /// The command as it was given.
@@ -52,9 +51,9 @@ pub enum JobError {
     /// A task of a job in this process failed.
     #[error("{task} failed: {source}")]
     Task {
-        /// Which, for example `m3`.
+        /// The task, for example `m3`.
         task: String,
-        /// Why.
+        /// The cause.
         source: Box<JobError>,
     },
     /// The job was cancelled, or another attempt of the task was faster.
@@ -63,7 +62,7 @@ pub enum JobError {
 }
 
 impl JobError {
-    /// Adds the operation and the file to an error of the system.
+    /// Adds the operation and the file to an I/O error.
     pub(crate) fn io(
         operation: &'static str,
         path: &Path,

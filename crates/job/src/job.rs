@@ -12,7 +12,7 @@ use crate::input::{InputFile, SplitSize, expand};
 /// The most parts that a job may have, and the most map tasks.
 pub const TASKS_MAX: usize = 10_000;
 
-/// What an input or output starts with that is a keyspace and no file: `keyspace:orders`.
+/// The prefix that marks an input or output as a keyspace: `keyspace:orders`.
 pub const KEYSPACE_INPUT: &str = "keyspace:";
 
 /// The functions of a job by name.
@@ -33,25 +33,25 @@ pub enum Work {
 /// A job: functions, input, output.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Job {
-    /// What is done.
+    /// The functions to run.
     pub work: Work,
     /// Files, folders and patterns.
     pub inputs: Vec<String>,
     /// The folder for the parts. It must be missing or empty. Or `keyspace:NAME`, a new one.
     pub output: Option<String>,
-    /// What relative paths start from.
+    /// The base of relative paths.
     pub folder: PathBuf,
-    /// The number of parts, if it should not follow from the size of the data.
+    /// The number of parts; by default derived from the size of the data.
     pub parts: Option<u32>,
     /// One map task per file.
     pub whole_files: bool,
-    /// Records that a map task may leave out because its function fails with them.
+    /// Maximum number of failing records that a map task may skip.
     pub skip_bad: u32,
     /// A command that shrinks the sorted pairs of each map task: it reads and prints pairs.
     pub combine: Option<String>,
     /// How many tab-separated fields of a line are its key.
     pub key_fields: u32,
-    /// Keys that are equal in so many fields go to the same part.
+    /// Keys with this many equal leading fields go to the same part.
     pub part_fields: Option<u32>,
     /// Local files that the programs need, by their relative names.
     pub files: Vec<(String, Bytes)>,
@@ -77,7 +77,7 @@ impl Job {
         Self::of(Work::BuiltIn(name.to_owned()))
     }
 
-    /// A job with own programs.
+    /// A job that runs the given commands.
     #[must_use]
     pub fn programs(map: &str, reduce: Option<&str>) -> Self {
         Self::of(Work::Programs { map: map.to_owned(), reduce: reduce.map(str::to_owned) })
@@ -134,17 +134,17 @@ impl Job {
         self
     }
 
-    /// Lets each map task leave out so many records with which its function fails.
+    /// Lets each map task skip up to `records` records on which its function fails.
     #[must_use]
     pub fn skip_bad(mut self, records: u32) -> Self {
         self.skip_bad = records;
         self
     }
 
-    /// Reads the local files that the programs' commands name, so that other nodes can have them.
+    /// Reads the local files that the programs' commands name, to ship them to other nodes.
     ///
     /// # Errors
-    /// What the file system reports; [`JobError::Refused`] if they are too large.
+    /// I/O errors; [`JobError::Refused`] if the files are too large.
     pub fn with_named_files(mut self) -> Result<Self, JobError> {
         if let Work::Programs { map, reduce } = &self.work {
             let commands = [Some(map.as_str()), reduce.as_deref(), self.combine.as_deref()];
@@ -156,7 +156,7 @@ impl Job {
     /// Checks the job and prepares its functions.
     ///
     /// # Errors
-    /// [`JobError::Refused`], which names what is wrong.
+    /// [`JobError::Refused`] if the job is invalid.
     pub fn functions(&self) -> Result<Functions, JobError> {
         let functions = match &self.work {
             Work::BuiltIn(name) => Functions::built_in(name)?,
@@ -208,7 +208,7 @@ impl Job {
         expand(&self.folder, &self.inputs)
     }
 
-    /// How the input is cut for so many slots.
+    /// Returns the split size for this number of slots.
     #[must_use]
     pub fn split_size(&self, slots: u32) -> SplitSize {
         if self.whole_files { SplitSize::File } else { SplitSize::Slots(slots) }

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! - JOB-5 The result equals that of [`LocalOptions::plain`], a simple sequential program, for
-//!   functions that always give the same output for the same input.
-//! - JOB-6 Memory is bounded: per slot the given bytes, and buffers for the longest line.
+//!   deterministic functions.
+//! - JOB-6 Memory is bounded: the configured bytes per slot, plus buffers for the longest line.
 //!
 //! Reading order: `job`, `local`, `task`; then the data path `input::lines`, `words`, `table`,
 //! `sorter`, `run`, `merge`. Differences to the paper: parts are ranges of keys and not of hashes,

@@ -25,13 +25,13 @@ pub const SLOT_MEMORY: usize = 128 << 20;
 /// How a job runs in this process.
 #[derive(Clone, Debug)]
 pub struct LocalOptions {
-    /// Tasks at a time.
+    /// The number of concurrent tasks.
     pub slots: u32,
     /// Bytes for sorting and combining, per slot.
     pub memory: usize,
-    /// How the input is cut, if not by the number of slots.
+    /// The split size; by default derived from the number of slots.
     pub split: Option<SplitSize>,
-    /// Runs the simple sequential program that defines the result. It holds all pairs in memory.
+    /// Runs the sequential reference implementation, which holds all pairs in memory.
     pub plain: bool,
 }
 
@@ -42,7 +42,7 @@ impl Default for LocalOptions {
     }
 }
 
-/// What a finished job did.
+/// The summary of a finished job.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Done {
     /// Map tasks.
@@ -55,10 +55,10 @@ pub struct Done {
     pub parts: Vec<PartSummary>,
 }
 
-/// Runs a job in this process with own functions, and writes its output folder.
+/// Runs a job in this process with custom functions, and writes its output folder.
 ///
 /// # Errors
-/// What the job, the files and the functions report. The output folder is untouched then.
+/// If the job is invalid, or I/O or a function fails. The output folder is then unchanged.
 pub fn local(
     job: &Job,
     map: impl Fn(&crate::Record<'_>, &mut crate::Emit<'_>) -> Result<(), JobError>
@@ -77,7 +77,7 @@ pub fn local(
 /// Runs a job in this process. Without an output folder the parts are written to `out`.
 ///
 /// # Errors
-/// What the job, the files and the functions report. The output folder is untouched then.
+/// If the job is invalid, or I/O or a function fails. The output folder is then unchanged.
 pub fn run_local(
     job: &Job,
     functions: &Functions,
@@ -98,7 +98,7 @@ pub fn run_local(
         staging.check()?;
     }
     let files = job.input_files()?;
-    // What a killed process with the same number left.
+    // Remove the leftovers of a killed process with the same pid.
     staging.remove()?;
     staging.create()?;
     let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
@@ -210,7 +210,7 @@ impl LocalRun<'_> {
         }
     }
 
-    /// Runs tasks `0..count` on all slots. The first error ends the others.
+    /// Runs tasks `0..count` on all slots. The first error cancels the others.
     fn for_each<T: Send>(
         &self,
         phase: &'static str,
@@ -239,7 +239,7 @@ impl LocalRun<'_> {
                             results.push((number, result));
                         }
                     }
-                    // The others end because of the first one.
+                    // Keep only the first error; later ones result from the cancellation.
                     Err(error) if results.is_ok() => {
                         next.store(count, Ordering::Relaxed);
                         self.progress.cancel();

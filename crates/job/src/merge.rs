@@ -11,7 +11,7 @@ use crate::progress::Progress;
 use crate::run::RunCursor;
 use crate::sorter::prefix_of;
 
-/// Pairs between two looks at whether the task was cancelled.
+/// Pairs between two checks for cancellation.
 const CHECKED_PAIRS: u32 = 1 << 14;
 
 /// A key and its value, if it has one.
@@ -84,7 +84,7 @@ impl<'p> Merge<'p> {
         }
     }
 
-    /// The next pair, or `None` behind the last one.
+    /// The next pair, or `None` after the last one.
     ///
     /// # Errors
     /// [`JobError::Damaged`] if a run cannot be read, [`JobError::Cancelled`].

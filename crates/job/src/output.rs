@@ -1,4 +1,4 @@
-//! The files that a job leaves: parts, written beside the output folder and moved there whole.
+//! A job's output: parts are written to a staging folder and published by one rename.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::JobError;
 
 const BUFFER_BYTES: usize = 1 << 18;
-/// The file that says that an output folder is complete.
+/// The marker file of a complete output folder.
 pub const SUCCESS: &str = "_SUCCESS";
 
-/// What a finished part holds.
+/// The size of a finished part.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PartSummary {
     /// Its length.
@@ -34,10 +34,10 @@ impl Output {
         Ok(Self { file, path: path.to_owned(), buffer, written: PartSummary::default() })
     }
 
-    /// Writes `fields` with tabs between them and a newline behind.
+    /// Writes `fields` as one tab-separated line.
     ///
     /// # Errors
-    /// What the file system reports.
+    /// If the file system returns an error.
     pub fn line(&mut self, fields: &[&[u8]]) -> Result<(), JobError> {
         for (at, field) in fields.iter().enumerate() {
             if at > 0 {
@@ -55,7 +55,7 @@ impl Output {
         if value.is_empty() { self.line(&[key]) } else { self.line(&[key, value]) }
     }
 
-    /// Writes bytes that hold lines, as they are.
+    /// Writes preformatted lines unchanged.
     pub(crate) fn text(&mut self, text: &[u8]) -> Result<(), JobError> {
         self.buffer.extend_from_slice(text);
         self.written.lines += memchr::memchr_iter(b'\n', text).count() as u64;
@@ -81,8 +81,7 @@ impl Output {
     }
 }
 
-/// The folder in which a job's files are until it is done: beside the output, so that a rename
-/// publishes them.
+/// The folder for a running job's files. It is next to the output, so that a rename publishes them.
 #[derive(Clone, Debug)]
 pub struct Staging {
     folder: PathBuf,
@@ -103,13 +102,13 @@ impl Staging {
         Ok(Self { folder: output.with_file_name(folder), output: output.to_owned() })
     }
 
-    /// A staging folder that a client made.
+    /// Uses a staging folder that a client created.
     #[must_use]
     pub fn at(folder: &Path, output: &Path) -> Self {
         Self { folder: folder.to_owned(), output: output.to_owned() }
     }
 
-    /// Where the job's files are meanwhile.
+    /// Returns the path of the staging folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
@@ -131,20 +130,19 @@ impl Staging {
         }
     }
 
-    /// Makes the folder.
+    /// Creates the folder.
     ///
     /// # Errors
-    /// What the file system reports.
+    /// If the file system returns an error.
     pub fn create(&self) -> Result<(), JobError> {
         fs::create_dir_all(&self.folder).map_err(JobError::io("create", &self.folder))
     }
 
     /// Moves finished parts to the output folder, which appears with all of them or not at all.
-    /// Harmless to repeat: parts that were moved before stay. `success` becomes the content of
-    /// [`SUCCESS`].
+    /// Idempotent: parts that were moved before stay. `success` becomes the content of [`SUCCESS`].
     ///
     /// # Errors
-    /// What the file system reports. The output is untouched then.
+    /// If the file system returns an error. The output is then unchanged.
     pub fn publish(&self, parts: &[PathBuf], success: &str) -> Result<(), JobError> {
         let marker = self.output.join(SUCCESS);
         if fs::read(&marker).is_ok_and(|text| text == success.as_bytes()) {
@@ -173,10 +171,10 @@ impl Staging {
         self.remove()
     }
 
-    /// Removes the staging folder with all that is left in it.
+    /// Removes the staging folder and its contents.
     ///
     /// # Errors
-    /// What the file system reports.
+    /// If the file system returns an error.
     pub fn remove(&self) -> Result<(), JobError> {
         match fs::remove_dir_all(&self.folder) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -187,7 +185,7 @@ impl Staging {
     }
 }
 
-/// The content of [`SUCCESS`]: the job, and the records that it left out.
+/// The content of [`SUCCESS`]: the job, and the records that it skipped.
 #[must_use]
 pub fn success(job: &str, skipped: &[String]) -> String {
     [job].into_iter().chain(skipped.iter().map(String::as_str)).flat_map(|l| [l, "\n"]).collect()
@@ -223,7 +221,7 @@ mod tests {
         };
         let parts = [part("a"), part("b")];
         staging.publish(&parts, "job 7").unwrap();
-        // A second node that had the same step to do.
+        // A second node repeats the step.
         staging.publish(&parts, "job 7").unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join("out").join(name)).unwrap();
         assert_eq!((read("part-00000"), read("part-00001")), ("a\t1\n".into(), "b\t1\n".into()));

@@ -1,4 +1,4 @@
-//! The sequential program that defines the result of a job: all pairs in memory, sorted by key.
+//! The sequential reference implementation of jobs: all pairs in memory, sorted by key.
 //!
 //! It shares no code with the tasks but decompression and the running of programs, so that
 //! tests can compare the two.

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::JobError;
 
-/// Counters of one attempt. More are not kept.
+/// Maximum counters of one attempt; further ones are dropped.
 const COUNTERS_MAX: usize = 1_000;
-/// Lines of a log that are kept: the last ones.
+/// The number of most recent log lines kept.
 const LOG_LINES_MAX: usize = 200;
 
 /// Bytes done, counters, log, and whether the task should stop. Shared between threads.
@@ -22,14 +22,14 @@ pub struct Progress {
     report: Mutex<Report>,
 }
 
-/// What the programs of a task reported.
+/// The counters, log and skipped records of a task.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Report {
     /// Totals by `GROUP,NAME`.
     pub counters: BTreeMap<String, i64>,
     /// The last lines of standard error.
     pub log: VecDeque<String>,
-    /// Records that were left out, and why.
+    /// The skipped records, with the reasons.
     pub skipped: Vec<String>,
 }
 
@@ -66,7 +66,7 @@ impl Progress {
         self.lock().clone()
     }
 
-    /// Forgets the counters of an attempt that starts again. The log stays.
+    /// Resets the counters of an attempt that restarts. Keeps the log.
     pub(crate) fn restart(&self, skipped: Vec<String>) {
         let mut report = self.lock();
         report.counters.clear();

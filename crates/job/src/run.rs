@@ -1,8 +1,8 @@
-//! The file in which a map task leaves its pairs: sorted runs, each a sequence of blocks.
+//! The output file of a map task: sorted runs, each a sequence of blocks.
 //!
-//! `docs/formats/job.md` has the bytes. A reduce task finds the first block that it needs from the
-//! footer, so that it reads only its part of every run. Nothing here is synced: a result that a
-//! power loss damages is found by its checksums, and the map runs again.
+//! `docs/formats/job.md` describes the format. A reduce task finds the first block that it needs
+//! from the footer, so that it reads only its part of every run. Nothing here is synced: checksums
+//! detect damage from a power loss, and the map runs again.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,12 +37,12 @@ pub(crate) struct Block {
     first_key: Bytes,
 }
 
-/// What a finished file holds.
+/// The size and key samples of a finished file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunSummary {
     /// Its length.
     pub bytes: u64,
-    /// Keys that are evenly spaced in it, each with the bytes of pairs that it stands for.
+    /// Keys that are evenly spaced in it, each with the bytes of pairs that it represents.
     pub keys: Vec<(Bytes, u64)>,
 }
 
@@ -136,7 +136,7 @@ impl RunWriter {
     }
 }
 
-/// First keys of evenly spaced blocks, each with the bytes of pairs that it stands for.
+/// First keys of evenly spaced blocks, each with the bytes of pairs that it represents.
 fn sample(runs: &[Vec<Block>]) -> Vec<(Bytes, u64)> {
     let blocks: Vec<&Block> = runs.iter().flatten().collect();
     let picked = SAMPLE_KEYS.min(blocks.len());
@@ -196,8 +196,7 @@ impl RunFile {
     /// Opens a file and reads its footer.
     ///
     /// # Errors
-    /// [`JobError::Damaged`] if it is missing, is from another attempt, or has other bytes than
-    /// were written.
+    /// [`JobError::Damaged`] if it is missing, is from another attempt, or is corrupt.
     pub(crate) fn open(disk: &dyn Disk, path: &Path, attempt: u64) -> Result<Self, JobError> {
         let unreadable = |error: std::io::Error| JobError::damaged(path, error.to_string());
         let file = disk.open(path, OpenMode::Read).map_err(unreadable)?;
@@ -304,7 +303,7 @@ pub(crate) struct RunCursor {
 }
 
 impl RunCursor {
-    /// Stands before the first pair; [`RunCursor::advance`] moves to it.
+    /// Creates a cursor before the first pair; [`RunCursor::advance`] moves to it.
     pub(crate) fn new(
         file: Arc<RunFile>,
         run: usize,
@@ -345,7 +344,7 @@ impl RunCursor {
         self.value.map(|(start, end)| &self.block[start..end])
     }
 
-    /// Moves to the next pair. False behind the last one.
+    /// Moves to the next pair. False after the last one.
     pub(crate) fn advance(&mut self) -> Result<bool, JobError> {
         if self.at == self.block.len() && !self.read_block()? {
             return Ok(false);
@@ -432,7 +431,7 @@ mod tests {
     #[test]
     fn every_part_of_a_run_starts_and_ends_at_its_cuts() {
         let disk = MemDisk::new(1);
-        // Keys longer than the footer keeps, that differ in the first bytes or behind them.
+        // Keys longer than the footer keeps, that differ in the first bytes or after them.
         let long =
             |n: usize| format!("{:03}{}{:02}", n / 4, "x".repeat(KEY_BYTES_MAX), n).into_bytes();
         let value = vec![b'v'; BLOCK_BYTES / 3];

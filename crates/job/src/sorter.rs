@@ -1,7 +1,7 @@
-//! Sorts pairs by key, in memory, and passes them on as runs.
+//! Sorts pairs by key, in memory, and writes them as runs.
 //!
 //! Pairs are appended to an arena. Each has an entry in an index: the first 8 key bytes and the
-//! place of the pair, in one number of 128 bits. Sorting the numbers sorts most of the pairs and
+//! offset of the pair, in one number of 128 bits. Sorting the numbers sorts most of the pairs and
 //! keeps equal keys in the order of their arrival; only pairs with the same first 8 bytes are
 //! compared in the arena.
 
@@ -20,7 +20,7 @@ pub(crate) struct Sorter {
     arena: Vec<u8>,
     index: Vec<u128>,
     memory: usize,
-    /// The most that arena and index ever held: memory that stays allocated.
+    /// High-water marks of the arena and the index; this memory stays allocated.
     arena_high: usize,
     index_high: usize,
 }
@@ -35,7 +35,7 @@ impl Sorter {
         self.arena.len() + size_of_val(&self.index[..])
     }
 
-    /// Adds a pair. When 7/8 of the memory are used, all pairs become a run first.
+    /// Adds a pair. If 7/8 of the memory is used, first spills all pairs as a run.
     pub(crate) fn push(
         &mut self,
         key: &[u8],
@@ -61,7 +61,7 @@ impl Sorter {
         Ok(())
     }
 
-    /// Writes what it holds as one run, and is empty then.
+    /// Writes all pairs as one run and clears the sorter.
     pub(crate) fn write_run(&mut self, runs: &mut RunWriter) -> Result<(), JobError> {
         if self.index.is_empty() {
             return Ok(());
@@ -90,7 +90,7 @@ impl Sorter {
         self.arena.clear();
         self.index.clear();
         if self.arena_high + self.index_high > self.memory {
-            // Pairs of another size than before: the old buffers would hold both maxima.
+            // The size of pairs changed: free the buffers, or both would stay at their peak.
             *self = Self::new(self.memory);
         }
     }
@@ -121,7 +121,7 @@ fn take_length(bytes: &[u8]) -> (usize, &[u8]) {
     (u32::from_le_bytes(*length) as usize, rest)
 }
 
-/// The first 8 bytes of a key as a number that compares as they do. Zeros follow a shorter key.
+/// The first 8 bytes of a key, zero-padded, as a number with the same sort order.
 pub(crate) fn prefix_of(key: &[u8]) -> u64 {
     match key.first_chunk::<PREFIX>() {
         Some(prefix) => u64::from_be_bytes(*prefix),

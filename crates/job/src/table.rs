@@ -23,7 +23,7 @@ const MULTIPLIERS: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7345];
 #[derive(Clone, Copy, Default)]
 #[repr(C, align(32))]
 struct Slot {
-    /// The key's first bytes, big-endian, zeros behind a shorter key: compares as the key does.
+    /// The key's first bytes, big-endian and zero-padded, so that it sorts like the key.
     prefix: u128,
     total: i64,
     /// Length of the key + 1; 0 in a free slot.
@@ -32,7 +32,7 @@ struct Slot {
     rest: u32,
 }
 
-/// A key of a batch, as a place in a text, and what to add to its total.
+/// A key of a batch, as a range of the text, and the amount to add to its total.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Addition {
     prefix: u128,
@@ -45,7 +45,7 @@ pub(crate) struct Addition {
 pub(crate) struct Table {
     slots: Vec<Slot>,
     used: usize,
-    /// What keys have beyond [`PREFIX`].
+    /// The key bytes beyond [`PREFIX`].
     long: Vec<u8>,
     slots_max: usize,
     long_max: usize,
@@ -151,7 +151,7 @@ impl Table {
         true
     }
 
-    /// Passes every key and its total on, sorted by key, and empties the table.
+    /// Calls `each` for every key and its total, sorted by key, and empties the table.
     pub(crate) fn drain<E>(
         &mut self,
         mut each: impl FnMut(&[u8], i64) -> Result<(), E>,

@@ -23,7 +23,7 @@ use crate::run::{ResultFile, RunCursor, RunFile, RunSummary, RunWriter};
 /// Merging may use this much memory even in a smaller slot.
 const MERGE_BYTES_MIN: usize = 16 << 20;
 
-/// Names a task in a job.
+/// Identifies a task in a job.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TaskId {
     /// The job.
@@ -41,9 +41,9 @@ pub type OpenKeyspace<'a> =
 /// Offsets of records to leave out, by file.
 type Skipped = BTreeMap<String, Vec<u64>>;
 
-/// What an attempt works with.
+/// The context of one attempt of a task.
 pub struct Attempt<'a> {
-    /// Which task it is.
+    /// The task.
     pub task: TaskId,
     /// The job's functions.
     pub functions: &'a Functions,
@@ -51,13 +51,13 @@ pub struct Attempt<'a> {
     pub number: u64,
     /// Bytes for sorting and combining.
     pub memory: usize,
-    /// Records that a map task may leave out because its function fails with them.
+    /// Maximum number of failing records that a map task may skip.
     pub skip_max: u32,
-    /// Where map results are.
+    /// The disk for map results.
     pub disk: &'a dyn Disk,
     /// Reads keyspaces, if the job runs on a cluster.
     pub keyspaces: Option<&'a OpenKeyspace<'a>>,
-    /// Counts what was read, and ends the attempt early.
+    /// Counts the bytes read and signals cancellation.
     pub progress: &'a Progress,
 }
 
@@ -68,7 +68,7 @@ pub struct MapResult {
     pub path: PathBuf,
     /// The attempt that wrote it.
     pub attempt: u64,
-    /// What is read instead of the file, if that is on another node.
+    /// The reader for a file on another node.
     pub remote: Option<Arc<dyn ResultFile>>,
 }
 
@@ -76,10 +76,10 @@ impl Attempt<'_> {
     /// Maps a split whose files are relative to `folder`, and writes the sorted pairs to `result`.
     ///
     /// # Errors
-    /// What the files, the functions and the disk report.
+    /// If reading the input, a function or writing the result fails.
     pub fn map(&self, split: &Split, folder: &Path, result: &Path) -> Result<RunSummary, JobError> {
         let summary = self.without_bad_records(split, folder, |skipped| {
-            // What a try before left.
+            // Remove the output of an earlier try.
             let _ = self.disk.remove(result);
             self.try_map(split, folder, result, skipped)
         })?;
@@ -89,7 +89,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Replaces a map result by what the combiner prints for it.
+    /// Replaces a map result with the combiner's output for it.
     fn combine(&self, combiner: &Program, path: &Path) -> Result<RunSummary, JobError> {
         let own = MapResult { path: path.to_owned(), attempt: self.number, remote: None };
         let mut pairs = self.merge(&[own], (None, None))?;
@@ -175,7 +175,7 @@ impl Attempt<'_> {
         Ok((self.source_named(name, shard.input), reader.without(skipped)))
     }
 
-    /// Repeats `run` without the records that fail, as long as so many may be left out.
+    /// Repeats `run` without the records that fail, up to `skip_max` of them.
     fn without_bad_records<T>(
         &self,
         split: &Split,
@@ -203,8 +203,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Runs the map program on halves of its input, dropping what it prints, until one line is left
-    /// with which it fails. None if no single line is the reason.
+    /// Bisects the input to find a line on which the map program fails; `None` if no single line is
+    /// the cause.
     fn find_bad_record(
         &self,
         split: &Split,
@@ -239,8 +239,8 @@ impl Attempt<'_> {
         Ok(None)
     }
 
-    /// Reduces the pairs with keys from `from` up to, without, `to`, and writes the output to
-    /// `part`. Map results are given in the order of their splits.
+    /// Reduces the pairs with keys in the half-open range `keys`, and writes the output to `part`.
+    /// Map results are given in the order of their splits.
     ///
     /// # Errors
     /// [`JobError::Damaged`] if a map has to run again, else as [`Attempt::map`].
@@ -296,7 +296,7 @@ impl Attempt<'_> {
         Source { name, input, environment, key_fields, progress: self.progress }
     }
 
-    /// What programs are told, with the names of Hadoop Streaming.
+    /// The environment variables for programs, named as in Hadoop Streaming.
     fn environment(&self) -> Vec<(&'static str, String)> {
         let TaskId { job, phase, number } = &self.task;
         let task = format!("task_{job}_{phase}_{number:06}");

@@ -56,7 +56,7 @@ fn white_space(chunk: &[u8; CHUNK]) -> u64 {
     let (eights, _) = marks.as_chunks::<8>();
     let mut bits = 0;
     for (at, eight) in eights.iter().enumerate() {
-        // Moves bit 0 of byte i to bit 56 + i; no two products meet, so nothing carries.
+        // Moves bit 0 of byte i to bit 56 + i; no two products overlap, so nothing carries.
         let packed = u64::from_le_bytes(*eight).wrapping_mul(0x0102_0408_1020_4080) >> 56;
         bits |= packed << (8 * at);
     }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     fn words(text: &[u8]) -> Vec<Vec<u8>> {
-        // Padding that would continue a word must not.
+        // Padding must not extend the last word.
         let mut padded = text.to_vec();
         padded.resize(text.len() + PADDING, b'x');
         let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! Jobs give the same bytes as the sequential program, on input that breaks simple code.
+//! Compares jobs with the sequential reference implementation, on edge-case input.
 
 use std::fs;
 use std::path::Path;
@@ -31,7 +31,7 @@ fn assert_same(job: &Job) {
     }
 }
 
-/// A folder with files that are no UTF-8, have long lines, CRLF, no final newline, no content, and
+/// A folder with files that are not UTF-8, have long lines, CRLF, no final newline, no content, and
 /// one key with most of the lines.
 fn awkward(folder: &Path) {
     let mut rng = atoll_base::Rng::new(23);
@@ -115,7 +115,7 @@ fn bad_records_are_found_left_out_and_listed() {
     let text: String =
         (0..1_000).map(|n| format!("k\t{}\n", if n == 700 { "x" } else { "1" })).collect();
     fs::write(dir.path().join("in"), text).unwrap();
-    // Ends with an error at the line `x`, as a program that cannot read it.
+    // Fails on the line with `x`, like a program that cannot parse it.
     let program = "awk '$2 == \"x\" { exit 1 } { print }'";
     for (number, job) in
         [Job::new("sum"), Job::programs(program, Some("sum"))].into_iter().enumerate()

@@ -1,4 +1,4 @@
-//! Own Rust functions.
+//! Custom map and reduce functions in Rust.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use crate::output::Output;
 pub struct Record<'a> {
     /// The line without its newline.
     pub line: &'a [u8],
-    /// The file's name as the job has it.
+    /// The file's name in the job's input.
     pub file: &'a str,
     /// Where in the file the line starts, in bytes.
     pub offset: u64,
 }
 
-/// Takes the pairs of a map function.
+/// Collects the pairs that a map function emits.
 pub struct Emit<'c> {
     pub(super) out: &'c mut Collector,
 }
@@ -27,13 +27,13 @@ impl Emit<'_> {
     /// Emits a pair.
     ///
     /// # Errors
-    /// What the file system reports when pairs are written.
+    /// If the file system returns an error.
     pub fn pair(&mut self, key: &[u8], value: &[u8]) -> Result<(), JobError> {
         self.out.pair(key, Some(value))
     }
 }
 
-/// A map function. [`JobError::Function`] says what is wrong with a record.
+/// A map function. It returns [`JobError::Function`] for an invalid record.
 pub type MapFunction =
     Arc<dyn Fn(&Record<'_>, &mut Emit<'_>) -> Result<(), JobError> + Send + Sync>;
 
@@ -45,7 +45,7 @@ pub type ReduceFunction =
 pub struct Values<'m, 'p> {
     pairs: &'m mut Merge<'p>,
     key: Vec<u8>,
-    /// The current pair of `pairs` was not passed on yet.
+    /// The current pair of `pairs` was not returned yet.
     is_pending: bool,
     is_first: bool,
 }
@@ -61,7 +61,7 @@ impl<'m, 'p> Values<'m, 'p> {
         &self.key
     }
 
-    /// Moves to the next key. False behind the last one.
+    /// Moves to the next key. False after the last one.
     pub(super) fn next_key(&mut self) -> Result<bool, JobError> {
         if !std::mem::take(&mut self.is_first) {
             while self.next_value()?.is_some() {}
@@ -76,8 +76,8 @@ impl<'m, 'p> Values<'m, 'p> {
         Ok(true)
     }
 
-    /// The next value of the key, or `None` behind the last one. A pair without a value has an
-    /// empty one.
+    /// The next value of the key, or `None` after the last one. A pair without a value has an empty
+    /// one.
     ///
     /// # Errors
     /// [`JobError::Damaged`] if a map result cannot be read, [`JobError::Cancelled`].

@@ -18,7 +18,7 @@ pub(crate) struct Source<'a> {
     pub(crate) name: &'a str,
     /// The number of the input that the file belongs to.
     pub(crate) input: u32,
-    /// What programs are told of their task.
+    /// Environment variables that describe the task to programs.
     pub(crate) environment: Vec<(&'static str, String)>,
     pub(crate) key_fields: u32,
     pub(crate) progress: &'a Progress,
@@ -94,7 +94,7 @@ impl Map {
         }
         if let Self::Program(program) = self {
             source.pipe(program, reader, |mut output| {
-                // What the program prints are pairs, whatever the input was.
+                // The program's output is always parsed as pairs.
                 while let Some(lines) = output.next()? {
                     Self::Pairs.block(source, &lines, out)?;
                 }
@@ -142,7 +142,7 @@ impl Map {
         }
     }
 
-    /// Runs a program and drops what it prints, to see whether it fails.
+    /// Runs a program and discards its output, to see whether it fails.
     pub(crate) fn probe(
         &self,
         source: &Source<'_>,

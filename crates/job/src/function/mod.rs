@@ -40,7 +40,7 @@ pub(crate) enum Map {
     Program(Program),
     /// A WebAssembly module.
     Wasm(Module),
-    /// An own function.
+    /// A custom Rust function.
     Custom(MapFunction),
 }
 
@@ -59,13 +59,13 @@ pub(crate) enum Reduce {
     Keys,
     /// The files in which a key occurs.
     Files,
-    /// Values of the first input with those of the second that have the same key.
+    /// The inner join of two inputs by key.
     Join,
     /// A command reads the pairs and prints the output.
     Program(Program),
     /// A WebAssembly module.
     Wasm(Module),
-    /// An own function.
+    /// A custom Rust function.
     Custom(ReduceFunction),
 }
 
@@ -90,7 +90,7 @@ impl Functions {
     /// The built-in job `name`, for example `wordcount` or `grep:ERROR`.
     ///
     /// # Errors
-    /// [`JobError::Refused`] if there is none, or its argument makes no sense.
+    /// [`JobError::Refused`] if the name is unknown or the argument invalid.
     pub fn built_in(name: &str) -> Result<Self, JobError> {
         let (function, argument) = match name.split_once(':') {
             Some((function, argument)) => (function, Some(argument)),
@@ -119,12 +119,12 @@ impl Functions {
         Ok(found)
     }
 
-    /// Commands. A map function may also be `words`, `lines` or `pairs`, a reduce function `sum`,
-    /// `count`, `distinct` or `top:N`. Without a reduce function the map function writes the
-    /// output.
+    /// Uses shell commands as functions. A map function may also be `words`, `lines` or `pairs`, a
+    /// reduce function `sum`, `count`, `distinct` or `top:N`. Without a reduce function the map
+    /// function writes the output.
     ///
     /// # Errors
-    /// [`JobError::Refused`] if an argument makes no sense.
+    /// [`JobError::Refused`] if an argument is invalid.
     pub fn programs(
         map: &str,
         reduce: Option<&str>,
@@ -158,7 +158,7 @@ impl Functions {
         Ok(Self::new(map, reduce))
     }
 
-    /// Own functions.
+    /// Uses custom Rust functions.
     #[must_use]
     pub fn custom(map: MapFunction, reduce: ReduceFunction) -> Self {
         Self::new(Map::Custom(map), Some(Reduce::Custom(reduce)))
@@ -222,12 +222,12 @@ fn top_size(number: &str) -> Result<usize, JobError> {
     size.ok_or_else(|| JobError::Refused(refused()))
 }
 
-/// Bytes that are no UTF-8 may be matched, too.
+/// Compiles a pattern that also works on invalid UTF-8.
 fn regex(pattern: &str) -> Result<Regex, JobError> {
     Regex::new(pattern).map_err(|error| JobError::Refused(format!("grep:{pattern}: {error}")))
 }
 
-/// The position of the tab after so many fields.
+/// The position of the tab after the first `fields` fields.
 pub(crate) fn end_of_fields(line: &[u8], fields: u32) -> Option<usize> {
     memchr::memchr_iter(b'\t', line).nth(fields.saturating_sub(1) as usize)
 }

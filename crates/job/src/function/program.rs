@@ -1,8 +1,8 @@
 //! Runs commands as functions, with the conventions of Hadoop Streaming.
 //!
-//! A command gets lines on its standard input and leaves lines on its standard output. It runs in
-//! an empty folder that holds only the files that the job brought along. Standard error is the
-//! attempt's log, but for lines `reporter:counter:GROUP,NAME,N` and `reporter:status:TEXT`.
+//! A command reads lines from standard input and writes lines to standard output. It runs in a
+//! temporary folder that holds only the files shipped with the job. Standard error is the attempt's
+//! log, except for lines `reporter:counter:GROUP,NAME,N` and `reporter:status:TEXT`.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -20,16 +20,16 @@ use crate::JobError;
 use crate::merge::Merge;
 use crate::progress::Progress;
 
-/// Bytes of files that a job may bring along: they are replicated with it.
+/// Maximum bytes of files shipped with a job; they are replicated with it.
 const FILES_BYTES_MAX: u64 = 8 << 20;
-/// A command that neither reads nor writes for so long has failed.
+/// A command that neither reads nor writes for this long has failed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How often a running command is looked at.
+/// How often a running command is checked for cancellation and inactivity.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest line of a log.
 const LOG_LINE_BYTES_MAX: u64 = 8 << 10;
 
-/// A command of the user.
+/// A user's shell command.
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
     pub(crate) command: String,
@@ -43,7 +43,7 @@ pub(crate) struct Feed<'p> {
 }
 
 impl Feed<'_> {
-    /// Writes bytes. False if the command does not read any more, which is its right.
+    /// Writes bytes. Returns false if the command closed its input, which is not an error.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<bool, JobError> {
         self.progress.note_activity();
         match self.stdin.write_all(bytes) {
@@ -110,7 +110,7 @@ impl Program {
             let feeder = scope.spawn(move || -> Result<(), JobError> {
                 let mut feed = Feed { stdin: BufWriter::with_capacity(64 << 10, stdin), progress };
                 input(&mut feed)?;
-                // What a command does not read is no error.
+                // A command may exit without reading all of its input.
                 let _ = feed.stdin.flush();
                 Ok(())
             });
@@ -147,13 +147,13 @@ impl Program {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // Its children end with it.
+            // A separate process group, so that its children are killed with it.
             .process_group(0)
             .spawn()
             .map_err(JobError::io("start", Path::new("sh")))
     }
 
-    /// An empty folder with the files of the job.
+    /// Creates a temporary folder with the job's files.
     fn prepare_folder(&self) -> Result<tempfile::TempDir, JobError> {
         let folder = tempfile::Builder::new().prefix("atoll-job-").tempdir();
         let folder = folder.map_err(JobError::io("create", &std::env::temp_dir()))?;
@@ -192,11 +192,11 @@ fn take_pipes(child: &mut Child) -> (ChildStdin, ChildStdout, ChildStderr) {
 }
 
 fn kill(group: Pid) {
-    // It may have ended by itself. The number is still its own: nobody waited for it.
+    // It may have exited already. Its pid can't be reused before it is reaped.
     let _ = rustix::process::kill_process_group(group, Signal::KILL);
 }
 
-/// Ends a command that is cancelled or idle. Returns whether it was idle.
+/// Kills a command that is cancelled or idle. Returns whether it was idle.
 fn watch(group: Pid, is_ended: &mpsc::Receiver<()>, progress: &Progress) -> bool {
     let (mut activity, mut since) = (progress.activity(), Instant::now());
     while is_ended.recv_timeout(WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {

@@ -66,7 +66,7 @@ impl Reduce {
     }
 }
 
-/// Adds up the totals that map tasks left for each key. 128 bits hold any sum of theirs.
+/// Adds up the map tasks' totals for each key, in 128 bits so that the sum can't overflow.
 fn totals(
     pairs: &mut Merge<'_>,
     mut each: impl FnMut(&[u8], i128) -> Result<(), JobError>,
@@ -95,11 +95,11 @@ fn totals(
 
 /// The keys with the highest totals, highest first, equal ones by key.
 fn top(size: usize, pairs: &mut Merge<'_>, out: &mut Output) -> Result<(), JobError> {
-    // The lowest of those kept is on top of the heap.
+    // A min-heap by total.
     let mut kept: BinaryHeap<(Reverse<i128>, Vec<u8>)> = BinaryHeap::with_capacity(size.min(1024));
     totals(pairs, |key, total| {
         if kept.len() == size {
-            // Keys come in order: of equal totals the ones kept stay.
+            // Keys arrive in order, so on a tie the earlier key stays.
             if kept.peek().is_some_and(|(Reverse(lowest), _)| *lowest >= total) {
                 return Ok(());
             }
@@ -124,7 +124,7 @@ fn files(pairs: &mut Merge<'_>, out: &mut Output) -> Result<(), JobError> {
         last.clear();
         let mut separator = b'\t';
         while let Some(file) = values.next_value()? {
-            // A file in several splits comes several times, one after the other.
+            // A file in several splits appears several times in a row.
             if file != last {
                 line.push(separator);
                 line.extend_from_slice(file);

@@ -1,5 +1,4 @@
-//! Map and reduce functions in WebAssembly: what is passed to a module. `docs/jobs.md` describes
-//! the interface.
+//! Map and reduce functions in WebAssembly. `docs/jobs.md` describes the interface.
 
 #[cfg_attr(not(feature = "wasm"), path = "wasm/disabled.rs")]
 mod runtime;

@@ -1,4 +1,4 @@
-//! Decompresses input files by the ending of their names.
+//! Decompresses input files according to their extension.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -16,7 +16,7 @@ pub(super) fn is_compressed(name: &str) -> bool {
     name.ends_with(GZIP) || name.ends_with(ZSTD)
 }
 
-/// The content of a file, which need not be compressed.
+/// Returns a reader of a file's content, decompressed if necessary.
 pub(crate) fn decompressed(name: &str, file: File) -> Box<dyn Read + Send> {
     let file = BufReader::new(file);
     if name.ends_with(GZIP) {

@@ -9,7 +9,7 @@ use glob::MatchOptions;
 use crate::JobError;
 use crate::job::KEYSPACE_INPUT;
 
-/// Files of one job. More are refused.
+/// Maximum input files of one job.
 const FILES_MAX: usize = 1_000_000;
 
 /// An input file, as it was when the job was submitted.
@@ -37,7 +37,7 @@ impl InputFile {
         super::compressed::is_compressed(&self.name)
     }
 
-    /// True if this machine has the file with the recorded length and time.
+    /// True if this host has the file with the recorded length and modification time.
     #[must_use]
     pub fn is_here(&self, folder: &Path) -> bool {
         fs::metadata(folder.join(&self.name))
@@ -81,7 +81,7 @@ pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobErr
 fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
     let base = glob::Pattern::escape(&text(folder)?);
     let whole = Path::new(&base).join(pattern);
-    // Hidden files are other jobs' and editors'.
+    // Skip hidden files, such as staging folders and editor backups.
     let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::default() };
     let paths = glob::glob_with(&text(&whole)?, options)
         .map_err(|error| JobError::Refused(format!("input {pattern}: {error}")))?;

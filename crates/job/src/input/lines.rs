@@ -13,10 +13,10 @@ use crate::progress::Progress;
 const BLOCK_BYTES: usize = 1 << 20;
 /// The longest line that a job accepts.
 pub const LINE_BYTES_MAX: usize = 16 << 20;
-/// Readable bytes behind every block, so that fixed-size loads need no check for its end.
+/// Readable bytes after every block, so that fixed-size loads need no check for its end.
 pub(crate) const PADDING: usize = 64;
 
-/// Whole lines from one file. Each ends with `\n`, but for the last one of a file without a final
+/// Whole lines from one file. Each ends with `\n`, except the last one of a file without a final
 /// newline.
 #[derive(Clone, Copy)]
 pub(crate) struct Lines<'a> {
@@ -24,7 +24,7 @@ pub(crate) struct Lines<'a> {
     len: usize,
     /// Offset in the file of the first byte.
     pub(crate) offset: u64,
-    /// The file's name as the job has it.
+    /// The file's name in the job's input.
     pub(crate) name: &'a str,
 }
 
@@ -33,12 +33,12 @@ impl<'a> Lines<'a> {
         &self.padded[..self.len]
     }
 
-    /// The text and [`PADDING`] more bytes without a meaning.
+    /// The text, followed by [`PADDING`] arbitrary bytes.
     pub(crate) fn padded(&self) -> &'a [u8] {
         self.padded
     }
 
-    /// The places of the lines in the text, without their newlines.
+    /// The byte ranges of the lines in the text, without their newlines.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = Range<usize>> + use<'a> {
         let text = self.text();
         let mut start = 0;
@@ -57,13 +57,13 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Reads the lines that start within a range of a file. The last of them may end behind it: the
+/// Reads the lines that start within a range of a file. The last of them may end after it: the
 /// reader of the next range skips that part.
 pub(crate) struct LineReader<'p> {
     source: Box<dyn Read + Send + 'p>,
     name: String,
     progress: &'p Progress,
-    /// Bytes read and not yet passed on are `buffer[start..filled]`.
+    /// Bytes read and not yet returned are `buffer[start..filled]`.
     buffer: Vec<u8>,
     start: usize,
     filled: usize,
@@ -127,7 +127,7 @@ impl<'p> LineReader<'p> {
         self
     }
 
-    /// The next lines, or `None` behind the last one.
+    /// The next lines, or `None` after the last one.
     pub(crate) fn next(&mut self) -> Result<Option<Lines<'_>>, JobError> {
         while self.skipped.contains(&self.offset) && self.offset < self.end && !self.is_empty() {
             self.skip_line()?;
@@ -156,17 +156,17 @@ impl<'p> LineReader<'p> {
         Ok(Some(Lines { padded, len, offset, name: &self.name }))
     }
 
-    /// True if all was read and passed on.
+    /// Whether all input was read and returned.
     fn is_empty(&self) -> bool {
         self.is_at_end && self.start == self.filled
     }
 
-    /// The length of the lines at hand that belong to the range. `None` if more has to be read.
+    /// The length of the buffered lines that belong to the range. `None` if more has to be read.
     fn whole_lines(&self) -> Option<usize> {
         let unread = &self.buffer[self.start..self.filled];
         let rest = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
         if rest <= unread.len() {
-            // The last line of the range ends with the first newline at or behind its last byte.
+            // The last line of the range ends with the first newline at or after its last byte.
             if let Some(at) = memchr::memchr(b'\n', &unread[rest - 1..]) {
                 return Some(rest + at);
             }
@@ -174,7 +174,7 @@ impl<'p> LineReader<'p> {
         memchr::memrchr(b'\n', unread).map(|at| at + 1)
     }
 
-    /// Moves the unread bytes to the front and reads as much as fits behind them.
+    /// Moves the unread bytes to the front and reads as much as fits after them.
     fn fill(&mut self) -> Result<(), JobError> {
         self.progress.check()?;
         self.buffer.copy_within(self.start..self.filled, 0);
@@ -208,7 +208,7 @@ impl<'p> LineReader<'p> {
         Ok(())
     }
 
-    /// Drops bytes up to and with the first newline.
+    /// Drops bytes up to and including the first newline.
     fn skip_line(&mut self) -> Result<(), JobError> {
         while self.offset < self.end {
             let unread = &self.buffer[self.start..self.filled];

@@ -1,4 +1,4 @@
-//! Input of map tasks: which files, cut into which splits, read as whole lines.
+//! The input of map tasks: finding files, splitting them, and reading whole lines.
 
 mod compressed;
 mod files;

@@ -9,7 +9,7 @@ use super::InputFile;
 const MIB: u64 = 1 << 20;
 /// Splits smaller than this cost more to schedule than they save.
 const SPLIT_BYTES_MIN: u64 = 16 * MIB;
-/// Larger ones repeat too much after a failure.
+/// Larger ones repeat too much work after a failure.
 const SPLIT_BYTES_MAX: u64 = 256 * MIB;
 /// Files that share a split.
 const SHARED_FILES_MAX: usize = 4_096;
@@ -32,7 +32,7 @@ pub struct ShardRange {
     pub input: u32,
     /// The first key.
     pub start: Bytes,
-    /// The first key behind the range, if any.
+    /// The exclusive end key, if any.
     pub end: Option<Bytes>,
     /// The revision of the shard at which it is read.
     pub revision: u64,
@@ -52,7 +52,7 @@ impl Split {
         Self { ranges: vec![range], ..Self::default() }
     }
 
-    /// The first input that it has a part of.
+    /// The number of the first input in this split.
     #[must_use]
     pub fn input(&self) -> u32 {
         let files = self.ranges.first().map(|range| range.file.input);
@@ -72,19 +72,19 @@ impl Split {
     }
 }
 
-/// How input is cut.
+/// The size of splits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SplitSize {
-    /// A quarter of what each of so many slots has to do, between 16 and 256 MiB.
+    /// Four splits for each of this many slots, clamped to between 16 and 256 MiB.
     Slots(u32),
-    /// So many bytes.
+    /// A fixed number of bytes.
     Bytes(u64),
     /// One file each, whatever its size.
     File,
 }
 
 /// Cuts files, in the given order, into splits that cover each byte once. Small files share one.
-/// Files that cannot be read from their middle stay whole.
+/// Compressed files stay whole.
 #[must_use]
 pub fn split(files: &[InputFile], size: SplitSize) -> Vec<Split> {
     let total: u64 = files.iter().map(|file| file.len).sum();
