@@ -1,4 +1,4 @@
-//! Snapshots whose way in is cut off.
+//! Interrupted snapshot transfers and installations.
 
 mod lanes;
 
@@ -17,7 +17,7 @@ use lanes::{Cluster, DATA, SECOND};
 /// Several chunks, and more than is installed in one turn.
 const KEYS: usize = 24;
 
-/// Logs are cut soon.
+/// Compacts logs aggressively.
 fn maintenance() -> Maintenance {
     Maintenance {
         persist_bytes: 1,
@@ -27,7 +27,7 @@ fn maintenance() -> Maintenance {
     }
 }
 
-/// A cluster in which one node needs a snapshot of the data, of which it gets `chunks`.
+/// A cluster in which one node needs a snapshot, but receives only its first `chunks` chunks.
 fn behind(chunks: u64) -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(3, maintenance());
     cluster.put(DATA, "old", "seen");
@@ -39,7 +39,7 @@ fn behind(chunks: u64) -> (Cluster, NodeId) {
     for n in 0..KEYS {
         cluster.put(DATA, &format!("new{n}"), &value);
     }
-    // In a later term than the node that is away has heard of.
+    // Move to a term that the partitioned node has not seen.
     cluster.crash(leader);
     cluster.start(leader);
     cluster.put(DATA, "term", "later");
@@ -76,7 +76,7 @@ fn old_state_serves_until_snapshot_is_complete() {
     assert_eq!(stale(&mut cluster, away, "old"), Some(4));
     assert_eq!(stale(&mut cluster, away, "new0"), None);
 
-    // The sender dies: what came of its snapshot is worth nothing, and nothing is lost with it.
+    // The sender crashes. The partial snapshot is discarded without data loss.
     let sender = cluster.leader(DATA);
     cluster.crash(sender);
     cluster.loses = Box::new(|_, _, _| false);
@@ -122,7 +122,7 @@ fn snapshot_without_log_start_is_no_loss() {
     assert_eq!(trouble(&cluster, away), "");
     assert_eq!(stale(&mut cluster, away, "new0"), Some(100_000));
 
-    // It votes as ever: with it, and without the third node, there is a leader.
+    // It still votes: the group has a quorum without the third node.
     let leader = cluster.leader(DATA);
     let other =
         cluster.nodes.keys().copied().find(|id| ![leader, away].contains(id)).expect("a third");
@@ -139,7 +139,7 @@ fn snapshot_without_log_start_is_no_loss() {
 fn snapshot_before_first_entry_is_no_loss() {
     let mut cluster = Cluster::new(3, maintenance());
     let away = NodeId(3);
-    // The log of an initial member takes nothing of the new shard, and its peers cut theirs.
+    // One initial member logs nothing for the new shard, while its peers compact their logs.
     cluster.stalled.insert(away);
     cluster.loses =
         Box::new(move |from, to, message| message.shard > DATA && (from == away || to == away));
@@ -172,7 +172,7 @@ fn snapshot_before_first_entry_is_no_loss() {
     cluster.start(away);
     assert_eq!(cluster.nodes[&away].lane.trouble(shard), None);
 
-    // It votes: with it, and without the third node, there is a leader.
+    // It votes: the group has a quorum without the third node.
     let leader = cluster.leader(shard);
     let other =
         cluster.nodes.keys().copied().find(|id| ![leader, away].contains(id)).expect("a third");
@@ -199,7 +199,7 @@ fn snapshot_may_end_before_the_commit_index() {
     let mut others = cluster.nodes.keys().copied().filter(|id| *id != leader);
     let (next, hurt) = (others.next().expect("a second"), others.next().expect("a third"));
     drop(others);
-    // The next leader has the last entry, and does not hear that it is committed.
+    // The next leader has the last entry, but does not learn that it is committed.
     cluster.loses = Box::new(move |_, to, message| {
         to == next && message.shard == DATA && matches!(raft(message), Some(Body::Heartbeat { .. }))
     });

@@ -1,4 +1,4 @@
-//! Leases and locks over lanes: who counts, who is told, and what a change of leaders leaves of it.
+//! Leases and locks in lanes: timers, notifications and leader changes.
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
 mod lanes;
@@ -40,7 +40,7 @@ fn token_of(answer: Result<ResponseBody, Failure>) -> Token {
     }
 }
 
-/// What this file asks of the cluster's data shard.
+/// A client of the cluster's data shard.
 struct Shard(Cluster);
 
 impl Shard {
@@ -64,7 +64,7 @@ impl Shard {
         self.ask(&command(op))
     }
 
-    /// A call that is answered some time.
+    /// Sends a command without waiting for its response.
     fn start(&mut self, op: Op) -> u64 {
         let leader = self.leader();
         let id = self.0.call(leader, DATA, command(op));
@@ -90,7 +90,7 @@ impl Shard {
         }
     }
 
-    /// Keeps `ids` alive for so long.
+    /// Keeps `ids` alive for `ms` milliseconds.
     fn keep_on(&mut self, ids: &[LeaseId], ms: u64) {
         for _ in 0..ms / 500 {
             ids.iter().for_each(|id| assert!(self.keep_alive(*id).is_some(), "lease {id} ended"));
@@ -177,7 +177,7 @@ fn t26_a_paused_holder_cannot_write_under_its_old_token() {
     assert_eq!(refusal.code, Code::PreconditionFailed, "{refusal}");
     assert!(refusal.message.contains(&format!("token {old} given")), "{refusal}");
     shard.guarded_put("x", "m", new).unwrap();
-    // Not even its own heartbeat brings it back.
+    // A late keep-alive does not revive the lease.
     assert_eq!(shard.keep_alive(A), None);
 }
 
@@ -205,8 +205,7 @@ fn t28_an_old_leaders_timer_ends_nothing() {
     shard.grant(A, 2000, 0);
     let old = shard.leader();
     shard.0.cut.insert(old);
-    // The old leader hears of no keep-alive any more and answers none: it can't confirm that it
-    // leads.
+    // The isolated leader can't confirm its leadership, so it acknowledges no keep-alive.
     let unheard = shard.0.call(old, DATA, RequestBody::KeepAlive { leases: vec![A] });
     shard.keep_on(&[A], 5000);
     assert!(shard.0.answer(unheard).is_err());
@@ -214,7 +213,7 @@ fn t28_an_old_leaders_timer_ends_nothing() {
     shard.0.cut.clear();
     shard.keep_on(&[A], 3000);
     assert!(shard.lives(A));
-    // From anybody but the leader itself an expiry is refused.
+    // An expiry from a client is rejected.
     let term = atoll_base::Term(1);
     let forged = Op::Lease(LeaseOp::Expire { id: A, birth: 1, term });
     assert_eq!(shard.op(forged).unwrap_err().code, Code::Unsupported);
@@ -288,7 +287,7 @@ fn waiter_keeps_its_place_across_leaders() {
         answer = shard.ask(&RequestBody::Command(first.clone()));
     }
     let token = token_of(answer);
-    // The reply kept for a retry says "queued"; what is true now is answered.
+    // The cached reply is `Queued`, but a retry returns the current state.
     assert_eq!(token_of(shard.ask(&RequestBody::Command(first))), token);
     assert_eq!(shard.lock("m").unwrap().leadership.unwrap().session, B);
     shard.release("m", B, token).unwrap();
@@ -311,7 +310,7 @@ fn waits_and_lock_delays_end_by_the_leaders_clock() {
     };
     assert_eq!((busy.held, busy.waiting, busy.holders[0].session), (1, 0, A));
     shard.run(2500);
-    // Its holder expired: the lock stays closed.
+    // The holder expired, so the lock delay applies.
     let info = shard.lock("m").unwrap();
     assert_eq!((info.busy.held, info.delay_ms), (0, Some(3000)));
     let waits = shard.start(acquire("m", B, 3, Wait::Forever));
@@ -351,7 +350,7 @@ fn an_election_is_observed_leader_by_leader() {
     assert!(token_of(shard.0.answer(campaign)) > token);
     let at = |session: LeaseId, value: &str| Some((session, value.to_owned()));
     assert_eq!(told, [None, at(A, "at 1"), at(A, "moved"), None, at(B, "at 2")]);
-    // Its reader must go to the next leader when this one leads no more.
+    // After a leader change the observer must reconnect.
     shard.0.crash(leader);
     shard.0.start(leader);
 }

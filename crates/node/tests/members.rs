@@ -1,4 +1,4 @@
-//! Groups whose members change: nodes that come, vote, lead, leave and return.
+//! Membership changes: join, promotion, removal, retirement and rejoining.
 
 mod lanes;
 
@@ -20,7 +20,7 @@ fn add(cluster: &mut Cluster, shard: ShardId, node: NodeId) {
     cluster.settle(shard);
 }
 
-/// What the group agreed on when `node` was out of it.
+/// Removes `node`, and returns the epoch and index of the committed configuration.
 fn remove(cluster: &mut Cluster, shard: ShardId, node: NodeId) -> (Epoch, LogIndex) {
     cluster.settle(shard);
     cluster.change(|c| members::remove(c, shard, node));
@@ -64,7 +64,7 @@ fn a_fourth_node_joins_catches_up_and_votes() {
     assert_eq!(voters(&mut cluster, DATA), [1, 2, 3, 4]);
     cluster.put(DATA, "after", "v");
     cluster.assert_equal(DATA);
-    // Three of four decide: with two of the first ones down nothing does, with one all continues.
+    // The quorum is three of four, so one node may fail.
     let others = others(&mut cluster, DATA);
     cluster.crash(others[0]);
     cluster.put(DATA, "with three", "v");
@@ -134,7 +134,7 @@ fn down_node_keeps_data_until_retired() {
     retire(&mut cluster, DATA, down, at);
 }
 
-/// Trap T16: a removal during a partition loses nothing and stops nobody.
+/// Known failure T16: a removal during a partition costs neither data nor availability.
 #[test]
 fn removal_without_majority_names_missing_nodes() {
     let mut cluster = Cluster::new(3, Maintenance::default());
@@ -153,7 +153,7 @@ fn removal_without_majority_names_missing_nodes() {
     assert_eq!(cluster.get(DATA, "k").as_deref(), Some(&b"2"[..]));
 }
 
-/// Trap T15: that a descriptor leaves a node out deletes nothing.
+/// Known failure T15: a replica is deleted only after its removal is committed.
 #[test]
 fn retire_is_refused_for_a_possible_voter() {
     let mut cluster = Cluster::new(3, Maintenance::default());
@@ -166,7 +166,7 @@ fn retire_is_refused_for_a_possible_voter() {
     let later = RequestBody::Retire { epoch: Epoch(99), index };
     let failure = cluster.ask(FOUR, DATA, later).unwrap_err();
     assert_eq!(failure.code, Code::StaleEpoch, "it knows of no such epoch: {failure}");
-    // Removed and taken in again before the order arrives.
+    // The node is removed and added again before the retire request arrives.
     let (epoch, index) = remove(&mut cluster, DATA, FOUR);
     add(&mut cluster, DATA, FOUR);
     let failure = cluster.ask(FOUR, DATA, RequestBody::Retire { epoch, index }).unwrap_err();
@@ -187,7 +187,7 @@ fn uninitialized_replicas_elect_no_leader() {
     cluster.change(|c| members::add(c, DATA, NodeId(3), Role::Learner));
     cluster.change(|c| members::promote(c, DATA, NodeId(2)));
     cluster.change(|c| members::promote(c, DATA, NodeId(3)));
-    // Node 1 goes before it could tell them anything; they know that they shall vote.
+    // Node 1 crashes before it sends them any data. Their descriptor lists them as voters.
     cluster.crash(NodeId(1));
     cluster.cut.clear();
     cluster.run(5 * SECOND);
@@ -244,7 +244,7 @@ fn a_cluster_moves_to_other_machines_under_load() {
     for n in 0..written {
         assert!(cluster.get(DATA, &format!("k{n}")).is_some(), "k{n}");
     }
-    // The first three come back as they were told to in the beginning, and found nothing again.
+    // The first three nodes restart with their bootstrap list, and must not bootstrap again.
     (1..=3).for_each(|n| cluster.start(NodeId(n)));
     cluster.run(5 * SECOND);
     (1..=3).for_each(|n| assert!(!cluster.has_replica(NodeId(n), ShardId::SYSTEM), "node {n}"));
@@ -271,7 +271,7 @@ fn the_preferred_leader_changes_with_the_description() {
 fn retired_replica_is_never_bootstrapped_again() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     cluster.put(DATA, "k", "v");
-    // The engines keep the initial descriptor, and nothing of what comes now.
+    // The engines persist the initial descriptor, but none of the following changes.
     cluster.run(11 * SECOND);
     cluster.join(4);
     add(&mut cluster, DATA, FOUR);
@@ -306,7 +306,7 @@ fn retirement_is_acknowledged_only_when_durable() {
     let call = cluster.call(node, DATA, RequestBody::Retire { epoch, index });
     cluster.run(20 * SECOND);
     assert!(cluster.take_answers().iter().all(|answer| answer.id != call));
-    // Its log still has it when power is lost.
+    // After a power loss the replica is still in the log.
     cluster.crash(node);
     cluster.stalled.clear();
     cluster.start(node);

@@ -1,6 +1,6 @@
-//! Stale reads say how old they are at most, and never less: a follower that is cut off, one that
-//! hears its leader and lacks entries, and a leader that was replaced and does not know it. A read
-//! that allows no age at all is answered by any replica and misses nothing that was acknowledged.
+//! Stale reads never understate their staleness: not on a partitioned follower, a follower that
+//! gets heartbeats but no entries, or a deposed leader. With a bound of zero, a read at any replica
+//! sees every acknowledged write.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
@@ -23,7 +23,7 @@ fn read(max: Option<Duration>) -> RequestBody {
     RequestBody::Get { key: Bytes::from_static(b"k"), at: None, consistency }
 }
 
-/// The value that a node has, and how old it may be.
+/// A node's value and its staleness bound.
 fn stale(cluster: &mut Cluster, node: NodeId) -> (Bytes, Duration) {
     match cluster.ask(node, DATA, read(None)).unwrap() {
         ResponseBody::Get { kv, staleness, .. } => (kv.unwrap().value, staleness),
@@ -74,7 +74,7 @@ fn isolated_follower_refuses_bounded_stale_reads() {
     }
 }
 
-/// A node hears its leader and gets no entries of it.
+/// Drops entries to `follower`, but not heartbeats.
 fn lose_entries_to(cluster: &mut Cluster, follower: NodeId) {
     cluster.loses = Box::new(move |_, to, message| {
         let is_append = matches!(&message.body, PeerBody::Raft(m)
@@ -99,7 +99,7 @@ fn heartbeat_alone_does_not_refresh_a_follower() {
     cluster.ask(follower, DATA, read(Some(SECOND))).expect_err("it is older than that");
     cluster.loses = Box::new(|_, _, _| false);
     cluster.run(3 * SECOND);
-    // The first read says what was known, and asks; the next one knows.
+    // The first read reports the old bound and refreshes it for the second.
     stale(&mut cluster, follower);
     cluster.run(MOMENT);
     let (value, age) = stale(&mut cluster, follower);
@@ -124,7 +124,7 @@ fn isolated_leader_reports_its_staleness() {
     assert!(age >= cluster.now.since(since), "{age:?}");
 }
 
-/// What a node answers to a read that allows no age.
+/// Reads with a staleness bound of zero.
 fn newest(cluster: &mut Cluster, node: NodeId) -> Result<Bytes, atoll_base::Failure> {
     match cluster.ask(node, DATA, read(Some(Duration::ZERO)))? {
         ResponseBody::Get { kv, .. } => Ok(kv.unwrap().value),
@@ -138,7 +138,7 @@ fn zero_staleness_read_sees_all_writes() {
     let other = NodeId(6 - leader.0 - follower.0);
     for n in 2..40 {
         let value = n.to_string();
-        // One of the followers hears of the put when it was acknowledged, and not before.
+        // One follower receives the put only after it is acknowledged.
         let behind = if n % 2 == 0 { follower } else { other };
         cluster.loses = Box::new(move |_, to, message| to == behind && message.shard == DATA);
         cluster.put(DATA, "k", &value);

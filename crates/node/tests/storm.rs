@@ -1,5 +1,5 @@
-//! Many at once over lanes: ten thousand waiters of one lock, ten thousand watchers of one node,
-//! and clocks that jump under those who hold something.
+//! Stress tests: ten thousand waiters on one lock, ten thousand watchers on one node, and a clock
+//! jump while a lock is held.
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
 mod lanes;
@@ -20,9 +20,9 @@ use atoll_state_machine::{
 use bytes::Bytes;
 use lanes::{Cluster, DATA, SECOND};
 
-/// Who asks in this file; the cluster's own calls are those of 1.
+/// The caller of this file's requests. The test cluster uses caller 1.
 const MANY: CallerId = CallerId(2);
-/// Numbers of calls from here on are ours.
+/// The first request id used in this file.
 const CALLS: u64 = 1 << 32;
 
 #[allow(clippy::disallowed_methods, reason = "a test is told how large to be")]
@@ -65,7 +65,7 @@ fn token_of(body: ResponseBody) -> Token {
     }
 }
 
-/// The answers of [`MANY`] that have come so far.
+/// The responses to [`MANY`] so far.
 fn answers(cluster: &mut Cluster) -> Vec<ShardResponse> {
     let ours = cluster.take_answers().into_iter().filter(|answer| answer.origin == MANY);
     ours.map(|answer| ShardResponse { id: answer.id - CALLS, ..answer }).collect()
@@ -79,8 +79,8 @@ fn waiter(n: u64, mode: Mode) -> Op {
     acquire(LeaseId(n % SESSIONS + 2), n, mode)
 }
 
-/// A lock storm: all are queued, the leader dies, all ask again and none has lost its place or has
-/// two; then each has its turn, in the order of asking.
+/// All waiters queue, the leader fails, and all retry. Each keeps exactly one position, and the
+/// lock is granted in request order.
 #[test]
 fn many_waiters_keep_order_across_failover() {
     let alone = sized(300, WAITERS);
@@ -106,10 +106,10 @@ fn many_waiters_keep_order_across_failover() {
     let next = ask_all(&mut cluster);
     assert_ne!(next, leader);
     cluster.cut.clear();
-    // The first one may get its leadership back: it is where the catalog wants it.
+    // The first leader is the preferred one and may regain leadership.
     cluster.run(SECOND * 2);
     assert_eq!(lock(&mut cluster).busy.waiting, WAITERS, "each is in the queue once");
-    // Those who waited at a leader that leads no more were told that it is not known how it ended.
+    // Waiters at a deposed leader get `Indeterminate`.
     let told = answers(&mut cluster);
     assert!(told.len() as u64 >= WAITERS, "{} were told", told.len());
     assert!(told.iter().all(|a| a.body.as_ref().is_err_and(|f| f.code == Code::Indeterminate)));
@@ -135,7 +135,7 @@ fn many_waiters_keep_order_across_failover() {
             assert!(told.is_empty(), "only one holds it");
         }
     }
-    // Behind the last one that wants it alone, all others have it together.
+    // After the last exclusive holder, all shared requests are granted together.
     let release = LockOp::Release { lock: Bytes::from("m"), session: holder, token: last };
     let leader = cluster.leader(DATA);
     cluster.call(leader, DATA, command(Op::Lock(release)));
@@ -148,8 +148,8 @@ fn many_waiters_keep_order_across_failover() {
     }
 }
 
-/// Trap T26: the clocks of all nodes jump, for a machine that slept. The holder may lose its lock;
-/// nobody has it beside another, and the store refuses whom it no longer knows.
+/// Known failure T26: all clocks jump, as after a suspend. The holder may lose its lock, but there
+/// are never two holders, and the store rejects the old token.
 #[test]
 fn clock_jump_grants_no_lock_twice() {
     let mut cluster = Cluster::new(3, Maintenance::default());
@@ -170,8 +170,8 @@ fn clock_jump_grants_no_lock_twice() {
         command(Op::Guarded(GuardedOp { guards, op: Box::new(Op::Put(put)) }))
     };
     cluster.ask_leader(DATA, &write(old)).unwrap();
-    // A quarter of an hour in no time: a's deadline has passed, b's has not. Where the jump brings
-    // another leader, that one counts again.
+    // Jump 15 minutes, past a's deadline but not b's. If the jump causes an election, the new
+    // leader restarts the timers.
     cluster.now = cluster.now.after(SECOND * 900);
     cluster.run(SECOND * 20);
     let info = lock(&mut cluster);
@@ -200,14 +200,14 @@ fn watch(prefix: &str, progress: Include) -> RequestBody {
     })
 }
 
-/// What the watchers were told, and credit for each who reads.
+/// The events and progress that each watcher received.
 struct Readers {
     told: BTreeMap<u64, Vec<Vec<Revision>>>,
     marks: BTreeMap<u64, Revision>,
 }
 
 impl Readers {
-    /// Takes what came; those for whom `reads` gives true make space for more.
+    /// Collects responses, and returns credit for the watchers that `reads` selects.
     fn take(&mut self, cluster: &mut Cluster, at: NodeId, reads: impl Fn(u64) -> bool) {
         let mut credits = Vec::new();
         for answer in answers(cluster) {
@@ -239,8 +239,8 @@ impl Readers {
     }
 }
 
-/// Ten thousand watchers of one node: each is told every change that it wants, once, in order, a
-/// transaction whole; those that do not read stay behind alone and continue where they were.
+/// Each watcher receives every matching change once, in order, with transactions unsplit. Slow
+/// watchers delay no others and resume where they stopped.
 #[test]
 fn ten_thousand_watchers_and_slow_ones_among_them() {
     const WATCHERS: u64 = 10_000;
@@ -248,7 +248,7 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
     let changes = sized(6, 60);
     let mut cluster = Cluster::new(3, Maintenance::default());
     let leader = cluster.leader(DATA);
-    // Every tenth watches other keys, and is told how far it is.
+    // Every tenth watches other keys and receives only progress.
     let is_idle = |n: u64| n.is_multiple_of(10);
     let spec = |n| if is_idle(n) { watch("b/", Include::Yes) } else { watch("a/", Include::No) };
     let all = (1..=WATCHERS).map(|n| request(&cluster, n, spec(n))).collect();
@@ -269,7 +269,7 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
         let put = |key: String| PutOp { key: Bytes::from(key), ..PutOp::default() };
         let then = ["a/1", "a/2", "c"].map(|k| TxnStep::Put(put(format!("{k}/{n}")))).to_vec();
         let txn = Op::Txn(TxnOp { then, ..TxnOp::default() });
-        // Its answer goes with those of others.
+        // The response is discarded below.
         cluster.call(leader, DATA, command(txn));
         cluster.run(Duration::from_millis(20));
         let before = wanted.last().map_or(Revision(1), |r| *r);
@@ -292,7 +292,7 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
         let whole = readers.told[&n].iter().all(|batch| batch.len() % 2 == 0);
         assert!(whole, "watcher {n} was told a part of a transaction");
     }
-    // The slow ones begin to read: one batch handed on makes space for the next.
+    // The slow watchers start to read: each credit releases one batch.
     for _ in 0..changes {
         let credit = |n| request(&cluster, n, RequestBody::WatchCredit { watch: CALLS + n });
         let credits = (1..=SLOW).map(credit).collect();

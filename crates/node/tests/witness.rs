@@ -16,7 +16,7 @@ use lanes::{Cluster, DATA, SECOND};
 const WITNESS: NodeId = NodeId(3);
 const BOTH: [ShardId; 2] = [ShardId::SYSTEM, DATA];
 
-/// Persists and cuts its logs all the time.
+/// Persists and compacts logs aggressively.
 fn short_logs() -> Maintenance {
     Maintenance {
         persist_bytes: 1,
@@ -48,7 +48,7 @@ fn two_and_a_witness(maintenance: Maintenance) -> Cluster {
     }
     cluster.join(3);
     for shard in BOTH {
-        // Two copies are worth no more than one, so a cluster of two begins with one.
+        // A cluster of two bootstraps with one replica, since two tolerate no failure either.
         for node in [NodeId(1), NodeId(2)] {
             cluster.settle(shard);
             cluster.change(|c| members::add(c, shard, node, Role::Learner));
@@ -104,7 +104,7 @@ fn a_witness_keeps_a_voter_that_lags_from_leading() {
     for n in 0..5 {
         cluster.put(DATA, &format!("acknowledged{n}"), "v");
     }
-    // The only copy of what was acknowledged goes, and the others meet again, also after restarts.
+    // The only copy of the acknowledged data goes down. The others must not elect a leader.
     cluster.crash(leader);
     cluster.cut.clear();
     for restart in [None, Some(WITNESS), Some(behind)] {
@@ -173,7 +173,7 @@ fn lagging_witness_resumes_after_log_truncation() {
 fn removed_witness_rejoins_in_any_role() {
     let mut cluster = two_and_a_witness(Maintenance::default());
     for role in [Role::Learner, Role::Witness, Role::Learner] {
-        // Its replica is not even told to retire: only the descriptors follow each other.
+        // Only the descriptor changes; the replica is not retired in between.
         cluster.change(|c| members::remove(c, DATA, WITNESS));
         add(&mut cluster, DATA, role);
         cluster.put(DATA, &format!("{role:?}"), "v");

@@ -10,7 +10,7 @@ use atoll_raft::{
     ReadError,
 };
 
-/// The owner's log. This one is never cut, and durable by decree.
+/// The driver's log: in memory, never compacted, and treated as durable.
 #[derive(Default)]
 struct Log(Vec<Entry>);
 
@@ -45,7 +45,7 @@ struct Replica {
 }
 
 impl Replica {
-    /// One step, and everything that its output asks for, in the order of obligations.
+    /// Steps the core and handles its output in the required order.
     fn step(&mut self, now: Time, input: Input, net: &mut Vec<Message>) {
         let mut inputs = vec![input];
         let mut out = Output::default();
@@ -57,7 +57,7 @@ impl Replica {
                     self.log.0.truncate(first.index.0 as usize - 1);
                     self.log.0.extend(write.entries);
                 }
-                // Here a real owner waits for its fsync.
+                // A real driver waits for its fsync here.
                 net.extend(write.after);
                 let (write, term, index) = (write.id, write.term, write.index);
                 inputs.push(Input::Written { write, term, index });

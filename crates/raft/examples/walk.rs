@@ -1,10 +1,9 @@
 //! The long random walk: `cargo run --release -p atoll-raft --example walk -- --steps N`.
 //!
-//! Walks seeds from `--seed` on (default 1), 20,000 steps each, until `--steps` are done or
-//! `--seconds` are over, and prints what was reached and how often. A failing walk is shrunk to a
-//! golden script, which is printed and written to the file that `--script` names; the seed and the
-//! command that repeats it are printed too. `--bug NAME` plants a mistake (with `--features
-//! injected-bugs`), to see how that looks. `--play FILE` plays such a script.
+//! Runs 20,000 steps per seed, starting at `--seed` (default 1), until `--steps` or `--seconds` is
+//! reached, and prints coverage counts. A failing walk is shrunk to a golden script, which is
+//! printed with a replay command and written to the file `--script`. `--play FILE` runs such a
+//! script. `--bug NAME` injects a bug (with `--features injected-bugs`).
 #![allow(missing_docs, reason = "an example")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a program of its own")]
 
@@ -80,7 +79,7 @@ fn report(failure: &Failure, file: Option<&str>) {
     }
 }
 
-/// Plays a script's commands; fails where they fail.
+/// Runs a script's commands until one fails.
 fn play(script: &str) -> ExitCode {
     let mut world = None;
     for command in Shrunk::commands(script) {

@@ -1,4 +1,4 @@
-//! Each checker of the world sees what it is for; the random walk relies on them.
+//! Tests that each checker of the random walk detects its violation.
 #![allow(missing_docs, reason = "a test")]
 
 mod world;
@@ -62,10 +62,10 @@ fn configuration_differing_from_log_is_caught() {
         let (term, kind) = (Term(1), EntryKind::Membership);
         Entry { term, index: LogIndex(index), kind, payload: others.encode() }
     };
-    // In the log and not in force.
+    // In the log, but not in effect.
     w.replicas.get_mut(&n(2)).expect("it is there").log.replace_from(&[carrying(2)]);
     says("I9: 2 follows another entry", || w.checks.on_log(w.replica(n(2))));
-    // In force, and cut off from the log.
+    // In effect, but truncated from the log.
     let append = Body::Append {
         prev_index: LogIndex(1),
         prev_term: Term(1),
@@ -76,7 +76,7 @@ fn configuration_differing_from_log_is_caught() {
     assert_eq!(w.core(n(3)).membership(), &others);
     w.replicas.get_mut(&n(3)).expect("it is there").log.truncate(LogIndex(2));
     says("I9: 3 follows 2, its log holds no", || w.checks.on_log(w.replica(n(3))));
-    // The founding one is another than the core follows.
+    // The initial configuration differs from the core's.
     w.replicas.get_mut(&n(1)).expect("it is there").base = others;
     says("I9: 1 follows other members", || w.checks.on_log(w.replica(n(1))));
 }
@@ -86,7 +86,7 @@ fn a_commit_index_that_falls_is_seen() {
     let (mut a, b) = (led_by(1), led_by(1));
     a.propose(n(1), &["x"]);
     a.settle();
-    // The other group's node 1 leads the same term, and has not heard of entry 2.
+    // The other group's node 1 leads the same term, but lacks entry 2.
     says("the commit index of 1 fell", || a.checks.on_step(&b.replicas, n(1)));
 }
 

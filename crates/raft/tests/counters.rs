@@ -1,4 +1,4 @@
-//! What cores count, beside what happened to them.
+//! The core's counters.
 #![allow(missing_docs, reason = "a test")]
 
 mod world;

@@ -1,4 +1,4 @@
-//! Three cores and what they are for: elect, propose, commit, crash, restart, snapshot, read.
+//! Basic scenarios with three cores: election, commit, crash, restart, snapshot and read.
 #![allow(missing_docs, reason = "a test")]
 
 mod world;

@@ -1,4 +1,4 @@
-//! The walk sees the mistakes that it is for: each is injected and must be caught.
+//! The random walk must catch every injected safety bug.
 //!
 //! `cargo test --release -p atoll-raft --features injected-bugs --test planted -- --nocapture`
 #![cfg(feature = "injected-bugs")]
@@ -10,9 +10,9 @@ use atoll_raft::injected_bug::InjectedBug;
 use world::shrink::{Shrunk, run, shrink};
 use world::walk::walk;
 
-/// Every mistake that breaks a promise. `NoPreVote` and `NoCheckQuorum` only cost availability, and
-/// `ChangeBeforeCommit` is harmless as long as every change of voters is joint; `OldLifeCounts`
-/// has a test of its own.
+/// The bugs that violate safety. `NoPreVote` and `NoCheckQuorum` only cost availability, and
+/// `ChangeBeforeCommit` is harmless while every change of voters is joint. `OldLifeCounts` has its
+/// own test.
 const BUGS: [InjectedBug; 17] = [
     InjectedBug::VoteTwice,
     InjectedBug::VoteBeforeDurable,
@@ -61,8 +61,7 @@ fn first_line(text: &str) -> &str {
     text.lines().next().unwrap_or_default()
 }
 
-/// A failing walk of thousands of actions becomes a script of few lines, which fails when it is
-/// played, and not without the mistake.
+/// A failing walk of thousands of actions shrinks to a short script that fails only with the bug.
 #[test]
 fn a_failing_walk_shrinks_to_a_short_script() {
     for (bug, lines_max) in [(InjectedBug::VoteTwice, 40), (InjectedBug::ReadWithoutRound, 60)] {
@@ -95,10 +94,8 @@ fn a_failing_walk_shrinks_to_a_short_script() {
     }
 }
 
-/// Counting an acknowledgement of an earlier life breaks no promise, since what it speaks of is
-/// owed;
-/// but its entries are then never sent again. Walks meet that too seldom, so a golden script is
-/// played with the mistake.
+/// Counting an acknowledgement of an earlier log generation is safe, because the recovery target
+/// covers it, but its entries are never resent. Walks rarely hit this, so a golden script does.
 #[test]
 fn an_old_acknowledgement_that_counts_keeps_a_follower_behind() {
     let scripts = include_str!("testscripts/amnesia.txt");

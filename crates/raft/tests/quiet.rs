@@ -1,4 +1,4 @@
-//! Groups that rest: none of their cores has a deadline, so none of them costs a step.
+//! Quiesced groups have no deadlines, so they need no steps.
 #![allow(missing_docs, reason = "a test")]
 
 mod world;
@@ -26,7 +26,7 @@ fn rests(w: &World) -> bool {
     w.up().iter().all(|id| w.core(*id).is_quiesced())
 }
 
-/// Cores that ask to be stepped at some time.
+/// The number of cores with a deadline.
 fn awake(w: &World) -> usize {
     w.up().iter().filter(|id| w.core(**id).next_deadline().is_some()).count()
 }
@@ -44,7 +44,7 @@ fn groups_that_rest_cost_no_step() {
         last = Some(w);
     }
     assert_eq!(steps_wanted, 0, "of {} cores none has a deadline", 3 * GROUPS);
-    // It is there at once after an hour in which nobody called it.
+    // After an idle hour the group commits immediately.
     let mut w = last.expect("there are groups");
     let (leader, term) = (w.leader().expect("it rests and leads"), w.core(n(1)).term());
     w.now = w.now.after(Duration::from_secs(3_600));

@@ -1,6 +1,6 @@
-//! Golden scripts: `testscripts/*.txt` hold commands (`> ...`) and what each of them made happen,
-//! one dense line per event. `ATOLL_GOLDEN=write cargo test -p atoll-raft --test scripts` rewrites
-//! what happened; the difference is read in review.
+//! Golden scripts: `testscripts/*.txt` hold commands (`> ...`) and their expected output, one line
+//! per event. `ATOLL_GOLDEN=write cargo test -p atoll-raft --test scripts` regenerates the output;
+//! review the diff.
 //!
 //! `world/script.rs` explains the commands.
 #![allow(missing_docs, reason = "a test")]

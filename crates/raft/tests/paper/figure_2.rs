@@ -1,4 +1,4 @@
-//! Figure 2 of the paper: state, the two calls, rules for servers.
+//! Figure 2 of the paper: state, the two RPCs, and the rules for servers.
 
 use super::*;
 
@@ -81,7 +81,7 @@ fn figure_2_append_4_entries_not_there_are_appended() {
 #[test]
 fn figure_2_append_5_commit_index_is_capped() {
     let mut w = group(&[1, 2, 3]);
-    // Entry 2 is of an earlier leader and may not be this one's.
+    // Entry 2 is from an earlier leader and may not match the new one's log.
     say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1), entry(2, 1)]));
     say(&mut w, 3, 2, append((0, 0), 9, vec![entry(1, 1)]));
     assert_eq!(w.core(n(1)).commit(), LogIndex(1));
@@ -138,7 +138,7 @@ fn figure_2_all_committed_entries_are_applied_in_order_once() {
     for id in [1, 2, 3] {
         assert_eq!(w.replica(n(id)).applied, w.core(n(id)).commit());
     }
-    // The digest goes over every entry in the order of application.
+    // The digest covers every applied entry in order.
     assert_eq!(w.replica(n(2)).state, w.replica(n(1)).state);
     assert_eq!(w.replica(n(3)).state, w.replica(n(1)).state);
 }
@@ -301,7 +301,7 @@ fn figure_2_leader_commits_what_a_majority_holds() {
     let index = before.next().0;
     say(&mut w, 2, 1, has(index));
     assert_eq!(w.core(n(1)).commit(), before, "two of five");
-    // The world's checker wants the copy to be there as well.
+    // The checker requires real copies, so replicate instead of faking another response.
     w.propose(n(1), &["b"]);
     w.settle();
     assert!(w.core(n(1)).commit() >= before.next());

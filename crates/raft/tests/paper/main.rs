@@ -1,5 +1,5 @@
-//! The rules of the Raft paper's figure 2 and of the thesis's sections, one test each, named by
-//! where they stand. Each looks at one core, or a few, from outside: messages in, messages out.
+//! One test for each rule of the Raft paper's figure 2 and of the thesis, named after its source.
+//! The tests treat cores as black boxes.
 //!
 //! Figure 2 is that of "In Search of an Understandable Consensus Algorithm" (Ongaro and Ousterhout
 //! 2014); sections are those of Ongaro's thesis (2014).
@@ -41,7 +41,7 @@ fn elect(w: &mut World, node: NodeId) {
     assert!(w.core(node).is_leader(), "{node} is elected");
 }
 
-/// Gives node 1 a message of `from`; what it answers at once, and what waits for its disk.
+/// Delivers a message to node 1. Returns its immediate responses and those sent after its write.
 fn say(w: &mut World, from: u64, term: u64, body: Body) -> (Vec<Body>, Vec<Body>) {
     w.net.clear();
     w.step(n(1), Input::Message(Message { from: n(from), to: n(1), term: Term(term), body }));
@@ -74,7 +74,7 @@ fn granted(bodies: &[Body]) -> bool {
     bodies.iter().any(|b| matches!(b, Body::VoteReply { ballot: VoteDecision::Granted }))
 }
 
-/// Appends that are in flight to `to`: the entry before, and how many entries.
+/// The appends in flight to `to`: previous index and number of entries.
 fn in_flight(w: &World, to: u64) -> Vec<(u64, usize)> {
     let to_it = w.net.iter().filter(|m| m.to == n(to));
     let appends = to_it.filter_map(|m| match &m.body {
@@ -84,7 +84,7 @@ fn in_flight(w: &World, to: u64) -> Vec<(u64, usize)> {
     appends.collect()
 }
 
-/// Node 1 a candidate of term 1, its own vote durable.
+/// Makes node 1 a candidate in term 1, with its own vote durable.
 fn candidate(w: &mut World) {
     let due = w.core(n(1)).next_deadline().expect("a timer");
     w.now = due;

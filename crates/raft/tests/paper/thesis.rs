@@ -23,7 +23,7 @@ fn thesis_3_5_a_reject_skips_a_whole_term_on_either_side() {
     say(&mut w, 2, 3, append((0, 0), 0, entries(first, 1)));
     say(&mut w, 2, 3, append((3, 2), 0, entries(rest, 4)));
     assert_eq!(w.core(n(1)).last_index(), LogIndex(10));
-    // A leader that has no entry of term 2 is led past all of them at once.
+    // For a leader without entries of term 2, the hint skips all of them.
     let (now, _) = say(&mut w, 3, 4, append((10, 1), 0, vec![]));
     assert_eq!(now, [rejected(10, (2, 1))]);
     // One that has term 3 there learns that only term 2 can match, and skips its own term 3.
@@ -56,7 +56,7 @@ fn thesis_3_6_1_a_candidate_without_a_committed_entry_is_not_elected() {
     w.settle();
     w.crash(n(1), 0);
     w.start(n(3));
-    // It campaigns first, as often as it likes.
+    // Node 3 campaigns first, repeatedly.
     for _ in 0..5 {
         w.now = w.now.max(w.core(n(3)).next_deadline().expect("a timer"));
         w.step(n(3), Input::Tick);
@@ -91,7 +91,7 @@ fn thesis_3_6_2_an_earlier_terms_entry_is_not_committed_by_counting() {
     }
     let old = before.next();
     assert_eq!(w.core(n(1)).term_at(old), Some(Term(1)));
-    // 2 is said to have the old entry and not yet the new term's first one.
+    // Node 2 acknowledges the old entry, but not the new term's first one.
     let held_up = std::mem::take(&mut w.net);
     w.step(n(1), Input::Message(Message { from: n(2), to: n(1), term: Term(2), body: has(old.0) }));
     assert!(w.core(n(1)).commit() < old, "the old entry is on a majority, and waits");
@@ -147,7 +147,7 @@ fn thesis_3_10_target_catches_up_first() {
     w.step(n(1), Input::Message(answer));
     assert!(!told(&w), "it lacks an entry still");
     let answer = Message { from: n(3), to: n(1), term: Term(1), body: has(last) };
-    // The checker would see that node 3 has nothing of the kind.
+    // The checker would notice that this acknowledgement is fake.
     w.checking = false;
     w.step(n(1), Input::Message(answer));
     assert!(told(&w));
@@ -237,7 +237,7 @@ fn thesis_4_2_1_a_learner_gets_the_log_and_has_no_vote() {
     w.propose(n(1), &["a"]);
     w.settle();
     assert_eq!(w.core(n(4)).last_index(), w.core(n(1)).last_index());
-    // 2 and 3 are gone: the learner's copy commits nothing.
+    // With nodes 2 and 3 down, the learner's copy commits nothing.
     w.crash(n(2), 0);
     w.crash(n(3), 0);
     let before = w.core(n(1)).commit();
@@ -397,7 +397,7 @@ fn thesis_5_a_snapshot_keeps_what_follows_it_in_the_log() {
     let core = w.core(n(1));
     assert!(!core.snapshot_replaces_log(LogIndex(3), Term(1)), "4 and 5 follow, acknowledged");
     assert!(!core.accepts_snapshot(LogIndex(3), Term(1)), "and there is nothing to fetch");
-    // Step 7: a log that differs there goes as a whole.
+    // Step 7: a log that differs at that index is discarded.
     assert!(core.snapshot_replaces_log(LogIndex(3), Term(2)));
     assert!(core.snapshot_replaces_log(LogIndex(9), Term(1)));
 }
@@ -469,7 +469,7 @@ fn thesis_6_4_a_follower_asks_its_leader_for_the_index() {
 fn thesis_6_4_a_leader_that_was_replaced_serves_no_read() {
     let mut w = led(&[1, 2, 3]);
     w.read(n(1), 7);
-    // The others have moved on before they confirm anything.
+    // A new term starts before the read is confirmed.
     say(&mut w, 2, 5, append((1, 1), 1, vec![entry(2, 5)]));
     assert!(!w.core(n(1)).is_leader());
     say(&mut w, 3, 1, Body::HeartbeatReply { round: 1 });
@@ -519,7 +519,7 @@ fn thesis_9_6_failed_pre_vote_keeps_term() {
     w.step(n(1), Input::Tick);
     assert_eq!((w.core(n(1)).role(), w.core(n(1)).term()), (CoreRole::PreCandidate, Term(0)));
     assert!(w.net.iter().all(|m| matches!(m.body, Body::PreVote { .. })));
-    // However long nobody answers.
+    // Repeated timeouts don't raise the term.
     for _ in 0..20 {
         w.net.clear();
         w.now = w.core(n(1)).next_deadline().expect("a timer");

@@ -1,8 +1,8 @@
-//! One thing that can happen to a group, as data: the random walk draws them, a failing walk is
-//! shrunk by leaving some out, and what is left is printed as the commands of a golden script.
+//! Events in a group, as data. The random walk generates them, the shrinker removes some, and the
+//! rest is printed as a golden script.
 //!
-//! An action that has nothing to act on (its message was never sent, its replica is down) does
-//! nothing, so that any part of a walk can be left out.
+//! An action without a target, such as a message that was never sent, does nothing. So any
+//! subsequence of a walk is valid.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,8 +12,7 @@ use atoll_raft::{Input, LogLoss, Membership};
 
 use super::{World, script};
 
-/// See the module. Messages are named by sender, addressee and place among those in flight between
-/// the two.
+/// One event. A message is identified by sender, recipient and position among those in flight.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Action {
     Give { from: NodeId, to: NodeId, nth: usize },
@@ -44,7 +43,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Does it.
+    /// Applies the action to the world.
     pub fn run(&self, w: &mut World) {
         match self {
             Self::Give { from, to, nth } => {
@@ -91,7 +90,7 @@ impl Action {
         }
     }
 
-    /// What needs a replica that runs.
+    /// Runs an action that needs a running replica.
     fn run_on_one(&self, w: &mut World) {
         let Some(node) = self.node().filter(|n| w.is_up(*n)) else { return };
         match self {
@@ -238,13 +237,13 @@ impl fmt::Display for Action {
     }
 }
 
-/// Where the `nth` message between two stands in the network.
+/// The position in the network of the `nth` message between two nodes.
 fn place(w: &World, from: NodeId, to: NodeId, nth: usize) -> Option<usize> {
     let mut between = w.net.iter().enumerate().filter(|(_, m)| (m.from, m.to) == (from, to));
     between.nth(nth).map(|(at, _)| at)
 }
 
-/// A core hears of one completed write: late perhaps, and not always in order.
+/// Reports one completed write to a core, possibly late or out of order.
 fn hear(w: &mut World, node: NodeId, nth: usize) {
     let notices = &mut w.replicas.get_mut(&node).expect("it runs").notices;
     if nth < notices.len() {

@@ -26,7 +26,7 @@ impl MemLog {
         self.entries.extend(entries.iter().cloned());
     }
 
-    /// The same, and leaves nothing in `entries` but its memory.
+    /// Like `replace_from`, but drains `entries`.
     pub fn take_from(&mut self, entries: &mut Vec<Entry>) {
         self.make_room(entries);
         self.entries.extend(entries.drain(..));

@@ -1,5 +1,5 @@
-//! Faults stop: everything is started and connected, and the group must elect a leader, commit
-//! something new and become even (liveness, trap R7).
+//! The liveness check (known failure R7): with all faults healed, the group must elect a leader,
+//! commit a new entry and converge.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use atoll_raft::Input;
 use super::{Health, World};
 
 impl World {
-    /// See the module.
+    /// Heals all faults and checks liveness.
     ///
     /// # Panics
     /// When the group does not recover.
@@ -31,21 +31,21 @@ impl World {
             })
         });
         if !goes_on && !self.careful && !self.somebody_can_win() {
-            // All copies of what was committed may be gone: nobody may lead.
+            // All copies of a committed entry may be lost, so electing no leader is correct.
             self.reach("too many logs were lost");
             self.is_over = true;
             return;
         }
         if !goes_on && !self.somebody_can_win() && self.is_newest_log_a_learners() {
-            // Voters that had it as well forgot it, and a change that was not committed gives the
-            // learner a vote, which goes to nobody with less.
+            // The voters lost entries that the learner has. An uncommitted change gives it a vote,
+            // which it refuses to shorter logs.
             self.reach("the newest log is a learner's");
             self.is_over = true;
             return;
         }
         if !goes_on && !self.somebody_can_lead() {
-            // A change of members and crashes took the state from all that it left as voters: what
-            // is committed is in their logs and elsewhere, but nobody may lead.
+            // After a membership change and crashes, no remaining voter has a state machine. The
+            // committed entries survive, but no replica may lead.
             self.reach("no voter has the state");
             self.is_over = true;
             return;
@@ -73,8 +73,7 @@ impl World {
     fn start_all(&mut self) {
         let nodes: Vec<NodeId> = self.replicas.keys().copied().collect();
         for node in &nodes {
-            // A damaged replica may be one too many; where its disk was only said to be broken, it
-            // is read again.
+            // Restart replicas whose damage was only reported: their disks are intact.
             let said = self.replicas[node].health != Health::LogLost;
             if said && self.is_up(*node) && self.core(*node).is_damaged() {
                 self.crash(*node, usize::MAX);
@@ -84,7 +83,7 @@ impl World {
             }
             self.finish_install(*node);
         }
-        // Whoever asked for a snapshot in vain asks again.
+        // Report every node as alive again.
         for node in &nodes {
             for of in &nodes {
                 self.step(*node, Input::PeerLiveness { node: *of, alive: true });
@@ -92,7 +91,7 @@ impl World {
         }
     }
 
-    /// Of the replicas that remember all, one with the newest log.
+    /// An intact replica with the most up-to-date log.
     fn newest(&self) -> Option<NodeId> {
         let mut up = self.up();
         up.retain(|n| self.replica(*n).remembers());

@@ -1,4 +1,4 @@
-//! What happened, as lines that a person reads.
+//! Formats messages and states for golden scripts.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,7 @@ use atoll_raft::{Body, Input, Message, SendState, VoteDecision};
 
 use super::World;
 
-/// The name of an input that is worth counting; `None` for the everyday ones.
+/// The coverage name of an input; `None` for common ones.
 pub fn name(input: &Input) -> Option<&'static str> {
     Some(match input {
         Input::Message(message) => match message.body {
@@ -124,7 +124,7 @@ pub fn print(w: &World, lines: &mut Vec<String>) {
     }
 }
 
-/// What is told about every replica when it changed.
+/// The state before a command, for printing what changed.
 pub struct Seen(Vec<(NodeId, String)>, usize, usize, usize, usize);
 
 impl Seen {

@@ -1,5 +1,5 @@
-//! Makes a failing walk short: leaves out what the failure does not need, larger parts first (delta
-//! debugging, Zeller and Hildebrandt 2002), and writes what is left as a golden script.
+//! Shrinks a failing walk by removing actions, large chunks first (delta debugging, Zeller and
+//! Hildebrandt 2002), and prints the rest as a golden script.
 
 use std::any::Any;
 use std::fmt::Write as _;
@@ -9,10 +9,10 @@ use super::action::Action;
 use super::script::{Setup, play};
 use super::walk::Failure;
 
-/// Actions carried out while shrinking, at most: a bound on its time.
+/// The maximum number of actions run while shrinking.
 const EFFORT: usize = 20_000_000;
 
-/// A failing walk, made short.
+/// A shrunk failing walk.
 #[derive(Debug)]
 pub struct Shrunk {
     pub setup: Setup,
@@ -23,8 +23,7 @@ pub struct Shrunk {
     pub tries: usize,
 }
 
-/// Shrinks `failure`. `None` when its actions alone don't fail (then something is not determined by
-/// them, which is a mistake of the walk).
+/// Shrinks `failure`. Returns `None` if a replay passes, which means the walk is nondeterministic.
 pub fn shrink(failure: &Failure) -> Option<Shrunk> {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
@@ -65,7 +64,7 @@ impl Shrinker {
         Shrunk { setup, actions, text, tries }
     }
 
-    /// Tries to do without each part of `size` actions, from the end, where the failure is.
+    /// Tries to remove each chunk of `size` actions, starting from the end.
     fn remove_parts(&mut self, size: usize) {
         let mut end = self.actions.len();
         while end > 0 && self.effort <= EFFORT {
@@ -78,7 +77,7 @@ impl Shrinker {
         }
     }
 
-    /// Replicas that play no part go too.
+    /// Tries to remove each spare replica.
     fn drop_spares(&mut self) {
         for spare in self.setup.spares.clone() {
             let mut setup = self.setup.clone();
@@ -101,7 +100,7 @@ impl Shrinker {
     }
 }
 
-/// Carries actions out; where and how they fail, if they do.
+/// Runs actions, and returns the position and message of the first failure.
 pub fn run(setup: &Setup, actions: &[Action]) -> Option<(usize, String)> {
     let mut at = 0;
     let caught = catch_unwind(AssertUnwindSafe(|| {
@@ -117,19 +116,19 @@ pub fn run(setup: &Setup, actions: &[Action]) -> Option<(usize, String)> {
     caught.err().map(|panic| (at, text_of(panic.as_ref())))
 }
 
-/// What a panic said.
+/// The message of a panic.
 pub fn text_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or_default().to_string()
 }
 
-/// A failure's first word: which invariant, or whose.
+/// A failure's first word, which usually names the invariant.
 fn kind(text: &str) -> &str {
     text.split_whitespace().next().unwrap_or_default()
 }
 
 impl Shrunk {
-    /// The golden script: every command, and what it made happen up to the failure.
+    /// The golden script: every command and its output, up to the failure.
     pub fn script(&self, title: &str) -> String {
         let mut script = format!("## {title}\n");
         let commands = std::iter::once(self.setup.command())

@@ -1,4 +1,4 @@
-//! Snapshots in the world: taken, announced, installed in two steps, or given up in between.
+//! Simulated snapshots: offered, then installed in two steps or aborted in between.
 
 use atoll_base::NodeId;
 use atoll_raft::{Input, LogLoss, RaftCore};
@@ -7,7 +7,7 @@ use super::mem_log::MemLog;
 use super::{Health, Snapshot, World};
 
 impl World {
-    /// Takes the snapshots that leaders asked for and announces them.
+    /// Takes and offers all requested snapshots.
     pub fn send_snapshots(&mut self) {
         for (leader, to) in self.wanted.clone() {
             self.offer_snapshot(leader, to, true);
@@ -15,7 +15,7 @@ impl World {
         self.wanted.clear();
     }
 
-    /// Takes the snapshot that a leader asked for and announces it, or says that this failed.
+    /// Takes and offers one requested snapshot, or reports a failure.
     pub fn offer_snapshot(&mut self, leader: NodeId, to: NodeId, ok: bool) {
         let Some(at) = self.wanted.iter().rposition(|w| *w == (leader, to)) else { return };
         self.wanted.remove(at);
@@ -52,7 +52,7 @@ impl World {
         self.finish_install(node);
     }
 
-    /// The old state goes, unless the snapshot is of no use any more.
+    /// Discards the old state, unless the snapshot is obsolete.
     pub fn begin_install(&mut self, node: NodeId, snapshot: Snapshot) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let accepts = |c: &RaftCore| c.accepts_snapshot(snapshot.index, snapshot.term);
@@ -67,9 +67,9 @@ impl World {
         self.step(node, Input::InstallBegun);
     }
 
-    /// The new state is there.
+    /// Completes the installation.
     pub fn finish_install(&mut self, node: NodeId) {
-        // What was in progress is finished first: a log has one order.
+        // Log writes are ordered, so pending ones complete first.
         self.write_done(node, usize::MAX);
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let Some(snapshot) = replica.install.take() else { return };
@@ -86,7 +86,7 @@ impl World {
         self.step(node, Input::SnapshotInstalled { index, term, membership });
     }
 
-    /// The install is given up half-way.
+    /// Aborts the installation.
     pub fn fail_install(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         if replica.install.take().is_none() {
