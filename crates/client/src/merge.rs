@@ -1,4 +1,4 @@
-//! Merging shards: step by step, and safe to repeat.
+//! Merges shards in idempotent steps.
 
 use std::time::Duration;
 
@@ -28,9 +28,9 @@ impl Client {
     /// continue.
     ///
     /// # Errors
-    /// `PreconditionFailed` naming what is in the way: a member that does not respond, two leases
-    /// with the same id, or a keyspace that keeps its shards. `DeadlineExceeded` when the merge was
-    /// cancelled, or is committed and still waits for a majority.
+    /// `PreconditionFailed` if a member does not respond, two leases have the same id, or the
+    /// keyspace has fixed shards. `DeadlineExceeded` if the merge was cancelled, or is committed
+    /// but still waits for a majority.
     ///
     /// # Examples
     /// ```no_run
@@ -117,7 +117,7 @@ impl Client {
         }
     }
 
-    /// Moves the right shard to the nodes of the left one. False if it was there.
+    /// Moves the right shard to the nodes of the left one. Returns false if it was already there.
     async fn colocate(&self, [left, right]: [&Descriptor; 2]) -> Result<bool, Failure> {
         let has = |shard: &Descriptor, node| shard.members.iter().any(|m| m.node == node);
         let mut added: Vec<_> = left.members.iter().filter(|m| !has(right, m.node)).collect();

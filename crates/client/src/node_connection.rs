@@ -5,20 +5,18 @@
 //!  caller <──oneshot── reader: takes the slots of a whole batch of answers (one lock) <── link
 //! ```
 //!
-//! Batching needs no timer: while the writer is busy with one batch, the next one gathers. Writer
-//! and reader are one task, so that a connection occupies one thread at a time.
+//! Batching needs no timer: calls accumulate while the writer sends the previous batch. Writer and
+//! reader share one task, so a connection occupies one thread at a time.
 //!
-//! A call's deadline is watched by a sweep over the open calls, not by a timer each. A call that
-//! ends by its deadline or with the connection says whether it was ever handed over: if not, it did
-//! not happen.
+//! Deadlines are enforced by a periodic sweep instead of a timer per call. A call that times out or
+//! loses its connection before it was passed to the link fails with `Happened::No`.
 //!
 //! Invariants:
-//! - CONN-1 Every registered call ends exactly once: by its answer, its deadline, the end of the
-//!   connection or because its caller is gone.
-//! - CONN-2 A number is not given out again before the slot's generation has gone round (2^32
-//!   calls), so a late answer finds no slot and is dropped.
-//! - CONN-3 Calls wait for the first connection attempt and then fail at once while the node is
-//!   away.
+//! - CONN-1 Every registered call ends exactly once: by its response, its deadline, a disconnect or
+//!   cancellation.
+//! - CONN-2 A call id is not reused until the slot's generation wraps (2^32 calls), so a late
+//!   response finds no slot and is dropped.
+//! - CONN-3 Calls wait during a connection attempt, and fail immediately during the backoff.
 
 mod slots;
 mod watch;
@@ -37,17 +35,17 @@ pub(crate) use self::watch::{WatchItem, WatchStream};
 use crate::ids::random;
 use crate::link::{Call, CallSink, Connection, Link, Reply};
 
-/// How often deadlines are looked at, and so how late a call may learn of its own.
+/// Interval between deadline checks, and so the maximum lateness of a timeout.
 const SWEEP: Duration = Duration::from_millis(10);
-/// Calls in one hand-over to the link.
+/// Maximum calls per batch.
 const BATCH_MAX: usize = 1024;
 
-/// Limits of a session.
+/// Limits of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionLimits {
-    /// Calls open at once; more wait.
+    /// Maximum calls in flight; further calls wait.
     pub(crate) in_flight_max: usize,
-    /// Requests that stand in the queues of locks at once, beside them; more wait.
+    /// A separate limit for long-running calls, such as lock requests.
     pub(crate) waiting_max: usize,
     /// Bytes of undelivered events that a watch may hold.
     pub(crate) watch_bytes_max: usize,
@@ -57,7 +55,7 @@ pub(crate) struct SessionLimits {
     pub(crate) reconnect_max: Duration,
 }
 
-/// One connection to a node, made again when it breaks and is needed.
+/// A connection to a node that reconnects on demand.
 pub(crate) struct NodeConnection {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -67,12 +65,12 @@ struct Shared {
     address: String,
     limits: SessionLimits,
     state: Mutex<State>,
-    /// The writer has something to do.
+    /// Wakes the writer.
     wake: Notify,
-    /// There are deadlines to watch.
+    /// Wakes the deadline sweep.
     busy: Notify,
     in_flight: Semaphore,
-    /// For calls that wait for locks: they must not keep others from being sent.
+    /// Separate permits for long-running calls, so that they cannot starve the others.
     waiting: Semaphore,
 }
 
@@ -83,7 +81,7 @@ struct State {
 }
 
 enum Status {
-    /// Calls gather until the attempt ends.
+    /// Calls are queued until the attempt ends.
     Connecting,
     Up,
     Down {
@@ -92,7 +90,7 @@ enum Status {
     },
 }
 
-/// What a call asks and of whom.
+/// A request with its target shard and deadline.
 pub(crate) struct Ask {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
@@ -101,7 +99,7 @@ pub(crate) struct Ask {
 }
 
 impl NodeConnection {
-    /// A session that connects at once. Must be called within a tokio runtime.
+    /// Starts connecting immediately. Must be called within a tokio runtime.
     pub(crate) fn start(address: &str, link: Arc<dyn Link>, limits: SessionLimits) -> Self {
         let shared = Arc::new(Shared {
             address: address.to_owned(),
@@ -120,9 +118,9 @@ impl NodeConnection {
         Self { shared, task }
     }
 
-    /// Asks and waits for the answer, at most until the deadline.
+    /// Sends a request and waits for the response until the deadline.
     ///
-    /// Cancel safe: no answer is lost to another caller; whether the call happened stays open.
+    /// Cancel safe: other calls are unaffected, but the outcome of this one is unknown.
     pub(crate) async fn call(&self, ask: Ask) -> Result<ResponseBody, Failure> {
         let _permit = self.admit(&ask).await?;
         let (tx, rx) = oneshot::channel();
@@ -134,7 +132,7 @@ impl NodeConnection {
         answer.unwrap_or_else(|_| Err(self.shared.gone(Happened::Maybe)))
     }
 
-    /// Starts a watch, or observes an election. Its first item says from where, or why not.
+    /// Starts a watch or an election observation. The first item reports its start or an error.
     pub(crate) fn watch(&self, ask: Ask) -> Result<WatchStream, Failure> {
         let (feed, buffer) = watch::pair(self.shared.limits.watch_bytes_max);
         let shard = ask.shard;
@@ -186,7 +184,7 @@ impl Drop for Abandon<'_> {
     }
 }
 
-/// Ends a watch when its consumer is gone.
+/// Cancels a watch when dropped.
 pub(crate) struct WatchHandle {
     shared: Arc<Shared>,
     id: u64,
@@ -205,7 +203,7 @@ impl Drop for WatchHandle {
 }
 
 impl State {
-    /// Tells the node; the answer finds no slot.
+    /// Queues a cancel request, whose response is ignored.
     fn cancel_watch(&mut self, watch: u64, shard: ShardId) {
         let id = self.slots.unattended();
         let deadline = Instant::now() + Duration::from_secs(10);
@@ -251,8 +249,7 @@ impl Shared {
         } else {
             batch.extend(state.queue.drain(..count));
         }
-        // A call whose caller is gone, or whose deadline has passed, has no slot: it needn't be
-        // sent.
+        // Skip calls that were cancelled or timed out: they have no slot.
         batch.retain(|call| state.slots.mark_sent(call.id));
     }
 
@@ -297,8 +294,7 @@ impl Shared {
         }
     }
 
-    /// Ends every call and watch. What was not sent fails with `failure`; for what was, the outcome
-    /// is open.
+    /// Fails all calls and watches: sent calls with `Indeterminate`, the rest with `failure`.
     fn fail_all(&self, failure: &Failure) {
         let mut state = self.lock();
         state.queue.clear();
@@ -411,7 +407,7 @@ async fn write(shared: &Shared, calls: &mut dyn CallSink) -> Failure {
     }
 }
 
-/// Watches deadlines while there are calls; never ends.
+/// Enforces deadlines while calls are pending. Never returns.
 async fn sweep_while_busy(shared: &Shared) -> Failure {
     loop {
         if shared.lock().slots.calls() == 0 {

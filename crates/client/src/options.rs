@@ -9,22 +9,22 @@ use crate::node_connection::SessionLimits;
 /// Settings of a client. All have defaults; every queue and wait is bounded by one of them.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a call may take, retries included, unless it says otherwise.
+    /// The default timeout of a call, including retries.
     pub timeout: Duration,
     /// How long a connection attempt may take.
     pub connect_timeout: Duration,
     /// Connections per node, 1 to 4. One carries several hundred thousand small calls a second and
     /// batches best; more spread the work over threads.
     pub connections_per_node: usize,
-    /// Calls open at once on one connection; more wait for their turn.
+    /// Maximum calls in flight per connection; further calls wait.
     pub in_flight_max: usize,
-    /// Requests that wait for locks, open at once on one connection, beside the other calls.
+    /// Maximum waiting lock requests per connection, in addition to `in_flight_max`.
     pub waiting_max: usize,
-    /// Bytes of events that one watch holds for a slow consumer before it starts over behind them.
+    /// Event buffer size per watch, in bytes. On overflow the watch restarts without losing events.
     pub watch_bytes_max: usize,
-    /// Bytes of one message to a node.
+    /// Maximum size of a message, in bytes.
     pub message_bytes_max: usize,
-    /// Pauses between attempts.
+    /// The backoff between retries.
     pub retry: RetryPolicy,
 }
 

@@ -6,9 +6,9 @@ use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{Password, Secret};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-/// The longest password.
+/// Maximum password length in bytes.
 pub const BYTES_MAX: usize = 1024;
-/// A stored hash may cost so many times the default: it comes from a client.
+/// Maximum cost of a stored hash relative to the default. Limited because clients supply hashes.
 const COST_FACTOR_MAX: u32 = 4;
 
 /// Hashes a new password. Blocks for tens of milliseconds.

@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use atoll_base::{Code, Failure, Revision, ShardId};
 
-/// The next revision to deliver of each shard. Revisions are counted per shard, so one number can't
-/// say where a watch of several shards stopped.
+/// The next revision to deliver for each shard. Revisions are per shard, so a single one cannot
+/// describe a watch over several shards.
 ///
 /// As text: `SHARD:REVISION`, separated by commas and ascending, for example `2:17,5:4`.
 ///
@@ -33,7 +33,7 @@ impl WatchPosition {
         self.0.get(&shard).copied()
     }
 
-    /// The same position with another next revision of one shard.
+    /// Sets the next revision of one shard.
     #[must_use]
     pub fn with(mut self, shard: ShardId, next: Revision) -> Self {
         self.0.insert(shard, next);

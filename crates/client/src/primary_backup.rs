@@ -113,7 +113,7 @@ impl Client {
     /// For nodes: writes the in-sync records that their replicas request.
     ///
     /// # Errors
-    /// As a put. A failed comparison is no error.
+    /// As a put. A failed comparison is not an error.
     #[doc(hidden)]
     pub async fn update_in_sync(
         &self,

@@ -18,14 +18,13 @@ use crate::keyspace::Keyspace;
 use crate::snapshot::Held;
 use crate::versions::behind;
 
-/// Keys per page where the caller doesn't say.
+/// The default page size in keys.
 const PAGE_KEYS: u64 = 1000;
 
 /// A scan of a range of keys, in key order, across shards.
 ///
-/// Each shard is read at one revision: that of its first page. Different shards are read at
-/// different moments. One page at a time is in memory. Each page has the keyspace handle's timeout
-/// to itself.
+/// Each shard is read at the revision of its first page, so different shards are read at different
+/// times. Only one page is held in memory. The keyspace handle's timeout applies per page.
 ///
 /// ```no_run
 /// # use atoll_client::{Client, Failure, Keys};
@@ -39,7 +38,7 @@ const PAGE_KEYS: u64 = 1000;
 /// ```
 pub struct Scan {
     keyspace: Keyspace,
-    /// What is still to be read.
+    /// The unread range.
     rest: Option<Keys>,
     direction: Direction,
     left: Option<u64>,
@@ -48,14 +47,14 @@ pub struct Scan {
     values: Values,
     consistency: Consistency,
     at: Option<Revision>,
-    /// The keys of the shard that was read last, as it was then, and its revision.
+    /// The range and revision of the most recently read shard, as of its first page.
     pinned: Option<(KeyspaceId, Keys, Revision)>,
-    /// The snapshot that is read, and the keyspace's number.
+    /// The keyspace id and the snapshot to read from.
     pub(crate) snapshot: Option<(KeyspaceId, Arc<Held>)>,
     buffer: VecDeque<KeyValue>,
 }
 
-/// What the next pages may cover: keys of one shard at one revision.
+/// The range that the next pages may cover: keys of one shard at one revision.
 struct Section {
     keyspace: KeyspaceId,
     shard: ShardId,
@@ -72,11 +71,11 @@ enum Values {
 /// One page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Page {
-    /// The shard that was read; 0 where keys are divided by hash, and all were.
+    /// The shard that was read; 0 in a hash-partitioned keyspace, where pages span all shards.
     pub shard: ShardId,
-    /// At which of its revisions.
+    /// The revision at which the shard was read.
     pub revision: Revision,
-    /// At most so old; zero for linearizable scans.
+    /// Upper bound on the staleness; zero for linearizable scans.
     pub staleness: Duration,
     /// In the scan's order; may be empty.
     pub kvs: Vec<KeyValue>,
@@ -108,77 +107,76 @@ impl Scan {
         }
     }
 
-    /// From the last key to the first.
+    /// Returns keys in descending order.
     #[must_use]
     pub fn descending(mut self) -> Self {
         self.direction = Direction::Backward;
         self
     }
 
-    /// At most so many keys in all.
+    /// Limits the total number of keys.
     #[must_use]
     pub fn limit(mut self, keys: u64) -> Self {
         self.left = Some(keys);
         self
     }
 
-    /// At most so many keys in a page.
+    /// Limits the number of keys per page.
     #[must_use]
     pub fn page_keys(mut self, keys: u64) -> Self {
         self.page_keys = keys.max(1);
         self
     }
 
-    /// A page ends once it holds so many bytes of keys and values; the node's own limit counts
-    /// where it is smaller. A page has one key at least.
+    /// Limits the bytes of keys and values per page. The node's own limit also applies. A key that
+    /// exceeds the limit by itself is still returned.
     #[must_use]
     pub fn page_bytes(mut self, bytes: u64) -> Self {
         self.page_bytes = Some(bytes);
         self
     }
 
-    /// Reads the shard that `other` read last at the revision at which that did.
+    /// Uses the same revision as `other` for the shard that `other` read last.
     #[must_use]
     pub fn at_revision_of(mut self, other: &Self) -> Self {
         self.pinned.clone_from(&other.pinned);
         self
     }
 
-    /// Leaves the values out.
+    /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.values = Values::Omit;
         self
     }
 
-    /// Reads any replicas, refused where they may be older than `age`.
+    /// Reads from any replica that is at most `age` stale, or without a bound for `None`.
     #[must_use]
     pub fn stale(mut self, age: Option<Duration>) -> Self {
         self.consistency = Consistency::Stale { max: age };
         self
     }
 
-    /// Reads at a revision of the past. Revisions are counted per shard, so this makes sense where
-    /// the range lies in one shard.
+    /// Reads at a past revision. Revisions are per shard, so the range should be within one shard.
     #[must_use]
     pub fn at(mut self, revision: Revision) -> Self {
         self.at = Some(revision);
         self
     }
 
-    /// What no page has covered yet; `None` behind the last one. A scan of this range, with the
-    /// same options, continues where this one stands.
+    /// The range not yet fetched; `None` after the last page. A new scan of this range with the
+    /// same options continues this one.
     #[must_use]
     pub fn remaining(&self) -> Option<&Keys> {
         self.rest.as_ref()
     }
 
-    /// The next key, `None` behind the last one.
+    /// Returns the next key, or `None` at the end.
     ///
-    /// Cancel safe: yes; the page that was in progress is asked for again.
+    /// Cancel safe: yes; an interrupted page is requested again.
     ///
     /// # Errors
-    /// As [`Keyspace::get`]; `Compacted` when the shard forgot the scan's revision. The scan can be
+    /// As [`Keyspace::get`]; `Compacted` if the scan's revision was compacted. The scan can be
     /// continued after an error.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
         loop {
@@ -192,8 +190,8 @@ impl Scan {
         }
     }
 
-    /// The next page, `None` behind the last one. Don't mix with [`Scan::next`]: what it holds is
-    /// not in a page.
+    /// Returns the next page, or `None` at the end. Do not mix with [`Scan::next`]: the keys that
+    /// it has buffered would be skipped.
     ///
     /// Cancel safe: yes.
     ///
@@ -221,7 +219,7 @@ impl Scan {
         Ok(Some(Page { shard: section.shard, revision, staleness, kvs }))
     }
 
-    /// Every key that is left. The memory it takes is as large as they are.
+    /// Reads all remaining keys into memory.
     ///
     /// # Errors
     /// As [`Scan::next`].
@@ -233,7 +231,7 @@ impl Scan {
         Ok(all)
     }
 
-    /// How many keys there are, without fetching them. Ignores the limit.
+    /// Counts the remaining keys without fetching them. Ignores the limit.
     ///
     /// # Errors
     /// As [`Scan::next`].
@@ -255,7 +253,7 @@ impl Scan {
         Ok(count)
     }
 
-    /// Keys that the next page may have; `None` when the limit is used up.
+    /// The size limit of the next page; `None` if the scan's limit is reached.
     fn page_limit(&self) -> Option<u64> {
         match self.left {
             Some(0) => None,
@@ -264,7 +262,7 @@ impl Scan {
         }
     }
 
-    /// What is asked of all shards of a keyspace that divides keys by hash; `None` for others.
+    /// The query and shards for a hash-partitioned keyspace; `None` for other keyspaces.
     async fn hashed(
         &self,
         rest: &Keys,
@@ -288,7 +286,7 @@ impl Scan {
         &self.keyspace
     }
 
-    /// What the next page may cover.
+    /// Determines the shard, range and revision of the next page.
     async fn section(&self, rest: &Keys, deadline: Instant) -> Result<Option<Section>, Failure> {
         let mut shards = self.keyspace.shards(rest, deadline).await?;
         let shard = match self.direction {
@@ -314,7 +312,7 @@ impl Scan {
                 Direction::Backward => held.last_part(*keyspace, wanted.end()),
             };
             if let Some(part) = part {
-                // The shard may be another one than then.
+                // The shard may have been split or merged since the snapshot.
                 keys = keys.clip(&part.range.start, part.range.end.as_ref());
                 at = Some(part.revision);
             }
@@ -344,7 +342,7 @@ impl Scan {
         }
     }
 
-    /// Asks for the next page; `None` behind the last shard.
+    /// Requests the next page; `None` after the last shard.
     async fn ask(
         &self,
         rest: &Keys,
@@ -369,7 +367,7 @@ impl Scan {
         }
     }
 
-    /// Notes what has been read: the page, or with its last page the shard.
+    /// Advances past the page, or past the section if this was its last page.
     fn advance(&mut self, rest: &Keys, section: &Section, page: &RangePage) {
         if self.pinned_for(section.keyspace, rest).is_none() {
             self.pinned = Some((section.keyspace, section.keys.clone(), page.revision));

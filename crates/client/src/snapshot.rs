@@ -1,4 +1,4 @@
-//! Several keyspaces, or all shards of one, as they are at one moment.
+//! Consistent point-in-time reads across shards and keyspaces.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,7 @@ use crate::keyspace::{Keyspace, ReadOptions};
 use crate::scan::Scan;
 use crate::txn::Pauses;
 
-/// How often shards are asked to keep the history that a snapshot reads: several times in the
-/// minute that they do.
+/// Interval for renewing a snapshot's history pins, which shards keep for one minute.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 
 /// A consistent view of whole keyspaces, while writes continue. It sees every change that was
@@ -59,7 +58,7 @@ pub struct SnapshotPart {
     pub revision: Revision,
 }
 
-/// What keeps the history readable.
+/// Prevents compaction of the snapshot's revisions until dropped.
 pub(crate) struct Held {
     /// By keyspace, in key order.
     parts: Vec<(KeyspaceId, SnapshotPart)>,
@@ -81,8 +80,8 @@ pub struct SnapshotKeyspace {
 }
 
 impl Client {
-    /// Takes a snapshot of all shards of these keyspaces. Costs each shard a few reads; where
-    /// writes never pause, they are delayed for some milliseconds.
+    /// Takes a snapshot of all shards of these keyspaces. Costs a few reads per shard. Under
+    /// continuous write load, it delays writes for a few milliseconds.
     ///
     /// # Errors
     /// `NotFound` for an unknown keyspace; as [`Keyspace::get`].
@@ -165,7 +164,7 @@ impl Client {
     }
 }
 
-/// The revisions of all shards at one moment.
+/// Finds a consistent cut: one revision per shard.
 async fn take(
     inner: &Arc<Inner>,
     shards: &[(String, Descriptor)],
@@ -204,7 +203,7 @@ async fn take(
     }
 }
 
-/// Asks a shard's leader. When the shard is not what it was, the snapshot begins again.
+/// Sends a request to a shard's leader. Does not retry `StaleEpoch`, which restarts the snapshot.
 async fn ask(
     inner: &Inner,
     shard: ShardId,
@@ -226,7 +225,7 @@ async fn ask(
     }
 }
 
-/// Lets writes continue; where that is not heard, they do so by themselves.
+/// Ends the write delay early. If a request is lost, the delay expires.
 async fn end_delay(inner: Arc<Inner>, shards: Vec<ShardId>, deadline: Instant) {
     let mut asking = JoinSet::new();
     for shard in shards {
@@ -236,7 +235,7 @@ async fn end_delay(inner: Arc<Inner>, shards: Vec<ShardId>, deadline: Instant) {
     while asking.join_next().await.is_some() {}
 }
 
-/// Asks the shards that hold the parts now to keep their history, forever.
+/// Periodically renews the history pins on the shards that currently hold the parts.
 async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
     let mut ticks = tokio::time::interval(RENEW_EVERY);
     loop {
@@ -281,15 +280,15 @@ impl Held {
 }
 
 impl Snapshot {
-    /// All parts, by keyspace and in key order: for whoever divides work over them.
+    /// All parts, ordered by keyspace and key. Useful for dividing work.
     pub fn parts(&self) -> impl Iterator<Item = &SnapshotPart> {
         self.held.parts.iter().map(|(_, part)| part)
     }
 
-    /// One of its keyspaces.
+    /// Returns a read-only handle to one keyspace of the snapshot.
     ///
     /// # Errors
-    /// `NotFound` when the snapshot was not taken of it.
+    /// `NotFound` if the snapshot does not include it.
     pub fn keyspace(&self, name: &str) -> Result<SnapshotKeyspace, Failure> {
         let mut parts = self.held.parts.iter();
         let Some((id, _)) = parts.find(|(_, part)| part.keyspace == name) else {
@@ -302,7 +301,7 @@ impl Snapshot {
 }
 
 impl Scan {
-    /// Reads what a snapshot has.
+    /// Makes the scan read at the snapshot's revisions.
     fn of_snapshot(mut self, keyspace: KeyspaceId, held: Arc<Held>) -> Self {
         self.snapshot = Some((keyspace, held));
         self

@@ -1,4 +1,4 @@
-//! Splitting shards: step by step, and safe to repeat.
+//! Splits shards in idempotent steps.
 
 use std::time::Duration;
 
@@ -13,21 +13,21 @@ use crate::admin::PLANS_MAX;
 use crate::client::Client;
 use crate::keys::Keys;
 
-/// The pause between two looks at members that are to make the child.
+/// Interval between status polls while the members create the child shard.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long one member may take to say how it is.
+/// Timeout of a status request to one member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A member that is further behind would hold the split up.
+/// Maximum lag of a member, in entries. More would stall the split.
 const LAG_MAX: u64 = 1000;
 
 impl Client {
-    /// Splits a shard of the keyspace, so that one begins at `key`; does nothing where one does.
-    /// Reads and writes continue meanwhile. Returns the shard before the key and the one behind it.
+    /// Splits a shard online so that a new shard starts at `key`. Does nothing if one already does.
+    /// Returns the left and the right shard.
     ///
     /// # Errors
-    /// `PreconditionFailed` naming what is in the way: a member that does not respond or lags, or
-    /// a keyspace that keeps its shards. `DeadlineExceeded` when a
-    /// majority did not keep the new shard on disk in time: repeat the call to wait on.
+    /// `PreconditionFailed` if a member lags or does not respond, or the keyspace has fixed shards.
+    /// `DeadlineExceeded` if a majority did not persist the new shard in time; repeat the call to
+    /// keep waiting.
     ///
     /// # Examples
     /// ```no_run
@@ -59,8 +59,8 @@ impl Client {
         Err(crate::admin::too_many_plans())
     }
 
-    /// The key in the middle of the keyspace's shard that has the most keys. Counts them all: for
-    /// large keyspaces name a key yourself.
+    /// Returns the median key of the shard with the most keys. This counts all keys, so choose the
+    /// split key yourself for large keyspaces.
     ///
     /// # Errors
     /// `PreconditionFailed` where no shard has two keys; otherwise as a scan.
@@ -108,7 +108,7 @@ impl Client {
         self.change_if_needed(|catalog| plan::finish_split(catalog, child), deadline).await
     }
 
-    /// Waits until a majority of the members keeps the shard that begins at `key`.
+    /// Waits until a majority has persisted the shard that starts at `key`.
     async fn await_child(
         &self,
         keyspace: &str,
@@ -175,7 +175,7 @@ impl Client {
         }
     }
 
-    /// Whether a majority of the members keeps the child; what is waited for, if not.
+    /// Checks that a majority has persisted the child. The error lists the missing nodes.
     async fn kept_by(&self, child: &Descriptor) -> Result<(), String> {
         let statuses =
             self.statuses(child.members.iter().map(|m| (child.shard, m.node)).collect()).await;
@@ -185,7 +185,7 @@ impl Client {
         }
     }
 
-    /// The statuses of those of these replicas that respond in time.
+    /// Returns the status of each replica that responds in time.
     pub(crate) async fn statuses(&self, replicas: Vec<(ShardId, NodeId)>) -> Vec<ReplicaStatus> {
         let mut requests = JoinSet::new();
         for (shard, node) in replicas {

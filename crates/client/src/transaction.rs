@@ -1,4 +1,4 @@
-//! Transactions as closures: read, decide, write; all of it happens at one moment.
+//! Optimistic transactions, written as closures that are retried on conflict.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ use crate::stream::Delivery;
 use crate::txn::{Pauses, span};
 use crate::txn_ticket::without_effect;
 
-/// A transaction that is being put together by a closure; see [`Client::transaction`].
+/// The handle through which a closure reads and writes; see [`Client::transaction`].
 #[derive(Clone)]
 pub struct Transaction {
     client: Client,
@@ -35,14 +35,14 @@ pub struct Transaction {
 #[derive(Default)]
 struct State {
     keyspaces: BTreeMap<String, Changes>,
-    /// The conditions under which all that was read is still so.
+    /// The read set, as conditions that the commit validates.
     unchanged: Vec<(KeyspaceId, Compare)>,
     guards: Vec<Guard>,
     /// To be set for deliveries once their acks are committed.
     settled: Vec<Arc<AtomicBool>>,
 }
 
-/// What the transaction knows of one keyspace.
+/// Cached reads and buffered writes for one keyspace.
 #[derive(Default)]
 struct Changes {
     /// Single keys that were read.
@@ -54,14 +54,13 @@ struct Changes {
 }
 
 impl Client {
-    /// Runs a closure that reads and writes keys of any strict keyspaces, and commits what it did:
-    /// all of it happens at one moment, or nothing does. When another change came in between, the
-    /// closure runs again, so it must have no effects of its own. Takes at most
-    /// [`Options::timeout`](crate::Options::timeout).
+    /// Runs a closure that reads and writes keys of any strict keyspaces, and commits it
+    /// atomically. On a conflict the closure runs again, so it must have no side effects. Takes at
+    /// most [`Options::timeout`](crate::Options::timeout).
     ///
     /// # Errors
-    /// What the closure returns, if what it had read was true at one moment; `Conflict` when others
-    /// were in the way until the deadline; as [`Txn::commit`](crate::Txn::commit).
+    /// The closure's error, if its reads were consistent; `Conflict` if conflicts persist until the
+    /// deadline; otherwise as [`Txn::commit`](crate::Txn::commit).
     ///
     /// # Examples
     /// ```no_run
@@ -92,7 +91,7 @@ impl Client {
             let state = std::mem::take(&mut *transaction.lock());
             let outcome = match result.is_ok() {
                 true => self.commit(state, deadline).await?,
-                // It may have failed because of what was never true at one moment.
+                // The error may be caused by inconsistent reads.
                 false => self.check(state.unchanged, deadline).await?,
             };
             match outcome {
@@ -102,7 +101,7 @@ impl Client {
         }
     }
 
-    /// Why the transaction must run again, if it must.
+    /// Commits the transaction. Returns `Some` with the reason if it must be retried.
     async fn commit(&self, state: State, deadline: Instant) -> Result<Option<Failure>, Failure> {
         let State { keyspaces, unchanged, guards, settled } = state;
         let mut then = Vec::new();
@@ -133,7 +132,7 @@ impl Client {
         }
     }
 
-    /// Checks that all reads were true at one moment; returns why the closure must run again if not.
+    /// Checks that all reads were valid at one point in time. Returns the reason to retry if not.
     ///
     /// A key with the same revision as before had it all the time in between. A key that is still
     /// missing may have existed in between, so its absence is known only for the moment of the
@@ -235,7 +234,7 @@ fn contains(keys: &Keys, key: &Bytes) -> bool {
 }
 
 impl Transaction {
-    /// The value of a key: what this transaction has written to it, else the newest one.
+    /// Reads a key, including this transaction's own writes.
     ///
     /// # Errors
     /// As [`Keyspace::get`](crate::Keyspace::get).
@@ -283,7 +282,7 @@ impl Transaction {
         self.with(keyspace, |changes| changes.puts.insert(put.key.clone(), put));
     }
 
-    /// The same, and attaches the key to a lease of its shard.
+    /// As [`Transaction::put`], and attaches the key to a lease of its shard.
     pub fn put_with_lease(
         &self,
         keyspace: &str,

@@ -18,14 +18,14 @@ use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::stream::Delivery;
 
-/// The longest pause before a transaction that met another one is tried again, milliseconds.
+/// Maximum backoff after a conflict, in milliseconds.
 const PAUSE_MS_MAX: u64 = 50;
 
-/// A transaction: conditions, what to do when all of them hold, and what to do otherwise. It
-/// happens at once or not at all, wherever its keys lie.
+/// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
+/// otherwise. It is atomic across shards and keyspaces.
 ///
-/// Within one shard it costs what a put costs. Over several shards it takes two rounds, and locks
-/// its keys meanwhile: others wait for it.
+/// Within one shard it costs as much as a put. Across shards it takes two round trips, during which
+/// its keys are locked and other requests to them wait.
 ///
 /// ```no_run
 /// # use atoll_client::{Client, Failure, when};
@@ -45,15 +45,15 @@ const PAUSE_MS_MAX: u64 = 50;
 /// ```
 pub struct Txn {
     home: Keyspace,
-    /// The keyspaces that it names.
+    /// The keyspaces used so far.
     keyspaces: Vec<Arc<str>>,
-    /// The one that conditions and steps are added for.
+    /// Index of the keyspace for new conditions and steps.
     current: usize,
     branch: Branch,
     compares: Vec<(usize, Compare)>,
     then: Vec<(usize, TxnStep)>,
     otherwise: Vec<(usize, TxnStep)>,
-    /// Deliveries that are acknowledged where the conditions hold, or where they don't.
+    /// The deliveries acknowledged in each branch.
     acknowledged: Vec<(Branch, Arc<AtomicBool>)>,
 }
 
@@ -63,27 +63,27 @@ enum Branch {
     Otherwise,
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnResponse {
-    /// The shard that decided: of several, usually that of the first key written.
+    /// The shard that decided the outcome: usually that of the first key written.
     pub shard: ShardId,
-    /// Its revision of the change; the current one when nothing changed.
+    /// That shard's revision after the transaction.
     pub revision: Revision,
     /// Whether the conditions held.
     pub succeeded: bool,
-    /// One result per step that was done, in order.
+    /// One result per executed step, in order.
     pub results: Vec<TxnResult>,
 }
 
 impl Keyspace {
-    /// A transaction that begins with keys of this keyspace.
+    /// Starts a transaction, with this keyspace selected.
     #[must_use]
     pub fn txn(&self) -> Txn {
         Txn::new(self.clone())
     }
 
-    /// Carries out a transaction that was put together elsewhere.
+    /// Commits a prebuilt transaction.
     ///
     /// # Errors
     /// As [`Txn::commit`].
@@ -110,7 +110,7 @@ impl Txn {
         }
     }
 
-    /// Conditions and steps added from now on are about keys of the keyspace of this name.
+    /// Selects the keyspace for the following conditions and steps.
     #[must_use]
     pub fn keyspace(mut self, name: &str) -> Self {
         let known = self.keyspaces.iter().position(|known| **known == *name);
@@ -128,7 +128,7 @@ impl Txn {
         self
     }
 
-    /// Steps added from now on are done when a condition does not hold.
+    /// Starts the else branch: the following steps run if a condition does not hold.
     #[must_use]
     pub fn otherwise(mut self) -> Self {
         self.branch = Branch::Otherwise;
@@ -145,41 +145,41 @@ impl Txn {
         self
     }
 
-    /// Adds: set a key. A transaction sets a key at most once.
+    /// Adds a put. A transaction may set each key only once.
     #[must_use]
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let (key, value) = (key.into(), value.into());
         self.step(TxnStep::Put(PutOp { key, value, ..PutOp::default() }))
     }
 
-    /// Adds: delete keys.
+    /// Adds a delete.
     #[must_use]
     pub fn delete(self, keys: Keys) -> Self {
         let (key, end) = span(&keys);
         self.step(TxnStep::Delete(DeleteOp { key, end, prev_kv: false }))
     }
 
-    /// Adds: read a key.
+    /// Adds a read of one key.
     #[must_use]
     pub fn get(self, key: impl Into<Bytes>) -> Self {
         self.step(TxnStep::Range(RangeQuery::new(key.into(), KeyEnd::Single)))
     }
 
-    /// Adds: read a range.
+    /// Adds a range read.
     #[must_use]
     pub fn range(self, keys: Keys) -> Self {
         let (start, end) = span(&keys);
         self.step(TxnStep::Range(RangeQuery::new(start, end)))
     }
 
-    /// Adds: publish a message.
+    /// Adds a step that appends a message to a stream.
     #[must_use]
     pub fn publish(self, stream: impl Into<Bytes>, message: NewMessage) -> Self {
         self.step(TxnStep::Stream(StreamStep::Publish { stream: stream.into(), message }))
     }
 
-    /// Adds: acknowledge a message. If another worker has it by now, the transaction is refused
-    /// with `PreconditionFailed`.
+    /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
+    /// transaction fails with `PreconditionFailed`.
     #[must_use]
     pub fn ack(mut self, delivery: &Delivery) -> Self {
         self.acknowledged.push((self.branch, delivery.settled()));
@@ -187,7 +187,7 @@ impl Txn {
         Self { current, ..self.keyspace(delivery.keyspace()).step(TxnStep::Stream(ack)) }
     }
 
-    /// Notes which messages are settled.
+    /// Marks the deliveries of the executed branch as acknowledged.
     fn note_acknowledged(&self, succeeded: bool) {
         let done = if succeeded { Branch::Then } else { Branch::Otherwise };
         for (_, settled) in self.acknowledged.iter().filter(|(branch, _)| *branch == done) {
@@ -195,13 +195,12 @@ impl Txn {
         }
     }
 
-    /// Carries it out. Cancel safe: dropping the future leaves open whether it happens; it happens
-    /// whole or not at all.
+    /// Commits the transaction. Cancel safe: a dropped commit is applied completely or not at all.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `Conflict` when other transactions were in its way until the deadline;
-    /// `TooLarge` for keys in over 64 shards. Conditions that do not hold are no error. A failure
-    /// that leaves the outcome open has a [`TxnTicket`](crate::TxnTicket).
+    /// As [`Keyspace::put`]; `Conflict` if conflicts persist until the deadline; `TooLarge` for
+    /// more than 64 shards. A failed condition is not an error. If the outcome is unknown, the
+    /// failure contains a [`TxnTicket`](crate::TxnTicket).
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
@@ -219,7 +218,7 @@ impl Txn {
         }
     }
 
-    /// The same with the keyspaces' numbers.
+    /// Builds the plan, resolving keyspace names to ids.
     async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
         let mut ids: Vec<KeyspaceId> = Vec::new();
         for name in &self.keyspaces {
@@ -237,7 +236,7 @@ impl Txn {
     }
 }
 
-/// A range as steps name it: a single key is one, which costs less to lock.
+/// Converts a range for a step. A one-key range becomes a single key, which is cheaper to lock.
 pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
     match *keys == Keys::one(keys.start().clone()) {
         true => (keys.start().clone(), KeyEnd::Single),
@@ -245,7 +244,7 @@ pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
     }
 }
 
-/// The pauses between the attempts of one transaction.
+/// Exponential backoff with jitter between the attempts of one transaction.
 pub(crate) struct Pauses {
     attempts: u32,
     rng: Rng,
@@ -272,7 +271,7 @@ impl Pauses {
             return Err(Failure::new(failure.code, text).with_happened(Happened::No));
         }
         if failure.code == Code::StaleEpoch {
-            // A map that cannot be fetched now is no reason to fail: the next attempt tells.
+            // A failed refresh is not fatal: the next attempt may still succeed.
             let _ = inner.refresh_map(deadline).await;
         }
         tokio::time::sleep(pause).await;
@@ -302,7 +301,7 @@ pub mod when {
         one(key, Relation::Equal, CompareTarget::Version(0))
     }
 
-    /// Exactly so many keys exist in the range.
+    /// The range contains exactly `count` keys.
     #[must_use]
     pub fn count_is(keys: &crate::Keys, count: u64) -> Compare {
         let (key, end) = super::span(keys);

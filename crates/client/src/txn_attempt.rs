@@ -13,8 +13,8 @@ use crate::call::{Inner, Named, Where, unexpected};
 use crate::txn_ticket::with_ticket;
 
 impl Inner {
-    /// Tries to commit once. `selected` is set where the plan's conditions only validate reads: to
-    /// whether the caller's own conditions held.
+    /// Makes one commit attempt. If the client has already selected a branch, `selected` is whether
+    /// the caller's conditions held, and the plan's conditions only validate reads.
     pub(crate) async fn attempt_plan(
         self: &Arc<Self>,
         plan: &Plan,
@@ -73,7 +73,7 @@ impl Inner {
                 Ok(other) => return Err(unexpected("a transaction", &other)),
             };
             if failure.code == Code::SessionExpired && !attempts.uncertain {
-                // No copy was applied: under a new identity it is a new request.
+                // No attempt was applied, so a retry with a new client id is safe.
                 name.retire();
                 return Ok(Outcome::Repeat(failure));
             }
@@ -81,7 +81,7 @@ impl Inner {
             if failure.code != Code::StaleEpoch {
                 continue;
             }
-            // A split may have parted the keys, so it has to be divided again.
+            // A split may have separated the keys, so the plan must be divided again.
             if !attempts.uncertain {
                 return Ok(Outcome::Repeat(failure));
             }
@@ -94,7 +94,7 @@ impl Inner {
         }
     }
 
-    /// Reads what is compared and commits the steps that follow from it.
+    /// Reads the compared keys, selects the branch and commits its steps.
     async fn commit_branch(
         self: &Arc<Self>,
         plan: &Plan,
@@ -108,7 +108,7 @@ impl Inner {
         Ok(branch.outcome(outcome))
     }
 
-    /// Reads to the end. A failure is that of a transaction which has had no effect.
+    /// Reads the whole range. On failure, the transaction has had no effect.
     pub(crate) async fn read_range(
         &self,
         mut read: RangeRead,

@@ -1,7 +1,7 @@
-//! Finds out what became of a transaction whose outcome is unknown.
+//! Resolves the outcome of an indeterminate transaction.
 //!
-//! The shard that decides keeps its reply under the command id. A client that gives up stops using
-//! that identity, so the reply is never acknowledged and stays until the session expires.
+//! The deciding shard keeps its reply under the command id. After an unknown outcome the client
+//! retires that client id, so the reply is never acknowledged and stays until the session expires.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,11 +14,11 @@ use tokio::time::Instant;
 use crate::call::{Inner, Named, Where, unexpected};
 use crate::client::Client;
 
-/// What precedes the ticket at the end of a failure's message.
+/// The text before the ticket in a failure's message.
 const MARKER: &str = "; outcome unknown, ticket ";
 
-/// Names a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of the
-/// failure's message, and its text can be stored or passed to another client.
+/// Identifies a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of
+/// the failure's message, and its text can be stored or passed to another client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnTicket {
     txn: TxnId,
@@ -48,7 +48,7 @@ impl TxnTicket {
     }
 }
 
-/// Adds the ticket to a failure that leaves the outcome open.
+/// Appends the ticket to a failure whose outcome is unknown.
 pub(crate) fn with_ticket(
     mut failure: Failure,
     name: &Named,
@@ -114,8 +114,8 @@ fn parse(text: &str) -> Option<TxnTicket> {
 }
 
 impl Inner {
-    /// The reply to the deciding command of a transaction; `None` if it is aborted, by this call at
-    /// the latest.
+    /// Returns the recorded reply to a transaction's deciding command. If there is none, aborts the
+    /// transaction and returns `None`.
     pub(crate) async fn recorded_reply(
         &self,
         txn: TxnId,

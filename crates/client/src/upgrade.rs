@@ -9,17 +9,17 @@ use tokio::time::Instant;
 use crate::admin::ClusterStatus;
 use crate::client::Client;
 
-/// The pause between two looks at nodes that are to follow.
+/// Interval between status polls.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
-    /// Raises the cluster to the newest format that its nodes support, and waits until each of them
-    /// writes it. From then on older builds can't use their data folders. Returns the format, also
-    /// where the cluster had it already.
+    /// Raises the cluster to the newest format that its nodes support, and waits until all use it.
+    /// Older versions can then no longer open their data folders. Returns the format, even if it is
+    /// unchanged.
     ///
     /// # Errors
-    /// `PreconditionFailed` naming a node that can't be asked or has an older build;
-    /// `DeadlineExceeded` when a node didn't follow in time, though the format is raised.
+    /// `PreconditionFailed` if a node is unreachable or runs an older version; `DeadlineExceeded`
+    /// if the format was raised but a node did not confirm it in time.
     ///
     /// # Examples
     /// ```no_run
@@ -34,7 +34,7 @@ impl Client {
         loop {
             match self.change_if_needed(|c| plan::upgrade(c, wanted), deadline).await {
                 Ok(()) => break,
-                // A node that has just started writes its record down in a moment.
+                // A node that has just started may not have updated its catalog record yet.
                 Err(f) if f.code == Code::PreconditionFailed && Instant::now() < deadline => {
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -56,8 +56,8 @@ impl Client {
     }
 }
 
-/// The newest format that any node supports, which all must support. Node records alone don't tell:
-/// a node may have gone back to an older build since.
+/// The newest format that any node supports; fails unless all do. Uses live status, because a node
+/// may have been downgraded since it wrote its catalog record.
 fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
     let refuse = |text| Err(Failure::new(Code::PreconditionFailed, text));
     let mut supported = Vec::new();

@@ -21,37 +21,37 @@ use crate::keyspace::Keyspace;
 use crate::leaderless::mismatch;
 use crate::scan::{Page, Scan};
 
-/// What is read of each shard beyond its share of a page: shares differ a little.
+/// Extra keys read from each shard per page, since keys are not spread perfectly evenly.
 const SPARE_KEYS: u64 = 8;
 
 /// All versions of a key of a leaderless keyspace, as one replica has them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Versions {
-    /// The values, the one that [`Keyspace::get`] gives first. Several where clients wrote without
-    /// knowledge of each other; none where the key does not exist.
+    /// The values, starting with the one that [`Keyspace::get`] returns. There are several after
+    /// concurrent writes, and none if the key does not exist.
     pub values: Vec<Bytes>,
-    /// Names what was read, for [`Keyspace::put_after`].
+    /// The causal context of the read, for [`Keyspace::put_after`].
     pub context: Context,
 }
 
-/// Names the versions that a caller has read.
+/// Identifies the versions that a caller has read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Context {
     /// The versions.
     pub versions: Vec<VersionId>,
 }
 
-/// The answer to a write to a leaderless keyspace.
+/// The result of a write to a leaderless keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Written {
-    /// Replicas that have it durably, as far as was known when it was answered,
+    /// The number of replicas known to have stored it durably at the time of the response.
     pub copies: u32,
-    /// of so many.
+    /// The total number of replicas.
     pub replicas: u32,
 }
 
 impl Keyspace {
-    /// How the copies of this keyspace agree.
+    /// Returns the replication protocol of this keyspace.
     ///
     /// # Errors
     /// `NotFound` when there is no such keyspace.
@@ -60,10 +60,10 @@ impl Keyspace {
         Ok(shards.first().map_or(Protocol::Raft, |shard| shard.protocol))
     }
 
-    /// Every version of a key, where the keyspace is leaderless.
+    /// Reads all concurrent versions of a key in a leaderless keyspace.
     ///
     /// # Errors
-    /// As [`Keyspace::get`]; `Unsupported` where the keyspace has a leader.
+    /// As [`Keyspace::get`]; `Unsupported` unless the keyspace is leaderless.
     ///
     /// # Examples
     /// ```no_run
@@ -88,11 +88,11 @@ impl Keyspace {
         }
     }
 
-    /// Sets a key and says how many copies there are, where the keyspace is leaderless. Replaces
-    /// all versions that the replica has.
+    /// Sets a key in a leaderless keyspace and returns how many replicas stored it. Replaces all
+    /// versions known to the replica that accepts the write.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `Unsupported` where the keyspace has a leader.
+    /// As [`Keyspace::put`]; `Unsupported` unless the keyspace is leaderless.
     pub async fn put_copies(
         &self,
         key: impl Into<Bytes>,
@@ -101,11 +101,11 @@ impl Keyspace {
         Ok(self.write_one(Write::put(key, value)).await?.0)
     }
 
-    /// Sets a key and replaces only the versions that the context names: those that others wrote
-    /// meanwhile stay beside it.
+    /// Sets a key, replacing only the versions in `context`. Concurrently written versions are
+    /// kept.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `Unsupported` where the keyspace has a leader.
+    /// As [`Keyspace::put`]; `Unsupported` unless the keyspace is leaderless.
     pub async fn put_after(
         &self,
         context: &Context,
@@ -116,7 +116,7 @@ impl Keyspace {
         Ok(self.write_one(Write::Put { key: key.into(), value: value.into(), replaces }).await?.0)
     }
 
-    /// Deletes only the versions that the context names.
+    /// Deletes only the versions in `context`.
     ///
     /// # Errors
     /// As [`Keyspace::put_after`].
@@ -131,8 +131,8 @@ impl Keyspace {
 }
 
 impl Scan {
-    /// The next page of a keyspace whose shards divide keys by hash: every shard is asked, and
-    /// their keys are merged as far as all of them have been read.
+    /// The next page of a hash-partitioned keyspace: reads every shard and merges the results up to
+    /// the key that all of them have reached.
     pub(crate) async fn merged_page(
         &self,
         query: RangeQuery,
@@ -147,7 +147,7 @@ impl Scan {
             Direction::Forward => a < b,
             Direction::Backward => a > b,
         };
-        // Behind the first key that some shard did not reach, keys may be missing.
+        // The result is incomplete from the first unread key of any shard onwards.
         let unread = pages.iter().filter_map(|page| page.more.clone());
         let mut more = unread.reduce(|a, b| if is_before(&b, &a) { b } else { a });
         let mut kvs: Vec<KeyValue> = pages.into_iter().flat_map(|page| page.kvs).collect();
@@ -164,7 +164,7 @@ impl Scan {
         Ok((Page { shard, revision, staleness: Duration::MAX, kvs }, more))
     }
 
-    /// The same page of every shard.
+    /// Runs the query on all `shards` concurrently.
     async fn all_shards(
         &self,
         query: &RangeQuery,
@@ -192,7 +192,7 @@ impl Scan {
         Ok(pages)
     }
 
-    /// How many keys of a range the shards of such a keyspace have.
+    /// Counts the keys of a range in a hash-partitioned keyspace.
     pub(crate) async fn merged_count(
         &self,
         query: RangeQuery,
@@ -217,7 +217,7 @@ impl Scan {
     }
 }
 
-/// What is left of `rest` when a page ended before `more`.
+/// The part of `rest` that remains after a page that ended before `more`.
 pub(crate) fn behind(rest: &Keys, direction: Direction, more: Option<Bytes>) -> Option<Keys> {
     let more = more?;
     Some(match (direction, rest.end()) {

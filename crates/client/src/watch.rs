@@ -1,10 +1,9 @@
-//! Following changes: one task per shard, each resuming by itself, into one bounded channel.
+//! Watches: one task per shard, which resumes after failures, feeds a shared bounded channel.
 //!
 //! Invariants:
-//! - CWATCH-1 Of one shard, every change from the start on is delivered once, in order of revision.
-//! - CWATCH-2 `through` covers only what was delivered with it or before.
-//! - CWATCH-3 What cannot be delivered (history is gone) ends the watch with an error, never with a
-//!   gap.
+//! - CWATCH-1 Per shard, every event from the start revision is delivered once, in revision order.
+//! - CWATCH-2 `through` covers only events in the same or an earlier response.
+//! - CWATCH-3 Compacted history ends the watch with an error and never causes a gap.
 //!
 //! Keys keep their revisions through splits and merges, so a task follows its keys from shard to
 //! shard. A split divides it. After a merge both tasks continue, each under the id of its former
@@ -31,12 +30,12 @@ use crate::map::Place;
 use crate::node_connection::{Ask, WatchItem, WatchStream};
 use crate::position::WatchPosition;
 
-/// Batches that wait for the consumer; more wait in the sessions, within their limits.
+/// Batches queued for the consumer. Further ones wait in the connections' watch buffers.
 const BATCHES_QUEUED: usize = 16;
-/// How long a watch that stood once continues trying to stand again before it tries again: forever.
+/// Deadline for reconnecting an established watch. Renewed on every attempt, so it never passes.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
 
-/// Describes a watch.
+/// Configures a [`Watch`].
 pub struct WatchBuilder {
     keyspace: Keyspace,
     keys: Keys,
@@ -90,7 +89,7 @@ impl From {
                 continue;
             }
             if let (None, Self::Position(position)) = (from, self) {
-                // From now on would leave a gap (CWATCH-3).
+                // Starting at the current revision would leave a gap (CWATCH-3).
                 let text = format!(
                     "position {position} has no revision of shard {}, which holds keys of the \
                      range: it is of another keyspace or range",
@@ -109,15 +108,14 @@ impl From {
 pub struct WatchResponse {
     /// The shard. Keys of a shard that was merged during the watch stay under its id.
     pub shard: ShardId,
-    /// The changes; those of one revision are neighbours and never parted. Empty: progress only.
+    /// The events; empty for a progress notification. A revision is never split across responses.
     pub events: Vec<Event>,
-    /// Everything up to this revision of the shard was delivered. A watch that is started again
-    /// from the next one continues behind it.
+    /// All events up to this revision of the shard were delivered. Resume at the next one.
     pub through: Revision,
 }
 
 impl Keyspace {
-    /// Follows the changes of a range of keys.
+    /// Prepares a watch on a range of keys.
     #[must_use]
     pub fn watch(&self, keys: Keys) -> WatchBuilder {
         WatchBuilder::new(self.clone(), keys)
@@ -139,72 +137,71 @@ impl WatchBuilder {
         Self { keyspace, keys, from: From::Now, spec }
     }
 
-    /// Delivers from this revision on, which may lie in the past as far as history is kept.
-    /// Revisions are counted per shard: where there are several, see [`WatchBuilder::from_each`].
+    /// Starts at this revision, which must not be compacted. Revisions are per shard; for several
+    /// shards, use [`WatchBuilder::from_each`].
     #[must_use]
     pub fn from(mut self, revision: Revision) -> Self {
         self.from = From::Everywhere(revision);
         self
     }
 
-    /// Delivers from these revisions of the shards on, and of others from now on. To continue where
-    /// another watch ended, give each shard's last [`WatchResponse::through`] plus one.
+    /// Starts at these revisions, and at the current one for unlisted shards. To continue another
+    /// watch, pass each shard's last [`WatchResponse::through`] plus one.
     #[must_use]
     pub fn from_each(mut self, revisions: BTreeMap<ShardId, Revision>) -> Self {
         self.from = From::Each(revisions);
         self
     }
 
-    /// Continues where another watch of this range stood ([`Watch::position`]). Refused where that
-    /// says nothing of a shard of the range.
+    /// Resumes at the [`Watch::position`] of an earlier watch on the same range. The start fails if
+    /// the position does not cover the whole range.
     #[must_use]
     pub fn resume(mut self, position: WatchPosition) -> Self {
         self.from = From::Position(position);
         self
     }
 
-    /// Events carry what was there before.
+    /// Includes the previous value in each event.
     #[must_use]
     pub fn with_previous(mut self) -> Self {
         self.spec.previous = Include::Yes;
         self
     }
 
-    /// Puts carry no values.
+    /// Omits the values from put events.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
         self.spec.values = Include::No;
         self
     }
 
-    /// Leaves puts out.
+    /// Filters out put events.
     #[must_use]
     pub fn no_puts(mut self) -> Self {
         self.spec.puts = Include::No;
         self
     }
 
-    /// Leaves deletes out.
+    /// Filters out delete events.
     #[must_use]
     pub fn no_deletes(mut self) -> Self {
         self.spec.deletes = Include::No;
         self
     }
 
-    /// Also says from time to time how far an idle shard has come.
+    /// Requests periodic progress notifications from idle shards.
     #[must_use]
     pub fn with_progress(mut self) -> Self {
         self.spec.progress = Include::Yes;
         self
     }
 
-    /// Starts the watch. When this returns, it stands: every change acknowledged afterwards is
-    /// delivered.
+    /// Starts the watch. Every write acknowledged after this returns is delivered.
     ///
     /// # Errors
-    /// `NotFound` when there is no such keyspace, `Compacted` when history begins later than asked
-    /// for, `InvalidArgument` for a position of other shards, and why it cannot stand within the
-    /// handle's timeout.
+    /// `NotFound` if the keyspace does not exist, `Compacted` if the start revision is compacted,
+    /// `InvalidArgument` for a position of other shards, and the last error if the watch is not
+    /// established within the handle's timeout.
     ///
     /// # Examples
     /// ```no_run
@@ -265,7 +262,7 @@ impl WatchBuilder {
     }
 }
 
-/// A running watch. Dropping it ends it.
+/// A running watch. Dropping it cancels it.
 pub struct Watch {
     receiver: mpsc::Receiver<Result<WatchResponse, Failure>>,
     from: BTreeMap<ShardId, Revision>,
@@ -274,12 +271,11 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The next changes; shards come in any order, each in its own. `None` after an error was
-    /// delivered by every shard.
+    /// Returns the next events, ordered within each shard but not across shards. Returns `None`
+    /// once every shard has reported an error.
     ///
-    /// The watch survives changes of leaders, broken connections and its consumer's slowness. An
-    /// error is final for its shard: `Compacted` (it was behind for so long that history is gone),
-    /// `NotFound` (the keyspace was dropped).
+    /// The watch survives leader changes, reconnects and a slow consumer. An error is final for its
+    /// shard: `Compacted` (it fell behind the retained history) or `NotFound` (keyspace dropped).
     ///
     /// Cancel safe: yes.
     pub async fn next(&mut self) -> Option<Result<WatchResponse, Failure>> {
@@ -290,14 +286,14 @@ impl Watch {
         next
     }
 
-    /// Behind everything that [`Watch::next`] has delivered: a watch of the same range that begins
-    /// here continues without a gap.
+    /// The position after all events returned by [`Watch::next`]. A watch on the same range resumes
+    /// there without a gap.
     #[must_use]
     pub fn position(&self) -> &WatchPosition {
         &self.position
     }
 
-    /// The first revision that is delivered of each shard.
+    /// The start revision of each shard.
     #[must_use]
     pub fn from(&self) -> &BTreeMap<ShardId, Revision> {
         &self.from
@@ -313,23 +309,23 @@ struct ShardWatch {
     /// `from` is always the next revision to deliver, once it is known.
     spec: WatchSpec,
     sender: mpsc::Sender<Result<WatchResponse, Failure>>,
-    /// Until it stood for the first time.
+    /// Reports the result of the first start; `None` afterwards.
     stands: Option<oneshot::Sender<Result<Revision, Failure>>>,
     deadline: Instant,
 }
 
-/// How one connection's part of a watch ended.
+/// The reason why a watch stream on one connection ended.
 enum End {
-    /// Start again behind what was delivered.
+    /// The buffer overflowed: restart after the last delivered event.
     Again,
-    /// It was refused or lost.
+    /// The node rejected the watch, or the connection failed.
     Failed(Failure),
-    /// The consumer is gone.
+    /// The [`Watch`] was dropped.
     Dropped,
 }
 
 impl ShardWatch {
-    /// A watch may continue as several, and so may each of them.
+    /// Boxed, because a split makes `run` recursive.
     fn run_boxed(self) -> BoxFuture<'static, ()> {
         Box::pin(self.run())
     }
@@ -384,7 +380,7 @@ impl ShardWatch {
         shards.map(|s| (s.shard, self.keys.clip(&s.start, s.end.as_ref()))).collect()
     }
 
-    /// Continues in each of the shards after what was delivered.
+    /// Continues with one task per shard, from the next undelivered revision.
     async fn follow_parts(&mut self, mut parts: Vec<(ShardId, Keys)>) -> Result<(), Failure> {
         let (None, Some(from)) = (&self.stands, self.spec.from) else {
             let text = format!("shard {} was split while a watch started", self.shard);
@@ -472,7 +468,7 @@ impl ShardWatch {
         }
     }
 
-    /// Hands a batch to the consumer and moves the start of the next one behind it.
+    /// Sends a batch to the consumer and advances the resume revision.
     async fn deliver(&mut self, batch: WatchEvents) -> Result<(), Dropped> {
         let WatchEvents { mut events, through } = batch;
         let next = self.spec.from.unwrap_or_default();

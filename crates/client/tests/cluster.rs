@@ -1,4 +1,4 @@
-//! The client against a cluster that misbehaves.
+//! Client tests against a fake cluster with injected faults.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 

@@ -1,4 +1,4 @@
-//! Locks, semaphores, elections and leases against a cluster that misbehaves. Time is virtual.
+//! Locks, semaphores, elections and leases against a fake cluster with faults, in virtual time.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
@@ -17,13 +17,13 @@ use tokio::task::JoinHandle;
 const SHARD: u64 = 2;
 const TTL: Duration = Duration::from_secs(15);
 
-/// Lets virtual time pass. Every test here has a paused clock, which jumps from one timer to the
-/// next while all tasks wait: heartbeats in between happen, and nobody sleeps.
+/// Advances virtual time. The paused clock jumps from timer to timer, so keepalives still run and
+/// the test never sleeps.
 async fn pass(time: Duration) {
     tokio::time::sleep_until(tokio::time::Instant::now() + time).await;
 }
 
-/// Lets everything happen that needs next to no time.
+/// Lets pending tasks run.
 async fn settle() {
     pass(Duration::from_millis(50)).await;
 }
@@ -75,8 +75,8 @@ async fn shared_holders_queue_behind_an_exclusive_one() {
     alone.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A silent cluster: held, suspended after a third, lost before the time to live is over, and lost
-/// for good (HOLD-1).
+/// Without keepalive responses a lock is suspended after a third of its TTL, and is lost
+/// permanently before the TTL ends (HOLD-1).
 #[tokio::test(start_paused = true)]
 async fn a_holder_believes_no_longer_than_it_may() {
     let fake = Fake::new(1);
@@ -100,7 +100,7 @@ async fn a_holder_believes_no_longer_than_it_may() {
     fake.hear();
     pass(Duration::from_secs(60)).await;
     assert_eq!(held.lease_state(), LeaseState::Lost);
-    // The next one has another session; the old one's lease was not renewed meanwhile.
+    // A new acquisition uses a new session; the old lease was not renewed.
     fake.expire(SHARD, held.session());
     let again = client.lock("m").acquire().await.unwrap();
     assert_ne!(again.session(), held.session());
@@ -109,7 +109,7 @@ async fn a_holder_believes_no_longer_than_it_may() {
     assert_eq!((refused.code, refused.happened), (Code::PreconditionFailed, Happened::No));
 }
 
-/// Trap T26: the store refuses what a holder writes that does not know yet.
+/// T26: the server rejects writes from a holder that has not noticed its expiry.
 #[tokio::test(start_paused = true)]
 async fn a_guard_outlives_no_session() {
     let fake = Fake::new(1);
@@ -135,7 +135,7 @@ async fn a_guard_outlives_no_session() {
     held.lost().await; // the next heartbeat tells
 }
 
-/// Whatever happens to connections, nodes and answers, each has its turn in the order of asking.
+/// Waiters are served in FIFO order across disconnects and leader changes.
 #[tokio::test(start_paused = true)]
 async fn waiters_keep_their_place() {
     let fake = Fake::new(3);
@@ -168,7 +168,7 @@ async fn waiters_keep_their_place() {
     }
 }
 
-/// An answer that is lost is told again, and is the same.
+/// A retry after a lost response gets the original reply.
 #[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_no_second_claim() {
     let fake = Fake::new(3);
@@ -183,7 +183,7 @@ async fn a_lost_answer_is_no_second_claim() {
     held.release().await.unwrap();
 }
 
-/// HOLD-3: who gives up is not in the way.
+/// HOLD-3.
 #[tokio::test(start_paused = true)]
 async fn cancelled_request_leaves_the_queue() {
     let fake = Fake::new(1);
@@ -199,7 +199,7 @@ async fn cancelled_request_leaves_the_queue() {
     assert_eq!(fake.waiting(SHARD, "m"), 1);
     held.release().await.unwrap();
     let held = next.await.unwrap().unwrap();
-    // The shard says that the wait is over.
+    // Timeout on the shard.
     let wait = Duration::from_secs(3);
     let late = tokio::spawn({
         let two = two.clone();
@@ -209,7 +209,7 @@ async fn cancelled_request_leaves_the_queue() {
     fake.end_waits(SHARD);
     let failure = late.await.unwrap().unwrap_err();
     assert_eq!((failure.code, failure.happened), (Code::DeadlineExceeded, Happened::No));
-    // The client's own clock does.
+    // Timeout on the client.
     let failure = two.lock("m").wait(wait).acquire().await.unwrap_err();
     assert_eq!(failure.code, Code::DeadlineExceeded);
     settle().await;
@@ -217,7 +217,7 @@ async fn cancelled_request_leaves_the_queue() {
     held.release().await.unwrap();
 }
 
-/// A waiter whose session ended asks again in a new one.
+/// A waiter whose session expired queues again with a new session.
 #[tokio::test(start_paused = true)]
 async fn a_waiter_survives_its_session() {
     let fake = Fake::new(1);
@@ -233,7 +233,7 @@ async fn a_waiter_survives_its_session() {
     assert_ne!(next.await.unwrap().unwrap().session(), session);
 }
 
-/// Those who wait do not keep others from being served.
+/// Waiting lock requests do not block other requests.
 #[tokio::test(start_paused = true)]
 async fn many_may_wait_on_one_connection() {
     let fake = Fake::new(1);
@@ -252,7 +252,7 @@ async fn many_may_wait_on_one_connection() {
     }
 }
 
-/// All leases of a shard are in one heartbeat, and a session that nobody uses is given up.
+/// All leases of a shard share one keepalive, and an idle session is revoked.
 #[tokio::test(start_paused = true)]
 async fn heartbeats_travel_together() {
     let fake = Fake::new(1);
@@ -315,7 +315,7 @@ async fn an_election_is_observed_over_changes_of_leaders() {
     first.resign().await.unwrap();
     let second = next.await.unwrap().unwrap();
     let told = loop {
-        // Between the two there was nobody, which may or may not have been told.
+        // The observer may or may not see the interval without a leader.
         if let Some(news) = observation.next().await.unwrap() {
             break news;
         }
@@ -357,7 +357,7 @@ async fn a_lease_takes_its_keys_along() {
     assert_eq!(keys.get("a").await.unwrap(), None);
 }
 
-/// Three parties meet twice; one that is gone does not count.
+/// Two generations of three parties; a cancelled arrival does not count.
 #[tokio::test(start_paused = true)]
 async fn barrier_opens_at_its_count() {
     let fake = Fake::new(1);

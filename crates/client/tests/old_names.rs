@@ -49,6 +49,6 @@ async fn keys_are_written_and_read_by_their_old_names() {
     assert_eq!(Joining::Witness, Role::Witness);
 }
 
-/// Types that only have to be there.
+/// These aliases only need to compile.
 #[allow(dead_code, reason = "compiled, not called")]
 fn named(_: TxnDone, _: BatchDone, _: Changes, _: NodeFacts, _: Arc<dyn Port>, _: &dyn Links) {}

@@ -1,4 +1,4 @@
-//! Transactions over several shards, against a cluster that misbehaves.
+//! Cross-shard transactions against a fake cluster with injected faults.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
@@ -68,7 +68,7 @@ async fn failed_condition_changes_no_shard() {
     }
     assert_eq!(value(&client, "split", "a").await, None);
     assert_eq!(value(&client, "split", "z").await.unwrap(), "1");
-    // What was locked is free again.
+    // The locks are released.
     split.put("g", "2").await.unwrap();
 }
 

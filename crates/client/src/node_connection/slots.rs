@@ -1,5 +1,5 @@
-//! The open calls of a connection, by number: a slab whose slots are used again, each time with
-//! another generation in the upper half of the number.
+//! The pending calls of a connection, in a slab. A call id has the slot index in its lower 32 bits
+//! and the slot's generation in the upper 32.
 
 use atoll_base::{Failure, Happened, ShardId};
 use atoll_cluster::ResponseBody;
@@ -8,20 +8,20 @@ use tokio::time::Instant;
 
 use super::watch::WatchFeed;
 
-/// The index of calls whose answers no caller waits for.
+/// The slot index of calls whose response is ignored.
 const UNATTENDED: u32 = u32::MAX;
 
-/// Who waits for answers to one number.
+/// The receiver of the responses to one call id.
 #[derive(Debug)]
 pub(super) enum Slot {
-    /// One answer.
+    /// A single response.
     Call { deadline: Instant, sent: bool, tx: oneshot::Sender<Result<ResponseBody, Failure>> },
-    /// Answers until one is a failure.
+    /// A stream of responses, ended by a failure.
     Watch { feed: WatchFeed, shard: ShardId },
 }
 
 impl Slot {
-    /// Hands over the last answer.
+    /// Delivers the final response.
     pub(super) fn finish(self, answer: Result<ResponseBody, Failure>) {
         match self {
             Self::Call { tx, .. } => drop(tx.send(answer)), // the caller may be gone
@@ -54,12 +54,12 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Calls that wait for one answer.
+    /// The number of pending calls, excluding watches.
     pub(super) fn calls(&self) -> usize {
         self.calls
     }
 
-    /// Puts a slot in and returns its number.
+    /// Inserts a slot and returns its call id.
     pub(super) fn insert(&mut self, slot: Slot) -> u64 {
         self.calls += usize::from(matches!(slot, Slot::Call { .. }));
         let index = self.free.pop().unwrap_or_else(|| {
@@ -73,7 +73,7 @@ impl Slots {
         u64::from(place.generation) << 32 | u64::from(index)
     }
 
-    /// A number for a call whose answer doesn't matter.
+    /// Returns an id for a call whose response is ignored.
     pub(super) fn unattended(&mut self) -> u64 {
         self.unattended = self.unattended.wrapping_add(1);
         u64::from(self.unattended) << 32 | u64::from(UNATTENDED)
@@ -95,7 +95,7 @@ impl Slots {
         Some(slot)
     }
 
-    /// Notes that the call leaves; false when no caller waits for it any more.
+    /// Marks the call as sent. Returns false if it was cancelled or timed out.
     pub(super) fn mark_sent(&mut self, id: u64) -> bool {
         if id & u64::from(u32::MAX) == u64::from(UNATTENDED) {
             return true;
@@ -118,7 +118,6 @@ impl Slots {
         self.take_if(|slot| matches!(slot, Slot::Call { deadline, .. } if *deadline <= now))
     }
 
-    /// Takes everything.
     pub(super) fn take_all(&mut self) -> Vec<Slot> {
         self.take_if(|_| true)
     }

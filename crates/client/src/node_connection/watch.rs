@@ -1,8 +1,8 @@
 //! The bounded receive buffer of one watch on one connection.
 //!
-//! The connection is shared, so a slow consumer must not stop it. A watch that holds more than its
-//! limit ends instead with [`WatchItem::Lagging`]; its consumer then takes what is there and starts
-//! again behind it. Nothing is lost, and the memory stays bounded.
+//! The connection is shared, so a slow consumer must not block it. A watch that exceeds its limit
+//! ends with [`WatchItem::Lagging`]. The consumer drains the buffer and restarts the watch after
+//! the last event, so no event is lost and memory stays bounded.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,27 +14,27 @@ use tokio::sync::Notify;
 
 use super::WatchHandle;
 
-/// What a batch costs besides its events, so that marks of progress are bounded too.
+/// Fixed cost per batch, which also bounds empty progress notifications.
 const BATCH_COST: u64 = 64;
 
-/// One thing that happened on a watch.
+/// An item of a watch stream.
 #[derive(Debug)]
 pub(crate) enum WatchItem {
-    /// It stands and delivers from this revision on.
+    /// The watch is established and delivers from this revision.
     Started(Revision),
     /// Events.
     Batch(WatchEvents),
-    /// Who leads the election that is observed.
+    /// The leader of an observed election.
     Observed(Option<Leadership>),
-    /// The consumer was too slow: start again behind what was delivered.
+    /// The buffer overflowed: restart after the last delivered event.
     Lagging,
-    /// It wanted what is no longer kept; this is the oldest revision that is.
+    /// The requested revision is compacted; this is the oldest available one.
     Compacted(Revision),
-    /// It ended.
+    /// The watch failed.
     Ended(Failure),
 }
 
-/// Whether a feed takes more.
+/// Whether the buffer accepts more items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fill {
     Open,
@@ -85,13 +85,13 @@ pub(super) fn pair(bytes_max: usize) -> (WatchFeed, WatchBuffer) {
     (WatchFeed { shared: Arc::clone(&shared) }, WatchBuffer { shared })
 }
 
-/// The consumer's end before the watch has a number.
+/// The consumer's end before the watch has a call id.
 pub(super) struct WatchBuffer {
     shared: Arc<Shared>,
 }
 
 impl WatchFeed {
-    /// Adds what an answer says. After `Full` nothing more may follow.
+    /// Buffers a response. Must not be called again after it returned `Full`.
     pub(super) fn push(&self, answer: Result<ResponseBody, Failure>) -> Fill {
         let mut buffer = self.shared.lock();
         let (item, cost) = match answer {
@@ -112,7 +112,7 @@ impl WatchFeed {
             }
             Err(failure) => (WatchItem::Ended(failure), 0),
         };
-        // A batch that is larger than the limit by itself is taken when it is the only one.
+        // An empty buffer accepts even a batch that exceeds the limit.
         let full = buffer.bytes > 0 && buffer.bytes + cost > self.shared.bytes_max;
         let (item, cost) = if full { (WatchItem::Lagging, 0) } else { (item, cost) };
         buffer.bytes += cost;
@@ -128,8 +128,7 @@ impl WatchStream {
         Self { shared: buffer.shared, _handle: handle }
     }
 
-    /// The next thing that happened. Nothing follows [`WatchItem::Lagging`] and
-    /// [`WatchItem::Ended`].
+    /// The next item. [`WatchItem::Lagging`] and [`WatchItem::Ended`] are final.
     ///
     /// Cancel safe: yes.
     pub(crate) async fn next(&mut self) -> WatchItem {

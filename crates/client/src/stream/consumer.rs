@@ -1,8 +1,8 @@
-//! Workers: they take messages for a consumer and acknowledge them.
+//! Workers, which receive and acknowledge the messages of a consumer.
 //!
-//! A worker lives by the client's session at the stream's shard, which is a lease. While it lives,
-//! one task asks for what the worker was given after the last token that it saw. When the session
-//! ends, other workers get its messages; the task joins again in a new session.
+//! A worker is attached to the client's session (a lease) in the stream's shard. A task long-polls
+//! for deliveries after the last token that it received. If the session expires, the worker's
+//! messages are redelivered to others, and the task rejoins with a new session.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,14 +22,14 @@ use tokio::time::Instant;
 use super::Stream;
 use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
 
-/// Messages that a worker has at a time, where nothing else is said.
+/// The default limit of unacknowledged messages per worker.
 const PREFETCH: u64 = 16;
-/// How long one request waits for messages before it is made again.
+/// Duration of one long poll.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
-/// The pause after a failure that may pass.
+/// Backoff after a transient error.
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 
-/// Says how messages are taken.
+/// Configures a [`Consumer`].
 #[must_use = "nothing is taken yet"]
 pub struct ConsumerBuilder {
     stream: Stream,
@@ -43,7 +43,7 @@ pub struct ConsumerBuilder {
 }
 
 impl Stream {
-    /// A worker of the consumer of this name. Each message goes to one worker of a consumer.
+    /// Prepares a worker for the named consumer. Each message goes to one worker per consumer.
     pub fn consumer(&self, name: impl Into<Bytes>) -> ConsumerBuilder {
         ConsumerBuilder {
             stream: self.clone(),
@@ -59,15 +59,14 @@ impl Stream {
 }
 
 impl ConsumerBuilder {
-    /// How many messages the worker may have that are not acknowledged; 16 if this is not said,
-    /// 1,024 at most.
+    /// Limits the worker's unacknowledged messages: 16 by default, at most 1,024.
     pub fn prefetch(mut self, messages: u64) -> Self {
         self.prefetch = messages;
         self
     }
 
-    /// Where the consumer begins, if it does not exist yet. If this is not said: at the first
-    /// message of a work stream, behind the last one of others.
+    /// Sets the start offset of a new consumer. The default is the start of a work stream and the
+    /// end of any other stream.
     pub fn from(mut self, offset: u64) -> Self {
         self.from = Some(offset);
         self
@@ -80,32 +79,32 @@ impl ConsumerBuilder {
         self
     }
 
-    /// After so many failures a message goes to the dead-letter stream, `NAME.dead`; 0: never. If
-    /// this is never set, 5.
+    /// Moves a message to the dead-letter stream `NAME.dead` after this many failures; 0 retries
+    /// forever. The default is 5.
     pub fn tries(mut self, tries: u64) -> Self {
         self.tries = Some(tries);
         self
     }
 
-    /// A message that is not acknowledged for so long has failed. Without this, a worker may have
-    /// it as long as it lives.
+    /// Sets the acknowledgement timeout, after which a delivery counts as failed. By default, a
+    /// worker may hold a message for as long as its session lasts.
     pub fn hold(mut self, at_most: Duration) -> Self {
         self.hold = Some(at_most);
         self
     }
 
-    /// How long the cluster waits for a keepalive before it gives the worker's messages to
-    /// others; 15 seconds if this is not said, at least 2.
+    /// Sets the time without a keepalive after which the worker's messages are redelivered: 15
+    /// seconds by default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
     }
 
-    /// Joins. The first worker creates the consumer.
+    /// Joins the consumer, and creates it if it does not exist.
     ///
     /// # Errors
-    /// `NotFound` when there is no such stream, `PreconditionFailed` when the consumer exists and
-    /// keeps no order by key, and as [`Keyspace::put`](crate::Keyspace::put).
+    /// `NotFound` if the stream does not exist, `PreconditionFailed` for `by_key` on a consumer
+    /// created without it; otherwise as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn start(self) -> Result<Consumer, Failure> {
         let membership = self.join().await?;
         let (sender, receiver) = mpsc::channel(usize::try_from(self.prefetch).unwrap_or(1).max(1));
@@ -151,7 +150,7 @@ impl ConsumerBuilder {
     }
 }
 
-/// A worker's part in a consumer, for as long as its session lives.
+/// A worker's registration with a consumer, valid for one session.
 struct Membership {
     session: Arc<LockSession>,
     worker: Worker,
@@ -165,7 +164,7 @@ impl Membership {
 
 type Current = Arc<std::sync::Mutex<Arc<Membership>>>;
 
-/// Takes what the worker is given.
+/// The task that polls for deliveries.
 struct Taker {
     joining: ConsumerBuilder,
     current: Current,
@@ -178,7 +177,7 @@ impl Taker {
             let failure = self.take(&membership).await;
             let mut outcome = match failure {
                 None => return,
-                // The lease ended, or the stream is gone: joining again will tell.
+                // The lease expired or the stream was deleted. Rejoining shows which.
                 Some(failure) if failure.code == Code::NotFound => self.joining.join().await,
                 Some(failure) => Err(failure),
             };
@@ -203,7 +202,7 @@ impl Taker {
         }
     }
 
-    /// Hands on what the worker is given, until a failure; `None` when the consumer is dropped.
+    /// Forwards deliveries until an error occurs. Returns `None` if the consumer was dropped.
     async fn take(&self, membership: &Arc<Membership>) -> Option<Failure> {
         let stream = &self.joining.stream;
         let mut after = Token(0);
@@ -235,12 +234,13 @@ impl Taker {
     }
 }
 
-/// Whether a worker should try again for as long as it lives.
+/// Whether the worker should retry after this error.
 fn may_pass(failure: &Failure) -> bool {
     failure.retry != atoll_base::Retry::Never || failure.code == Code::DeadlineExceeded
 }
 
-/// A worker. Dropped, it leaves, and other workers get the messages that it has not acknowledged.
+/// A worker of a consumer. Dropping it leaves the consumer, and its unacknowledged messages are
+/// redelivered to other workers.
 #[must_use = "it leaves when it is dropped"]
 pub struct Consumer {
     stream: Stream,
@@ -252,10 +252,10 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// The next message. `None` after an error that is final was returned.
+    /// Returns the next message, or `None` after a permanent error was returned.
     ///
-    /// A worker survives changes of leaders, broken connections, and the end of its session: its
-    /// messages then go to others, and it joins again.
+    /// The worker survives leader changes and reconnects. If its session expires, its messages are
+    /// redelivered and it rejoins.
     ///
     /// Cancel safe: yes.
     ///
@@ -268,7 +268,7 @@ impl Consumer {
                 Err(failure) => return Some(Err(failure)),
             };
             if membership.is_over() {
-                // Another worker has it.
+                // The session has ended, so the message is redelivered.
                 continue;
             }
             let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
@@ -289,7 +289,7 @@ impl Consumer {
         StreamOp::Leave { stream, consumer, worker: current.worker }
     }
 
-    /// Leaves; when this returns, others have the messages that were not acknowledged.
+    /// Leaves the consumer. On return, its unacknowledged messages are available to other workers.
     ///
     /// # Errors
     /// As [`Keyspace::put`](crate::Keyspace::put); the messages then go to others when the session
@@ -315,14 +315,14 @@ impl Drop for Consumer {
     }
 }
 
-/// A message that this worker has. Dropped without an acknowledgement, it has failed: it is
-/// delivered again after a pause.
+/// A message delivered to this worker. Dropping it unacknowledged counts as a failure, and the
+/// message is redelivered after a backoff.
 #[must_use = "a message that is not acknowledged comes again"]
 pub struct Delivery {
     stream: Stream,
     given: Given,
     id: DeliveryId,
-    /// It was acknowledged or failed, by itself or in a transaction.
+    /// Set after an ack or nak, directly or in a transaction.
     settled: Arc<AtomicBool>,
 }
 
@@ -333,13 +333,13 @@ impl Delivery {
         &self.given.message
     }
 
-    /// How often it failed before.
+    /// The number of earlier failed deliveries of this message.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.given.failures
     }
 
-    /// What names this delivery.
+    /// The id of this delivery.
     #[must_use]
     pub fn id(&self) -> &DeliveryId {
         &self.id
@@ -353,19 +353,19 @@ impl Delivery {
         Arc::clone(&self.settled)
     }
 
-    /// The message is processed: it is not delivered to this consumer again.
+    /// Acknowledges the message, so that it is not delivered to this consumer again.
     ///
     /// # Errors
-    /// `PreconditionFailed` when another worker has it by now, since this one's session ended or it
-    /// had the message for too long; and as [`Keyspace::put`](crate::Keyspace::put).
+    /// `PreconditionFailed` if the worker lost the message through session expiry or the
+    /// acknowledgement timeout; otherwise as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn ack(self) -> Result<(), Failure> {
         self.settled.store(true, Ordering::Relaxed);
         self.stream.command(StreamOp::Ack(self.id.clone())).await.map(drop)
     }
 
-    /// The message could not be processed. It is delivered again after `pause`; without one after a
-    /// second, and twice as long with each failure. After the consumer's number of tries it goes to
-    /// the dead-letter stream.
+    /// Reports a failure. The message is redelivered after `pause`, which defaults to one second
+    /// and doubles with each failure. After the consumer's last try it goes to the dead-letter
+    /// stream.
     ///
     /// # Errors
     /// As [`Delivery::ack`].
@@ -374,7 +374,7 @@ impl Delivery {
         self.stream.command(self.nak_op(pause)).await.map(drop)
     }
 
-    /// Drops it without an acknowledgement or a failure: for a worker that has left.
+    /// Drops the delivery without an ack or nak, for a worker that has already left.
     pub fn forget(self) {
         self.settled.store(true, Ordering::Relaxed);
     }

@@ -20,7 +20,7 @@ pub use consumer::{Consumer, ConsumerBuilder, Delivery};
 pub(crate) use publisher::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
 
-/// A stream by name. Cloning is cheap.
+/// A handle to a stream. Cloning is cheap.
 ///
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -45,7 +45,7 @@ pub struct Stream {
 }
 
 impl Client {
-    /// A stream of the keyspace `default`.
+    /// Returns a stream in the keyspace `default`.
     #[must_use]
     pub fn stream(&self, name: impl Into<Bytes>) -> Stream {
         self.keyspace("default").stream(name)
@@ -53,7 +53,7 @@ impl Client {
 }
 
 impl Keyspace {
-    /// A stream by name. Streams and keys are apart: a stream may have the name of a key.
+    /// Returns a stream. Streams and keys have separate namespaces.
     #[must_use]
     pub fn stream(&self, name: impl Into<Bytes>) -> Stream {
         Stream { keyspace: self.clone(), name: name.into() }
@@ -84,7 +84,7 @@ impl Keyspace {
 }
 
 impl Stream {
-    /// The name.
+    /// The stream name.
     #[must_use]
     pub fn name(&self) -> &Bytes {
         &self.name
@@ -93,7 +93,7 @@ impl Stream {
     /// Creates the stream. Nothing happens if it exists with the same options.
     ///
     /// # Errors
-    /// `AlreadyExists` when it has others, and as [`Keyspace::put`].
+    /// `AlreadyExists` if it exists with different options; otherwise as [`Keyspace::put`].
     pub async fn create(&self, options: StreamOptions) -> Result<(), Failure> {
         self.command(StreamOp::Create { stream: self.name.clone(), options }).await.map(drop)
     }
@@ -101,7 +101,7 @@ impl Stream {
     /// Deletes the stream with its messages, subjects, consumers and dead letters.
     ///
     /// # Errors
-    /// `NotFound` when there is none, and as [`Keyspace::put`].
+    /// `NotFound` if the stream does not exist; otherwise as [`Keyspace::put`].
     pub async fn delete(&self) -> Result<(), Failure> {
         self.store_subjects(&[]).await?;
         self.command(StreamOp::Delete { stream: self.name.clone() }).await.map(drop)
@@ -110,16 +110,16 @@ impl Stream {
     /// Deletes a consumer that has no workers.
     ///
     /// # Errors
-    /// `NotFound` when there is none, `PreconditionFailed` while it has workers.
+    /// `NotFound` if the consumer does not exist, `PreconditionFailed` while it has workers.
     pub async fn delete_consumer(&self, consumer: impl Into<Bytes>) -> Result<(), Failure> {
         let (stream, consumer) = (self.name.clone(), consumer.into());
         self.command(StreamOp::DeleteConsumer { stream, consumer }).await.map(drop)
     }
 
-    /// Appends a message; it is on the disks of a majority when this returns. Messages that are
-    /// published at the same time through one client share a request, in the order of the calls.
+    /// Appends a message and returns once it is durable on a majority. Concurrent calls on one
+    /// client are batched in call order.
     ///
-    /// Cancel safe: dropping the call's future leaves open whether the message is appended.
+    /// Cancel safe: the message of a dropped call may or may not be appended.
     ///
     /// # Errors
     /// `NotFound` when there is no such stream, `TooLarge` for a message over 1 MiB, `Overloaded`
@@ -128,7 +128,7 @@ impl Stream {
         self.keyspace.client.publishers().publish(self, message).await
     }
 
-    /// Appends up to 1,000 messages of 1 MiB together: all or none.
+    /// Appends up to 1,000 messages atomically, with at most 1 MiB in total.
     ///
     /// # Errors
     /// As [`Stream::publish`].
@@ -144,7 +144,7 @@ impl Stream {
         }
     }
 
-    /// How much the stream holds, and how its consumers are.
+    /// Returns the size of the stream and the status of its consumers.
     ///
     /// # Errors
     /// `NotFound` when there is no such stream, and as [`Keyspace::get`].
@@ -155,7 +155,7 @@ impl Stream {
         }
     }
 
-    /// Where the stream is: in the shard that holds this key.
+    /// The routing key of the stream.
     fn home(&self) -> Bytes {
         stream_home(&self.name)
     }

@@ -1,5 +1,5 @@
-//! Publishing: one request per stream is in progress, and the messages that arrive meanwhile share
-//! the next one. So many callers cost little more than one, and their order is kept.
+//! Batches published messages. One request per stream is in flight, and messages that arrive
+//! meanwhile form the next one, which preserves their order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,8 +16,7 @@ type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
 /// Keyspace and stream.
 type Name = (std::sync::Arc<str>, Bytes);
 
-/// The messages of a client that wait to be published. A stream is here while a task publishes its
-/// messages.
+/// Queues of messages to publish. A stream has an entry exactly while a task drains its queue.
 #[derive(Default)]
 pub(crate) struct Publishers {
     queues: Mutex<BTreeMap<Name, VecDeque<Waiting>>>,
@@ -28,7 +27,7 @@ impl Publishers {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Publishes a message with others.
+    /// Queues a message and waits for the result of its batch.
     pub(super) async fn publish(
         &self,
         stream: &Stream,
@@ -36,7 +35,7 @@ impl Publishers {
     ) -> Result<Appended, Failure> {
         let bytes = message.cost();
         if bytes > PUBLISH_BYTES_MAX {
-            // Alone: those that share its request would be refused with it.
+            // Reject it here, or the shard would reject the whole batch.
             let text = format!("message has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");
             return Err(Failure::new(Code::TooLarge, text));
         }
@@ -65,7 +64,7 @@ impl Publishers {
         appended.unwrap_or_else(|_| Err(Failure::new(Code::ShuttingDown, "the client was closed")))
     }
 
-    /// What goes into the next request; the stream's queue ends when there is nothing.
+    /// Takes the next batch. Removes the queue if it is empty.
     fn take(&self, name: &Name) -> Vec<Waiting> {
         let mut queues = self.lock();
         let Some(queue) = queues.get_mut(name) else { return Vec::new() };
@@ -97,7 +96,7 @@ async fn publish_queue(stream: Stream, name: Name) {
         match stream.publish_all(messages).await {
             Ok(all) => {
                 for (sender, appended) in senders.into_iter().zip(all) {
-                    // A caller that has gone does not want to know.
+                    // The caller may have been cancelled.
                     let _ = sender.send(Ok(appended));
                 }
             }

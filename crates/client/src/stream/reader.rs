@@ -13,17 +13,17 @@ use crate::call::unexpected;
 
 /// Messages in one page, at most.
 const PAGE: u64 = 1000;
-/// How long one request waits for a message before it is made again.
+/// Duration of one long poll.
 const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
 
-/// Says which messages are read.
+/// Configures a [`MessageReader`].
 #[must_use = "nothing is read yet"]
 pub struct ReadBuilder {
     reader: MessageReader,
 }
 
 impl Stream {
-    /// Reads messages in order, at first from the first one that is kept.
+    /// Reads messages in order, by default from the oldest retained one.
     ///
     /// ```no_run
     /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -49,51 +49,51 @@ impl Stream {
 }
 
 impl ReadBuilder {
-    /// Begins at this offset.
+    /// Starts at this offset.
     pub fn from(mut self, offset: u64) -> Self {
         self.reader.query.from = ReadFrom::Offset(offset);
         self
     }
 
-    /// Begins at the first message that is at most so old.
+    /// Starts at the first message that is not older than `age`.
     pub fn since(mut self, age: Duration) -> Self {
         let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         self.reader.query.from = ReadFrom::Age(ms);
         self
     }
 
-    /// Begins at the first message that was appended at this time or later, by the leaders' clocks.
+    /// Starts at the first message appended at or after `time`, by the leaders' clocks.
     pub fn since_time(mut self, time: SystemTime) -> Self {
         let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         self.reader.query.from = ReadFrom::Time(u64::try_from(ms).unwrap_or(u64::MAX));
         self
     }
 
-    /// Begins behind the last message.
+    /// Starts after the last message.
     pub fn from_end(mut self) -> Self {
         self.reader.query.from = ReadFrom::End;
         self
     }
 
-    /// Waits for further messages at the end, instead of ending there.
+    /// Waits for new messages at the end of the stream.
     pub fn follow(mut self) -> Self {
         self.reader.query.waits = true;
         self
     }
 
-    /// Refuses a stream that was created again since; see [`StreamInfo::birth`](crate::StreamInfo).
+    /// Fails if the stream was deleted and recreated; see [`StreamInfo::birth`](crate::StreamInfo).
     pub fn of_birth(mut self, birth: u64) -> Self {
         self.reader.query.birth = Some(birth);
         self
     }
 
-    /// The reader.
+    /// Returns the reader.
     pub fn start(self) -> MessageReader {
         self.reader
     }
 }
 
-/// Gives the messages of a stream, in order.
+/// Reads the messages of a stream in order.
 pub struct MessageReader {
     stream: Stream,
     query: MessagesQuery,
@@ -102,14 +102,14 @@ pub struct MessageReader {
 }
 
 impl MessageReader {
-    /// The next message; `None` at the end, unless it follows. It survives changes of leaders and
-    /// broken connections.
+    /// Returns the next message, or `None` at the end unless following. Survives leader changes and
+    /// reconnects.
     ///
     /// Cancel safe: yes.
     ///
     /// # Errors
-    /// `NotFound` when the stream was deleted, even if there is another one of its name. It may be
-    /// asked again after an error.
+    /// `NotFound` if the stream was deleted, even if it was recreated. The call may be repeated
+    /// after an error.
     pub async fn next(&mut self) -> Option<Result<Message, Failure>> {
         loop {
             if let Some(message) = self.page.pop_front() {
@@ -122,8 +122,8 @@ impl MessageReader {
         }
     }
 
-    /// The next messages together, at least one, and the offset behind them. Messages that
-    /// [`MessageReader::next`] has fetched already are not among them.
+    /// Returns the next non-empty page and the offset after it. Skips messages that
+    /// [`MessageReader::next`] has already buffered.
     ///
     /// Cancel safe: yes.
     ///
@@ -144,13 +144,13 @@ impl MessageReader {
         }
     }
 
-    /// Messages that were removed before this reader came to them.
+    /// The number of messages that were removed before this reader reached them.
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.skipped
     }
 
-    /// A page, empty at the end; `None` when nothing arrived for a while.
+    /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
     async fn fetch(&mut self) -> Result<Option<(MessagePage, u64)>, Failure> {
         let deadline = match self.query.waits {
             true => Instant::now() + WAIT_AT_ONCE,

@@ -20,7 +20,7 @@ impl Stream {
     /// nothing.
     ///
     /// # Errors
-    /// Those of both.
+    /// As [`Stream::create`] and [`Stream::set_subjects`].
     pub async fn create_with_subjects(
         &self,
         options: StreamOptions,

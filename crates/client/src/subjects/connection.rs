@@ -22,7 +22,7 @@ use super::SubjectMessage;
 use super::mailbox::Mailbox;
 use crate::call::Inner;
 
-/// Frames that wait for the network; those who publish more wait.
+/// Capacity of the send queue. Publishers wait when it is full.
 const FRAMES_QUEUED: usize = 1024;
 /// Pause after a failed attempt to connect.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ pub(crate) struct SubjectConnection {
 }
 
 struct Shared {
-    /// Subjects below it are for responses to this client.
+    /// Prefix of this client's reply subjects.
     inbox: String,
     state: Mutex<State>,
     link: watch::Sender<LinkState>,
@@ -51,7 +51,7 @@ struct Shared {
 struct State {
     last_number: u64,
     subscriptions: BTreeMap<u64, Subscribed>,
-    /// Requests without a response, by the subject for it.
+    /// Pending requests, by reply subject.
     requests: BTreeMap<String, Waiting<SubjectMessage>>,
     flushes: BTreeMap<u64, Waiting<()>>,
     has_inbox: bool,
@@ -63,7 +63,7 @@ struct Subscribed {
     mailbox: Arc<Mailbox>,
 }
 
-/// The way to the node.
+/// The state of the connection.
 #[derive(Clone)]
 enum LinkState {
     Down(Option<Failure>),
@@ -157,7 +157,7 @@ impl SubjectConnection {
         }
     }
 
-    /// Where the response will come, and whether responses are subscribed to already.
+    /// Registers a request. Returns its reply subject and whether the inbox is already subscribed.
     fn begin_request(&self, waiting: Waiting<SubjectMessage>) -> (String, bool) {
         let mut state = self.lock();
         state.last_number += 1;
@@ -174,7 +174,7 @@ impl SubjectConnection {
         flush
     }
 
-    /// Adds a subscription, which counts once it is sent.
+    /// Registers a subscription locally; `subscribe` sends it.
     pub(super) fn add(&self, pattern: String, queue: String, mailbox: Arc<Mailbox>) -> u64 {
         let mut state = self.lock();
         state.last_number += 1;
@@ -187,7 +187,7 @@ impl SubjectConnection {
         let request = self.lock().subscriptions.get(&number).map(|s| s.request(number));
         let Some(request) = request else { return Ok(()) };
         loop {
-            // Where a new connection makes it again by itself, this one is ignored.
+            // The node ignores the duplicate if a reconnect has already resubscribed.
             self.send(Frame::Subscribe(request.clone()), deadline).await?;
             match self.flush(deadline).await {
                 Err(failure) if failure.code == Code::Indeterminate => {}
@@ -200,7 +200,7 @@ impl SubjectConnection {
         self.lock().subscriptions.remove(&subscription);
         let frame = Frame::Unsubscribe(request::Unsubscribe { subscription });
         if let LinkState::Up(frames) = &*self.shared.link.borrow() {
-            // If there is no space for it, its messages are ignored here.
+            // If the queue is full, the node keeps sending and the client drops the messages.
             let _ = frames.try_send(pb::SubjectsRequest { frame: Some(frame) });
         }
     }
@@ -223,7 +223,7 @@ impl SubjectConnection {
     }
 }
 
-/// A request that is forgotten when its caller stops waiting.
+/// Unregisters a request when its caller stops waiting.
 struct OpenRequest<'a> {
     shared: &'a Shared,
     reply: String,
@@ -257,7 +257,7 @@ impl Shared {
         request::Subscribe { subscription: INBOX, pattern, queue: String::new() }
     }
 
-    /// What a new connection has to begin with.
+    /// The subscriptions to restore on a new connection.
     fn subscriptions(&self) -> Vec<request::Subscribe> {
         let state = self.lock();
         let inbox = state.has_inbox.then(|| self.inbox_request());
@@ -299,7 +299,7 @@ impl Shared {
 
     /// The connection ended: requests and flushes fail.
     fn disconnected(&self, failure: Failure) {
-        // A node that does not know publish-subscribe may have neighbours that do.
+        // Other nodes may support publish-subscribe even if this one does not.
         let is_final = failure.retry == Retry::Never && failure.code != Code::Unsupported;
         let was_up = matches!(&*self.link.borrow(), LinkState::Up(_));
         let mut state = self.lock();
@@ -344,7 +344,7 @@ impl Owner {
         }
     }
 
-    /// Where nodes are, those first that the program named.
+    /// Node addresses, the configured seeds first.
     fn nodes(&self) -> Vec<String> {
         let mut nodes = self.addresses.clone();
         let map = self.inner.map.load();

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::{Received, SubjectMessage};
 
-/// What a message counts beside its payload.
+/// Fixed overhead charged per message.
 const MESSAGE_BYTES: usize = 64;
 /// The subscription's key in its own backlog.
 const KEY: u64 = 0;

@@ -1,8 +1,7 @@
 //! Publish-subscribe: delivers messages to the current subscribers.
 //!
-//! All clones of a client share one connection to one node, opened by the first call. When it
-//! breaks, another node is connected to, subscriptions are made again, and each reports that it may
-//! have lost messages.
+//! All clones of a client share one connection, opened on first use. If it breaks, the client
+//! connects to another node and resubscribes, and each subscription reports possible message loss.
 
 mod connection;
 mod mailbox;
@@ -22,15 +21,15 @@ use self::mailbox::Mailbox;
 use crate::client::Client;
 use crate::link::BoxFuture;
 
-/// Bytes that wait for a slow subscriber.
+/// Receive buffer size per subscription.
 const MAILBOX_BYTES_MAX: usize = 16 << 20;
 
 /// A message that was published.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SubjectMessage {
-    /// What it was published on.
+    /// The subject that it was published to.
     pub subject: String,
-    /// Where its publisher waits for responses; empty if it does not.
+    /// The reply subject; empty if there is none.
     pub reply: String,
     /// Names and values, in order.
     pub headers: Vec<(String, String)>,
@@ -38,24 +37,24 @@ pub struct SubjectMessage {
     pub payload: Bytes,
 }
 
-/// What a subscription gets.
+/// An item of a subscription.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Received {
     /// A message.
     Message(SubjectMessage),
-    /// Messages were lost here: so many that did not fit into a buffer, or an unknown number,
-    /// because a connection had broken.
+    /// Messages were lost at this point: their number after a buffer overflow, or `None` after a
+    /// connection failure.
     Lost(Option<u64>),
 }
 
 impl Client {
-    /// Publishes a message to those who subscribe now. Await it, or add headers first.
+    /// Publishes a message to the current subscribers. Await the builder to send it.
     ///
     /// The message is sent at most once. [`Client::flush`] waits until it has left the node.
     ///
     /// # Errors
-    /// `InvalidArgument` for an invalid subject or header, `TooLarge` beyond 1 MiB, and why no node
-    /// is reached in time.
+    /// `InvalidArgument` for an invalid subject or header, `TooLarge` above 1 MiB, and the
+    /// connection error if no node is reachable in time.
     ///
     /// # Examples
     /// ```no_run
@@ -114,11 +113,11 @@ impl Client {
         SubscribeBuilder { client: self.clone(), pattern: pattern.into(), queue: String::new() }
     }
 
-    /// Waits until all that this client published has left its node, and its subscriptions count on
-    /// all nodes (for those, a second at most). Cancel safe: yes.
+    /// Waits until the node has forwarded all messages published by this client, and up to one
+    /// second until its subscriptions are active on all nodes. Cancel safe: yes.
     ///
     /// # Errors
-    /// Why no node is reached in time; `Indeterminate` when the connection broke meanwhile.
+    /// The connection error if no node is reachable in time; `Indeterminate` after a disconnect.
     pub async fn flush(&self) -> Result<(), Failure> {
         self.subjects().flush(self.default_deadline()).await
     }
@@ -138,7 +137,7 @@ impl PublishBuilder {
         self
     }
 
-    /// Names the subject for responses.
+    /// Sets the reply subject.
     pub fn reply(mut self, subject: impl Into<String>) -> Self {
         self.message.reply = subject.into();
         self
@@ -193,7 +192,7 @@ impl RequestBuilder {
         self
     }
 
-    /// Waits so long for a response.
+    /// Sets how long to wait for a response.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -221,17 +220,17 @@ pub struct SubscribeBuilder {
 }
 
 impl SubscribeBuilder {
-    /// Joins a queue group: of all subscriptions with this name, one in the cluster gets a message.
+    /// Joins a queue group. Each message is delivered to one of its members in the cluster.
     #[must_use]
     pub fn queue(mut self, name: impl Into<String>) -> Self {
         self.queue = name.into();
         self
     }
 
-    /// Subscribes. When this returns, messages from all nodes that can be reached arrive.
+    /// Subscribes. On return, the subscription is active on all reachable nodes.
     ///
     /// # Errors
-    /// `InvalidArgument` for an invalid pattern, and why no node is reached in time.
+    /// `InvalidArgument` for an invalid pattern, and the connection error if no node is reachable.
     pub async fn start(self) -> Result<Subscription, Failure> {
         let Self { client, pattern, queue } = self;
         Pattern::new(&pattern)
@@ -246,7 +245,7 @@ impl SubscribeBuilder {
     }
 }
 
-/// A subscription. Dropping it ends it.
+/// An active subscription. Dropping it unsubscribes.
 pub struct Subscription {
     client: Client,
     number: u64,
@@ -254,10 +253,10 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// The next message, or how many were lost here. Cancel safe: yes.
+    /// Returns the next message or loss notification. Cancel safe: yes.
     ///
     /// # Errors
-    /// When the cluster refuses the subscription for good.
+    /// When the cluster rejects the subscription permanently.
     pub async fn next(&mut self) -> Result<Received, Failure> {
         self.mailbox.next().await
     }

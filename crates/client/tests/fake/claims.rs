@@ -1,4 +1,4 @@
-//! Callers that wait for locks or observe elections, and what tests do to leases.
+//! Lock waiters, election observers and lease controls of the fake cluster.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Claims {
 }
 
 impl Fake {
-    /// Takes heartbeats and answers none, until [`Fake::hear`].
+    /// Drops keepalives without a response until [`Fake::hear`].
     pub fn deafen(&self) {
         self.lock().is_deaf = true;
     }
@@ -49,7 +49,7 @@ impl Fake {
         state_machine.leases_after(None, 1000).map(|(id, _)| id).collect()
     }
 
-    /// Ends a lease as if it had not been heard of.
+    /// Expires a lease.
     pub fn expire(&self, shard: u64, id: LeaseId) {
         let mut state = self.lock();
         let birth = state.shards[&ShardId(shard)].state_machine.lease(id).unwrap().birth;
@@ -58,7 +58,7 @@ impl Fake {
         assert!(matches!(reply, Reply::Lease(_)), "{reply:?}");
     }
 
-    /// Takes a caller that waits for a lock as long as it may out of the queue.
+    /// Times out all lock requests that have a wait limit.
     pub fn end_waits(&self, shard: u64) {
         let mut state = self.lock();
         for effect in state.shards[&ShardId(shard)].state_machine.timed() {
@@ -69,7 +69,7 @@ impl Fake {
         }
     }
 
-    /// How many wait for a lock.
+    /// The number of waiters of a lock.
     pub fn waiting(&self, shard: u64, lock: &str) -> u64 {
         let state = self.lock();
         let state_machine = &state.shards[&ShardId(shard)].state_machine;
@@ -95,7 +95,7 @@ impl State {
         self.answer(caller.0, caller.1, caller.2, body);
     }
 
-    /// Forgets a caller, not its request.
+    /// Drops a caller but leaves its request queued.
     pub(super) fn stop_waiting(&mut self, node: NodeId, origin: CallerId, id: u64) {
         for shard in self.shards.values_mut() {
             shard.claims.waiting.retain(|(_, caller)| *caller != (node, origin, id));

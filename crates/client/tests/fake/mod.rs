@@ -1,6 +1,6 @@
-//! A cluster without consensus: the real state machines and watch hubs over an engine in memory,
-//! one copy of each shard, and several nodes of which one leads each shard. It can lose answers,
-//! disconnect, refuse and move leaders.
+//! A fake cluster without consensus: real state machines and watch hubs over an in-memory engine,
+//! with one copy of each shard and one node as its leader. Tests can drop responses, disconnect,
+//! reject commands and move leaders.
 
 #![allow(dead_code, reason = "each test program uses its part of it")]
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
@@ -33,7 +33,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Answers that an origin may leave untaken.
+/// Capacity of each caller's response queue.
 const ANSWERS_QUEUED: usize = 10_000;
 
 struct Shard {
@@ -45,14 +45,14 @@ struct Shard {
     claims: claims::Claims,
 }
 
-/// What goes wrong next.
+/// A fault to inject into the next command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// The next command is applied and its answer lost, and the connection with it.
+    /// Apply the command, then close the connection without responding.
     LoseAnswer,
-    /// The next command is applied, and no answer comes.
+    /// Apply the command and never respond.
     SwallowAnswer,
-    /// The next command is refused.
+    /// Reject the command.
     Refuse(Code),
 }
 
@@ -67,7 +67,7 @@ struct State {
     faults: VecDeque<Fault>,
     applied: Vec<Command>,
     asked: BTreeMap<NodeId, u64>,
-    /// Heartbeats are taken and not answered.
+    /// Whether keepalives are dropped.
     is_deaf: bool,
     /// The leases that each heartbeat named.
     heartbeats: Vec<Vec<LeaseId>>,
@@ -171,7 +171,7 @@ impl Fake {
         self.lock().asked.get(&NodeId(node)).copied().unwrap_or(0)
     }
 
-    /// Makes a change that no client asked for.
+    /// Writes a key directly, without a client.
     pub fn put(&self, shard: u64, key: &str, value: &str) -> Revision {
         let op = Op::Put(atoll_state_machine::PutOp {
             key: Bytes::from(key.to_owned()),
