@@ -46,7 +46,7 @@ mod work;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Subcommand};
+use clap::Subcommand;
 
 use self::exit::{Ended, Problem};
 pub use self::job::manage::in_json as job_json;
@@ -121,10 +121,11 @@ pub enum Command {
     },
 }
 
-/// Runs a command and returns the exit code of the process.
-pub fn run<C: CommandFactory>(command: Command) -> ExitCode {
+/// Runs a command and returns its exit code. `program` describes all commands, for completions.
+// Not generic: that would compile every command in the calling crate, the last of the build.
+pub fn run(command: Command, program: fn() -> clap::Command) -> ExitCode {
     let ended = match command {
-        Command::Completions { shell } => completions::<C>(shell),
+        Command::Completions { shell } => completions(shell, program()),
         Command::Sim(args) => args.run(),
         Command::Certs(args) => args.run(),
         other => tokio::runtime::Builder::new_multi_thread()
@@ -177,9 +178,9 @@ async fn dispatch(command: Command) -> Result<Ended, Problem> {
     }
 }
 
-fn completions<C: CommandFactory>(shell: clap_complete::Shell) -> Result<Ended, Problem> {
+fn completions(shell: clap_complete::Shell, mut program: clap::Command) -> Result<Ended, Problem> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut C::command(), "atoll", &mut script);
+    clap_complete::generate(shell, &mut program, "atoll", &mut script);
     let mut printer = Printer::new();
     printer.bytes(&script)?;
     printer.flush()?;

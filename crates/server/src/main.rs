@@ -19,7 +19,7 @@ mod tests;
 use std::process::ExitCode;
 
 use atoll_cli::output::note;
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 /// A distributed data store with transactions, watches, locks and leader election
 #[derive(Parser)]
@@ -45,7 +45,7 @@ fn main() -> ExitCode {
         Cli::Serve(args) => serve::run(&args),
         Cli::Dev(args) => dev::run(&args),
         Cli::Doctor(args) => return args.run(doctor::check_host),
-        Cli::Client(command) => return atoll_cli::run::<Cli>(command),
+        Cli::Client(command) => return atoll_cli::run(command, Cli::command),
     };
     match done {
         Ok(code) => code,
