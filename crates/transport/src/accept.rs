@@ -80,15 +80,15 @@ pub enum Protocol {
 }
 
 /// The result of protocol detection.
-enum Begun {
+enum Detection {
     Known(Protocol),
     /// More bytes are needed.
-    Something,
+    Incomplete,
 }
 
 impl AcceptedProtocols {
     /// Detects the protocol from the first bytes; `None` if no accepted protocol matches.
-    fn begun_by(self, bytes: &[u8]) -> Option<Begun> {
+    fn detect(self, bytes: &[u8]) -> Option<Detection> {
         let (prefixes, other): (&[&[u8]], _) = match self {
             Self::Http2 => (&[], Protocol::Http2),
             Self::Http2AndGet => (&HTTP1, Protocol::Get),
@@ -98,11 +98,11 @@ impl AcceptedProtocols {
         let mut may_be = false;
         for (words, protocol) in others.chain([(PREFACE, Protocol::Http2)]) {
             if bytes.starts_with(words) {
-                return Some(Begun::Known(protocol));
+                return Some(Detection::Known(protocol));
             }
             may_be |= words.starts_with(bytes) && !bytes.is_empty();
         }
-        may_be.then_some(Begun::Something)
+        may_be.then_some(Detection::Incomplete)
     }
 }
 
@@ -215,19 +215,19 @@ async fn greet(
         if stream.read_buf(&mut unread).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        match spoken.begun_by(&unread) {
-            Some(Begun::Known(protocol)) => {
+        match spoken.detect(&unread) {
+            Some(Detection::Known(protocol)) => {
                 let accepted = Accepted::new(Socket::Tls(Box::new(stream)), protocol, permit);
                 return Ok(Accepted { identity, unread, ..accepted });
             }
-            Some(Begun::Something) => {}
-            None => return Err(not_spoken()),
+            Some(Detection::Incomplete) => {}
+            None => return Err(unsupported_protocol()),
         }
     }
 }
 
-fn not_spoken() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "not a protocol that is spoken here")
+fn unsupported_protocol() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "unsupported protocol on this port")
 }
 
 /// Detects the protocol of a plain connection without consuming any bytes.
@@ -235,11 +235,11 @@ async fn greeting(stream: &TcpStream, spoken: AcceptedProtocols) -> io::Result<P
     let mut first = [0; PREFACE.len()];
     loop {
         let n = stream.peek(&mut first).await?;
-        match spoken.begun_by(&first[..n]) {
-            Some(Begun::Known(protocol)) => return Ok(protocol),
+        match spoken.detect(&first[..n]) {
+            Some(Detection::Known(protocol)) => return Ok(protocol),
             // A socket with unread bytes is always readable, so poll on a timer.
-            Some(Begun::Something) => tokio::time::sleep(PEEK_AGAIN).await,
-            None => return Err(not_spoken()),
+            Some(Detection::Incomplete) => tokio::time::sleep(PEEK_AGAIN).await,
+            None => return Err(unsupported_protocol()),
         }
     }
 }
@@ -432,9 +432,9 @@ mod tests {
         let limits = AcceptLimits { greeting_timeout, spoken, ..AcceptLimits::default() };
         let mut incoming = std::pin::pin!(accept(listener, limits, None));
         let mut strangers = Vec::new();
-        for says in [&b""[..], &PREFACE[..10], b"GE", b"EHLO localhost\r\n"] {
+        for sent_bytes in [&b""[..], &PREFACE[..10], b"GE", b"EHLO localhost\r\n"] {
             let mut stream = TcpStream::connect(address).await.unwrap();
-            stream.write_all(says).await.unwrap();
+            stream.write_all(sent_bytes).await.unwrap();
             strangers.push(stream);
         }
         // A preface that arrives in two parts is accepted.
@@ -449,11 +449,11 @@ mod tests {
         getter.write_all(b"GET /health HTTP/1.1\r\n").await.unwrap();
         let second = tokio::time::timeout(LONG, incoming.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(second.protocol(), Protocol::Get);
-        assert!(second.ends.is_some(), "HTTP/1 has an end");
+        assert!(second.ends.is_some(), "HTTP/1 has a maximum lifetime");
         for mut stranger in strangers {
             let read = tokio::time::timeout(LONG, stranger.read(&mut [0; 8])).await;
             // Either EOF or a reset.
-            assert!(matches!(read.unwrap(), Ok(0) | Err(_)), "it was hung up on");
+            assert!(matches!(read.unwrap(), Ok(0) | Err(_)), "the connection was closed");
         }
     }
 
@@ -473,14 +473,14 @@ mod tests {
         let none = far.try_read(&mut [0; 8]).unwrap_err();
         assert_eq!(none.kind(), io::ErrorKind::WouldBlock, "nothing was flushed");
         near.flush().await.unwrap();
-        let mut heard = [0; 7];
-        far.read_exact(&mut heard).await.unwrap();
-        assert_eq!(&heard, b"one two");
+        let mut received = [0; 7];
+        far.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"one two");
         near.write_all(b"head").await.unwrap();
         near.write_all(&[7; LARGE]).await.unwrap();
-        let mut heard = [0; LARGE + 4];
-        tokio::time::timeout(LONG, far.read_exact(&mut heard)).await.unwrap().unwrap();
-        assert_eq!((&heard[..4], &heard[4..]), (&b"head"[..], &[7; LARGE][..]));
+        let mut received = [0; LARGE + 4];
+        tokio::time::timeout(LONG, far.read_exact(&mut received)).await.unwrap().unwrap();
+        assert_eq!((&received[..4], &received[4..]), (&b"head"[..], &[7; LARGE][..]));
     }
 
     #[tokio::test]
@@ -510,13 +510,13 @@ mod tests {
             near.shutdown().await.unwrap();
         };
         let read = async {
-            let mut heard = Vec::new();
-            far.read_to_end(&mut heard).await.unwrap();
-            heard
+            let mut received = Vec::new();
+            far.read_to_end(&mut received).await.unwrap();
+            received
         };
-        let ((), heard) =
+        let ((), received) =
             tokio::time::timeout(LONG, async { tokio::join!(write, read) }).await.unwrap();
-        assert_eq!(heard.len(), all);
-        assert!(heard.iter().enumerate().all(|(at, byte)| *byte == bytes(at)));
+        assert_eq!(received.len(), all);
+        assert!(received.iter().enumerate().all(|(at, byte)| *byte == bytes(at)));
     }
 }

@@ -52,7 +52,7 @@ use atoll_replica::PeerMessage;
 use crate::limits::WireLimits;
 
 /// The keepalive byte that a receiver sends back.
-const SIGN: u8 = 0;
+const KEEPALIVE_BYTE: u8 = 0;
 
 /// The ids with which a node identifies itself to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

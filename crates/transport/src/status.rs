@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_failure_survives_the_way_through_a_status() {
+    fn failures_round_trip_through_a_status() {
         for code in Code::ALL {
             let failure = Failure::new(*code, "shard 7: ä, 5 of 4").with_leader(Some(NodeId(3)));
             let status = to_status(&failure);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_code_keeps_its_answers() {
+    fn unknown_code_keeps_outcome_and_retry_advice() {
         let wire = pb::Failure {
             code: 9999,
             happened: pb::failure::Happened::No as i32,

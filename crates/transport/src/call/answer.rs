@@ -91,10 +91,7 @@ pub fn decode_answer(wire: pb::Response) -> (u64, Result<ResponseBody, Failure>)
 fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody, Failure> {
     use pb::response::Body;
     let body = body.ok_or_else(|| {
-        Failure::new(
-            Code::Internal,
-            format!("the answer to call {id} has nothing in it that this build knows"),
-        )
+        Failure::new(Code::Internal, format!("response to call {id} has a missing or unknown body"))
     })?;
     Ok(match body {
         Body::Failure(failure) => return Err(decode_failure(failure)),

@@ -85,7 +85,7 @@ fn decode_vector(token: Bytes) -> Result<VersionVector, Failure> {
     if token.is_empty() {
         return Ok(VersionVector::EMPTY);
     }
-    VersionVector::decode(token).map_err(|_| malformed("a token is no version vector"))
+    VersionVector::decode(token).map_err(|_| malformed("token is not a valid version vector"))
 }
 
 pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessRequest {

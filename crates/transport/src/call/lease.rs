@@ -8,8 +8,8 @@ use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, Reply};
 use atoll_wire::v1 as pb;
-use pb::call::Body as Asked;
-use pb::response::Body as Answered;
+use pb::call::Body as CallBody;
+use pb::response::Body as WireResponse;
 
 use super::id::encode_id;
 use super::malformed;
@@ -17,7 +17,7 @@ use super::read::{lease, millis};
 
 /// Decodes a required lease id. 0 means no lease and could not be decoded from the log.
 pub(super) fn named(id: u64, what: &str) -> Result<LeaseId, Failure> {
-    lease(id).ok_or_else(|| malformed(format!("{what} 0 names no lease")))
+    lease(id).ok_or_else(|| malformed(format!("{what} 0 is not a valid lease id")))
 }
 
 /// Decodes a lease grant request.
@@ -56,11 +56,11 @@ pub(super) fn decode_list(wire: &pb::LeaseListRequest) -> RequestBody {
 }
 
 /// Returns `None` for operations that only the leader proposes.
-pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<Asked> {
+pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<CallBody> {
     let command = id.map(encode_id);
     match *op {
         LeaseOp::Grant { id, ttl_ms, lock_delay_ms } => {
-            Some(Asked::LeaseGrant(pb::LeaseGrantRequest {
+            Some(CallBody::LeaseGrant(pb::LeaseGrantRequest {
                 lease: id.unwrap_or_default().0,
                 ttl_ms,
                 lock_delay_ms,
@@ -68,7 +68,7 @@ pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<Ask
                 ..Default::default()
             }))
         }
-        LeaseOp::Revoke { id } => Some(Asked::LeaseRevoke(pb::LeaseRevokeRequest {
+        LeaseOp::Revoke { id } => Some(CallBody::LeaseRevoke(pb::LeaseRevokeRequest {
             lease: id.0,
             id: command,
             ..Default::default()
@@ -77,29 +77,29 @@ pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<Ask
     }
 }
 
-pub(super) fn encode_keep_alive(leases: Vec<LeaseId>) -> Asked {
+pub(super) fn encode_keep_alive(leases: Vec<LeaseId>) -> CallBody {
     let leases = leases.into_iter().map(|id| id.0).collect();
-    Asked::KeepAlive(pb::KeepAliveRequest { leases, ..Default::default() })
+    CallBody::KeepAlive(pb::KeepAliveRequest { leases, ..Default::default() })
 }
 
-pub(super) fn encode_show(id: LeaseId, keys: Include) -> Asked {
+pub(super) fn encode_show(id: LeaseId, keys: Include) -> CallBody {
     let keys = keys == Include::Yes;
-    Asked::LeaseShow(pb::LeaseShowRequest { lease: id.0, keys, ..Default::default() })
+    CallBody::LeaseShow(pb::LeaseShowRequest { lease: id.0, keys, ..Default::default() })
 }
 
-pub(super) fn encode_list(after: Option<LeaseId>, limit: usize) -> Asked {
+pub(super) fn encode_list(after: Option<LeaseId>, limit: usize) -> CallBody {
     let limit = if limit == usize::MAX { 0 } else { limit as u64 };
     let after = after.unwrap_or_default().0;
-    Asked::LeaseList(pb::LeaseListRequest { after, limit, ..Default::default() })
+    CallBody::LeaseList(pb::LeaseListRequest { after, limit, ..Default::default() })
 }
 
-pub(super) fn encode_lease_reply(reply: LeaseReply) -> Answered {
+pub(super) fn encode_lease_reply(reply: LeaseReply) -> WireResponse {
     match reply {
         LeaseReply::Granted { id, ttl_ms } => {
-            Answered::LeaseGrant(pb::LeaseGrantResponse { lease: id.0, ttl_ms })
+            WireResponse::LeaseGrant(pb::LeaseGrantResponse { lease: id.0, ttl_ms })
         }
         LeaseReply::Ended { revision, deleted } => {
-            Answered::LeaseRevoke(pb::LeaseRevokeResponse { revision: revision.0, deleted })
+            WireResponse::LeaseRevoke(pb::LeaseRevokeResponse { revision: revision.0, deleted })
         }
     }
 }
@@ -162,7 +162,7 @@ pub(super) fn decode_lease_status(wire: pb::LeaseShowResponse) -> ResponseBody {
 
 pub(super) fn encode_lease_copies(
     (body, extent): (ResponseBody, LeaseExtent),
-) -> Result<Answered, Failure> {
+) -> Result<WireResponse, Failure> {
     let ids = |leases: Vec<LeaseId>| leases.into_iter().map(|id| id.0).collect();
     let extent = pb::LeaseExtent {
         start: extent.keys.start,
@@ -180,13 +180,16 @@ pub(super) fn encode_lease_copies(
                 kept.ttl_ms = 0;
             }
             let extent = Some(extent);
-            Ok(Answered::KeepAlive(pb::KeepAliveResponse { leases, extent, copy_ttl_ms }))
+            Ok(WireResponse::KeepAlive(pb::KeepAliveResponse { leases, extent, copy_ttl_ms }))
         }
         ResponseBody::Lease(status) => {
             let extent = Some(extent);
-            Ok(Answered::LeaseShow(pb::LeaseShowResponse { extent, ..encode_lease_status(status) }))
+            Ok(WireResponse::LeaseShow(pb::LeaseShowResponse {
+                extent,
+                ..encode_lease_status(status)
+            }))
         }
-        other => Err(Failure::new(Code::Internal, format!("{other:?} is not about leases"))),
+        other => Err(Failure::new(Code::Internal, format!("{other:?} is not a lease response"))),
     }
 }
 
@@ -207,7 +210,9 @@ mod tests {
         let kept = [1, 2].map(|id| KeepAliveResponse { id: LeaseId(id), ttl });
         let extent = LeaseExtent { keys: KeyRange::ALL, before: vec![], after: vec![LeaseId(2)] };
         let copies = (ResponseBody::KeptAlive(kept.into()), extent);
-        let Ok(Answered::KeepAlive(wire)) = encode_lease_copies(copies.clone()) else { panic!() };
+        let Ok(WireResponse::KeepAlive(wire)) = encode_lease_copies(copies.clone()) else {
+            panic!()
+        };
         assert_eq!([wire.leases[0].ttl_ms, wire.leases[1].ttl_ms], [1000, 0]);
         let sent = ResponseBody::LeaseCopies(Box::new(copies));
         assert_eq!(format!("{:?}", decode_kept_alive(wire)), format!("{sent:?}"));

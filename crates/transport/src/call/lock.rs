@@ -7,9 +7,9 @@ use atoll_state_machine::{
     LockOp, LockReply, LockRequestId, Mode, Op, Reply, Token, Wait,
 };
 use atoll_wire::v1 as pb;
-use pb::call::Body as Asked;
+use pb::call::Body as CallBody;
 use pb::lock_mode::Kind;
-use pb::response::Body as Answered;
+use pb::response::Body as WireResponse;
 
 use super::id::encode_id;
 use super::lease::named;
@@ -116,7 +116,7 @@ pub(super) fn encode_guards(guards: Vec<Guard>) -> Vec<pb::Guard> {
 }
 
 /// Returns `None` for operations that only the leader proposes.
-pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked> {
+pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<CallBody> {
     let id = id.map(encode_id);
     let keyspace = String::new();
     Some(match op {
@@ -127,7 +127,7 @@ pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked>
                 Wait::For(ms) => (ms.max(1), false),
                 Wait::Forever => (0, true),
             };
-            Asked::Acquire(pb::AcquireRequest {
+            CallBody::Acquire(pb::AcquireRequest {
                 keyspace,
                 lock: claim.lock,
                 session: claim.session.0,
@@ -139,14 +139,14 @@ pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked>
                 id,
             })
         }
-        LockOp::Release { lock, session, token } => Asked::Release(pb::ReleaseRequest {
+        LockOp::Release { lock, session, token } => CallBody::Release(pb::ReleaseRequest {
             keyspace,
             lock,
             session: session.0,
             token: token.0,
             id,
         }),
-        LockOp::Cancel(claim) => Asked::CancelAcquire(pb::CancelAcquireRequest {
+        LockOp::Cancel(claim) => CallBody::CancelAcquire(pb::CancelAcquireRequest {
             keyspace,
             lock: claim.lock,
             session: claim.session.0,
@@ -154,28 +154,30 @@ pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<Asked>
             id,
         }),
         LockOp::SetSemaphore { lock, limit } => {
-            Asked::SetSemaphore(pb::SetSemaphoreRequest { keyspace, lock, limit, id })
+            CallBody::SetSemaphore(pb::SetSemaphoreRequest { keyspace, lock, limit, id })
         }
-        LockOp::Proclaim { lock, session, token, value } => Asked::Proclaim(pb::ProclaimRequest {
-            keyspace,
-            lock,
-            session: session.0,
-            token: token.0,
-            value,
-            id,
-        }),
+        LockOp::Proclaim { lock, session, token, value } => {
+            CallBody::Proclaim(pb::ProclaimRequest {
+                keyspace,
+                lock,
+                session: session.0,
+                token: token.0,
+                value,
+                id,
+            })
+        }
         LockOp::ExpireWait { .. } | LockOp::EndDelay { .. } | LockOp::RaiseFence { .. } => {
             return None;
         }
     })
 }
 
-pub(super) fn encode_lock(lock: bytes::Bytes) -> Asked {
-    Asked::Lock(pb::LockRequest { keyspace: String::new(), lock })
+pub(super) fn encode_lock(lock: bytes::Bytes) -> CallBody {
+    CallBody::Lock(pb::LockRequest { keyspace: String::new(), lock })
 }
 
-pub(super) fn encode_observe(lock: bytes::Bytes) -> Asked {
-    Asked::Observe(pb::ObserveRequest { keyspace: String::new(), lock })
+pub(super) fn encode_observe(lock: bytes::Bytes) -> CallBody {
+    CallBody::Observe(pb::ObserveRequest { keyspace: String::new(), lock })
 }
 
 pub(super) fn decode_lock(wire: pb::LockRequest) -> RequestBody {
@@ -212,18 +214,18 @@ fn decode_busy(wire: pb::LockBusy) -> Result<Busy, Failure> {
 ///
 /// # Errors
 /// `Internal` for a queued request: its client gets no response while it waits.
-pub(super) fn encode_lock_reply(reply: LockReply) -> Result<Answered, Failure> {
+pub(super) fn encode_lock_reply(reply: LockReply) -> Result<WireResponse, Failure> {
     Ok(match reply {
         LockReply::Acquired { token } => {
-            Answered::Acquire(pb::AcquireResponse { token: token.0, busy: None })
+            WireResponse::Acquire(pb::AcquireResponse { token: token.0, busy: None })
         }
         LockReply::Busy(busy) => {
-            Answered::Acquire(pb::AcquireResponse { token: 0, busy: Some(encode_busy(busy)) })
+            WireResponse::Acquire(pb::AcquireResponse { token: 0, busy: Some(encode_busy(busy)) })
         }
-        LockReply::Done => Answered::LockDone(pb::LockDone {}),
+        LockReply::Done => WireResponse::LockDone(pb::LockDone {}),
         LockReply::Queued { claim } => {
             let (request, lock) = (claim.request, claim.lock.escape_ascii());
-            let text = format!("request {request} for lock {lock} was answered while it waits");
+            let text = format!("request {request} for lock {lock} got a response while queued");
             return Err(Failure::new(Code::Internal, text).with_happened(Happened::Yes));
         }
     })
@@ -233,7 +235,7 @@ pub(super) fn decode_acquired(wire: pb::AcquireResponse) -> Result<Reply, Failur
     Ok(Reply::Lock(match (wire.token, wire.busy) {
         (0, Some(busy)) => LockReply::Busy(decode_busy(busy)?),
         (0, None) => {
-            let text = "a request for a lock was answered without a token or a reason";
+            let text = "acquire response has neither a token nor a reason";
             return Err(Failure::new(Code::Internal, text));
         }
         (token, _) => LockReply::Acquired { token: Token(token) },

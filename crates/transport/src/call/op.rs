@@ -112,7 +112,7 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         Some(Step::Txn(txn)) => Ok(TxnStep::Txn(decode_nested(txn, depth + 1)?)),
         Some(Step::Publish(publish)) => stream::decode_publish_step(publish).map(TxnStep::Stream),
         Some(Step::Ack(ack)) => Ok(TxnStep::Stream(stream::decode_ack_step(ack))),
-        None => Err(malformed("transaction refused: a step has nothing in it that is known")),
+        None => Err(malformed("transaction refused: a step is empty or unknown")),
     }
 }
 
@@ -225,7 +225,7 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
         Reply::SessionsExpired { count } => {
             return Err(Failure::new(
                 Code::Internal,
-                format!("the expiry of {count} sessions was answered to a client"),
+                format!("the expiry of {count} sessions was sent to a client"),
             ));
         }
         Reply::Lease(reply) => encode_lease_reply(reply),
@@ -305,7 +305,7 @@ fn decode_result(wire: pb::TxnStepResult) -> Result<TxnResult, Failure> {
         None => {
             return Err(Failure::new(
                 Code::Internal,
-                "a transaction's answer has a result that this build does not know",
+                "transaction response has a result of an unknown kind",
             ));
         }
     })

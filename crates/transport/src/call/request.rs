@@ -44,9 +44,9 @@ pub fn decode_call(call: pb::Call, origin: CallerId, now: Time) -> Result<ShardR
         0 => TIMEOUT_MAX,
         ms => Duration::from_millis(u64::from(ms)).min(TIMEOUT_MAX),
     };
-    let body = call.body.ok_or_else(|| {
-        malformed(format!("call {} has nothing in it that this node knows", call.id))
-    })?;
+    let body = call
+        .body
+        .ok_or_else(|| malformed(format!("call {} has a missing or unknown body", call.id)))?;
     Ok(ShardRequest {
         origin,
         id: call.id,
@@ -283,6 +283,6 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
 }
 
 fn leaders_own() -> Failure {
-    let text = "what runs out, and from where tokens grow, is said by a shard's leader alone";
+    let text = "only a shard's leader may propose expiries or raise fencing tokens";
     Failure::new(Code::Unsupported, text)
 }

@@ -6,7 +6,7 @@ use atoll_base::{Failure, Revision};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{Compare, KeyRange};
 use atoll_wire::v1 as pb;
-use pb::call::Body as Asked;
+use pb::call::Body as CallBody;
 
 use super::op::{decode_compare, encode_compare};
 
@@ -15,17 +15,17 @@ pub(super) fn decode_check(wire: pb::CheckRequest) -> Result<RequestBody, Failur
     Ok(RequestBody::Check { compares })
 }
 
-pub(super) fn encode_check(compares: Vec<Compare>) -> Asked {
+pub(super) fn encode_check(compares: Vec<Compare>) -> CallBody {
     let compare = compares.into_iter().map(encode_compare).collect();
-    Asked::Check(pb::CheckRequest { compare })
+    CallBody::Check(pb::CheckRequest { compare })
 }
 
 pub(super) fn decode_revision(wire: pb::RevisionRequest) -> RequestBody {
     RequestBody::Revision { range: KeyRange { start: wire.start, end: wire.end } }
 }
 
-pub(super) fn encode_revision(range: KeyRange) -> Asked {
-    Asked::Revision(pb::RevisionRequest { start: range.start, end: range.end })
+pub(super) fn encode_revision(range: KeyRange) -> CallBody {
+    CallBody::Revision(pb::RevisionRequest { start: range.start, end: range.end })
 }
 
 pub(super) fn decode_keep_history(wire: pb::KeepHistoryRequest) -> RequestBody {
@@ -33,18 +33,18 @@ pub(super) fn decode_keep_history(wire: pb::KeepHistoryRequest) -> RequestBody {
     RequestBody::KeepHistory { range, from: Revision(wire.from_revision) }
 }
 
-pub(super) fn encode_keep_history(range: KeyRange, from: Revision) -> Asked {
+pub(super) fn encode_keep_history(range: KeyRange, from: Revision) -> CallBody {
     let KeyRange { start, end } = range;
-    Asked::KeepHistory(pb::KeepHistoryRequest { start, end, from_revision: from.0 })
+    CallBody::KeepHistory(pb::KeepHistoryRequest { start, end, from_revision: from.0 })
 }
 
 pub(super) fn decode_delay_writes(wire: &pb::DelayWritesRequest) -> RequestBody {
     RequestBody::DelayWrites { time: Duration::from_millis(u64::from(wire.time_ms)) }
 }
 
-pub(super) fn encode_delay_writes(time: Duration) -> Asked {
+pub(super) fn encode_delay_writes(time: Duration) -> CallBody {
     let time_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-    Asked::DelayWrites(pb::DelayWritesRequest { time_ms })
+    CallBody::DelayWrites(pb::DelayWritesRequest { time_ms })
 }
 
 pub(super) fn encode_at(revision: Revision) -> pb::RevisionResponse {

@@ -263,13 +263,13 @@ pub(super) fn decode_published(wire: pb::StreamPublishResponse) -> StreamReply {
     StreamReply::Published(wire.messages.into_iter().map(one).collect())
 }
 
-fn unknown_answer() -> Failure {
-    Failure::new(Code::Internal, "the answer about a stream is not known to this build")
+fn unknown_response() -> Failure {
+    Failure::new(Code::Internal, "stream response has a missing or unknown body")
 }
 
 pub(super) fn decode_reply(wire: pb::StreamReply) -> Result<ResponseBody, Failure> {
     use pb::stream_reply::Reply as Wire;
-    let reply = match wire.reply.ok_or_else(unknown_answer)? {
+    let reply = match wire.reply.ok_or_else(unknown_response)? {
         Wire::Done(pb::StreamDone {}) => StreamReply::Done,
         Wire::Published(all) => decode_published(all),
         Wire::Joined(pb::StreamJoined { cursor }) => StreamReply::Joined { cursor },
@@ -312,7 +312,7 @@ fn encode_read(query: MessagesQuery) -> pb::StreamReadRequest {
 }
 
 pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure> {
-    let query = wire.query.ok_or_else(|| malformed("question about a stream is not known"))?;
+    let query = wire.query.ok_or_else(|| malformed("stream query is not known"))?;
     Ok(RequestBody::Stream(match query {
         Query::Messages(read) => StreamQuery::Messages(decode_read(read)),
         Query::Deliveries(wire) => StreamQuery::Deliveries {
@@ -359,7 +359,7 @@ fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
-    let message = decode_message(wire.message.ok_or_else(unknown_answer)?);
+    let message = decode_message(wire.message.ok_or_else(unknown_response)?);
     Ok(Delivery { token: Token(wire.token), failures: wire.failures, message })
 }
 
@@ -441,7 +441,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
 }
 
 pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseBody, Failure> {
-    Ok(ResponseBody::Stream(match wire.response.ok_or_else(unknown_answer)? {
+    Ok(ResponseBody::Stream(match wire.response.ok_or_else(unknown_response)? {
         WireResponse::Messages(wire) => StreamQueryResponse::Messages {
             page: MessagePage {
                 birth: wire.birth,

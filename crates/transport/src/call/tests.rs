@@ -217,7 +217,7 @@ fn missing_ids_are_refused() {
 
 /// Commands that only the leader proposes have no wire encoding.
 #[test]
-fn what_runs_out_is_not_for_clients() {
+fn leader_only_commands_are_refused() {
     let (lock, term) = (Bytes::from("m"), Term(1));
     let own = [
         Op::Lease(LeaseOp::Expire { id: LeaseId(1), birth: 2, term }),
@@ -239,7 +239,7 @@ fn what_runs_out_is_not_for_clients() {
 }
 
 #[test]
-fn every_request_survives_the_wire() {
+fn requests_round_trip() {
     for body in bodies() {
         let request = ShardRequest {
             origin: CallerId(1),
@@ -423,7 +423,7 @@ fn coordinated() -> Vec<ResponseBody> {
 }
 
 #[test]
-fn every_answer_survives_the_wire() {
+fn responses_round_trip() {
     for body in answers() {
         let wire =
             encode_answer(ShardResponse { origin: CallerId(1), id: 5, body: Ok(body.clone()) });
@@ -459,7 +459,7 @@ fn transactions_that_nest_too_deep_are_refused() {
 }
 
 #[test]
-fn broken_calls_and_answers_never_panic() {
+fn malformed_messages_never_panic() {
     let request = |body| ShardRequest {
         origin: CallerId(1),
         id: 77,

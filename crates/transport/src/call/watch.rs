@@ -15,15 +15,15 @@ pub fn decode_watch(wire: pb::WatchRequest) -> WatchSpec {
         end: range_end(&wire.start, wire.end),
         start: wire.start,
         from: at_revision(wire.from_revision),
-        puts: told(!wire.no_puts),
-        deletes: told(!wire.no_deletes),
-        previous: told(wire.prev_kv),
-        progress: told(wire.progress),
-        values: told(!wire.keys_only),
+        puts: include(!wire.no_puts),
+        deletes: include(!wire.no_deletes),
+        previous: include(wire.prev_kv),
+        progress: include(wire.progress),
+        values: include(!wire.keys_only),
     }
 }
 
-fn told(wire: bool) -> Include {
+fn include(wire: bool) -> Include {
     if wire { Include::Yes } else { Include::No }
 }
 

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::queue::{Queue, QueueBounds, framed};
 use super::stats::{LinkStats, add};
 use super::subjects::{SubjectLink, SubjectSink};
-use super::{Identity, LinkSettings, PeerSink, SIGN};
+use super::{Identity, KEEPALIVE_BYTE, LinkSettings, PeerSink};
 use crate::accept::LINK;
 use crate::shared_stream::SharedStream;
 use crate::tls::Tls;
@@ -301,7 +301,7 @@ struct Directions {
     outbound: bool,
     /// Inbound connections that are not silent; an old one may overlap with its replacement.
     inbound: u32,
-    told: bool,
+    reported: bool,
 }
 
 impl Liveness {
@@ -330,8 +330,8 @@ impl Liveness {
         let directions = peers.entry(node).or_default();
         change(directions);
         let alive = directions.outbound && directions.inbound > 0;
-        if alive != directions.told {
-            directions.told = alive;
+        if alive != directions.reported {
+            directions.reported = alive;
             // Report under the lock, so that the sink sees changes in order.
             self.sink.liveness(node, alive);
         }
@@ -371,7 +371,7 @@ impl Owner {
         let seed = (self.identity.node.0 << 32) ^ self.to.0 ^ u64::from(std::process::id());
         let mut rng = Rng::new(seed);
         let mut pause = self.settings.backoff_min;
-        let mut told = String::new();
+        let mut reported = String::new();
         loop {
             if let Traffic::Bulk(queue) = self.traffic.clone()
                 && !self.wait_for_work(&queue).await
@@ -397,11 +397,11 @@ impl Owner {
             }
             // Log only when the reason changes, not on every attempt.
             let text = error.to_string();
-            if told != text {
+            if reported != text {
                 let traffic = self.traffic.name();
                 tracing::info!(peer = %self.to, %address, traffic, error = %text,
                     "peer link is down, connecting again");
-                told = text;
+                reported = text;
             }
             let jitter = Duration::from_nanos(rng.below(pause.as_nanos() as u64 / 2));
             tokio::select! {
@@ -422,9 +422,9 @@ impl Owner {
 
     /// Connects and writes until the connection breaks; `None` when the node stops.
     async fn connection(&mut self, address: &str) -> Option<LinkError> {
-        let patience = self.settings.wire.connect_timeout;
+        let time_limit = self.settings.wire.connect_timeout;
         let connected = tokio::select! {
-            connected = connect(address, self.tls.as_ref(), patience) => connected,
+            connected = connect(address, self.tls.as_ref(), time_limit) => connected,
             _ = self.stop.wait_for(|stop| *stop) => return None,
         };
         let stream = match connected {
@@ -433,14 +433,14 @@ impl Owner {
         };
         add(&self.stats.connects, 1);
         let format = *self.format.borrow_and_update();
-        let first = self.first_words(format);
+        let first = self.handshake(format);
         match &mut self.traffic {
             Traffic::Consensus(queue) | Traffic::Bulk(queue) => {
                 queue.connected(stream.clone(), first);
             }
             Traffic::Subjects(link) => link.connected(stream.clone(), first.to_vec()),
         }
-        let is_heard = || {
+        let on_alive = || {
             if matches!(self.traffic, Traffic::Consensus(_)) {
                 self.alive.outbound(self.to, true);
             }
@@ -448,7 +448,7 @@ impl Owner {
         tokio::select! {
             // Prefer the peer's reason for closing to the write error that it causes.
             biased;
-            error = hear_back(&stream, self.settings.idle_timeout(), is_heard) => Some(error),
+            error = read_keepalives(&stream, self.settings.idle_timeout(), on_alive) => Some(error),
             error = self.traffic.carry(&self.settings) => Some(error.into()),
             _ = self.addresses.changed() => Some(LinkError::Moved),
             _ = self.format.changed() => Some(LinkError::Upgraded),
@@ -458,7 +458,7 @@ impl Owner {
     }
 
     /// Encodes the preface and the hello frame.
-    fn first_words(&mut self, format: ClusterFormat) -> Bytes {
+    fn handshake(&mut self, format: ClusterFormat) -> Bytes {
         let subjects = match &mut self.traffic {
             Traffic::Subjects(link) => link.next_connection().0,
             Traffic::Consensus(_) | Traffic::Bulk(_) => 0,
@@ -471,22 +471,26 @@ impl Owner {
             is_bulk: matches!(self.traffic, Traffic::Bulk(_)),
             subjects,
         };
-        let mut words = BytesMut::from(LINK);
-        words.extend_from_slice(&framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() }));
-        words.freeze()
+        let mut bytes = BytesMut::from(LINK);
+        bytes.extend_from_slice(&framed(&PeerFrame { hello: Some(hello), ..PeerFrame::default() }));
+        bytes.freeze()
     }
 }
 
 /// Tries the resolved addresses in order, each with a share of the timeout.
-async fn connect(address: &str, tls: Option<&Tls>, patience: Duration) -> io::Result<SharedStream> {
-    let addresses: Vec<_> = timeout(patience, lookup_host(address)).await??.collect();
+async fn connect(
+    address: &str,
+    tls: Option<&Tls>,
+    time_limit: Duration,
+) -> io::Result<SharedStream> {
+    let addresses: Vec<_> = timeout(time_limit, lookup_host(address)).await??.collect();
     let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     for one in &addresses {
-        let connects = timeout(patience / addresses.len() as u32, TcpStream::connect(one));
+        let connects = timeout(time_limit / addresses.len() as u32, TcpStream::connect(one));
         match connects.await.map_err(io::Error::from).flatten() {
             Ok(stream) => {
                 stream.set_nodelay(true)?;
-                return timeout(patience, SharedStream::to_node(stream, tls)).await?;
+                return timeout(time_limit, SharedStream::to_node(stream, tls)).await?;
             }
             Err(error) => failure = error,
         }
@@ -496,29 +500,31 @@ async fn connect(address: &str, tls: Option<&Tls>, patience: Duration) -> io::Re
 
 /// Reads the peer's keepalives and reports them to the callback. Returns why the connection ended,
 /// such as the peer's refusal or the idle timeout.
-pub(super) async fn hear_back(
+pub(super) async fn read_keepalives(
     stream: &SharedStream,
-    patience: Duration,
-    is_heard: impl Fn(),
+    time_limit: Duration,
+    on_alive: impl Fn(),
 ) -> LinkError {
-    let mut said = Vec::new();
+    let mut refusal_bytes = Vec::new();
     let mut buffer = [0; 64];
     loop {
         consume_budget().await;
-        let Ok(ready) = timeout(patience, stream.readable()).await else {
-            return LinkError::Silent(patience);
+        let Ok(ready) = timeout(time_limit, stream.readable()).await else {
+            return LinkError::Silent(time_limit);
         };
         match ready.and_then(|()| stream.try_read(&mut buffer)) {
             Ok(length @ 1..) => {
-                if buffer[..length].contains(&SIGN) {
-                    is_heard();
+                if buffer[..length].contains(&KEEPALIVE_BYTE) {
+                    on_alive();
                 }
-                let text = buffer[..length].iter().filter(|byte| **byte != SIGN);
-                said.extend(text.take(REFUSAL_BYTES_MAX - said.len()));
+                let text = buffer[..length].iter().filter(|byte| **byte != KEEPALIVE_BYTE);
+                refusal_bytes.extend(text.take(REFUSAL_BYTES_MAX - refusal_bytes.len()));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            ended if said.is_empty() => return ended.err().map_or(LinkError::Closed, Into::into),
-            _ => return LinkError::Refused(String::from_utf8_lossy(&said).into_owned()),
+            ended if refusal_bytes.is_empty() => {
+                return ended.err().map_or(LinkError::Closed, Into::into);
+            }
+            _ => return LinkError::Refused(String::from_utf8_lossy(&refusal_bytes).into_owned()),
         }
     }
 }
@@ -542,7 +548,7 @@ pub(super) enum LinkError {
     Broken(#[source] io::Error),
     #[error("the peer closed it")]
     Closed,
-    #[error("the peer gave no sign for {0:?}")]
+    #[error("the peer sent no keepalive for {0:?}")]
     Silent(Duration),
     #[error("{0}")]
     Refused(String),

@@ -29,7 +29,7 @@ use crate::shared_stream::SharedStream;
 /// stale.
 const DOWN_MESSAGES_MAX: usize = 64;
 /// Maximum bytes that a sender writes inline; the owner task writes larger batches.
-const AT_ONCE_BYTES_MAX: usize = 16 << 10;
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Bounds of one queue.
 #[derive(Clone, Copy, Debug)]
@@ -72,12 +72,12 @@ struct Connection {
 }
 
 /// The exclusive right to write, and the data to write.
-struct Turn {
+struct PendingWrite {
     stream: Arc<SharedStream>,
-    what: What,
+    data: WriteData,
 }
 
-enum What {
+enum WriteData {
     Rest(Bytes),
     Messages(Vec<PeerMessage>),
 }
@@ -118,12 +118,12 @@ impl Queue {
         add(&self.stats.dropped_full, full);
         add(&self.stats.dropped_down, down);
         add(&self.stats.dropped_too_large, large);
-        if state.bytes <= AT_ONCE_BYTES_MAX
-            && let Some(turn) = state.turn(&self.bounds)
+        if state.bytes <= INLINE_BYTES_MAX
+            && let Some(next_write) = state.next_write(&self.bounds)
         {
             drop(state);
-            let Turn { stream, what } = turn;
-            let frame = self.frame(what);
+            let PendingWrite { stream, data } = next_write;
+            let frame = self.frame(data);
             // The owner task will get the same error and handle it.
             let sent = stream.try_write(&frame).unwrap_or(0);
             state = self.lock();
@@ -137,10 +137,10 @@ impl Queue {
     }
 
     /// Encodes the data of a write.
-    fn frame(&self, what: What) -> Bytes {
-        match what {
-            What::Rest(bytes) => bytes,
-            What::Messages(messages) => {
+    fn frame(&self, data: WriteData) -> Bytes {
+        match data {
+            WriteData::Rest(bytes) => bytes,
+            WriteData::Messages(messages) => {
                 add(&self.stats.frames_sent, 1);
                 add(&self.stats.messages_sent, messages.len());
                 let messages = messages.into_iter().map(encode).collect();
@@ -170,12 +170,13 @@ impl Queue {
     /// Writes keepalives and the data not written inline, until the connection breaks.
     pub(super) async fn carry(&self) -> io::Error {
         loop {
-            let turn = timeout(self.bounds.keepalive_after, poll_fn(|cx| self.poll_turn(cx))).await;
-            let Ok(Turn { stream, what }) = turn else {
-                self.lock().sign();
+            let next_write =
+                timeout(self.bounds.keepalive_after, poll_fn(|cx| self.poll_next_write(cx))).await;
+            let Ok(PendingWrite { stream, data }) = next_write else {
+                self.lock().queue_keepalive();
                 continue;
             };
-            let mut frame = self.frame(what);
+            let mut frame = self.frame(data);
             while !frame.is_empty() {
                 consume_budget().await;
                 match stream.try_write(&frame) {
@@ -193,10 +194,10 @@ impl Queue {
         }
     }
 
-    fn poll_turn(&self, cx: &Context<'_>) -> Poll<Turn> {
+    fn poll_next_write(&self, cx: &Context<'_>) -> Poll<PendingWrite> {
         let mut state = self.lock();
-        if let Some(turn) = state.turn(&self.bounds) {
-            return Poll::Ready(turn);
+        if let Some(next_write) = state.next_write(&self.bounds) {
+            return Poll::Ready(next_write);
         }
         state.owner = Some(cx.waker().clone());
         Poll::Pending
@@ -221,7 +222,7 @@ impl State {
     }
 
     /// Starts the next write, if there is data and no write is in progress.
-    fn turn(&mut self, bounds: &QueueBounds) -> Option<Turn> {
+    fn next_write(&mut self, bounds: &QueueBounds) -> Option<PendingWrite> {
         let connection = self.connection.as_mut().filter(|c| !c.is_writing)?;
         if connection.unsent.is_empty() && self.messages.is_empty() {
             return None;
@@ -230,11 +231,11 @@ impl State {
         let stream = connection.stream.clone();
         let rest = std::mem::take(&mut connection.unsent);
         if !rest.is_empty() {
-            return Some(Turn { stream, what: What::Rest(rest) });
+            return Some(PendingWrite { stream, data: WriteData::Rest(rest) });
         }
         connection.is_used = true;
-        let what = What::Messages(self.take_frame(bounds.frame_bytes));
-        Some(Turn { stream, what })
+        let data = WriteData::Messages(self.take_frame(bounds.frame_bytes));
+        Some(PendingWrite { stream, data })
     }
 
     /// Ends a write to `stream` and stores its unwritten remainder.
@@ -246,7 +247,7 @@ impl State {
     }
 
     /// Queues an empty frame if the link was idle since the last call.
-    fn sign(&mut self) {
+    fn queue_keepalive(&mut self) {
         let Some(connection) = &mut self.connection else { return };
         let is_used = std::mem::take(&mut connection.is_used);
         // Do not overwrite the remainder of another writer's frame.
@@ -286,6 +287,6 @@ pub(super) fn framed(frame: &PeerFrame) -> Bytes {
     let length = frame.encoded_len();
     let mut bytes = BytesMut::with_capacity(4 + length);
     bytes.put_u32(u32::try_from(length).expect("messages are bounded far below 4 GiB"));
-    frame.encode(&mut bytes).expect("there is room for the length that it said");
+    frame.encode(&mut bytes).expect("the buffer has space for the encoded length");
     bytes.freeze()
 }

@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tonic::{Request, Response, Status};
 
-use super::SIGN;
+use super::KEEPALIVE_BYTE;
 use super::founding::IsNew;
 use super::outbound::{Links, Liveness};
 use super::stats::add;
@@ -83,7 +83,7 @@ impl Receiver {
         let mut links = JoinSet::new();
         links.spawn(async move {
             if let Err(error) = server.serve_with_incoming(ReceiverStream::new(called)).await {
-                tracing::error!(%error, "founders are no longer heard");
+                tracing::error!(%error, "gRPC server of the peer port failed");
             }
         });
         loop {
@@ -91,14 +91,14 @@ impl Receiver {
                 accepted = incoming.next() => accepted,
                 Some(ended) = links.join_next() => {
                     if let Err(error) = ended && error.is_panic() {
-                        tracing::error!(%error, "what hears a peer panicked");
+                        tracing::error!(%error, "an inbound peer link's task panicked");
                     }
                     continue;
                 }
             };
             match accepted {
                 Some(Ok(accepted)) if accepted.protocol() == Protocol::Link => {
-                    links.spawn(self.clone().hear(accepted));
+                    links.spawn(self.clone().serve_link(accepted));
                 }
                 Some(accepted) => drop(calls.send(accepted).await),
                 None => return,
@@ -107,7 +107,7 @@ impl Receiver {
     }
 
     /// Serves one link until it ends. If this side closes it, sends the peer the reason.
-    async fn hear(self, mut link: Accepted) {
+    async fn serve_link(self, mut link: Accepted) {
         let mut isolation = self.links.isolation();
         let ended = tokio::select! {
             // Check isolation first, or the first frames of a new connection would get through.
@@ -133,15 +133,15 @@ impl Receiver {
         }
         // The connection for snapshot chunks does not count for liveness.
         let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.liveness().clone(), from));
-        let mut sign_at = Instant::now();
+        let mut keepalive_at = Instant::now();
         loop {
             while let Some(frame) = frames.next()? {
                 self.take(frame, from)?;
             }
-            if Instant::now() >= sign_at {
-                link.write_all(&[SIGN]).await?;
+            if Instant::now() >= keepalive_at {
+                link.write_all(&[KEEPALIVE_BYTE]).await?;
                 link.flush().await?;
-                sign_at = Instant::now() + settings.wire.keepalive_interval;
+                keepalive_at = Instant::now() + settings.wire.keepalive_interval;
             }
             let more = match timeout(settings.silence_max, frames.read(link)).await {
                 Ok(more) => more?,
@@ -167,13 +167,13 @@ impl Receiver {
         let settings = self.links.settings();
         let no_sink = || {
             let us = self.links.identity().node;
-            Ended::Refused(format!("node {us} does not know yet that there is publish-subscribe"))
+            Ended::Refused(format!("node {us} has not enabled publish-subscribe yet"))
         };
         let sink = self.links.subjects().ok_or_else(no_sink)?;
         let connection = ConnectionNumber(hello.subjects);
         let mut peer = sink.peer_opened(NodeId(hello.from), connection);
         frames.read_bytes = SUBJECTS_READ_BYTES;
-        let mut sign_at = Instant::now();
+        let mut keepalive_at = Instant::now();
         loop {
             while let Some(frame) = frames.next()? {
                 if let Some(subjects) = frame.subjects {
@@ -182,10 +182,10 @@ impl Receiver {
             }
             // May wait for slow subscribers, which applies backpressure to the peer.
             peer.end_batch().await;
-            if Instant::now() >= sign_at {
-                link.write_all(&[SIGN]).await?;
+            if Instant::now() >= keepalive_at {
+                link.write_all(&[KEEPALIVE_BYTE]).await?;
                 link.flush().await?;
-                sign_at = Instant::now() + settings.wire.keepalive_interval;
+                keepalive_at = Instant::now() + settings.wire.keepalive_interval;
             }
             if timeout(settings.idle_timeout(), frames.read(link)).await?? == 0 {
                 return Ok(());
@@ -304,7 +304,7 @@ enum Ended {
     Refused(String),
     #[error("peer link broken: {0}")]
     Broken(#[from] io::Error),
-    #[error("peer link broken: nothing came for too long")]
+    #[error("peer link broken: read timed out")]
     Silent(#[from] Elapsed),
 }
 
@@ -375,7 +375,7 @@ impl Peer for Receiver {
             )));
         }
         let Some(is_new) = &self.is_new else {
-            return Err(Status::unimplemented("this node founds nothing"));
+            return Err(Status::unimplemented("this node serves no bootstrap checks"));
         };
         Ok(Response::new(FoundingReply { cluster, is_new: is_new().await }))
     }

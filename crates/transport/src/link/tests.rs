@@ -15,25 +15,25 @@ use tokio::task::JoinHandle;
 use super::*;
 use crate::shared_stream::SharedStream;
 
-enum Heard {
+enum SinkEvent {
     Messages(Vec<PeerMessage>),
     Alive(bool),
 }
 
-struct RecordingSink(mpsc::Sender<Heard>);
+struct RecordingSink(mpsc::Sender<SinkEvent>);
 
 impl PeerSink for RecordingSink {
     fn deliver(&self, _from: NodeId, messages: Vec<PeerMessage>) {
-        let _ = self.0.try_send(Heard::Messages(messages));
+        let _ = self.0.try_send(SinkEvent::Messages(messages));
     }
     fn liveness(&self, _node: NodeId, alive: bool) {
-        let _ = self.0.try_send(Heard::Alive(alive));
+        let _ = self.0.try_send(SinkEvent::Alive(alive));
     }
 }
 
 struct Node {
     links: Arc<Links>,
-    heard: mpsc::Receiver<Heard>,
+    received: mpsc::Receiver<SinkEvent>,
     address: String,
     server: JoinHandle<()>,
 }
@@ -48,14 +48,14 @@ async fn node_with(cluster: u64, id: u64, silence_max: Duration) -> Node {
 }
 
 async fn node_set(cluster: u64, id: u64, settings: LinkSettings) -> Node {
-    let (tx, heard) = mpsc::channel(10_000);
+    let (tx, received) = mpsc::channel(10_000);
     let identity = Identity { cluster, node: NodeId(id) };
     let links =
         Arc::new(Links::new(identity, settings, Arc::new(RecordingSink(tx)), Handle::current()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let server = tokio::spawn(Receiver::new(links.clone()).serve(listener));
-    Node { links, heard, address, server }
+    Node { links, received, address, server }
 }
 
 impl Node {
@@ -64,19 +64,19 @@ impl Node {
         self.links.connect(peer);
     }
 
-    async fn hears_alive(&mut self, wanted: bool) {
+    async fn wait_for_liveness(&mut self, wanted: bool) {
         loop {
-            match self.heard.recv().await.unwrap() {
-                Heard::Alive(alive) if alive == wanted => return,
+            match self.received.recv().await.unwrap() {
+                SinkEvent::Alive(alive) if alive == wanted => return,
                 _ => {}
             }
         }
     }
 
-    async fn hears(&mut self, count: usize) -> Vec<PeerMessage> {
+    async fn receive(&mut self, count: usize) -> Vec<PeerMessage> {
         let mut all = Vec::new();
         while all.len() < count {
-            if let Heard::Messages(messages) = self.heard.recv().await.unwrap() {
+            if let SinkEvent::Messages(messages) = self.received.recv().await.unwrap() {
                 all.extend(messages);
             }
         }
@@ -112,13 +112,13 @@ async fn link_delivers_in_order_and_reports_liveness() {
     let (mut a, mut b) = (node(5, 1).await, node(5, 2).await);
     a.knows(&b);
     b.knows(&a);
-    a.hears_alive(true).await;
-    b.hears_alive(true).await;
+    a.wait_for_liveness(true).await;
+    b.wait_for_liveness(true).await;
     let sent: Vec<_> = (1..=500).map(|round| heartbeat(1, 2, round)).collect();
     for pair in sent.chunks(7) {
         a.links.send(NodeId(2), pair.to_vec());
     }
-    assert_eq!(b.hears(500).await, sent);
+    assert_eq!(b.receive(500).await, sent);
     let chunk = PeerMessage {
         shard: ShardId(1),
         epoch: Epoch(1),
@@ -132,24 +132,24 @@ async fn link_delivers_in_order_and_reports_liveness() {
         },
     };
     a.links.send(NodeId(2), vec![chunk.clone()]);
-    assert_eq!(b.hears(1).await, [chunk]);
+    assert_eq!(b.receive(1).await, [chunk]);
     b.server.abort();
     b.links.stop().await;
-    a.hears_alive(false).await;
+    a.wait_for_liveness(false).await;
     a.links.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_not_heard() {
+async fn node_of_another_cluster_is_refused() {
     let (a, mut b) = (node(5, 1).await, node(6, 2).await);
     let mut c = node(6, 3).await;
     for (x, y) in [(&a, &b), (&b, &a), (&b, &c), (&c, &b)] {
         x.knows(y);
     }
     a.links.send(NodeId(2), vec![heartbeat(1, 2, 1)]);
-    c.hears_alive(true).await;
+    c.wait_for_liveness(true).await;
     c.links.send(NodeId(2), vec![heartbeat(3, 2, 2)]);
-    assert_eq!(b.hears(1).await, [heartbeat(3, 2, 2)]);
+    assert_eq!(b.receive(1).await, [heartbeat(3, 2, 2)]);
     assert_eq!(b.links.stats().totals().messages_received, 1);
 }
 
@@ -158,9 +158,9 @@ async fn sender_with_false_identity_is_disconnected() {
     let (a, mut b) = (node(5, 1).await, node(5, 2).await);
     a.knows(&b);
     b.knows(&a);
-    b.hears_alive(true).await;
+    b.wait_for_liveness(true).await;
     a.links.send(NodeId(2), vec![heartbeat(3, 2, 1)]);
-    b.hears_alive(false).await;
+    b.wait_for_liveness(false).await;
 }
 
 /// Two ends of a connection.
@@ -214,14 +214,14 @@ async fn silent_peer_is_reported_down() {
     silent.knows(&listens);
     for round in 0..3 {
         silent.links.send(NodeId(1), vec![heartbeat(2, 1, round)]);
-        listens.hears_alive(true).await;
-        listens.hears_alive(false).await;
+        listens.wait_for_liveness(true).await;
+        listens.wait_for_liveness(false).await;
     }
     assert_eq!(listens.links.stats().totals().connects, 1, "no connection was lost");
     // Keepalives alone make the silent node report this one as alive.
-    assert!(listens.links.stats().totals().frames_sent == 0, "nothing but signs was sent");
+    assert!(listens.links.stats().totals().frames_sent == 0, "only keepalives were sent");
     let mut silent = silent;
-    silent.hears_alive(true).await;
+    silent.wait_for_liveness(true).await;
     for node in [listens, silent] {
         node.links.stop().await;
         node.server.abort();
@@ -229,7 +229,7 @@ async fn silent_peer_is_reported_down() {
 }
 
 /// Settings with a keepalive every millisecond and the given timeout.
-fn lively(keepalive_timeout: Duration) -> LinkSettings {
+fn fast_keepalives(keepalive_timeout: Duration) -> LinkSettings {
     let keepalive_interval = Duration::from_millis(1);
     let wire = WireLimits { keepalive_interval, keepalive_timeout, ..WireLimits::default() };
     LinkSettings { wire, ..LinkSettings::default() }
@@ -243,17 +243,17 @@ fn hello(format: u32, to: u64) -> Bytes {
 #[tokio::test]
 async fn refused_peer_gets_the_reason() {
     let node = node(5, 1).await;
-    let answer = async |words: &[u8]| {
+    let answer = async |input: &[u8]| {
         let mut stream = TcpStream::connect(&node.address).await.unwrap();
         stream.write_all(crate::accept::LINK).await.unwrap();
-        stream.write_all(words).await.unwrap();
+        stream.write_all(input).await.unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
         answer
     };
     let empty = queue::framed(&PeerFrame::default());
     let no_hello = "the first frame of a peer has no hello";
-    let told = [
+    let cases = [
         (hello(0, 1), "peer link refused: node 2 uses cluster format 0"),
         (
             hello(9, 1),
@@ -265,39 +265,39 @@ async fn refused_peer_gets_the_reason() {
         (Bytes::from_static(&[0, 0, 0, 2, 0xff, 0xff]), "peer link broken: "),
         (Bytes::from_static(&[0xff; 8]), "peer link broken: frame size too big"),
     ];
-    for (words, expected) in told {
-        let answer = answer(&words).await;
+    for (input, expected) in cases {
+        let answer = answer(&input).await;
         assert!(answer.starts_with(expected), "{answer:?} is not {expected:?}");
     }
 }
 
 #[tokio::test]
-async fn a_link_begins_as_it_always_did() {
-    let words = [crate::accept::LINK, &hello(1, 3)].concat();
-    assert_eq!(words, b"ATOLL LINK 1\r\n\0\0\0\x0a\x0a\x08\x08\x05\x10\x02\x18\x03\x20\x01");
+async fn handshake_has_golden_bytes() {
+    let input = [crate::accept::LINK, &hello(1, 3)].concat();
+    assert_eq!(input, b"ATOLL LINK 1\r\n\0\0\0\x0a\x0a\x08\x08\x05\x10\x02\x18\x03\x20\x01");
 }
 
 #[tokio::test]
 async fn receiver_sends_keepalives_mid_frame() {
-    let node = node_set(5, 1, lively(Duration::from_secs(60))).await;
+    let node = node_set(5, 1, fast_keepalives(Duration::from_secs(60))).await;
     node.links.connect(Peer { node: NodeId(2), address: "127.0.0.1:1".to_owned() });
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     stream.write_all(crate::accept::LINK).await.unwrap();
     stream.write_all(&hello(2, 1)).await.unwrap();
     stream.write_all(&(10_u32 << 20).to_be_bytes()).await.unwrap();
-    let mut signs = [7; 3];
-    let mut heard = 0;
-    while heard < signs.len() {
+    let mut keepalives = [7; 3];
+    let mut received = 0;
+    while received < keepalives.len() {
         stream.write_all(&[0]).await.unwrap();
-        heard += stream.try_read(&mut signs[heard..]).unwrap_or(0);
+        received += stream.try_read(&mut keepalives[received..]).unwrap_or(0);
         tokio::task::yield_now().await;
     }
-    assert_eq!(signs, [SIGN; 3]);
+    assert_eq!(keepalives, [KEEPALIVE_BYTE; 3]);
 }
 
 #[tokio::test]
 async fn missing_keepalive_causes_reconnect() {
-    let node = node_set(5, 1, lively(Duration::from_millis(1))).await;
+    let node = node_set(5, 1, fast_keepalives(Duration::from_millis(1))).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     node.links.connect(Peer { node: NodeId(2), address });
@@ -313,17 +313,17 @@ async fn refusal_reason_survives_other_errors() {
     let (near, mut far) = connection().await;
     near.try_write(&[7; 1000]).unwrap();
     far.readable().await.unwrap();
-    far.write_all(&[SIGN, b'n', b'o', SIGN]).await.unwrap();
+    far.write_all(&[KEEPALIVE_BYTE, b'n', b'o', KEEPALIVE_BYTE]).await.unwrap();
     // Closing with unread bytes causes a reset.
     drop(far);
-    let heard = std::cell::Cell::new(0);
-    let is_heard = || heard.set(heard.get() + 1);
-    let ended = outbound::hear_back(&near, Duration::from_secs(60), is_heard).await;
-    assert_eq!((ended.to_string().as_str(), heard.get()), ("no", 1));
+    let received = std::cell::Cell::new(0);
+    let on_keepalive = || received.set(received.get() + 1);
+    let ended = outbound::read_keepalives(&near, Duration::from_secs(60), on_keepalive).await;
+    assert_eq!((ended.to_string().as_str(), received.get()), ("no", 1));
 }
 
 #[tokio::test]
-async fn what_one_leaves_of_a_frame_another_finishes() {
+async fn owner_task_finishes_partial_frames() {
     let (queue, _) = queue(100_000, 100 << 20);
     let (near, mut far) = connection().await;
     queue.connected(near, Bytes::new());
@@ -332,11 +332,11 @@ async fn what_one_leaves_of_a_frame_another_finishes() {
     (0..count).for_each(|_| queue.push([append(7000)]));
     let reads = async {
         let mut frames = 0;
-        let mut heard = 0;
-        while heard < count {
+        let mut received = 0;
+        while received < count {
             let mut frame = vec![0; far.read_u32().await.unwrap() as usize];
             far.read_exact(&mut frame).await.unwrap();
-            heard += PeerFrame::decode(&frame[..]).unwrap().messages.len();
+            received += PeerFrame::decode(&frame[..]).unwrap().messages.len();
             frames += 1;
         }
         frames
@@ -352,7 +352,7 @@ async fn concurrent_writers_keep_frames_intact() {
     let (a, mut b) = (node(5, 1).await, node(5, 2).await);
     a.knows(&b);
     b.knows(&a);
-    b.hears_alive(true).await;
+    b.wait_for_liveness(true).await;
     let senders = (1..=3_u64).map(|shard| {
         let links = a.links.clone();
         std::thread::spawn(move || {
@@ -366,10 +366,10 @@ async fn concurrent_writers_keep_frames_intact() {
         })
     });
     let senders: Vec<_> = senders.collect();
-    let heard = b.hears(6000).await;
+    let received = b.receive(6000).await;
     senders.into_iter().for_each(|sender| sender.join().unwrap());
     for shard in 1..=3 {
-        let of_one = heard.iter().filter(|message| message.shard == ShardId(shard));
+        let of_one = received.iter().filter(|message| message.shard == ShardId(shard));
         let rounds = of_one.filter_map(|message| match &message.body {
             PeerBody::Raft(Message { body: Body::Heartbeat { round, .. }, .. }) => Some(*round),
             _ => None,

@@ -75,8 +75,8 @@ async fn full_buffer_refuses_and_has_space_once_it_is_read() {
     assert_eq!(first.flush(), Fill::Full);
     let total = sent + (1 << 20);
     let read = async {
-        let mut heard = vec![0; total];
-        far.read_exact(&mut heard).await.unwrap();
+        let mut received = vec![0; total];
+        far.read_exact(&mut received).await.unwrap();
         first.has_space().await;
     };
     tokio::select! {
@@ -89,7 +89,7 @@ async fn full_buffer_refuses_and_has_space_once_it_is_read() {
 }
 
 #[tokio::test]
-async fn what_a_cancelled_write_leaves_is_drained() {
+async fn drain_finishes_a_cancelled_write() {
     let outbox = Outbox::new(Arc::default());
     let (near, mut far) = connection().await;
     outbox.connected(near, Vec::new());
@@ -101,9 +101,9 @@ async fn what_a_cancelled_write_leaves_is_drained() {
         () = tokio::task::yield_now() => {}
     }
     assert!(outbox.flush() >= Fill::Low);
-    let mut heard = vec![0; size];
-    let (drained, read) = tokio::join!(outbox.drain(), far.read_exact(&mut heard));
+    let mut received = vec![0; size];
+    let (drained, read) = tokio::join!(outbox.drain(), far.read_exact(&mut received));
     drained.unwrap();
     read.unwrap();
-    assert!(heard.iter().enumerate().all(|(at, byte)| *byte == (at % 251) as u8));
+    assert!(received.iter().enumerate().all(|(at, byte)| *byte == (at % 251) as u8));
 }

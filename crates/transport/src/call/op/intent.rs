@@ -5,8 +5,8 @@ use atoll_state_machine::{
     CommandId, Decision, Guard, IntentOp, IntentReply, PartKey, Reply, TxnId, TxnOp, TxnResult,
 };
 use atoll_wire::v1 as pb;
-use pb::call::Body as Asked;
-use pb::response::Body as Answered;
+use pb::call::Body as CallBody;
+use pb::response::Body as WireResponse;
 
 use super::{decode_txn, decode_txn_reply, encode_results, encode_txn};
 use crate::call::id::encode_id;
@@ -70,11 +70,11 @@ pub(in crate::call) fn decode_forget(wire: pb::ForgetRequest) -> Result<IntentOp
     Ok(IntentOp::Forget { txn: decode_name(wire.txn)?, key: wire.key })
 }
 
-pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> Asked {
+pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> CallBody {
     let id = id.map(encode_id);
     match op {
         IntentOp::Prepare { txn, key, anchor, part, guards } => {
-            Asked::Prepare(pb::PrepareRequest {
+            CallBody::Prepare(pb::PrepareRequest {
                 key,
                 id,
                 txn: encode_name(txn),
@@ -82,46 +82,46 @@ pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> 
                 part: encode_part(part, guards),
             })
         }
-        IntentOp::Commit { anchor, intents, part, guards } => Asked::Commit(pb::CommitRequest {
+        IntentOp::Commit { anchor, intents, part, guards } => CallBody::Commit(pb::CommitRequest {
             id,
             anchor: Some(encode_key(anchor)),
             intents: intents.into_iter().map(encode_key).collect(),
             part: encode_part(part, guards),
         }),
-        IntentOp::Resolve { txn, key, decision } => Asked::Resolve(pb::ResolveRequest {
+        IntentOp::Resolve { txn, key, decision } => CallBody::Resolve(pb::ResolveRequest {
             key,
             id,
             txn: encode_name(txn),
             commit: decision == Decision::Commit,
         }),
         IntentOp::Outcome { txn, key } => {
-            Asked::Outcome(pb::OutcomeRequest { id, key, txn: encode_name(txn) })
+            CallBody::Outcome(pb::OutcomeRequest { id, key, txn: encode_name(txn) })
         }
         IntentOp::Forget { txn, key } => {
-            Asked::Forget(pb::ForgetRequest { id, key, txn: encode_name(txn) })
+            CallBody::Forget(pb::ForgetRequest { id, key, txn: encode_name(txn) })
         }
     }
 }
 
-pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> Answered {
+pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> WireResponse {
     let txn = |revision, succeeded, results: Vec<TxnResult>| {
         encode_results(revision, pb::TxnResponse { succeeded, ..Default::default() }, results)
     };
     match reply {
         IntentReply::Prepared { revision, succeeded, results } => {
-            Answered::Prepare(txn(revision, succeeded, results))
+            WireResponse::Prepare(txn(revision, succeeded, results))
         }
         IntentReply::Committed { revision, succeeded, results } => {
-            Answered::Commit(txn(revision, succeeded, results))
+            WireResponse::Commit(txn(revision, succeeded, results))
         }
         IntentReply::Resolved { revision } => {
-            Answered::Resolve(pb::ResolveResponse { revision: revision.0 })
+            WireResponse::Resolve(pb::ResolveResponse { revision: revision.0 })
         }
-        IntentReply::Outcome(intents) => Answered::Outcome(pb::OutcomeResponse {
+        IntentReply::Outcome(intents) => WireResponse::Outcome(pb::OutcomeResponse {
             committed: intents.is_some(),
             intents: intents.unwrap_or_default().into_iter().map(encode_key).collect(),
         }),
-        IntentReply::Forgotten => Answered::Forget(pb::ForgetResponse {}),
+        IntentReply::Forgotten => WireResponse::Forget(pb::ForgetResponse {}),
     }
 }
 
