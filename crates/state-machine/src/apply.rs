@@ -53,7 +53,7 @@ impl StateMachine {
     /// # Panics
     /// When an earlier batch was dropped unfinished: the state machine must be opened again.
     pub fn begin<'a>(&'a mut self, engine: &'a dyn Engine) -> ApplyBatch<'a> {
-        assert!(!self.in_batch, "shard {}: the batch before was not finished", self.scope.shard);
+        assert!(!self.in_batch, "shard {}: the previous batch was not finished", self.scope.shard);
         self.in_batch = true;
         ApplyBatch::new(self, engine)
     }
@@ -194,16 +194,16 @@ impl<'a> ApplyBatch<'a> {
         {
             return Ok(Reply::Failed(shape::closed(self.kv.scope.shard)));
         }
-        let Some(id) = command.id else { return self.carry_out(command.op, None) };
+        let Some(id) = command.id else { return self.execute(command.op, None) };
         if matches!(&command.op, Op::Intent(op) if op.bypasses_session()) {
-            return self.carry_out(command.op, Some(id));
+            return self.execute(command.op, Some(id));
         }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
         match self.sessions.admit(&id, clock, limits, &mut self.kv.state.forgotten_next) {
             Admission::Known(reply) => Ok(reply),
             Admission::New => {
                 let is_step = matches!(command.op, Op::Intent(_));
-                let reply = self.carry_out(command.op, Some(id))?;
+                let reply = self.execute(command.op, Some(id))?;
                 let has_left = is_elsewhere(&reply) && !injected_bug!(StaleEpochStored);
                 if !is_step && (reply.is_conflict() || has_left) {
                     // Don't store the reply: the command had no effect and is retried with the same
@@ -217,7 +217,7 @@ impl<'a> ApplyBatch<'a> {
         }
     }
 
-    fn carry_out(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
+    fn execute(&mut self, op: Op, id: Option<CommandId>) -> Result<Reply, MachineError> {
         match op {
             Op::Intent(op) => self.intent(op, id),
             op => self.unless_locked(op),

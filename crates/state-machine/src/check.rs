@@ -105,7 +105,7 @@ impl StateMachine {
         let mut history = Vec::new();
         for (place, value) in self.scan(view, scope.history(), &span)? {
             let (key, revision) = parse_history_key(&place)
-                .ok_or_else(|| scope.inconsistent("history record has a key of another form"))?;
+                .ok_or_else(|| scope.inconsistent("history record has a malformed key"))?;
             let record = Record::decode(value).map_err(|e| scope.record("history", e))?;
             if let Some(record) = &record {
                 self.check_record(&key, record)?;
@@ -133,7 +133,7 @@ impl StateMachine {
         let mut accounted = 0;
         for (place, value) in self.scan(view, Tree::Meta, &span)? {
             let place = parse_change_key(&place)
-                .ok_or_else(|| scope.inconsistent("change record has a key of another form"))?;
+                .ok_or_else(|| scope.inconsistent("change record has a malformed key"))?;
             let change = ChangeRecord::decode(value).map_err(|e| scope.record("change", e))?;
             let is_kept = |revision| match current.get(&change.key) {
                 Some(record) if record.mod_revision == revision => true,
@@ -209,14 +209,14 @@ impl StateMachine {
             *bytes += cost;
         }
         for (id, lease) in self.leases.iter() {
-            let said = attached.remove(&id).unwrap_or_default();
-            if said != (lease.keys, lease.bytes) {
-                let what = format!("lease {id} says {lease:?}, its keys say {said:?} (LEASE-4)");
+            let totals = attached.remove(&id).unwrap_or_default();
+            if totals != (lease.keys, lease.bytes) {
+                let what = format!("lease {id} is {lease:?}, its keys total {totals:?} (LEASE-4)");
                 return Err(scope.inconsistent(what));
             }
         }
         if let Some(id) = attached.keys().next() {
-            return Err(scope.inconsistent(format!("keys of lease {id}, which is gone (LEASE-4)")));
+            return Err(scope.inconsistent(format!("keys of missing lease {id} (LEASE-4)")));
         }
         let stored = self.scan(view, Tree::Meta, &scope.meta_span(keys::COUNTERS..keys::MARK))?;
         if !stored.iter().map(|(k, v)| (k, v)).eq(wanted.iter()) {

@@ -68,13 +68,13 @@ impl<'a> ApplyBatch<'a> {
                 LeaseReply::Granted { id, ttl_ms }
             }
             LeaseOp::Revoke { id } => {
-                self.kv.leases.check_lives(id)?;
+                self.kv.leases.check_exists(id)?;
                 self.end_lease(id, 0)?
             }
             LeaseOp::Expire { id, birth, term } => {
                 let (_, step) = self.locks();
                 step.check_term(term)?;
-                let lease = *self.kv.leases.check_lives(id)?;
+                let lease = *self.kv.leases.check_exists(id)?;
                 if lease.birth != birth {
                     let text = format!(
                         "lease {id} is of birth {}, the expiry is of birth {birth}",

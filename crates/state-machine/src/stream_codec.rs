@@ -315,8 +315,8 @@ pub(crate) fn decode_appended(r: &mut Reader) -> Result<Vec<Appended>, DecodeErr
             1 => true,
             other => return Err(unknown("duplicate", other)),
         };
-        let room = MESSAGES_PER_PUBLISH_MAX - all.len() as u64;
-        if length > room || first.checked_add(length).is_none() {
+        let space = MESSAGES_PER_PUBLISH_MAX - all.len() as u64;
+        if length > space || first.checked_add(length).is_none() {
             return Err(unknown("offsets", length));
         }
         all.extend((first..first + length).map(|offset| Appended { offset, duplicate }));

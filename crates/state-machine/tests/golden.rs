@@ -303,7 +303,7 @@ fn dump(out: &mut String, view: &dyn ReadView) {
 }
 
 #[test]
-fn bytes_stay_as_they_are() {
+fn formats_match_golden_bytes() {
     let mut out = String::new();
     for (name, command) in commands() {
         let mut w = Writer::default();

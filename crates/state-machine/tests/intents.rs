@@ -225,7 +225,7 @@ fn a_lease_does_not_end_while_its_keys_are_locked() {
 }
 
 #[test]
-fn parts_that_are_none_are_refused() {
+fn malformed_parts_are_refused() {
     let mut replica = new_replica();
     let inner = steps(vec![get("a")]);
     let cases = [

@@ -123,7 +123,7 @@ fn pages_lead_through_a_range_in_both_directions() {
 }
 
 #[test]
-fn a_shard_refuses_what_is_not_its_own() {
+fn keys_outside_the_shard_are_refused() {
     let engine = MemEngine::new();
     let range = KeyRange { start: Bytes::from("b"), end: Some(Bytes::from("d")) };
     let limits = MachineLimits::default();
@@ -156,7 +156,7 @@ fn a_refused_transaction_has_no_effect() {
 }
 
 #[test]
-fn what_is_over_a_limit_is_refused() {
+fn requests_over_a_limit_are_refused() {
     let limits = MachineLimits {
         key_bytes_max: 3,
         value_bytes_max: 3,

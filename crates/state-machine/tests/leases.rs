@@ -34,7 +34,7 @@ fn lock(replica: &mut Replica, op: LockOp) -> Reply {
 fn code(reply: &Reply) -> Code {
     match reply {
         Reply::Failed(failure) => failure.code,
-        other => panic!("{other:?} is no failure"),
+        other => panic!("{other:?} is not a failure"),
     }
 }
 
@@ -120,7 +120,7 @@ fn sized(quick: u64, full: u64) -> u64 {
 
 /// LEASE-3: all keys are deleted in one revision; LEASE-4: a key has at most one lease.
 #[test]
-fn the_keys_of_a_lease_go_in_one_revision() {
+fn lease_keys_are_deleted_in_one_revision() {
     let keys = sized(5000, 1_000_000);
     let limits = MachineLimits {
         lease_keys_max: 1_000_000,
@@ -143,8 +143,8 @@ fn the_keys_of_a_lease_go_in_one_revision() {
     run(&mut replica, Op::Delete(delete));
     replica.reopen();
     assert_eq!(replica.state_machine.lease(A).unwrap().keys, keys - 3);
-    let told = replica.state_machine.lease_keys(&replica.engine, A, Some(b"k0"), 2).unwrap();
-    assert_eq!(told, [Bytes::from("k10"), Bytes::from("k100")]);
+    let delivered = replica.state_machine.lease_keys(&replica.engine, A, Some(b"k0"), 2).unwrap();
+    assert_eq!(delivered, [Bytes::from("k10"), Bytes::from("k100")]);
     let revision = replica.state_machine.revision().next();
     let entry = replica.entry(0, &[Command::anonymous(Op::Lease(LeaseOp::Revoke { id: A }))]);
     let (replies, events) = replica.apply(&[entry]);
@@ -181,7 +181,7 @@ fn generated_lease_id_is_new_and_positive() {
         let Reply::Lease(LeaseReply::Granted { id, ttl_ms }) = lease(&mut replica, op) else {
             panic!("no lease");
         };
-        assert_eq!(ttl_ms, 2000, "raised to the least");
+        assert_eq!(ttl_ms, 2000, "raised to the minimum");
         assert!(id.0 > 0 && i64::try_from(id.0).is_ok() && !ids.contains(&id));
         ids.push(id);
     }
@@ -211,7 +211,7 @@ fn tokens_only_grow() {
 /// Ten thousand waiters, in one lock's queue, in order; a waiter's entry writes a few small
 /// records.
 #[test]
-fn a_storm_of_waiters_is_served_in_order() {
+fn many_waiters_are_granted_in_order() {
     const WAITERS: u64 = 10_000;
     let mut replica = with_leases(MachineLimits::default());
     lock(&mut replica, acquire(A, 0, Mode::Exclusive));
@@ -299,7 +299,7 @@ fn a_guard_holds_while_its_token_does() {
 
 /// LOCK-7 in other shards: a key's seen token applies even after an unguarded delete.
 #[test]
-fn elsewhere_a_smaller_token_is_refused() {
+fn other_shards_refuse_a_smaller_token() {
     const AWAY: KeyspaceId = KeyspaceId(99);
     let mut replica = Replica::new(MachineLimits::default());
     let write = |token, key: &str| guarded(AWAY, token, Op::Put(put(key)));

@@ -16,7 +16,7 @@ fn put(value: &str) -> Op {
 fn failure(reply: &Reply) -> &Failure {
     match reply {
         Reply::Failed(failure) => failure,
-        other => panic!("{other:?} is no failure"),
+        other => panic!("{other:?} is not a failure"),
     }
 }
 
@@ -66,7 +66,7 @@ fn retries_get_the_first_reply() {
 }
 
 #[test]
-fn what_was_acknowledged_is_refused() {
+fn acknowledged_sequence_is_refused() {
     let mut replica = Replica::new(MachineLimits::default());
     for sequence in 1..=3 {
         replica.run(0, identified(9, sequence, 1, put("1")));
@@ -142,7 +142,7 @@ fn clients_over_the_limit_are_forgotten_oldest_first() {
 }
 
 #[test]
-fn silent_sessions_expire_by_log_time() {
+fn idle_sessions_expire_by_log_time() {
     let mut replica = Replica::new(MachineLimits::default());
     replica.run(100, identified(1, 1, 1, put("1")));
     replica.run(200, identified(2, 1, 1, put("1")));

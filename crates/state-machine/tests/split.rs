@@ -55,7 +55,7 @@ fn split_leaves_two_whole_shards_that_are_equal_on_all_replicas() {
 
         let at_one = child(&one, &key);
         assert_eq!(at_one.applied(), CHILD_START);
-        assert_eq!(at_one.revision(), one.state_machine.revision(), "it counts on");
+        assert_eq!(at_one.revision(), one.state_machine.revision(), "revisions continue");
         at_one.check(&one.engine).unwrap();
         let mut all =
             Replica::new(MachineLimits { collect_per_entry: 2, ..MachineLimits::default() });

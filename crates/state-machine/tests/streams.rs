@@ -230,7 +230,7 @@ impl World {
         for (stream, consumer, worker) in &ended {
             let Replica { state_machine, engine, .. } = &self.replica;
             let has = state_machine.deliveries(engine, (stream, consumer), *worker, (Token(0), 1));
-            assert!(has.is_err(), "STREAM-7: {worker:?} still takes part");
+            assert!(has.is_err(), "STREAM-7: {worker:?} is still joined");
         }
     }
 
@@ -419,7 +419,7 @@ fn random_commands_keep_the_invariants_of_streams() {
 #[test]
 fn injected_bugs_are_caught() {
     use atoll_base::injected_bug::{InjectedBug, inject};
-    let mistakes = [
+    let bugs = [
         (InjectedBug::OldDeliveryAcked, "STREAM-3"),
         (InjectedBug::DeadLetterDropped, "STREAM-4"),
         (InjectedBug::OpenMessageRemoved, "STREAM-2"),
@@ -427,10 +427,10 @@ fn injected_bugs_are_caught() {
         (InjectedBug::OpenNotInSnapshot, "STREAM-"),
         (InjectedBug::IdsNotInSnapshot, "STREAM-1"),
     ];
-    for (mistake, invariant) in mistakes {
+    for (bug, invariant) in bugs {
         let caught = (1..=50).find_map(|seed| {
             let run = std::panic::catch_unwind(|| {
-                inject(Some(mistake));
+                inject(Some(bug));
                 let mut world = World::new(seed);
                 (0..250).for_each(|_| world.step());
             });
@@ -439,8 +439,8 @@ fn injected_bugs_are_caught() {
             let text = panic.downcast_ref::<String>().cloned();
             Some((seed, text.unwrap_or_else(|| "a panic without text".to_owned())))
         });
-        let (seed, text) = caught.unwrap_or_else(|| panic!("{mistake:?} was not caught"));
-        println!("{mistake:?} caught by seed {seed}: {text:.120}");
-        assert!(text.contains(invariant), "{mistake:?} was caught as {text}");
+        let (seed, text) = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
+        println!("{bug:?} caught by seed {seed}: {text:.120}");
+        assert!(text.contains(invariant), "{bug:?} was caught as {text}");
     }
 }

@@ -80,7 +80,7 @@ fn random_request(rng: &mut Rng, model: &Model) -> WatchRequest {
 /// continue. Each gets exactly the model's events of its range; it ends only when what it needs is
 /// compacted.
 #[test]
-fn every_watcher_gets_what_the_model_says() {
+fn watch_events_match_the_model() {
     let mut ends = 0;
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
@@ -167,7 +167,7 @@ fn poll_one(
         }
         Poll::Ended(WatchEnd::Compacted { compact_revision }) => {
             assert_eq!(compact_revision, replica.state_machine.compact_revision());
-            assert!(reader.next < compact_revision, "W5");
+            assert!(reader.next < compact_revision, "WATCH-5");
             readers.remove(&id);
             1
         }
@@ -273,7 +273,7 @@ fn rewound_state_machine_repeats_no_event() {
     for behind in [false, true] {
         let mut world = World::new(WatchLimits::default());
         world.watch(1, "a", None);
-        let mut told = Vec::new();
+        let mut delivered = Vec::new();
         for value in &values[..3] {
             world.run(Op::Put(put("a", value)));
         }
@@ -281,10 +281,10 @@ fn rewound_state_machine_repeats_no_event() {
             PollLimits { events_max: if behind { 2 } else { 100 }, ..PollLimits::default() };
         let (state_machine, engine) = (&world.replica.state_machine, &world.replica.engine);
         match world.hub.poll(WatchId(1), state_machine, engine, limits).unwrap() {
-            Poll::Batch(batch) => told.extend(batch.events),
+            Poll::Batch(batch) => delivered.extend(batch.events),
             Poll::Ended(end) => panic!("{end:?}"),
         }
-        let progress = Revision(1 + told.len() as u64);
+        let progress = Revision(1 + delivered.len() as u64);
         // Twice, since a rebuild may be interrupted and restart.
         for kept in [1, 0] {
             world.replica = Replica::new(MachineLimits::default());
@@ -300,9 +300,9 @@ fn rewound_state_machine_repeats_no_event() {
             world.run(Op::Put(put("a", value)));
             let batch = world.poll(1);
             assert!(batch.through >= progress);
-            told.extend(batch.events);
+            delivered.extend(batch.events);
         }
-        let revisions: Vec<u64> = told.iter().map(|event| event.revision.0).collect();
+        let revisions: Vec<u64> = delivered.iter().map(|event| event.revision.0).collect();
         assert_eq!(revisions, [2, 3, 4, 5, 6], "behind: {behind}");
         assert_eq!(world.poll(3).events.len() + world.poll(2).events.len(), 5 + 4);
     }
@@ -334,12 +334,12 @@ fn starts_at_the_compact_revision_or_ends(ring_bytes_max: u64) {
     };
     world.hub.register(WatchId(1), request, &world.replica.state_machine).unwrap();
     let events = world.poll(1).events;
-    let told: Vec<(u64, Bytes)> = events
+    let delivered: Vec<(u64, Bytes)> = events
         .into_iter()
         .map(|event| (event.revision.0, event.previous.expect("there was a value before").value))
         .collect();
     let value = Bytes::from_static;
-    assert_eq!(told, [(4, value(b"2")), (5, value(b"3")), (6, value(b"4"))]);
+    assert_eq!(delivered, [(4, value(b"2")), (5, value(b"3")), (6, value(b"4"))]);
     world.watch(2, "a", Some(3));
     let (state_machine, engine) = (&world.replica.state_machine, &world.replica.engine);
     let end = world.hub.poll(WatchId(2), state_machine, engine, PollLimits::default()).unwrap();
@@ -351,7 +351,7 @@ fn starts_at_the_compact_revision_or_ends(ring_bytes_max: u64) {
 #[test]
 fn earlier_events_include_previous_values() {
     let mut world = World::new(WatchLimits::default());
-    let told = |world: &mut World, id, from| {
+    let delivered = |world: &mut World, id, from| {
         let request = WatchRequest {
             start: Bytes::from("a"),
             from: Some(Revision(from)),
@@ -367,16 +367,16 @@ fn earlier_events_include_previous_values() {
     world.run(Op::Put(put("a", "1")));
     world.run(Op::Put(put("a", "2")));
     let first = [(2, None), (3, value(b"1"))];
-    assert_eq!(told(&mut world, 1, 2), first);
+    assert_eq!(delivered(&mut world, 1, 2), first);
     world.run(Op::Put(put("a", "3")));
     let second = [(3, value(b"1")), (4, value(b"2"))];
-    assert_eq!(told(&mut world, 2, 3), second);
+    assert_eq!(delivered(&mut world, 2, 3), second);
     world.hub.cancel(WatchId(1));
     world.hub.cancel(WatchId(2));
     world.run(Op::Put(put("a", "4")));
     world.watch(3, "a", Some(2));
     assert_eq!(world.poll(3).events.len(), 4);
-    assert_eq!(told(&mut world, 4, 4), [(4, value(b"2")), (5, value(b"3"))]);
+    assert_eq!(delivered(&mut world, 4, 4), [(4, value(b"2")), (5, value(b"3"))]);
 }
 
 /// WATCH-2: a transaction arrives whole, or in marked fragments if the watcher accepts them.

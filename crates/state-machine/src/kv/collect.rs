@@ -41,9 +41,8 @@ impl KvBatch<'_> {
         }
         let is_last = cleared.len() < quantum;
         for (change_key, value) in cleared {
-            let (revision, sub) = parse_change_key(&change_key).ok_or_else(|| {
-                self.scope.inconsistent("change record has a key of another form")
-            })?;
+            let (revision, sub) = parse_change_key(&change_key)
+                .ok_or_else(|| self.scope.inconsistent("change record has a malformed key"))?;
             let change = ChangeRecord::decode(value).map_err(|e| self.scope.record("change", e))?;
             let history = self.scope.history();
             if let Some(previous) = change.previous {

@@ -33,7 +33,7 @@ impl KvBatch<'_> {
                     TxnResult::Put { previous }
                 }
                 TxnStep::Delete(delete) => {
-                    let mut found = self.doomed(delete)?;
+                    let mut found = self.to_delete(delete)?;
                     found.retain(|(key, _)| scratch.changes.insert(key.clone(), None).is_none());
                     let deleted = found.len() as u64;
                     let found = found.into_iter().filter(|_| delete.prev_kv);

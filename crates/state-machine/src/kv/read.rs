@@ -263,7 +263,7 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), EngineError>>> HistoryGroups<'_, 
         let Some(pair) = self.rest.next() else { return Ok(None) };
         let (place, bytes) = pair.map_err(|e| self.scope.engine(e))?;
         let (key, revision) = parse_history_key(&place)
-            .ok_or_else(|| self.scope.inconsistent("history record has a key of another form"))?;
+            .ok_or_else(|| self.scope.inconsistent("history record has a malformed key"))?;
         Ok(Some((key, revision, bytes)))
     }
 

@@ -179,7 +179,7 @@ impl KvBatch<'_> {
                 ChosenStep::Plain(TxnStep::Delete(delete)) => {
                     check_covers(&self.scope, &delete.key, &delete.end)?;
                     if delete.end != KeyEnd::Single {
-                        self.doomed(delete)?;
+                        self.to_delete(delete)?;
                     }
                 }
                 ChosenStep::Plain(TxnStep::Range(query)) => {
@@ -236,8 +236,8 @@ impl KvBatch<'_> {
                 TxnResult::Put { previous: self.do_put(put.clone(), old, changes) }
             }
             TxnStep::Delete(delete) => {
-                let doomed = self.doomed(delete).map_err(|stop| late(stop, self))?;
-                let (deleted, previous) = self.do_delete(delete, doomed, changes)?;
+                let to_delete = self.to_delete(delete).map_err(|stop| late(stop, self))?;
+                let (deleted, previous) = self.do_delete(delete, to_delete, changes)?;
                 TxnResult::Delete { deleted, previous }
             }
             TxnStep::Range(query) => {

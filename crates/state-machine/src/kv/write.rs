@@ -65,9 +65,9 @@ impl<'a> KvBatch<'a> {
 
     pub(crate) fn delete(&mut self, delete: &DeleteOp) -> Result<Reply, Stop> {
         check_covers(&self.scope, &delete.key, &delete.end)?;
-        let doomed = self.doomed(delete)?;
+        let to_delete = self.to_delete(delete)?;
         let mut changes = self.changes();
-        let (deleted, previous) = self.do_delete(delete, doomed, &mut changes)?;
+        let (deleted, previous) = self.do_delete(delete, to_delete, &mut changes)?;
         Ok(Reply::Delete { revision: self.commit(&changes), deleted, previous })
     }
 
@@ -120,7 +120,7 @@ impl<'a> KvBatch<'a> {
     /// Refuses a lease that does not exist (LEASE-4) or is at its limits. A transaction's puts are
     /// checked separately, so together they may exceed the limits.
     fn check_attach(&self, id: LeaseId, put: &PutOp) -> Result<(), Stop> {
-        let lease = self.leases.check_lives(id)?;
+        let lease = self.leases.check_exists(id)?;
         let cost = attached_cost(&put.key, &put.value);
         let (keys_max, bytes_max) = (self.limits.lease_keys_max, self.limits.lease_bytes_max);
         if lease.keys < keys_max && lease.bytes + cost <= bytes_max {
@@ -166,9 +166,8 @@ impl<'a> KvBatch<'a> {
         let scan = self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward);
         let records: Result<Vec<_>, _> = scan.map(|pair| pair.map(|(key, _)| key)).collect();
         let key = |record| {
-            parse_attached_key(&record).ok_or_else(|| {
-                self.scope.inconsistent("attached key has a record key of another form")
-            })
+            parse_attached_key(&record)
+                .ok_or_else(|| self.scope.inconsistent("attached key has a malformed record key"))
         };
         records.map_err(|e| self.scope.engine(e))?.into_iter().map(key).collect()
     }
@@ -178,18 +177,18 @@ impl<'a> KvBatch<'a> {
         &mut self,
         lease: LeaseId,
     ) -> Result<(Revision, u64), MachineError> {
-        let mut doomed = Vec::new();
+        let mut to_delete = Vec::new();
         for key in self.attached(lease)? {
             let found = self.current(&key)?.filter(|found| found.record.lease == Some(lease));
             let found = found.ok_or_else(|| {
                 self.scope.inconsistent(format!("key {key:?} is not attached to lease {lease}"))
             })?;
-            doomed.push((key, found));
+            to_delete.push((key, found));
         }
         let (key, end) = (Bytes::new(), KeyEnd::ToEnd);
         let mut changes = self.changes();
         let delete = DeleteOp { key, end, prev_kv: false };
-        let (deleted, _) = self.do_delete(&delete, doomed, &mut changes)?;
+        let (deleted, _) = self.do_delete(&delete, to_delete, &mut changes)?;
         Ok((self.commit(&changes), deleted))
     }
 
@@ -239,13 +238,13 @@ impl<'a> KvBatch<'a> {
     pub(super) fn do_delete(
         &mut self,
         delete: &DeleteOp,
-        doomed: Vec<(Bytes, Found)>,
+        to_delete: Vec<(Bytes, Found)>,
         changes: &mut Changes,
     ) -> Result<(u64, Vec<KeyValue>), MachineError> {
         let revision = changes.revision;
-        let count = doomed.len() as u64;
+        let count = to_delete.len() as u64;
         let mut previous = Vec::new();
-        for (key, found) in doomed {
+        for (key, found) in to_delete {
             self.overlay.delete(self.scope.current(), key.clone());
             self.attach(&key, Some(&found.record), None);
             self.marks().forget(&key)?;
@@ -288,12 +287,12 @@ impl<'a> KvBatch<'a> {
     }
 
     /// Finds the keys that a delete matches, within the limits of one command.
-    pub(super) fn doomed(&self, delete: &DeleteOp) -> Result<Vec<(Bytes, Found)>, Stop> {
+    pub(super) fn to_delete(&self, delete: &DeleteOp) -> Result<Vec<(Bytes, Found)>, Stop> {
         if delete.end == KeyEnd::Single {
             let found = self.current(&delete.key)?;
             return Ok(found.map(|found| (delete.key.clone(), found)).into_iter().collect());
         }
-        let mut doomed = Vec::new();
+        let mut to_delete = Vec::new();
         let mut bytes = 0;
         let limit = self.limits.scan_keys_max;
         let bytes_limit = match delete.prev_kv {
@@ -303,8 +302,8 @@ impl<'a> KvBatch<'a> {
         visit(&self.overlay, &self.scope, Visit::now(&delete.key, &delete.end), |key, found| {
             let Some(found) = found else { return Ok(true) };
             bytes += (key.len() + found.bytes.len()) as u64;
-            doomed.push((key, found));
-            if doomed.len() as u64 > limit {
+            to_delete.push((key, found));
+            if to_delete.len() as u64 > limit {
                 return refuse(Code::TooLarge, format!("delete covers over {limit} keys"));
             }
             if bytes > bytes_limit {
@@ -313,7 +312,7 @@ impl<'a> KvBatch<'a> {
             }
             Ok(true)
         })?;
-        Ok(doomed)
+        Ok(to_delete)
     }
 }
 

@@ -69,7 +69,7 @@ impl LeaseTable {
         self.leases.range(from..).map(|(id, lease)| (*id, lease))
     }
 
-    pub(crate) fn check_lives(&self, id: LeaseId) -> Result<&Lease, Failure> {
+    pub(crate) fn check_exists(&self, id: LeaseId) -> Result<&Lease, Failure> {
         self.get(id)
             .ok_or_else(|| Failure::new(Code::NotFound, format!("{LEASE_NOT_FOUND}: lease {id}")))
     }

@@ -97,7 +97,7 @@ impl SeenTokens<'_, '_> {
     }
 
     fn parse<'k>(&self, key: &'k [u8]) -> Result<(u32, &'k [u8]), MachineError> {
-        let broken = || self.scope.inconsistent("token mark has a key of another form");
+        let broken = || self.scope.inconsistent("token mark has a malformed key");
         parse_mark_key(key).ok_or_else(broken)
     }
 

@@ -13,7 +13,7 @@ use crate::lock_op::{
 
 const VERSION: u8 = 1;
 /// Maximum holders listed in a `Busy` reply.
-const HOLDERS_TOLD: usize = 16;
+const LISTED_HOLDERS_MAX: usize = 16;
 /// Waiting sessions of one lock in a list.
 const LISTED_WAITERS_MAX: usize = 100;
 /// Bytes of a leader's value in a list.
@@ -85,7 +85,7 @@ pub(super) struct Lock {
     claims: BTreeMap<u64, QueueEntry>,
     held: BTreeMap<Token, u64>,
     queue: BTreeSet<u64>,
-    asked: BTreeMap<(LeaseId, u64), u64>,
+    by_request: BTreeMap<(LeaseId, u64), u64>,
     permits: u64,
 }
 
@@ -97,16 +97,16 @@ impl Lock {
 
     /// The place of a request that holds or waits.
     pub(super) fn find(&self, session: LeaseId, request: u64) -> Option<u64> {
-        self.asked.get(&(session, request)).copied()
+        self.by_request.get(&(session, request)).copied()
     }
 
-    pub(super) fn standing(&self, place: u64) -> Option<&QueueEntry> {
+    pub(super) fn entry(&self, place: u64) -> Option<&QueueEntry> {
         self.claims.get(&place)
     }
 
     pub(super) fn place_of(&self, session: LeaseId, request: u64) -> LockRequestState {
-        let standing = self.find(session, request).and_then(|place| self.standing(place));
-        match standing {
+        let entry = self.find(session, request).and_then(|place| self.entry(place));
+        match entry {
             Some(QueueEntry { token: Some(token), .. }) => LockRequestState::Holds(*token),
             Some(_) => LockRequestState::Waits,
             None => LockRequestState::Nowhere,
@@ -123,15 +123,15 @@ impl Lock {
     }
 
     pub(super) fn claims(&self) -> impl Iterator<Item = (u64, &QueueEntry)> {
-        self.claims.iter().map(|(place, standing)| (*place, standing))
+        self.claims.iter().map(|(place, entry)| (*place, entry))
     }
 
     pub(super) fn has_claims_of(&self, session: LeaseId) -> bool {
-        self.asked.range((session, 0)..=(session, u64::MAX)).next().is_some()
+        self.by_request.range((session, 0)..=(session, u64::MAX)).next().is_some()
     }
 
     pub(super) fn places_of(&self, session: LeaseId) -> Vec<u64> {
-        self.asked.range((session, 0)..=(session, u64::MAX)).map(|(_, place)| *place).collect()
+        self.by_request.range((session, 0)..=(session, u64::MAX)).map(|(_, place)| *place).collect()
     }
 
     pub(super) fn waiting(&self) -> impl Iterator<Item = (u64, &QueueEntry)> {
@@ -151,9 +151,8 @@ impl Lock {
         if self.delay.is_some() {
             return false;
         }
-        let is_exclusive = |place: &u64| {
-            self.claims.get(place).is_some_and(|standing| standing.mode == Mode::Exclusive)
-        };
+        let is_exclusive =
+            |place: &u64| self.claims.get(place).is_some_and(|entry| entry.mode == Mode::Exclusive);
         match mode {
             Mode::Exclusive => self.held.is_empty(),
             Mode::Shared => !self.held.values().next().is_some_and(is_exclusive),
@@ -167,18 +166,18 @@ impl Lock {
     /// The head of the queue, if it can be granted (LOCK-3).
     pub(super) fn ready(&self) -> Option<u64> {
         let place = *self.queue.first()?;
-        let standing = self.claims.get(&place)?;
-        self.fits(standing.mode).then_some(place)
+        let entry = self.claims.get(&place)?;
+        self.fits(entry.mode).then_some(place)
     }
 
     /// Inserts a request at its place.
-    pub(super) fn insert(&mut self, place: u64, standing: QueueEntry) {
-        self.asked.insert((standing.session, standing.request), place);
-        match standing.token {
-            Some(token) => self.hold(place, token, standing.mode),
+    pub(super) fn insert(&mut self, place: u64, entry: QueueEntry) {
+        self.by_request.insert((entry.session, entry.request), place);
+        match entry.token {
+            Some(token) => self.hold(place, token, entry.mode),
             None => drop(self.queue.insert(place)),
         }
-        self.claims.insert(place, standing);
+        self.claims.insert(place, entry);
     }
 
     fn hold(&mut self, place: u64, token: Token, mode: Mode) {
@@ -190,9 +189,9 @@ impl Lock {
 
     /// Grants a waiting request with `token`.
     pub(super) fn grant(&mut self, place: u64, token: Token) -> Option<&QueueEntry> {
-        let standing = self.claims.get_mut(&place)?;
-        standing.token = Some(token);
-        let mode = standing.mode;
+        let entry = self.claims.get_mut(&place)?;
+        entry.token = Some(token);
+        let mode = entry.mode;
         self.queue.remove(&place);
         self.hold(place, token, mode);
         self.claims.get(&place)
@@ -200,29 +199,29 @@ impl Lock {
 
     /// Removes a request.
     pub(super) fn remove(&mut self, place: u64) -> Option<QueueEntry> {
-        let standing = self.claims.remove(&place)?;
-        self.asked.remove(&(standing.session, standing.request));
+        let entry = self.claims.remove(&place)?;
+        self.by_request.remove(&(entry.session, entry.request));
         self.queue.remove(&place);
-        if let Some(token) = standing.token {
+        if let Some(token) = entry.token {
             self.held.remove(&token);
-            if let Mode::Permits(permits) = standing.mode {
+            if let Mode::Permits(permits) = entry.mode {
                 self.permits -= permits;
             }
         }
-        Some(standing)
+        Some(entry)
     }
 
     pub(super) fn set_value(&mut self, place: u64, value: Bytes) -> Option<&QueueEntry> {
-        let standing = self.claims.get_mut(&place)?;
-        standing.value = value;
-        Some(standing)
+        let entry = self.claims.get_mut(&place)?;
+        entry.value = value;
+        Some(entry)
     }
 
     /// The holders and the number of waiters.
     pub(super) fn busy(&self) -> Busy {
-        let told = self.held.iter().take(HOLDERS_TOLD);
+        let listed = self.held.iter().take(LISTED_HOLDERS_MAX);
         let holders =
-            told.filter_map(|(token, place)| Some(self.claims.get(place)?.holder(*token)));
+            listed.filter_map(|(token, place)| Some(self.claims.get(place)?.holder(*token)));
         Busy {
             holders: holders.collect(),
             held: self.held.len() as u64,
@@ -232,12 +231,12 @@ impl Lock {
 
     pub(super) fn leadership(&self) -> Option<Leadership> {
         let (token, place) = self.held.first_key_value()?;
-        let standing = self.claims.get(place)?;
-        let leads = standing.mode == Mode::Exclusive;
+        let entry = self.claims.get(place)?;
+        let leads = entry.mode == Mode::Exclusive;
         leads.then(|| Leadership {
-            session: standing.session,
+            session: entry.session,
             token: *token,
-            value: standing.value.clone(),
+            value: entry.value.clone(),
         })
     }
 
@@ -294,9 +293,9 @@ impl Lock {
 
     /// Loads the record of one request.
     pub(super) fn load_claim(&mut self, place: u64, bytes: Bytes) -> Result<LeaseId, DecodeError> {
-        let standing = QueueEntry::decode(bytes)?;
-        let session = standing.session;
-        self.insert(place, standing);
+        let entry = QueueEntry::decode(bytes)?;
+        let session = entry.session;
+        self.insert(place, entry);
         Ok(session)
     }
 
@@ -305,7 +304,7 @@ impl Lock {
         let of = |place: &u64| self.claims.get(place);
         let exclusive =
             self.held.values().filter_map(of).filter(|s| s.mode == Mode::Exclusive).count();
-        let permits = self.held.values().filter_map(of).map(|standing| match standing.mode {
+        let permits = self.held.values().filter_map(of).map(|entry| match entry.mode {
             Mode::Permits(permits) => permits,
             Mode::Exclusive | Mode::Shared => 0,
         });
@@ -316,7 +315,7 @@ impl Lock {
             return Some("counts its permits wrongly (LOCK-2)");
         }
         if self.held.len() + self.queue.len() != self.claims.len()
-            || self.asked.len() != self.claims.len()
+            || self.by_request.len() != self.claims.len()
         {
             return Some("has claims that neither hold nor wait, or two of one request (LOCK-6)");
         }

@@ -35,8 +35,8 @@ pub(crate) struct Step<'s, 'e> {
 }
 
 impl Step<'_, '_> {
-    fn put_claim(&mut self, lock: &Bytes, place: u64, standing: &QueueEntry) {
-        self.overlay.put(Tree::Meta, self.scope.claim_key(lock, place), standing.encode());
+    fn put_claim(&mut self, lock: &Bytes, place: u64, entry: &QueueEntry) {
+        self.overlay.put(Tree::Meta, self.scope.claim_key(lock, place), entry.encode());
     }
 
     fn put_lock(&mut self, name: &Bytes, lock: &Lock) {
@@ -107,9 +107,9 @@ impl LockTable {
                 number,
                 delay_ms,
             }));
-            for (place, standing) in lock.waiting() {
-                if let Wait::For(ms) = standing.wait {
-                    let (claim, wait_ms) = (standing.claim(name), Some(ms));
+            for (place, entry) in lock.waiting() {
+                if let Wait::For(ms) = entry.wait {
+                    let (claim, wait_ms) = (entry.claim(name), Some(ms));
                     all.push(Effect::Waits { claim, place, wait_ms });
                 }
             }
@@ -136,8 +136,8 @@ impl LockTable {
             LockOp::Cancel(claim) => return self.cancel(&claim, step),
             LockOp::ExpireWait { lock, place, term } => {
                 step.check_term(term)?;
-                let standing = self.locks.get(&lock).and_then(|l| l.standing(place));
-                if standing.is_none_or(|standing| standing.token.is_some()) {
+                let entry = self.locks.get(&lock).and_then(|l| l.entry(place));
+                if entry.is_none_or(|entry| entry.token.is_some()) {
                     let text = format!("nobody waits at place {place} of lock {}", text(&lock));
                     return Err(Failure::new(Code::NotFound, text));
                 }
@@ -176,7 +176,7 @@ impl LockTable {
         step: &mut Step<'_, '_>,
     ) -> Result<LockReply, Failure> {
         let AcquireOp { claim, mode, wait, value } = acquire;
-        step.leases.check_lives(claim.session)?;
+        step.leases.check_exists(claim.session)?;
         match self.place(&claim) {
             LockRequestState::Holds(token) => {
                 atoll_base::cov_mark!("a holder asked again and got its token");
@@ -197,8 +197,8 @@ impl LockTable {
         }
         let place = step.counters.next_serial();
         let LockRequestId { session, request, .. } = claim;
-        let standing = QueueEntry { session, request, mode, wait, value, token: None };
-        lock.insert(place, standing);
+        let entry = QueueEntry { session, request, mode, wait, value, token: None };
+        lock.insert(place, entry);
         self.claims += 1;
         self.by_session.entry(session).or_default().insert(claim.lock.clone());
         if is_free {
@@ -206,8 +206,8 @@ impl LockTable {
             return Ok(LockReply::Acquired { token });
         }
         let lock = &self.locks[&claim.lock];
-        if let Some(standing) = lock.standing(place) {
-            step.put_claim(&claim.lock, place, standing);
+        if let Some(entry) = lock.entry(place) {
+            step.put_claim(&claim.lock, place, entry);
         }
         let wait_ms = if let Wait::For(ms) = wait { Some(ms) } else { None };
         step.effects.push(Effect::Waits { claim: claim.clone(), place, wait_ms });
@@ -244,10 +244,10 @@ impl LockTable {
             let text = format!("lock value has {bytes} bytes, limit is {max}");
             return Err(Failure::new(Code::TooLarge, text));
         }
-        self.check_room(name, step)
+        self.check_space(name, step)
     }
 
-    fn check_room(&self, name: &Bytes, step: &Step<'_, '_>) -> Result<(), Failure> {
+    fn check_space(&self, name: &Bytes, step: &Step<'_, '_>) -> Result<(), Failure> {
         let (claims, claims_max) = (self.claims, step.limits.claims_max);
         let (locks, locks_max) = (self.locks.len() as u64, step.limits.locks_max);
         let is_full = locks >= locks_max && !self.locks.contains_key(name);
@@ -265,10 +265,10 @@ impl LockTable {
     fn grant(&mut self, name: &Bytes, place: u64, step: &mut Step<'_, '_>) -> Token {
         step.counters.fence += 1;
         let token = Token(step.counters.fence);
-        let lock = self.locks.get_mut(name).expect("a lock with a claim is there");
-        let standing = lock.grant(place, token).expect("the claim was just found");
-        step.put_claim(name, place, standing);
-        if standing.mode == Mode::Exclusive {
+        let lock = self.locks.get_mut(name).expect("a lock with a request exists");
+        let entry = lock.grant(place, token).expect("the claim was just found");
+        step.put_claim(name, place, entry);
+        if entry.mode == Mode::Exclusive {
             let (lock, leadership) = (name.clone(), lock.leadership());
             step.effects.push(Effect::Leads { lock, leadership });
         }
@@ -279,7 +279,7 @@ impl LockTable {
     fn held_place(&self, name: &Bytes, session: LeaseId, token: Token) -> Result<u64, Failure> {
         let held = self.locks.get(name).and_then(|lock| lock.holder_with(token));
         match held {
-            Some((place, standing)) if standing.session == session => Ok(place),
+            Some((place, entry)) if entry.session == session => Ok(place),
             _ => {
                 let text = format!(
                     "session {session} does not hold lock {} with token {token}",
@@ -329,15 +329,14 @@ impl LockTable {
             return Err(Failure::new(Code::AlreadyExists, text));
         }
         if found.is_none() {
-            self.check_room(name, step)?;
+            self.check_space(name, step)?;
         }
         let lock = self.locks.entry(name.clone()).or_default();
         lock.limit = Some(limit);
         step.put_lock(name, lock);
         // Requests above the new limit can never be granted and must not block the queue.
-        let is_over =
-            |standing: &QueueEntry| matches!(standing.mode, Mode::Permits(n) if n > limit);
-        let over = lock.waiting().filter(|(_, standing)| is_over(standing));
+        let is_over = |entry: &QueueEntry| matches!(entry.mode, Mode::Permits(n) if n > limit);
+        let over = lock.waiting().filter(|(_, entry)| is_over(entry));
         let over: Vec<u64> = over.map(|(place, _)| place).collect();
         for place in over {
             self.take_out(name, place, Some(LeaveReason::LimitShrunk), step);
@@ -361,9 +360,9 @@ impl LockTable {
             return Err(Failure::new(Code::TooLarge, text));
         }
         let Some(lock) = self.locks.get_mut(name) else { return Ok(()) };
-        if let Some(standing) = lock.set_value(place, value) {
-            step.put_claim(name, place, standing);
-            if standing.mode == Mode::Exclusive {
+        if let Some(entry) = lock.set_value(place, value) {
+            step.put_claim(name, place, entry);
+            if entry.mode == Mode::Exclusive {
                 let (lock, leadership) = (name.clone(), lock.leadership());
                 step.effects.push(Effect::Leads { lock, leadership });
             }
@@ -380,23 +379,23 @@ impl LockTable {
         step: &mut Step<'_, '_>,
     ) {
         let Some(lock) = self.locks.get_mut(name) else { return };
-        let Some(standing) = lock.remove(place) else { return };
+        let Some(entry) = lock.remove(place) else { return };
         self.claims -= 1;
         step.overlay.delete(Tree::Meta, step.scope.claim_key(name, place));
-        if !lock.has_claims_of(standing.session)
-            && let Some(names) = self.by_session.get_mut(&standing.session)
+        if !lock.has_claims_of(entry.session)
+            && let Some(names) = self.by_session.get_mut(&entry.session)
         {
             names.remove(name);
             if names.is_empty() {
-                self.by_session.remove(&standing.session);
+                self.by_session.remove(&entry.session);
             }
         }
-        match (standing.token, why) {
+        match (entry.token, why) {
             (None, Some(why)) => {
-                let claim = standing.claim(name);
+                let claim = entry.claim(name);
                 step.effects.push(Effect::LeftQueue { claim, place, why });
             }
-            (Some(_), _) if standing.mode == Mode::Exclusive => {
+            (Some(_), _) if entry.mode == Mode::Exclusive => {
                 step.effects.push(Effect::Leads { lock: name.clone(), leadership: None });
             }
             _ => {}
@@ -407,8 +406,8 @@ impl LockTable {
     fn settle(&mut self, name: &Bytes, step: &mut Step<'_, '_>) {
         while let Some(place) = self.locks.get(name).and_then(Lock::ready) {
             let token = self.grant(name, place, step);
-            if let Some(standing) = self.locks.get(name).and_then(|lock| lock.standing(place)) {
-                let claim = standing.claim(name);
+            if let Some(entry) = self.locks.get(name).and_then(|lock| lock.entry(place)) {
+                let claim = entry.claim(name);
                 step.effects.push(Effect::Granted { claim, place, token });
             }
         }
@@ -430,8 +429,8 @@ impl LockTable {
         for name in &names {
             let Some(lock) = self.locks.get(name) else { continue };
             let places = lock.places_of(session);
-            let held = places.iter().filter_map(|place| lock.standing(*place));
-            let held = held.filter(|standing| standing.token.is_some()).count();
+            let held = places.iter().filter_map(|place| lock.entry(*place));
+            let held = held.filter(|entry| entry.token.is_some()).count();
             for place in places {
                 self.take_out(name, place, Some(LeaveReason::SessionEnded), step);
             }
@@ -480,21 +479,21 @@ impl LockTable {
         let mut by_session: BTreeMap<LeaseId, BTreeSet<Bytes>> = BTreeMap::new();
         let mut claims = 0;
         for (name, lock) in &self.locks {
-            if let Some(fault) = lock.fault().or(lock.is_idle().then_some("is kept for nothing")) {
+            if let Some(fault) = lock.fault().or(lock.is_idle().then_some("is idle but kept")) {
                 return Err(format!("lock {} {fault}", text(name)));
             }
             if let Some(bytes) = lock.encode() {
                 records.insert(scope.lock_key(name).into(), bytes.into());
             }
-            for (place, standing) in lock.claims() {
+            for (place, entry) in lock.claims() {
                 claims += 1;
-                by_session.entry(standing.session).or_default().insert(name.clone());
-                records.insert(scope.claim_key(name, place).into(), standing.encode().into());
-                if leases.get(standing.session).is_none() {
-                    let (session, name) = (standing.session, text(name));
+                by_session.entry(entry.session).or_default().insert(name.clone());
+                records.insert(scope.claim_key(name, place).into(), entry.encode().into());
+                if leases.get(entry.session).is_none() {
+                    let (session, name) = (entry.session, text(name));
                     return Err(format!("lock {name} has a claim of session {session} (LOCK-4)"));
                 }
-                if standing.token.is_some_and(|token| token.0 > fence) {
+                if entry.token.is_some_and(|token| token.0 > fence) {
                     return Err(format!("lock {} has a token above {fence} (LOCK-1)", text(name)));
                 }
             }

@@ -27,13 +27,13 @@ pub(super) enum Kept {
 }
 
 impl Kept {
-    fn of(reply: &Reply, room: u64, limits: &MachineLimits) -> Self {
+    fn of(reply: &Reply, space: u64, limits: &MachineLimits) -> Self {
         if let Reply::Put { revision, previous: None } = reply {
             return Self::Put(*revision);
         }
         let mut w = Writer::default();
         reply.encode(&mut w);
-        let is_small = w.len() as u64 <= limits.reply_bytes_max.min(room);
+        let is_small = w.len() as u64 <= limits.reply_bytes_max.min(space);
         match reply.revision() {
             Some(revision) if !is_small => Self::Forgotten(revision),
             // Refusals are always stored; they hold only a short message.
@@ -120,8 +120,8 @@ impl Session {
 
     /// Stores the reply to `sequence`, which must be new.
     pub(super) fn keep(&mut self, sequence: Sequence, reply: &Reply, limits: &MachineLimits) {
-        let room = limits.replies_bytes_per_client_max.saturating_sub(self.bytes);
-        let kept = Kept::of(reply, room, limits);
+        let space = limits.replies_bytes_per_client_max.saturating_sub(self.bytes);
+        let kept = Kept::of(reply, space, limits);
         self.bytes += kept.bytes();
         let place = self.place(sequence);
         assert!(place.is_err(), "sequence {sequence} is kept already");

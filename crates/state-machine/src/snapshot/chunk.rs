@@ -111,9 +111,9 @@ impl Chunk {
             offset: 0,
             needed: 4 - bytes.len().min(4),
         })?;
-        let said = Reader::new(bytes.slice(cut..)).u32_fixed(what)?;
-        if crc32c(&bytes[..cut]) != said {
-            return Err(unknown(what, said));
+        let totals = Reader::new(bytes.slice(cut..)).u32_fixed(what)?;
+        if crc32c(&bytes[..cut]) != totals {
+            return Err(unknown(what, totals));
         }
         let mut r = Reader::new(bytes.slice(..cut));
         let version = r.u8("chunk version")?;

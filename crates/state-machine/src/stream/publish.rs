@@ -77,7 +77,7 @@ impl StreamTable {
             records.push(Encoded::new(message, clock));
             next += 1;
         }
-        check_room(name, stream, &records)?;
+        check_space(name, stream, &records)?;
         Ok((appended, records))
     }
 
@@ -135,7 +135,7 @@ fn check_messages(messages: &[NewMessage]) -> Result<(), Stop> {
 }
 
 /// Refuses messages that don't fit into a work stream, or that alone exceed the size limit.
-fn check_room(name: &Bytes, stream: &StreamState, records: &[Encoded]) -> Result<(), Stop> {
+fn check_space(name: &Bytes, stream: &StreamState, records: &[Encoded]) -> Result<(), Stop> {
     let (more, limit) = (records.len() as u64, stream.options.max_bytes);
     let bytes: u64 = records.iter().map(|record| record.bytes.len() as u64).sum();
     if bytes > limit {

@@ -141,9 +141,11 @@ impl StreamTable {
             };
             let bytes: u64 = own.iter().map(|(_, value)| value.len() as u64).sum();
             if own.len() != length || !(0..).zip(own).all(is_own) || bytes != stream.bytes {
-                let (first, next, said) = (stream.first, stream.next, stream.bytes);
+                let (first, next, totals) = (stream.first, stream.next, stream.bytes);
                 let name = text(name);
-                return Err(format!("{name} has {first}..{next} of {said} bytes, stored {bytes}"));
+                return Err(format!(
+                    "{name} has {first}..{next} of {totals} bytes, stored {bytes}"
+                ));
             }
             count += length;
         }
@@ -163,6 +165,6 @@ pub(super) fn read_message(
 ) -> Result<Bytes, MachineError> {
     let found = reads.get(scope.messages(), &record::message_key(stream, offset));
     found.map_err(|e| scope.engine(e))?.ok_or_else(|| {
-        scope.inconsistent(format!("message {offset} of stream {} is not there", text(stream)))
+        scope.inconsistent(format!("message {offset} of stream {} is missing", text(stream)))
     })
 }

@@ -65,7 +65,7 @@ impl StreamTable {
         let JoinOp { stream: name, consumer, worker, prefetch, from, by_key, tries, hold_ms } =
             join;
         check_length("consumer name", &consumer)?;
-        step.leases.check_lives(worker.lease)?;
+        step.leases.check_exists(worker.lease)?;
         if prefetch == 0 || prefetch > OPEN_MAX as u64 {
             let text = format!("prefetch is {prefetch}, 1 to {OPEN_MAX} are allowed");
             return refuse(Code::InvalidArgument, text);

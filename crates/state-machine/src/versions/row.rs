@@ -75,9 +75,9 @@ impl Row {
     }
 
     /// Removes the versions that match the predicate. Returns whether there were any.
-    pub(super) fn remove(&mut self, goes: impl Fn(&VersionId) -> bool) -> bool {
+    pub(super) fn remove(&mut self, matches: impl Fn(&VersionId) -> bool) -> bool {
         let before = self.versions.len();
-        self.versions.retain(|version| !goes(&version.id));
+        self.versions.retain(|version| !matches(&version.id));
         self.versions.len() < before
     }
 

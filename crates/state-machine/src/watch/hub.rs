@@ -115,7 +115,7 @@ struct Watcher {
     /// Events below this revision are skipped.
     from: Revision,
     /// The revision delivered before an older snapshot rewound the state machine.
-    told: Revision,
+    delivered: Revision,
     /// The next change to scan; `None` when caught up with the hub's `through`.
     next: Option<Cursor>,
     is_queued: bool,
@@ -191,7 +191,7 @@ impl WatchHub {
     ) -> Result<(), Failure> {
         check_covers(&state_machine.scope, &request.start, &request.end)?;
         if self.watchers.contains_key(&id) {
-            let message = format!("watch {} is there already", id.0);
+            let message = format!("watch {} already exists", id.0);
             return Err(Failure::new(Code::AlreadyExists, message));
         }
         let limit = self.limits.watchers_max;
@@ -207,9 +207,9 @@ impl WatchHub {
         let next = (from <= self.through).then_some((from, 0));
         let is_queued = next.is_some();
         let is_late = is_queued && from < oldest(state_machine, &request);
-        let told = Revision::ZERO;
+        let delivered = Revision::ZERO;
         self.want_previous += usize::from(request.prev_kv);
-        self.watchers.insert(id, Watcher { request, from, told, next, is_queued, is_late });
+        self.watchers.insert(id, Watcher { request, from, delivered, next, is_queued, is_late });
         if is_queued {
             self.queue.push_back(id);
         }
@@ -264,8 +264,8 @@ impl WatchHub {
         let missed = self.through.next();
         for watcher in self.watchers.values_mut() {
             let looked_at = watcher.next.map_or(missed, |(revision, _)| revision);
-            watcher.told = watcher.told.max(looked_at.prev());
-            watcher.from = watcher.from.max(watcher.told.next());
+            watcher.delivered = watcher.delivered.max(looked_at.prev());
+            watcher.from = watcher.from.max(watcher.delivered.next());
         }
         self.through = through;
         self.ring = EventRing::new(through.next());
@@ -306,7 +306,7 @@ impl WatchHub {
             return Ok(Poll::Ended(WatchEnd::Unknown));
         };
         let Some(next) = watcher.next else {
-            let through = self.through.max(watcher.told);
+            let through = self.through.max(watcher.delivered);
             return Ok(Poll::Batch(WatchBatch { through, ..WatchBatch::default() }));
         };
         let first = match watcher.request.prev_kv {
@@ -329,7 +329,7 @@ impl WatchHub {
         let (mut batch, next) = delivery.finish(self.through);
         let watcher = self.watchers.get_mut(&id).expect("it was there above");
         watcher.next = next;
-        batch.through = batch.through.max(watcher.told);
+        batch.through = batch.through.max(watcher.delivered);
         if next.is_some() && !watcher.is_queued {
             watcher.is_queued = true;
             self.queue.push_back(id);
@@ -344,7 +344,7 @@ impl WatchHub {
                 place = (event.revision, 0);
             }
             if place >= next {
-                if !delivery.has_room(place) {
+                if !delivery.has_space(place) {
                     return;
                 }
                 if delivery.concerns(&event.key, &event.kind) {
@@ -371,8 +371,8 @@ impl WatchHub {
         for pair in view.scan(Tree::Meta, borrowed(&span), Direction::Forward) {
             let (place, value) = pair.map_err(|e| scope.engine(e))?;
             let place = parse_change_key(&place)
-                .ok_or_else(|| scope.inconsistent("change record has a key of another form"))?;
-            if !delivery.has_room(place) {
+                .ok_or_else(|| scope.inconsistent("change record has a malformed key"))?;
+            if !delivery.has_space(place) {
                 return Ok(());
             }
             let change = ChangeRecord::decode(value).map_err(|e| scope.record("change", e))?;
@@ -444,7 +444,7 @@ impl<'w> Delivery<'w> {
 
     /// Whether the change at `place` fits into this batch. Stops between revisions, or anywhere if
     /// the watcher accepts fragments (WATCH-2).
-    fn has_room(&mut self, place: Cursor) -> bool {
+    fn has_space(&mut self, place: Cursor) -> bool {
         let is_full = self.events.len() >= self.limits.events_max.max(1)
             || self.bytes >= self.limits.bytes_max.max(1)
             || self.visits_left == 0;

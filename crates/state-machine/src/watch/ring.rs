@@ -26,7 +26,7 @@ pub(super) struct EventRing {
 }
 
 /// The ring never shrinks below this capacity.
-const ROOM_MIN: usize = 64;
+const CAPACITY_MIN: usize = 64;
 
 /// The memory of an event: its slot and the bytes that it references.
 fn cost(event: &Event) -> u64 {
@@ -81,7 +81,7 @@ impl EventRing {
             }
             self.first = revision.next();
         }
-        let needed = 2 * self.events.len().max(ROOM_MIN);
+        let needed = 2 * self.events.len().max(CAPACITY_MIN);
         if self.events.capacity() > 2 * needed {
             self.events.shrink_to(needed);
         }
@@ -109,11 +109,11 @@ mod tests {
             ring.push(event, Previous::Unwanted);
             ring.shrink(1 << 20);
         }
-        let (bytes, room) = (ring.bytes(), ring.events.capacity() * size_of::<Event>());
+        let (bytes, space) = (ring.bytes(), ring.events.capacity() * size_of::<Event>());
         assert!((1 << 19..=1 << 20).contains(&bytes), "{bytes} bytes");
-        assert!(room <= 2 << 20, "{room} bytes of room");
+        assert!(space <= 2 << 20, "{space} bytes of capacity");
         ring.shrink(0);
         assert_eq!((ring.bytes(), ring.first()), (0, Revision(10_001)));
-        assert!(ring.events.capacity() <= 4 * ROOM_MIN, "{} places", ring.events.capacity());
+        assert!(ring.events.capacity() <= 4 * CAPACITY_MIN, "{} places", ring.events.capacity());
     }
 }

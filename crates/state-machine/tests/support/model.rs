@@ -243,16 +243,16 @@ impl Model {
 
     fn delete(&self, delete: &DeleteOp, pairs: &mut Pairs, events: &mut Vec<Event>) -> TxnResult {
         let revision = self.revision().next();
-        let doomed = pairs.keys().filter(|key| delete.end.contains(&delete.key, key));
-        let doomed: Vec<Bytes> = doomed.cloned().collect();
+        let to_delete = pairs.keys().filter(|key| delete.end.contains(&delete.key, key));
+        let to_delete: Vec<Bytes> = to_delete.cloned().collect();
         let mut previous = Vec::new();
-        for key in &doomed {
+        for key in &to_delete {
             let old = pairs.remove(key).unwrap();
             let (key, kind) = (key.clone(), EventKind::Delete);
             events.push(Event { revision, key, kind, previous: Some(record(&old)) });
             previous.push(old);
         }
-        let deleted = doomed.len() as u64;
+        let deleted = to_delete.len() as u64;
         TxnResult::Delete { deleted, previous: if delete.prev_kv { previous } else { Vec::new() } }
     }
 
