@@ -221,7 +221,7 @@ fn encode_raft(message: Message) -> pb::RaftMessage {
         }
         Body::PreVoteReply { ballot } => {
             wire.kind = kind::PRE_VOTE_REPLY;
-            (wire.flag, wire.context) = encode_ballot(ballot);
+            (wire.flag, wire.context) = encode_vote_decision(ballot);
         }
         Body::Vote { last_index, last_term, transfer } => {
             (wire.kind, wire.flag) = (kind::VOTE, transfer);
@@ -229,7 +229,7 @@ fn encode_raft(message: Message) -> pb::RaftMessage {
         }
         Body::VoteReply { ballot } => {
             wire.kind = kind::VOTE_REPLY;
-            (wire.flag, wire.context) = encode_ballot(ballot);
+            (wire.flag, wire.context) = encode_vote_decision(ballot);
         }
         Body::Append { prev_index, prev_term, commit, entries } => {
             wire.kind = kind::APPEND;
@@ -282,9 +282,9 @@ fn decode_raft(shard: ShardId, wire: pb::RaftMessage) -> Result<Message, WireErr
     let (index, log_term) = (LogIndex(wire.index), Term(wire.log_term));
     let body = match wire.kind {
         kind::PRE_VOTE => Body::PreVote { last_index: index, last_term: log_term },
-        kind::PRE_VOTE_REPLY => Body::PreVoteReply { ballot: decode_ballot(&wire) },
+        kind::PRE_VOTE_REPLY => Body::PreVoteReply { ballot: decode_vote_decision(&wire) },
         kind::VOTE => Body::Vote { last_index: index, last_term: log_term, transfer: wire.flag },
-        kind::VOTE_REPLY => Body::VoteReply { ballot: decode_ballot(&wire) },
+        kind::VOTE_REPLY => Body::VoteReply { ballot: decode_vote_decision(&wire) },
         kind::APPEND => Body::Append {
             prev_index: index,
             prev_term: log_term,
@@ -330,11 +330,11 @@ fn decode_raft(shard: ShardId, wire: pb::RaftMessage) -> Result<Message, WireErr
 
 /// Returns `flag` and `context`. Builds without log loss recovery read `GrantedTermOnly` as
 /// refused.
-fn encode_ballot(ballot: VoteDecision) -> (bool, u64) {
+fn encode_vote_decision(ballot: VoteDecision) -> (bool, u64) {
     (ballot == VoteDecision::Granted, u64::from(ballot == VoteDecision::GrantedTermOnly))
 }
 
-fn decode_ballot(wire: &pb::RaftMessage) -> VoteDecision {
+fn decode_vote_decision(wire: &pb::RaftMessage) -> VoteDecision {
     match (wire.flag, wire.context) {
         (true, _) => VoteDecision::Granted,
         (false, 0) => VoteDecision::Refused,
