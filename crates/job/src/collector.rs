@@ -144,6 +144,6 @@ pub(crate) fn number(value: Option<&[u8]>) -> Result<i64, String> {
     let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
     number.ok_or_else(|| {
         let shown = String::from_utf8_lossy(&value[..value.len().min(40)]);
-        format!("the value {shown:?} is no integer of 64 bits")
+        format!("the value {shown:?} is not a 64-bit integer")
     })
 }

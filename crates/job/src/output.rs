@@ -96,7 +96,7 @@ impl Staging {
     pub fn new(output: &Path, id: &str) -> Result<Self, JobError> {
         let Some(name) = output.file_name() else {
             let shown = output.display();
-            return Err(JobError::Refused(format!("the output {shown} names no new folder")));
+            return Err(JobError::Refused(format!("the output {shown} is not a folder name")));
         };
         let folder = format!(".{}.job-{id}", name.to_string_lossy());
         Ok(Self { folder: output.with_file_name(folder), output: output.to_owned() })

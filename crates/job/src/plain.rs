@@ -191,7 +191,7 @@ fn reduce_pairs(reduce: &Reduce, pairs: &[Pair], output: &mut Vec<u8>) -> Result
                 }
             }
             Reduce::Program(_) | Reduce::Wasm(_) | Reduce::Custom(_) => {
-                return Err(JobError::Refused("own functions have no sequential form".into()));
+                return Err(JobError::Refused("custom functions have no sequential form".into()));
             }
         }
     }

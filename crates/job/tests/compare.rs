@@ -139,7 +139,7 @@ fn errors_name_the_file_and_the_cause() {
     let error = |job: Job| run(&job.folder(dir.path()).input("in"), false).unwrap_err().to_string();
     assert_eq!(
         error(Job::new("sum")),
-        "m0 failed: bad record in in at byte 4: the value \"many\" is no integer of 64 bits"
+        "m0 failed: bad record in in at byte 4: the value \"many\" is not a 64-bit integer"
     );
     let programs = Job::programs("echo broken >&2; exit 3", Some("sum"));
     assert_eq!(

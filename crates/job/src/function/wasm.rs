@@ -31,7 +31,7 @@ impl Module {
         if name.contains(' ') || !(name.ends_with(".wasm") || name.ends_with(".wat")) {
             return Ok(None);
         }
-        let missing = || JobError::Refused(format!("{name} is no file below the current folder"));
+        let missing = || JobError::Refused(format!("{name} is not a file in or below this folder"));
         let (_, code) = files.iter().find(|(file, _)| file == name).ok_or_else(missing)?;
         Self::new(name, function, code).map(Some)
     }

@@ -100,7 +100,7 @@ fn add(folder: &Path, name: &str, input: u32, files: &mut Vec<InputFile>) -> Res
     let metadata = fs::metadata(&path).map_err(JobError::io("read", &path))?;
     if !metadata.is_dir() {
         if !metadata.is_file() {
-            return Err(JobError::Refused(format!("input {name} is no regular file")));
+            return Err(JobError::Refused(format!("input {name} is not a regular file")));
         }
         if files.len() == FILES_MAX {
             return Err(JobError::Refused(format!("the input has more than {FILES_MAX} files")));
@@ -140,7 +140,7 @@ mod tests {
             files.into_iter().map(|file| file.name).collect::<Vec<_>>()
         };
         assert_eq!(names("?.txt"), ["a.txt", "b.txt"]);
-        assert_eq!(names("odd[1].txt"), ["odd[1].txt"], "a name that exists is no pattern");
+        assert_eq!(names("odd[1].txt"), ["odd[1].txt"], "a name that exists is not a pattern");
         assert_eq!(names("logs"), ["logs/2", "logs/day/1"]);
         assert_eq!(names("**/1"), ["logs/day/1"]);
         let absolute = folder.join("a*").to_str().unwrap().to_owned();

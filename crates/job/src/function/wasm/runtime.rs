@@ -65,7 +65,7 @@ impl Module {
         let linker = linker(self.code.engine()).map_err(failed)?;
         let instance = linker.instantiate_and_start(&mut store, &self.code).map_err(failed)?;
         let memory = instance.get_memory(&store, "memory");
-        let memory = memory.ok_or_else(|| self.failed("the export `memory` is no memory"))?;
+        let memory = memory.ok_or_else(|| self.failed("the export `memory` is not a memory"))?;
         let alloc = instance.get_typed_func::<u32, u32>(&store, "alloc").map_err(failed)?;
         let function = instance.get_typed_func::<(u32, u32), ()>(&store, self.function);
         let function = function.map_err(failed)?;
