@@ -2,9 +2,8 @@
 //!
 //! - `proposals/N`: 64-byte proposals through three cores in memory, N outstanding. A closed loop:
 //!   as many are proposed, in one batch, as were committed since. A disk is done at once, and its
-//!   completion is a step; so is every message. Owners give memory back, and move what they are to
-//!   write into a log in memory; a message's entries move into memory of the receiver's.
-//! - `step/N`: the same, by steps; how many allocations a step makes is printed before.
+//!   completion is a step; so is every message. Entries are written to a log in memory.
+//! - `step/N`: the same, by steps.
 //! - `quiet`: 10 thousand groups of three that went quiet. None of the 30 thousand cores asks for a
 //!   step ever again, which is asserted; what is measured is to look at all their deadlines.
 //!
@@ -12,10 +11,7 @@
 //! wall's; on a busy one the turns of others don't count, though what they do to caches does.
 #![allow(missing_docs, reason = "a benchmark")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it needs a clock")]
-#![allow(unsafe_code, reason = "an allocator that counts must be one")]
 
-#[path = "../tests/counting/mod.rs"]
-mod counting;
 #[path = "../tests/world/mod.rs"]
 mod world;
 
@@ -23,10 +19,9 @@ use std::collections::VecDeque;
 use std::hint::black_box;
 use std::time::Duration;
 
-use atoll_base::{Entry, Time};
-use atoll_raft::{Body, Config, HardState, Input, Membership, Message, Output, RaftCore};
+use atoll_base::Time;
+use atoll_raft::{Config, HardState, Input, Membership, Message, Output, RaftCore};
 use bytes::Bytes;
-use counting::counted;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use rustix::time::{ClockId, clock_gettime};
 use world::mem_log::MemLog;
@@ -45,14 +40,10 @@ struct Load {
     owners: Vec<Owner>,
     net: VecDeque<Message>,
     inputs: VecDeque<Input>,
-    /// Memory for what is received.
-    received: Vec<Vec<Entry>>,
     outstanding: u64,
     proposed: u64,
     compacted: u64,
     steps: u64,
-    /// Made inside of steps.
-    allocations: u64,
 }
 
 impl Load {
@@ -69,12 +60,10 @@ impl Load {
             owners: owners.collect(),
             net: VecDeque::new(),
             inputs: VecDeque::new(),
-            received: Vec::new(),
             outstanding,
             proposed: 0,
             compacted: 0,
             steps: 0,
-            allocations: 0,
         };
         load.now = load.owners[0].core.next_deadline().expect("a timer");
         load.step(0, Input::Tick);
@@ -94,19 +83,14 @@ impl Load {
         inputs.push_back(input);
         while let Some(input) = inputs.pop_front() {
             let owner = &mut self.owners[at];
-            self.allocations +=
-                counted(|| owner.core.step(self.now, input, &owner.log, &mut owner.out));
+            owner.core.step(self.now, input, &owner.log, &mut owner.out);
             self.steps += 1;
             self.net.extend(owner.out.messages.drain(..));
             if let Some(mut write) = owner.out.write.take() {
                 owner.log.take_from(&mut write.entries);
-                self.net.extend(write.after.drain(..));
+                self.net.extend(write.after);
                 let (id, term, index) = (write.id, write.term, write.index);
                 inputs.push_back(Input::Written { write: id, term, index });
-                if at > 0 && write.entries.capacity() > 0 {
-                    self.received.push(std::mem::take(&mut write.entries));
-                }
-                owner.out.reuse(write);
             }
             let commit = owner.out.commit;
             owner.out.clear();
@@ -118,14 +102,8 @@ impl Load {
     }
 
     fn deliver(&mut self) {
-        while let Some(mut message) = self.net.pop_front() {
-            let (from, to) = (message.from.0 as usize - 1, message.to.0 as usize - 1);
-            if let Body::Append { entries, .. } = &mut message.body {
-                let mut received = self.received.pop().unwrap_or_default();
-                received.append(entries);
-                self.owners[from].out.reuse_entries(std::mem::replace(entries, received));
-            }
-            self.step(to, Input::Message(message));
+        while let Some(message) = self.net.pop_front() {
+            self.step(message.to.0 as usize - 1, Input::Message(message));
         }
     }
 
@@ -174,13 +152,11 @@ fn under_load(c: &mut Criterion) {
             for _ in 0..1_000 {
                 load.turn();
             }
-            (load.steps, load.allocations) = (0, 0);
             let done: fn(&Load) -> u64 =
                 if name == "step" { |load| load.steps } else { Load::commit };
             group.bench_function(BenchmarkId::from_parameter(outstanding), |b| {
                 b.iter_custom(|count| timed(&mut load, count, done));
             });
-            println!("{} allocations in {} steps", load.allocations, load.steps);
         }
         group.finish();
     }

@@ -200,7 +200,7 @@ impl RaftCore {
     ///
     /// `now` is monotonic time, and may not fall below that of the step before. `log` must hold
     /// everything that earlier outputs handed over, durable or not. Cost: proportional to what the
-    /// input carries and to the members; with buffers given back it allocates nothing.
+    /// input carries and to the members.
     ///
     /// # Panics
     /// Where the owner breaks the contract: the last write was not taken, an index is applied that
@@ -387,11 +387,7 @@ impl RaftCore {
 
     /// This step's write, begun if need be.
     pub(crate) fn open_write<'t>(&mut self, t: &'t mut StepContext<'_>) -> &'t mut Write {
-        if t.out.write.is_none() {
-            let after = t.out.messages_buffer();
-            t.out.write = Some(Write { id: self.writes.open(), after, ..Write::default() });
-        }
-        t.out.write.as_mut().expect("begun above")
+        t.out.write.get_or_insert_with(|| Write { id: self.writes.open(), ..Write::default() })
     }
 
     /// Sends at once.

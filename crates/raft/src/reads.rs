@@ -31,8 +31,6 @@ use crate::message::Body;
 const ROUNDS_MAX: usize = 2;
 /// Reads that wait in one core; more are refused.
 const WAITING_MAX: usize = 1 << 16;
-/// A list of readers longer than that gives its memory back.
-const SPARE_READERS_MAX: usize = 4_096;
 
 /// Who waits for an index.
 #[derive(Clone, Copy, Debug)]
@@ -56,8 +54,6 @@ pub(crate) struct Reads {
     round: u64,
     rounds: VecDeque<Round>,
     waiting: Vec<Reader>,
-    /// Lists of rounds that are over, to be filled again.
-    spare: Vec<Vec<Reader>>,
     /// When the last confirmed round began.
     lease_from: Option<Time>,
     lease_lost: bool,
@@ -75,12 +71,6 @@ impl Reads {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.rounds.iter().all(|r| r.readers.is_empty())
-    }
-
-    fn keep_spare(&mut self, readers: Vec<Reader>) {
-        if self.spare.len() <= ROUNDS_MAX && readers.capacity() <= SPARE_READERS_MAX {
-            self.spare.push(readers);
-        }
     }
 
     /// A round number that only heartbeats from now on carry.
@@ -172,8 +162,7 @@ impl RaftCore {
         if self.reads.waiting.is_empty() || busy >= ROUNDS_MAX {
             return;
         }
-        let empty = self.reads.spare.pop().unwrap_or_default();
-        let readers = std::mem::replace(&mut self.reads.waiting, empty);
+        let readers = std::mem::take(&mut self.reads.waiting);
         if !injected_bug!(self.config, ReuseRound) {
             self.reads.round += 1;
         }
@@ -211,11 +200,10 @@ impl RaftCore {
             if !confirmed {
                 break;
             }
-            let Some(mut round) = self.reads.rounds.pop_front() else { break };
+            let Some(round) = self.reads.rounds.pop_front() else { break };
             self.reads.lease_from = self.reads.lease_from.max(Some(round.began));
             self.counters.read_rounds += u64::from(!round.readers.is_empty());
-            self.serve(t, round.readers.drain(..), round.index);
-            self.reads.keep_spare(round.readers);
+            self.serve(t, round.readers.into_iter(), round.index);
         }
         if !self.reads.waiting.is_empty() && self.commit >= self.term_start {
             self.start_waiting_reads(t);
@@ -279,8 +267,6 @@ pub(crate) struct Asks {
     next: u64,
     asked: Option<Asked>,
     waiting: Vec<ReadContext>,
-    /// The list of the last question, to be filled again.
-    spare: Vec<ReadContext>,
 }
 
 #[derive(Debug)]
@@ -294,7 +280,7 @@ impl Asks {
     /// `start` must differ between the lives of a replica, or a late answer could be taken for one
     /// to a later question (trap R1).
     pub(crate) fn new(start: u64) -> Self {
-        Self { next: start, asked: None, waiting: Vec::new(), spare: Vec::new() }
+        Self { next: start, asked: None, waiting: Vec::new() }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
@@ -311,8 +297,7 @@ impl RaftCore {
         self.asks.next = self.asks.next.wrapping_add(1);
         let context = self.asks.next;
         let deadline = t.now.after(self.config.election_timeout_min);
-        let empty = std::mem::take(&mut self.asks.spare);
-        let readers = std::mem::replace(&mut self.asks.waiting, empty);
+        let readers = std::mem::take(&mut self.asks.waiting);
         self.asks.asked = Some(Asked { context, deadline, readers });
         self.send(t, leader, Body::ReadIndex { context });
     }
@@ -326,16 +311,13 @@ impl RaftCore {
         if self.asks.asked.as_ref().is_none_or(|a| a.context != context) {
             return;
         }
-        let Some(mut asked) = self.asks.asked.take() else { return };
+        let Some(asked) = self.asks.asked.take() else { return };
         match index {
-            Some(index) => t.out.reads.extend(asked.readers.drain(..).map(|c| (c, index))),
+            Some(index) => t.out.reads.extend(asked.readers.into_iter().map(|c| (c, index))),
             None => {
                 let leader = self.leader;
-                t.out.reads_failed.extend(asked.readers.drain(..).map(|c| (c, leader)));
+                t.out.reads_failed.extend(asked.readers.into_iter().map(|c| (c, leader)));
             }
-        }
-        if asked.readers.capacity() <= SPARE_READERS_MAX {
-            self.asks.spare = asked.readers;
         }
         self.ask(t);
     }

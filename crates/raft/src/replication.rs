@@ -52,8 +52,7 @@ impl RaftCore {
     ) {
         let (term, mut index) = (self.term, self.log.last());
         let mut bytes = 0;
-        let mut entries = t.out.entries_buffer();
-        entries.reserve(payloads.len());
+        let mut entries = Vec::with_capacity(payloads.len());
         for payload in payloads {
             index = index.next();
             let entry = Entry { term, index, kind, payload };
@@ -110,7 +109,7 @@ impl RaftCore {
             self.want_snapshot(t, at);
             return false;
         };
-        let mut entries = t.out.entries_buffer();
+        let mut entries = Vec::new();
         let mut bytes = 0;
         if bytes_max > 0 {
             match self.log.entries(next, bytes_max, t.log, &mut entries) {

@@ -365,13 +365,11 @@ impl World {
                 replica.disk_hard = write.hard_state.unwrap_or(replica.disk_hard);
                 replica.disk.replace_from(&write.entries);
             }
-            let mut write = write;
             let (id, term, index) = (write.id, write.term, write.index);
             replica.notices.push(Input::Written { write: id, term, index });
-            for message in write.after.drain(..) {
+            for message in write.after {
                 self.post(message);
             }
-            self.out.reuse(write);
         }
     }
 
