@@ -431,7 +431,7 @@ fn silent(
         target.members.iter().filter(|(_, r)| r.votes()).map(|(n, _)| *n).collect();
     let missing: Vec<String> =
         voters.iter().filter(|n| !answers(**n)).map(ToString::to_string).collect();
-    let needed = target.quorum.replication(voters.len());
+    let needed = atoll_raft::quorum::majority(voters.len());
     if voters.len() - missing.len() >= needed {
         return None;
     }

@@ -11,7 +11,7 @@ use atoll_base::{EntryKind, LogIndex, NodeId};
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::membership::{Membership, QuorumRule, Role};
+use crate::membership::{Membership, Role};
 use crate::message::Body;
 use crate::output::ProposalOutcome;
 use crate::progress::SendState;
@@ -43,11 +43,7 @@ impl RaftCore {
         let next = if is_one_step || injected_bug!(self.config, NoJoint) {
             target
         } else {
-            Membership {
-                outgoing: Some(current.members.clone()),
-                outgoing_quorum: current.quorum,
-                ..target
-            }
+            Membership { outgoing: Some(current.members.clone()), ..target }
         };
         self.wake(t);
         let first = self.log.last().next();
@@ -81,11 +77,7 @@ impl RaftCore {
         let current = self.membership();
         if current.is_joint() {
             atoll_base::cov_mark!("a joint configuration was left");
-            let left = Membership {
-                outgoing: None,
-                outgoing_quorum: QuorumRule::Majority,
-                ..current.clone()
-            };
+            let left = Membership { outgoing: None, ..current.clone() };
             return self.append_membership(t, left);
         }
         self.resign_if_left_out(t);

@@ -92,7 +92,7 @@ pub use core::{CoreRole, RaftCore};
 pub use counters::Counters;
 pub use group::validate_group;
 pub use input::{Input, ReadContext};
-pub use membership::{Member, Membership, MembershipError, QuorumRule, Role};
+pub use membership::{Member, Membership, MembershipError, Role};
 pub use message::{Body, Message};
 pub use output::{HardState, Output, ProposalOutcome, Write};
 pub use primary_backup::InSyncRecord;

@@ -14,7 +14,7 @@
 //!   group of two continues although nothing could commit without the one that forgot.
 //! - *It votes for a term, not for a log.* Its ballot keeps a second leader out of the term, and
 //!   the candidate must be granted by so many others with a whole memory that one of them is in
-//!   every replication quorum ([`quorum::tally`](crate::quorum::tally)).
+//!   every majority ([`quorum::tally`](crate::quorum::tally)).
 //! - *It is whole again* when its log is durable, and equal to that of its term's leader, up to
 //!   what that leader had when it learned of the loss. It says so by acknowledging that much, and
 //!   not before it would know it after a power loss: a leader that takes it for whole may make it a
@@ -22,7 +22,7 @@
 //!
 //! # Why that is safe
 //! Let `e` be an entry of term `t` that is committed, or will be by acknowledgements in progress,
-//! and `C` the winner of a later term. `e` is acknowledged by a replication quorum `Q`; among the
+//! and `C` the winner of a later term. `e` is acknowledged by a majority `Q`; among the
 //! voters that granted `C` with a whole memory is a `V` of `Q`. If `V` acknowledged `e` in this
 //! life of its log, it has `e` and compared logs: `C` has `e` too, as the paper shows. If in an
 //! earlier life, it became whole since, under a leader `L` of a term of at least `t` (terms survive

@@ -2,18 +2,13 @@
 //!
 //! A configuration is in force as soon as it stands in the log, committed or not (thesis 4.1). A
 //! change of voters passes through a *joint* configuration that holds both the members that it
-//! leads to and the `outgoing` ones (thesis 4.3): every decision then needs a quorum of each half.
-//!
-//! Quorums are majorities unless the configuration names sizes (flexible quorums, Howard 2016).
-//! Raft shares a term between candidates, so two election quorums must intersect as well: an
-//! election needs more than half of the voters and, with what replication needs, more than all of
-//! them. So only replication can be made cheaper, at the price of elections that need more.
+//! leads to and the `outgoing` ones (thesis 4.3): every decision needs a majority of each half.
 //!
 //! # Encoding, version 1
 //! `version: u8`, then the members, then `joint: u8` and, if it is 1, the outgoing members, then
 //! the priorities: count, and per node its id (varint) and priority (u8), ascending. Members are:
 //! count (varint); per node, ascending, id (varint) and role (0 voter, 1 learner, 2 witness); then
-//! the quorum rule: 0, or 1 and the two sizes (u8 each).
+//! the quorum rule (u8), always 0 for a majority; 1 is reserved.
 //!
 //! Version 2 adds the epoch (varint) at the end, and is written only where that is not zero.
 
@@ -28,6 +23,7 @@ pub const VOTERS_MAX: usize = 31;
 
 const VERSION: u8 = 1;
 const VERSION_WITH_EPOCH: u8 = 2;
+const QUORUM_MAJORITY: u8 = 0;
 
 /// What a member does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -57,59 +53,13 @@ pub struct Member {
     pub role: Role,
 }
 
-/// How many of the voters decide (Howard, Malkhi and Spiegelman 2016 for other sizes).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub enum QuorumRule {
-    /// More than half, for everything.
-    #[default]
-    Majority,
-    /// Chosen sizes; see the module for which are sound.
-    Sizes {
-        /// Votes that elect a leader.
-        election: u8,
-        /// Durable copies that commit an entry, answers that confirm a read.
-        replication: u8,
-    },
-}
-
-impl QuorumRule {
-    /// Votes out of `voters` that elect (thesis 3.4).
-    #[must_use]
-    pub fn election(self, voters: usize) -> usize {
-        match self {
-            Self::Majority => voters / 2 + 1,
-            Self::Sizes { election, .. } => usize::from(election),
-        }
-    }
-
-    /// Copies out of `voters` that commit (thesis 3.6.2).
-    #[must_use]
-    pub fn replication(self, voters: usize) -> usize {
-        match self {
-            Self::Majority => voters / 2 + 1,
-            Self::Sizes { replication, .. } => usize::from(replication),
-        }
-    }
-
-    /// True when any two elections, and any election and any commit, share a voter.
-    #[must_use]
-    pub fn is_sound(self, voters: usize) -> bool {
-        let (e, r) = (self.election(voters), self.replication(voters));
-        e <= voters && r <= voters && r > 0 && 2 * e > voters && e + r > voters
-    }
-}
-
 /// A configuration: the members in force and, while a joint change is in progress, those it leaves.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Membership {
     /// The (new) members.
     pub members: BTreeMap<NodeId, Role>,
-    /// How many of their voters decide.
-    pub quorum: QuorumRule,
     /// The old members during a joint change (thesis 4.3): decisions need both quorums.
     pub outgoing: Option<BTreeMap<NodeId, Role>>,
-    /// How many of the outgoing voters decide.
-    pub outgoing_quorum: QuorumRule,
     /// Who should rather lead; 0 where none is named. A higher one is handed leadership when it has
     /// caught up, and campaigns earlier.
     pub priorities: BTreeMap<NodeId, u8>,
@@ -128,16 +78,6 @@ pub enum MembershipError {
     TooManyVoters {
         /// How many.
         voters: usize,
-    },
-    /// The quorum sizes don't intersect.
-    #[error("membership rejected: quorums of {election} and {replication} of {voters} voters")]
-    Quorum {
-        /// How many voters there are.
-        voters: usize,
-        /// Votes that would elect.
-        election: usize,
-        /// Copies that would commit.
-        replication: usize,
     },
     /// A node was named 0.
     #[error("membership rejected: node 0 is not a node")]
@@ -235,9 +175,9 @@ impl Membership {
     /// # Errors
     /// [`MembershipError`] says what is wrong with it.
     pub fn check(&self) -> Result<(), MembershipError> {
-        check_half(&self.members, self.quorum)?;
+        check_half(&self.members)?;
         match &self.outgoing {
-            Some(outgoing) => check_half(outgoing, self.outgoing_quorum),
+            Some(outgoing) => check_half(outgoing),
             None => Ok(()),
         }
     }
@@ -260,13 +200,13 @@ impl Membership {
         Ok(())
     }
 
-    /// True when both agree on who votes and how many decide, so that no joint step is needed.
+    /// True when both have the same voters, so that no joint step is needed.
     #[must_use]
     pub fn decides_like(&self, other: &Self) -> bool {
         let voters = |m: &Self| -> Vec<(NodeId, Role)> {
             m.members.iter().filter(|(_, r)| r.votes()).map(|(n, r)| (*n, *r)).collect()
         };
-        self.quorum == other.quorum && voters(self) == voters(other)
+        voters(self) == voters(other)
     }
 
     /// The bytes that a configuration entry carries.
@@ -274,14 +214,14 @@ impl Membership {
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::with_capacity(8 + 3 * self.members.len());
         w.u8(if self.epoch == Epoch::ZERO { VERSION } else { VERSION_WITH_EPOCH });
-        write_half(&mut w, &self.members, self.quorum);
+        write_half(&mut w, &self.members);
         match &self.outgoing {
             None => {
                 w.u8(0);
             }
             Some(outgoing) => {
                 w.u8(1);
-                write_half(&mut w, outgoing, self.outgoing_quorum);
+                write_half(&mut w, outgoing);
             }
         }
         w.varint(self.priorities.len() as u64);
@@ -305,13 +245,10 @@ impl Membership {
             let (what, value) = ("membership version", u64::from(version));
             return Err(DecodeError::Unknown { what, offset: 0, value });
         }
-        let (members, quorum) = read_half(&mut r)?;
-        let (outgoing, outgoing_quorum) = match r.u8("membership joint")? {
-            0 => (None, QuorumRule::Majority),
-            1 => {
-                let (outgoing, rule) = read_half(&mut r)?;
-                (Some(outgoing), rule)
-            }
+        let members = read_half(&mut r)?;
+        let outgoing = match r.u8("membership joint")? {
+            0 => None,
+            1 => Some(read_half(&mut r)?),
             v => return Err(unknown("membership joint", bytes, &r, v)),
         };
         let mut priorities = BTreeMap::new();
@@ -321,11 +258,11 @@ impl Membership {
         }
         let epoch = Epoch(if version == VERSION { 0 } else { r.varint("membership epoch")? });
         r.finish("membership")?;
-        Ok(Self { members, quorum, outgoing, outgoing_quorum, priorities, epoch })
+        Ok(Self { members, outgoing, priorities, epoch })
     }
 }
 
-fn check_half(members: &BTreeMap<NodeId, Role>, quorum: QuorumRule) -> Result<(), MembershipError> {
+fn check_half(members: &BTreeMap<NodeId, Role>) -> Result<(), MembershipError> {
     if members.contains_key(&NodeId(0)) {
         return Err(MembershipError::NodeZero);
     }
@@ -336,14 +273,10 @@ fn check_half(members: &BTreeMap<NodeId, Role>, quorum: QuorumRule) -> Result<()
     if voters > VOTERS_MAX {
         return Err(MembershipError::TooManyVoters { voters });
     }
-    if !quorum.is_sound(voters) {
-        let (election, replication) = (quorum.election(voters), quorum.replication(voters));
-        return Err(MembershipError::Quorum { voters, election, replication });
-    }
     Ok(())
 }
 
-fn write_half(w: &mut Writer, members: &BTreeMap<NodeId, Role>, quorum: QuorumRule) {
+fn write_half(w: &mut Writer, members: &BTreeMap<NodeId, Role>) {
     w.varint(members.len() as u64);
     for (node, role) in members {
         let role = match role {
@@ -353,13 +286,10 @@ fn write_half(w: &mut Writer, members: &BTreeMap<NodeId, Role>, quorum: QuorumRu
         };
         w.varint(node.0).u8(role);
     }
-    match quorum {
-        QuorumRule::Majority => w.u8(0),
-        QuorumRule::Sizes { election, replication } => w.u8(1).u8(election).u8(replication),
-    };
+    w.u8(QUORUM_MAJORITY);
 }
 
-fn read_half(r: &mut Reader) -> Result<(BTreeMap<NodeId, Role>, QuorumRule), DecodeError> {
+fn read_half(r: &mut Reader) -> Result<BTreeMap<NodeId, Role>, DecodeError> {
     let mut members = BTreeMap::new();
     let offset = r.remaining();
     for _ in 0..r.varint("membership members")? {
@@ -372,15 +302,10 @@ fn read_half(r: &mut Reader) -> Result<(BTreeMap<NodeId, Role>, QuorumRule), Dec
         };
         members.insert(node, role);
     }
-    let quorum = match r.u8("membership quorum")? {
-        0 => QuorumRule::Majority,
-        1 => {
-            let election = r.u8("membership election quorum")?;
-            QuorumRule::Sizes { election, replication: r.u8("membership replication quorum")? }
-        }
-        v => return Err(unknown_at("membership quorum", offset, v)),
-    };
-    Ok((members, quorum))
+    match r.u8("membership quorum")? {
+        QUORUM_MAJORITY => Ok(members),
+        v => Err(unknown_at("membership quorum", offset, v)),
+    }
 }
 
 fn unknown(what: &'static str, input: &Bytes, r: &Reader, value: u8) -> DecodeError {
@@ -399,7 +324,6 @@ mod tests {
         let mut m = Membership::of_voters([NodeId(1), NodeId(2), NodeId(300)])
             .with(NodeId(4), Role::Learner)
             .with(NodeId(5), Role::Witness);
-        m.quorum = QuorumRule::Sizes { election: 3, replication: 2 };
         m.outgoing = Some(BTreeMap::from([(NodeId(1), Role::Voter)]));
         m.priorities.insert(NodeId(2), 9);
         m
@@ -410,7 +334,7 @@ mod tests {
         let simple = Membership::of_voters([NodeId(1), NodeId(2), NodeId(3)]);
         assert_eq!(simple.encode().as_ref(), [1, 3, 1, 0, 2, 0, 3, 0, 0, 0, 0]);
         let golden = [
-            1, 5, 1, 0, 2, 0, 4, 1, 5, 2, 0xac, 2, 0, 1, 3, 2, // members, quorum 3 and 2
+            1, 5, 1, 0, 2, 0, 4, 1, 5, 2, 0xac, 2, 0, 0, // members, majority
             1, 1, 1, 0, 0, // outgoing: node 1
             1, 2, 9, // priority 9 for node 2
         ];
@@ -433,21 +357,7 @@ mod tests {
         }
         assert!(Membership::decode(&Bytes::from_static(&[3, 0, 0, 0, 0, 1])).is_err());
         assert!(Membership::decode(&Bytes::from_static(&[1, 1, 1, 7, 0, 0, 0])).is_err());
-    }
-
-    #[test]
-    fn sound_quorums_intersect_and_nothing_else_passes() {
-        for voters in 1..=9_usize {
-            for election in 0..=10_u8 {
-                for replication in 0..=10_u8 {
-                    let rule = QuorumRule::Sizes { election, replication };
-                    let (e, r) = (usize::from(election), usize::from(replication));
-                    let fits = (1..=voters).contains(&e) && (1..=voters).contains(&r);
-                    assert_eq!(rule.is_sound(voters), fits && 2 * e > voters && e + r > voters);
-                }
-            }
-            assert!(QuorumRule::Majority.is_sound(voters));
-        }
+        assert!(Membership::decode(&Bytes::from_static(&[1, 1, 1, 0, 1, 0, 0])).is_err());
     }
 
     #[test]

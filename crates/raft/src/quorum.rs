@@ -1,14 +1,11 @@
 //! The one place where quorums are counted, over the configuration in force (trap R4): both halves
 //! of a joint one must agree (thesis 4.3).
-//!
-//! Elections need the election quorum; everything that a later leader must not contradict (commits,
-//! confirmed reads, leases, check-quorum) needs the replication quorum, which meets every election.
 
 use std::collections::BTreeMap;
 
 use atoll_base::{LogIndex, NodeId};
 
-use crate::membership::{Membership, QuorumRule, Role, VOTERS_MAX};
+use crate::membership::{Membership, Role, VOTERS_MAX};
 
 /// A voter's answer to a candidate (thesis 3.4).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -53,22 +50,27 @@ pub enum Tally {
     Pending,
 }
 
-fn halves(m: &Membership) -> impl Iterator<Item = (&BTreeMap<NodeId, Role>, QuorumRule)> {
-    let outgoing = m.outgoing.as_ref().map(|o| (o, m.outgoing_quorum));
-    std::iter::once((&m.members, m.quorum)).chain(outgoing)
+/// The size of a quorum among `voters` voters (thesis 3.4, 3.6.2).
+#[must_use]
+pub fn majority(voters: usize) -> usize {
+    voters / 2 + 1
+}
+
+fn halves(m: &Membership) -> impl Iterator<Item = &BTreeMap<NodeId, Role>> {
+    std::iter::once(&m.members).chain(&m.outgoing)
 }
 
 fn voters(half: &BTreeMap<NodeId, Role>) -> impl Iterator<Item = NodeId> {
     half.iter().filter(|(_, role)| role.votes()).map(|(node, _)| *node)
 }
 
-/// The largest index that a replication quorum of each half has reached, one voter with data among
+/// The largest index that a majority of each half has reached, one voter with data among
 /// it; `of` says who reached what (thesis 3.6.2, 4.3).
 #[must_use]
 pub fn reached(m: &Membership, of: impl Fn(NodeId) -> LogIndex) -> LogIndex {
     // Witnesses can be a quorum by themselves where the leader is no longer a member.
     let mut result = reached_with_data(m, &of);
-    for (half, rule) in halves(m) {
+    for half in halves(m) {
         let mut sorted = [LogIndex::ZERO; VOTERS_MAX];
         let mut count = 0;
         for node in voters(half).take(VOTERS_MAX) {
@@ -76,11 +78,8 @@ pub fn reached(m: &Membership, of: impl Fn(NodeId) -> LogIndex) -> LogIndex {
             count += 1;
         }
         sorted[..count].sort_unstable_by(|a, b| b.cmp(a));
-        let needed = rule.replication(count);
-        // A half that can't decide decides nothing.
-        let half_result =
-            if needed == 0 || needed > count { LogIndex::ZERO } else { sorted[needed - 1] };
-        result = result.min(half_result);
+        // Zero for a half without voters.
+        result = result.min(sorted[majority(count) - 1]);
     }
     result
 }
@@ -92,31 +91,31 @@ pub fn reached_with_data(m: &Membership, of: impl Fn(NodeId) -> LogIndex) -> Log
         let data = half.iter().filter(|(_, role)| **role == Role::Voter);
         data.map(|(node, _)| of(*node)).max().unwrap_or_default()
     };
-    halves(m).map(|(half, _)| furthest(half)).min().unwrap_or_default()
+    halves(m).map(furthest).min().unwrap_or_default()
 }
 
-/// True when a replication quorum of each half does what `of` says (thesis 4.3).
+/// True when a majority of each half does what `of` says (thesis 4.3).
 #[must_use]
 pub fn replicates(m: &Membership, of: impl Fn(NodeId) -> bool) -> bool {
-    halves(m).all(|(half, rule)| {
+    halves(m).all(|half| {
         let (mut count, mut yes) = (0, 0);
         for node in voters(half) {
             count += 1;
             yes += usize::from(of(node));
         }
-        count > 0 && yes >= rule.replication(count)
+        yes >= majority(count)
     })
 }
 
 /// How an election stands, given each voter's ballot (`None` while it said nothing).
 ///
-/// In each half an election quorum must say yes, and so many of them with their memory whole that
-/// one of those is in every replication quorum: more than `voters - replication`. With no log loss
-/// the first implies the second, since the two quorums intersect.
+/// In each half a majority must grant its vote, and every majority must include a voter that
+/// granted it and lost no entries: more than `voters - majority` of those. Without log loss the
+/// first implies the second, since majorities intersect.
 #[must_use]
 pub fn tally(m: &Membership, of: impl Fn(NodeId) -> Option<VoteDecision>) -> Tally {
     let mut result = Tally::Won;
-    for (half, rule) in halves(m) {
+    for half in halves(m) {
         let (mut count, mut yes, mut amnesic, mut no) = (0, 0, 0, 0);
         for node in voters(half) {
             count += 1;
@@ -127,11 +126,11 @@ pub fn tally(m: &Membership, of: impl Fn(NodeId) -> Option<VoteDecision>) -> Tal
                 None => {}
             }
         }
-        let (needed, copies) = (rule.election(count), rule.replication(count));
-        if count == 0 || count - no < needed || count - no - amnesic + copies <= count {
+        let needed = majority(count);
+        if count - no < needed || count - no - amnesic + needed <= count {
             return Tally::Lost;
         }
-        if yes + amnesic < needed || yes + copies <= count {
+        if yes + amnesic < needed || yes + needed <= count {
             result = Tally::Pending;
         }
     }

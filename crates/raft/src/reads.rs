@@ -2,7 +2,7 @@
 //!
 //! A leader that has committed in its term knows the group's commit index, but not whether it still
 //! leads. It notes the index, begins a *round* (one heartbeat with a number that is unique within
-//! its term) and serves the read when a replication quorum has answered that round or a later one.
+//! its term) and serves the read when a majority has answered that round or a later one.
 //! All reads that wait when a round begins share it; few rounds are in progress at once, so under
 //! load each carries many. An answer counts for the rounds up to its own number and in its own term
 //! only: a delayed one confirms nothing that came after it (trap R1). Before the first commit of
@@ -116,7 +116,7 @@ impl RaftCore {
         self.read(t, std::iter::once(Reader::There { node: from, context }), is_confirmed);
     }
 
-    /// Whether this leader and `voter` are a replication quorum.
+    /// Whether this leader and `voter` are a majority.
     fn is_quorum_with(&self, voter: NodeId) -> bool {
         self.is_quorum(|node| node == self.config.id || node == voter)
     }
@@ -190,7 +190,7 @@ impl RaftCore {
         self.reads.round
     }
 
-    /// Serves the rounds that a replication quorum has answered.
+    /// Serves the rounds that a majority has answered.
     pub(crate) fn confirm_reads(&mut self, t: &mut StepContext<'_>) {
         while let Some(number) = self.reads.rounds.front().map(|r| r.number) {
             let confirmed = self.is_quorum(|node| {

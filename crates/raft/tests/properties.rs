@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Rng, Term};
 use atoll_raft::quorum::{Tally, VoteDecision, reached, replicates, tally};
 use atoll_raft::raft_log::RaftLog;
-use atoll_raft::{LogReader, Membership, QuorumRule, Role};
+use atoll_raft::{LogReader, Membership, Role};
 use world::mem_log::MemLog;
 use world::n;
 
@@ -18,21 +18,20 @@ use world::n;
 struct Half {
     voters: Vec<NodeId>,
     data: Vec<NodeId>,
-    rule: QuorumRule,
 }
 
 impl Half {
-    fn subsets(&self, size: usize) -> Vec<Vec<NodeId>> {
+    fn majorities(&self) -> Vec<Vec<NodeId>> {
         let sets = 0..1_u32 << self.voters.len();
         let pick = |set: u32| -> Vec<NodeId> {
             let chosen = |(at, node): (usize, &NodeId)| (set >> at & 1 == 1).then_some(*node);
             self.voters.iter().enumerate().filter_map(chosen).collect()
         };
-        sets.map(pick).filter(|s| s.len() >= size).collect()
+        sets.map(pick).filter(|s| 2 * s.len() > self.voters.len()).collect()
     }
 }
 
-fn random_half(rng: &mut Rng) -> (BTreeMap<NodeId, Role>, QuorumRule, Half) {
+fn random_half(rng: &mut Rng) -> (BTreeMap<NodeId, Role>, Half) {
     let roles = [Role::Voter, Role::Voter, Role::Learner, Role::Witness];
     let mut members = BTreeMap::from([(n(rng.range(1, 8)), Role::Voter)]);
     for _ in 0..rng.below(6) {
@@ -41,24 +40,16 @@ fn random_half(rng: &mut Rng) -> (BTreeMap<NodeId, Role>, QuorumRule, Half) {
     let voters: Vec<_> = members.iter().filter(|(_, r)| r.votes()).map(|(n, _)| *n).collect();
     let data: Vec<_> =
         members.iter().filter(|(_, r)| **r == Role::Voter).map(|(n, _)| *n).collect();
-    let mut rule = QuorumRule::Majority;
-    if rng.chance(1, 2) {
-        let count = voters.len() as u64;
-        let election = rng.range(count / 2 + 1, count + 1);
-        let replication = rng.range(count - election + 1, count + 1);
-        let (election, replication) = (election as u8, replication as u8);
-        rule = QuorumRule::Sizes { election, replication };
-    }
-    (members, rule, Half { voters, data, rule })
+    (members, Half { voters, data })
 }
 
 fn random_membership(rng: &mut Rng) -> (Membership, Vec<Half>) {
-    let (members, quorum, half) = random_half(rng);
-    let mut m = Membership { members, quorum, ..Membership::default() };
+    let (members, half) = random_half(rng);
+    let mut m = Membership { members, ..Membership::default() };
     let mut halves = vec![half];
     if rng.chance(1, 2) {
-        let (outgoing, rule, half) = random_half(rng);
-        (m.outgoing, m.outgoing_quorum) = (Some(outgoing), rule);
+        let (outgoing, half) = random_half(rng);
+        m.outgoing = Some(outgoing);
         halves.push(half);
     }
     m.check().unwrap();
@@ -75,7 +66,7 @@ fn quorums_agree_with_brute_force() {
         // An index is reached when, in each half, some deciding set has reached it, and some data.
         let is_reached = |i: LogIndex| {
             halves.iter().all(|h| {
-                let sets = h.subsets(h.rule.replication(h.voters.len()));
+                let sets = h.majorities();
                 sets.iter().any(|s| s.iter().all(|n| of(*n) >= i))
                     && h.data.iter().any(|n| of(*n) >= i)
             })
@@ -90,10 +81,9 @@ fn quorums_agree_with_brute_force() {
         // Some electing set says yes, and no committing set is without one that remembers.
         let could = |vote: &dyn Fn(NodeId) -> Option<VoteDecision>| {
             halves.iter().all(|h| {
-                let elects = h.subsets(h.rule.election(h.voters.len()));
-                let commits = h.subsets(h.rule.replication(h.voters.len()));
-                elects.iter().any(|s| s.iter().all(|n| vote(*n).is_some_and(VoteDecision::is_yes)))
-                    && commits.iter().all(|s| s.iter().any(|n| vote(*n) == granted))
+                let sets = h.majorities();
+                sets.iter().any(|s| s.iter().all(|n| vote(*n).is_some_and(VoteDecision::is_yes)))
+                    && sets.iter().all(|s| s.iter().any(|n| vote(*n) == granted))
             })
         };
         let expected = if could(&vote) {
@@ -107,26 +97,10 @@ fn quorums_agree_with_brute_force() {
 
         let yes = |node: NodeId| vote(node) == granted;
         let expected = halves.iter().all(|h| {
-            let sets = h.subsets(h.rule.replication(h.voters.len()));
+            let sets = h.majorities();
             sets.iter().any(|s| s.iter().all(|n| yes(*n)))
         });
         assert_eq!(replicates(&m, yes), expected);
-    }
-}
-
-#[test]
-fn deciding_sets_always_intersect() {
-    let mut rng = Rng::new(2);
-    for _ in 0..300 {
-        let (_, halves) = random_membership(&mut rng);
-        for h in halves {
-            let elects = h.subsets(h.rule.election(h.voters.len()));
-            let commits = h.subsets(h.rule.replication(h.voters.len()));
-            for a in &elects {
-                let meets = |b: &Vec<NodeId>| a.iter().any(|n| b.contains(n));
-                assert!(elects.iter().all(meets) && commits.iter().all(meets));
-            }
-        }
     }
 }
 

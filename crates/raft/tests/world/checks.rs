@@ -169,7 +169,7 @@ impl Checks {
         }
     }
 
-    /// What commits first is durable on a replication quorum of the configuration (RAFT-8, R3, R4).
+    /// What commits first is durable on a majority of the configuration (RAFT-8, R3, R4).
     fn check_durable(
         &self,
         replicas: &BTreeMap<NodeId, Replica>,

@@ -2,11 +2,12 @@
 //!
 //! In each half of the configurations that may be in force, or come into force by an append that is
 //! in progress, the voters with a whole memory must be
-//! more than `voters - replication quorum`: then one of them is in every replication quorum. Fewer,
+//! more than `voters - majority`: then one of them is in every majority. Fewer,
 //! and all copies of a committed entry may be gone. Where witnesses vote, one copy of the data is
 //! all that a commit needs, so no holder of data may be lost there.
 
 use atoll_base::{EntryKind, LogIndex, NodeId};
+use atoll_raft::quorum::majority;
 use atoll_raft::quorum::{Tally, VoteDecision, tally};
 use atoll_raft::{Body, LogLoss, LogReader, Membership, Role};
 
@@ -53,8 +54,7 @@ impl World {
         let known = self.replicas.values().flat_map(Replica::memberships);
         let known = known.chain(self.memberships_under_way());
         known.chain(target.cloned()).all(|m| {
-            let outgoing = m.outgoing.as_ref().map(|half| (half, m.outgoing_quorum));
-            std::iter::once((&m.members, m.quorum)).chain(outgoing).all(|(half, rule)| {
+            std::iter::once(&m.members).chain(&m.outgoing).all(|half| {
                 let voters: Vec<_> = half.iter().filter(|(_, role)| role.votes()).collect();
                 let whole = |n: &NodeId| Some(*n) != lost && self.replicas[n].remembers();
                 let votes = |n: &NodeId| Some(*n) != lost && self.replicas[n].knows_votes();
@@ -62,8 +62,8 @@ impl World {
                 let voting = voters.iter().filter(|(n, _)| votes(n)).count();
                 let has_witness = voters.iter().any(|(_, role)| **role == Role::Witness);
                 let data_is_whole = voters.iter().all(|(n, r)| **r == Role::Witness || whole(n));
-                count > voters.len() - rule.replication(voters.len())
-                    && voting >= rule.election(voters.len())
+                count > voters.len() - majority(voters.len())
+                    && voting >= majority(voters.len())
                     && (!has_witness || data_is_whole)
             })
         })

@@ -1,6 +1,6 @@
 //! The language of golden scripts: one command a line, carried out on a world.
 //!
-//! A script begins with `nodes 1 2 3 [learner=4] [witness=5] [quorum=3,1] [priority=2:5] [spare=6]
+//! A script begins with `nodes 1 2 3 [learner=4] [witness=5] [priority=2:5] [spare=6]
 //! [spare-witness=7] [lease] [quiesce] [careful] [seed=9] [bug=Name]`; spares are replicas
 //! without a configuration; `careful` leaves out losses of logs that the group can't survive. Then
 //! come
@@ -22,7 +22,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use atoll_base::NodeId;
-use atoll_raft::{Config, Input, Membership, Message, QuorumRule, Role};
+use atoll_raft::{Config, Input, Membership, Message, Role};
 
 use super::action::Action;
 use super::show::{Seen, print, show};
@@ -46,11 +46,6 @@ pub fn members(words: &[&str]) -> Membership {
             "witness" => {
                 m.members.insert(id(value), Role::Witness);
             }
-            "quorum" => {
-                let (e, r) = value.split_once(',').expect("two sizes");
-                let (election, replication) = (e.parse().unwrap(), r.parse().unwrap());
-                m.quorum = QuorumRule::Sizes { election, replication };
-            }
             "priority" => {
                 let (node, p) = value.split_once(':').expect("node and priority");
                 m.priorities.insert(id(node), p.parse().unwrap());
@@ -70,9 +65,6 @@ pub fn words(m: &Membership) -> String {
             Role::Learner => write!(text, " learner={node}"),
             Role::Witness => write!(text, " witness={node}"),
         };
-    }
-    if let QuorumRule::Sizes { election, replication } = m.quorum {
-        let _ = write!(text, " quorum={election},{replication}");
     }
     for (node, priority) in &m.priorities {
         let _ = write!(text, " priority={node}:{priority}");

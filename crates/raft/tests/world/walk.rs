@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use atoll_base::{NodeId, Rng};
-use atoll_raft::{Membership, QuorumRule, Role};
+use atoll_raft::{Membership, Role};
 
 use super::action::Action;
 use super::script::Setup;
@@ -432,13 +432,6 @@ fn membership(rng: &mut Rng, nodes: u64, data_nodes: u64) -> Membership {
     }
     if !m.members.values().any(|r| *r == Role::Voter) {
         m.members.insert(n(rng.range(1, data_nodes + 1)), Role::Voter);
-    }
-    let voters = m.members.values().filter(|r| r.votes()).count() as u64;
-    if rng.chance(1, 4) {
-        let election = rng.range(voters / 2 + 1, voters + 1);
-        let replication = rng.range(voters - election + 1, voters + 1);
-        let (election, replication) = (election as u8, replication as u8);
-        m.quorum = QuorumRule::Sizes { election, replication };
     }
     if rng.chance(1, 4) {
         m.priorities.insert(n(some[0]), 5);
