@@ -38,6 +38,8 @@ pub struct Node {
     engine: MemEngine,
     pub inputs: Vec<Input>,
     pub is_up: bool,
+    /// How often its lane had the engine persisted.
+    pub persists: usize,
     view: Catalog,
 }
 
@@ -131,7 +133,8 @@ impl Cluster {
         };
         let lane = Lane::open(config, self.now, start).unwrap();
         let (inputs, view) = (Vec::new(), Catalog::new());
-        self.nodes.insert(id, Node { id, lane, log, disk, engine, inputs, is_up: true, view });
+        let node = Node { id, lane, log, disk, engine, inputs, is_up: true, persists: 0, view };
+        self.nodes.insert(id, node);
     }
 
     /// Starts a node that joins: it writes its record down.
@@ -189,6 +192,7 @@ impl Cluster {
             }
             if let Some(request) = output.persist.filter(|_| !self.keeps_nothing) {
                 node.engine.persist().unwrap();
+                node.persists += 1;
                 node.inputs.push(Input::Persisted { request });
             }
             for keyspace in output.dropped {
