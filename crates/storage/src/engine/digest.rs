@@ -1,7 +1,4 @@
 //! Digests of stored pairs, to compare replicas.
-//!
-//! A digest is made of its pairs' hashes in their order, so that an engine may keep a pair's hash
-//! beside it: a digest of the same state, or of one that changed little, then reads no values.
 
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 

@@ -4,13 +4,9 @@
 //! Batches are numbered. A version carries its batch's number; a view is a number. A version may go
 //! once a newer one is at or below every live view and the persisted number. Same calls, same
 //! answers: there is no clock, no thread and no unseeded choice here.
-//!
-//! Trees lead to places in one list of what is kept of keys, so that who comes back to a key need
-//! not look for it, and what a digest made of a pair is kept with it.
 
-use std::cmp::Ordering;
+use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
-use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -32,133 +28,20 @@ const SCAN_CHUNK_MAX: usize = 64;
 /// The number of a batch, from 1; 0 is before the first.
 type BatchNumber = u64;
 
-/// A key as trees compare it: by its first bytes as numbers, which tells most keys apart without
-/// looking anywhere else.
-#[derive(PartialEq, Eq)]
-struct SortKey {
-    /// The first bytes, filled up with zeros.
-    head: [u64; HEAD_WORDS],
-    len: usize,
-    /// The bytes that do not fit into the head.
-    tail: Bytes,
-}
-
-const HEAD_WORDS: usize = 3;
-const HEAD_BYTES: usize = HEAD_WORDS * 8;
-
-impl SortKey {
-    fn new(key: &[u8], tail: impl FnOnce() -> Bytes) -> Self {
-        let mut head = [0; HEAD_WORDS];
-        for (word, bytes) in head.iter_mut().zip(key.chunks(8)) {
-            let mut padded = [0; 8];
-            padded[..bytes.len()].copy_from_slice(bytes);
-            *word = u64::from_be_bytes(padded);
-        }
-        let tail = if key.len() > HEAD_BYTES { tail() } else { Bytes::new() };
-        Self { head, len: key.len(), tail }
-    }
-
-    /// Of a key that is kept.
-    fn of(key: &Bytes) -> Self {
-        Self::new(key, || key.slice(HEAD_BYTES..))
-    }
-
-    /// Of a key that is looked up.
-    fn find(key: &[u8]) -> Self {
-        Self::new(key, || Bytes::copy_from_slice(&key[HEAD_BYTES..]))
-    }
-}
-
-impl Ord for SortKey {
-    fn cmp(&self, other: &Self) -> Ordering {
-        let ([a, b, c], [x, y, z]) = (self.head, other.head);
-        // Where the heads are the same and one key ends within, it begins the other.
-        (a.cmp(&x)).then(b.cmp(&y)).then(c.cmp(&z)).then_with(|| {
-            match self.len > HEAD_BYTES && other.len > HEAD_BYTES {
-                true => self.tail.cmp(&other.tail),
-                false => self.len.cmp(&other.len),
-            }
-        })
-    }
-}
-
-impl PartialOrd for SortKey {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-/// What a batch made of a key.
-struct Version {
-    batch: BatchNumber,
-    /// `None` is a delete.
-    value: Option<Bytes>,
-    /// The pair's part in a digest, once one was asked for.
-    hash: Option<NonZeroU64>,
-}
-
-/// What is kept of a key.
-struct Slot {
-    newest: Version,
-    /// The versions before, oldest first.
-    older: Vec<Version>,
-    tree: Tree,
-    key: Bytes,
-    is_listed: bool,
-}
-
-impl Slot {
-    /// True when a key has one version, and that is a value.
-    fn is_tidy(&self) -> bool {
-        self.older.is_empty() && self.newest.value.is_some()
-    }
-
-    /// What a view of `at` sees.
-    fn at(&self, at: BatchNumber) -> Option<&Version> {
-        if self.newest.batch <= at {
-            return Some(&self.newest);
-        }
-        self.older.iter().rev().find(|version| version.batch <= at)
-    }
-
-    fn value_at(&self, at: BatchNumber) -> Option<&Bytes> {
-        self.at(at)?.value.as_ref()
-    }
-
-    /// The part of what a view of `at` sees in a digest.
-    fn hash_at(&mut self, at: BatchNumber) -> Option<u64> {
-        let version = match self.newest.batch <= at {
-            true => &mut self.newest,
-            false => self.older.iter_mut().rev().find(|version| version.batch <= at)?,
-        };
-        let value = version.value.as_ref()?;
-        if let Some(hash) = version.hash {
-            return Some(hash.get());
-        }
-        let hash = digest::of_pair(&self.key, value);
-        version.hash = NonZeroU64::new(hash);
-        Some(hash)
-    }
-}
-
-/// The place of a slot.
-type Place = u32;
+/// A key's versions, oldest first; `None` is a delete.
+type Versions = Vec<(BatchNumber, Option<Bytes>)>;
 
 #[derive(Default)]
 struct State {
-    trees: BTreeMap<Tree, BTreeMap<SortKey, Place>>,
-    slots: Vec<Option<Slot>>,
-    /// Places without a slot.
-    free: Vec<Place>,
+    trees: BTreeMap<Tree, BTreeMap<Bytes, Versions>>,
     /// The newest batch.
     newest: BatchNumber,
     /// Batches up to here survive a crash.
     persisted: BatchNumber,
     /// Live views by what they see, and how many of each.
     views: BTreeMap<BatchNumber, usize>,
-    /// The slots that have versions to drop once the floor moves on, each of them once; the others
-    /// of these places are gone, or not listed.
-    untidy: Vec<Place>,
+    /// Keys that have versions to drop once the floor moves on, each of them once.
+    untidy: Vec<(Tree, Bytes)>,
     /// The floor of the last tidying.
     tidied: BatchNumber,
     /// Refuse writes, as a full disk does.
@@ -257,12 +140,9 @@ impl Engine for MemEngine {
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
-        let state = &mut *self.lock();
+        let mut state = self.lock();
         for tree in Tree::of_keyspace(keyspace) {
-            for place in state.trees.remove(&tree).into_iter().flat_map(BTreeMap::into_values) {
-                state.slots[place as usize] = None;
-                state.free.push(place);
-            }
+            state.trees.remove(&tree);
         }
         Ok(())
     }
@@ -273,12 +153,13 @@ impl Engine for MemEngine {
 
     fn memory_bytes(&self) -> u64 {
         let state = self.lock();
-        let bytes = |slot: &Slot| {
-            let versions = slot.older.iter().chain([&slot.newest]);
-            let values = versions.filter_map(|version| version.value.as_ref()).map(Bytes::len);
-            (slot.key.len() + values.sum::<usize>()) as u64
-        };
-        state.slots.iter().flatten().map(bytes).sum()
+        let pairs = state.trees.values().flatten();
+        pairs
+            .map(|(key, versions)| {
+                let values = versions.iter().filter_map(|(_, v)| v.as_ref()).map(Bytes::len);
+                (key.len() + values.sum::<usize>()) as u64
+            })
+            .sum()
     }
 
     fn check(&self) -> Result<(), EngineError> {
@@ -287,12 +168,8 @@ impl Engine for MemEngine {
 }
 
 impl State {
-    fn slot(&self, place: Place) -> &Slot {
-        self.slots[place as usize].as_ref().expect("trees lead to slots")
-    }
-
     fn get(&self, tree: Tree, key: &[u8], at: BatchNumber) -> Option<Bytes> {
-        self.slot(*self.trees.get(&tree)?.get(&SortKey::find(key))?).value_at(at).cloned()
+        visible(self.trees.get(&tree)?.get(key)?, at).cloned()
     }
 
     fn apply(&mut self, op: EngineOp) {
@@ -315,26 +192,24 @@ impl State {
     }
 
     fn set(&mut self, tree: Tree, key: Bytes, value: Option<Bytes>) {
-        let newest = Version { batch: self.newest, value, hash: None };
         let pairs = self.trees.entry(tree).or_default();
-        let place = match pairs.entry(SortKey::of(&key)) {
-            Entry::Occupied(known) => *known.get(),
+        let mut known = match pairs.entry(key) {
+            Entry::Occupied(known) => known,
             Entry::Vacant(new) => {
-                if newest.value.is_some() {
-                    let slot = Slot { newest, older: Vec::new(), tree, key, is_listed: false };
-                    new.insert(keep(&mut self.slots, &mut self.free, slot));
+                if value.is_some() {
+                    new.insert(vec![(self.newest, value)]);
                 }
                 return;
             }
         };
-        let slot = self.slots[place as usize].as_mut().expect("trees lead to slots");
-        let before = std::mem::replace(&mut slot.newest, newest);
-        if before.batch != self.newest {
-            slot.older.push(before);
+        let versions = known.get_mut();
+        let was_tidy = is_tidy(versions);
+        match versions.last_mut() {
+            Some(last) if last.0 == self.newest => last.1 = value,
+            _ => versions.push((self.newest, value)),
         }
-        if !slot.is_listed && !slot.is_tidy() {
-            slot.is_listed = true;
-            self.untidy.push(place);
+        if was_tidy && !is_tidy(versions) {
+            self.untidy.push((tree, known.key().clone()));
         }
     }
 
@@ -346,52 +221,27 @@ impl State {
             return;
         }
         self.tidied = floor;
-        let mut untidy = std::mem::take(&mut self.untidy);
-        untidy.retain(|place| self.tidy_slot(*place, floor));
-        self.untidy = untidy;
-    }
-
-    /// True when the slot has more to drop later.
-    fn tidy_slot(&mut self, place: Place, floor: BatchNumber) -> bool {
-        let Some(slot) = self.slots[place as usize].as_mut() else { return false };
-        let is_settled = slot.newest.batch <= floor;
-        if is_settled {
-            slot.older.clear();
-        } else if let Some(first) = slot.older.iter().rposition(|v| v.batch <= floor) {
-            slot.older.drain(..first);
-        }
-        if is_settled && slot.newest.value.is_none() {
-            let gone = self.slots[place as usize].take().expect("it was just looked at");
-            self.free.push(place);
-            if let Some(pairs) = self.trees.get_mut(&gone.tree) {
-                pairs.remove(&SortKey::of(&gone.key));
+        let untidy = std::mem::take(&mut self.untidy);
+        for (tree, key) in untidy {
+            let Some(pairs) = self.trees.get_mut(&tree) else { continue };
+            let Some(versions) = pairs.get_mut(&key) else { continue };
+            let first = versions.iter().rposition(|(n, _)| *n <= floor).unwrap_or(0);
+            versions.drain(..first);
+            if versions.len() == 1 && versions[0].1.is_none() && versions[0].0 <= floor {
+                pairs.remove(&key);
+            } else if !is_tidy(versions) {
+                self.untidy.push((tree, key));
             }
-            return false;
         }
-        slot.is_listed = !slot.is_tidy();
-        slot.is_listed
     }
 
     /// Forgets every batch after `kept`, which becomes the newest and the persisted one.
     fn forget_after(&mut self, kept: BatchNumber) {
-        let Self { trees, slots, free, .. } = self;
-        for pairs in trees.values_mut() {
-            pairs.retain(|_, place| {
-                let slot = slots[*place as usize].as_mut().expect("trees lead to slots");
-                slot.is_listed = false;
-                while slot.newest.batch > kept {
-                    match slot.older.pop() {
-                        Some(before) => slot.newest = before,
-                        None => slot.newest = Version { batch: kept, value: None, hash: None },
-                    }
-                }
-                slot.older.clear();
-                let stays = slot.newest.value.is_some();
-                if !stays {
-                    slots[*place as usize] = None;
-                    free.push(*place);
-                }
-                stays
+        for pairs in self.trees.values_mut() {
+            pairs.retain(|_, versions| {
+                versions.retain(|(n, _)| *n <= kept);
+                versions.drain(..versions.len().saturating_sub(1));
+                versions.first().is_some_and(|(_, value)| value.is_some())
             });
         }
         self.newest = kept;
@@ -411,12 +261,10 @@ impl State {
         if is_empty_range(&range) {
             return Vec::new();
         }
-        let seen = |(_, place): (&SortKey, &Place)| {
-            let slot = self.slot(*place);
-            let value = slot.value_at(at)?;
-            Some((slot.key.clone(), value.clone()))
+        let seen = |(key, versions): (&Bytes, &Versions)| {
+            visible(versions, at).map(|value| (key.clone(), value.clone()))
         };
-        let range = pairs.range(sort_range(range));
+        let range = pairs.range::<[u8], _>(range);
         match direction {
             Direction::Forward => range.filter_map(seen).take(count_max).collect(),
             Direction::Backward => range.rev().filter_map(seen).take(count_max).collect(),
@@ -424,18 +272,13 @@ impl State {
     }
 }
 
-fn sort_range((from, to): KeyRange<'_>) -> (Bound<SortKey>, Bound<SortKey>) {
-    (from.map(SortKey::find), to.map(SortKey::find))
+/// True when a key has one version, and that is a value.
+fn is_tidy(versions: &Versions) -> bool {
+    matches!(&versions[..], [(_, Some(_))])
 }
 
-/// Puts a slot where there is space.
-fn keep(slots: &mut Vec<Option<Slot>>, free: &mut Vec<Place>, slot: Slot) -> Place {
-    if let Some(place) = free.pop() {
-        slots[place as usize] = Some(slot);
-        return place;
-    }
-    slots.push(Some(slot));
-    (slots.len() - 1) as Place
+fn visible(versions: &Versions, at: BatchNumber) -> Option<&Bytes> {
+    versions.iter().rev().find(|(n, _)| *n <= at)?.1.as_ref()
 }
 
 struct MemView {
@@ -455,29 +298,25 @@ impl ReadView for MemView {
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        let first = self.lock().chunk(tree, range, direction, self.at, SCAN_CHUNK_MIN);
-        // Many a scan ends with its first pairs, and needs its bounds no more.
-        let rest = (first.len() == SCAN_CHUNK_MIN).then(|| Rest {
+        Box::new(MemScan {
+            view: self,
+            tree,
             from: range.0.map(Bytes::copy_from_slice),
             to: range.1.map(Bytes::copy_from_slice),
+            direction,
             chunk: SCAN_CHUNK_MIN,
-        });
-        let mut scan = MemScan { view: self, tree, direction, ready: Vec::new().into_iter(), rest };
-        scan.hold(first);
-        Box::new(scan)
+            ready: VecDeque::new(),
+            is_exhausted: false,
+        })
     }
 
+    /// Clones no pair: the simulator compares replicas often.
     fn digest(&self, tree: Tree, range: KeyRange<'_>) -> Result<u64, EngineError> {
-        let mut digest = Digest::default();
-        if is_empty_range(&range) {
-            return Ok(digest.finish());
-        }
-        let State { trees, slots, .. } = &mut *self.lock();
-        let pairs = trees.get(&tree).into_iter().flat_map(|t| t.range(sort_range(range)));
-        for (_, place) in pairs {
-            let slot = slots[*place as usize].as_mut().expect("trees lead to slots");
-            if let Some(hash) = slot.hash_at(self.at) {
-                digest.add(hash);
+        let (state, mut digest) = (self.lock(), Digest::default());
+        let pairs = state.trees.get(&tree).filter(|_| !is_empty_range(&range));
+        for (key, versions) in pairs.into_iter().flat_map(|t| t.range::<[u8], _>(range)) {
+            if let Some(value) = visible(versions, self.at) {
+                digest.add(digest::of_pair(key, value));
             }
         }
         Ok(digest.finish())
@@ -500,42 +339,30 @@ impl Drop for MemView {
 struct MemScan<'a> {
     view: &'a MemView,
     tree: Tree,
-    direction: Direction,
-    ready: std::vec::IntoIter<Pair>,
-    /// What is not yet taken out.
-    rest: Option<Rest>,
-}
-
-/// What a scan has still to take out.
-struct Rest {
     from: Bound<Bytes>,
     to: Bound<Bytes>,
-    /// Pairs that were taken out last.
+    direction: Direction,
+    /// Pairs to take out next.
     chunk: usize,
+    ready: VecDeque<Pair>,
+    is_exhausted: bool,
 }
 
 impl MemScan<'_> {
-    /// Takes pairs that were taken out, and continues behind them.
-    fn hold(&mut self, chunk: Vec<Pair>) {
-        if let (Some(rest), Some((last, _))) = (&mut self.rest, chunk.last()) {
+    fn refill(&mut self) {
+        let range = (as_slice(&self.from), as_slice(&self.to));
+        let state = self.view.lock();
+        let chunk = state.chunk(self.tree, range, self.direction, self.view.at, self.chunk);
+        drop(state);
+        self.is_exhausted = chunk.len() < self.chunk;
+        self.chunk = (self.chunk * 2).min(SCAN_CHUNK_MAX);
+        if let Some((last, _)) = chunk.last() {
             match self.direction {
-                Direction::Forward => rest.from = Bound::Excluded(last.clone()),
-                Direction::Backward => rest.to = Bound::Excluded(last.clone()),
+                Direction::Forward => self.from = Bound::Excluded(last.clone()),
+                Direction::Backward => self.to = Bound::Excluded(last.clone()),
             }
         }
-        self.ready = chunk.into_iter();
-    }
-
-    fn refill(&mut self) {
-        let Some(rest) = &mut self.rest else { return };
-        rest.chunk = (rest.chunk * 2).min(SCAN_CHUNK_MAX);
-        let count = rest.chunk;
-        let range = (as_slice(&rest.from), as_slice(&rest.to));
-        let chunk = self.view.lock().chunk(self.tree, range, self.direction, self.view.at, count);
-        if chunk.len() < count {
-            self.rest = None;
-        }
-        self.hold(chunk);
+        self.ready = chunk.into();
     }
 }
 
@@ -543,30 +370,9 @@ impl Iterator for MemScan<'_> {
     type Item = Result<Pair, EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ready.len() == 0 {
+        if self.ready.is_empty() && !self.is_exhausted {
             self.refill();
         }
-        self.ready.next().map(Ok)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_sort_as_their_bytes_do() {
-        let mut rng = Rng::new(3);
-        let mut random = || {
-            let mut key = vec![7; rng.below(28) as usize];
-            key.extend((0..rng.below(4)).map(|_| rng.below(2) as u8));
-            key
-        };
-        for _ in 0..50_000 {
-            let (a, b) = (random(), random());
-            let (kept, found) = (SortKey::of(&Bytes::from(a.clone())), SortKey::find(&b));
-            assert_eq!(kept.cmp(&found), a.cmp(&b), "{a:?} {b:?}");
-            assert_eq!(kept == found, a == b, "{a:?} {b:?}");
-        }
+        self.ready.pop_front().map(Ok)
     }
 }

@@ -142,7 +142,7 @@ pub trait ReadView: Send {
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a>;
 
     /// A hash over the pairs of `range`, which is the same wherever they are the same. Reads all of
-    /// them, or what is kept of them since the last time.
+    /// them.
     ///
     /// # Errors
     /// As [`ReadView::get`].
