@@ -25,7 +25,6 @@ mod merged;
 mod persisted;
 mod range_cache;
 mod redo;
-mod row_blocks;
 mod row_cache;
 mod sorted;
 mod table_scan;

@@ -1,14 +1,12 @@
-//! Rows that point reads took out of tables, kept as they are.
+//! A cache of the rows that point reads found in tables.
 //!
-//! A put looks up the version that it replaces, and in tables that lookup costs more than the put
-//! itself: a filter, an index and a search through a block, for each run of the tree. A hit here is
-//! one lookup in a hash map.
+//! A put looks up the version that it replaces. In tables that costs more than the put itself: a
+//! filter, an index and a block search for each run of the tree. A hit here is one hash lookup.
 //!
-//! Rows change when a flush changes tables, and what is being flushed is read from its memtable
-//! until the flush has ended. So a flush renews the rows that are here ([`RowCache::renew`]) at any
-//! time before its end. What a reader saw before that, and would keep after it, is told by a count
-//! of flushes: [`RowCache::keep`] takes a row back if a flush began since the reader looked at the
-//! memtables.
+//! Keys that are being flushed are read from their memtable until the flush ends, so the flush may
+//! update cached rows ([`RowCache::renew`]) at any time before that. A reader must not insert an
+//! older value afterwards: [`RowCache::keep`] inserts only if no flush began since the reader
+//! searched the memtables, and checks that under the same lock as it inserts.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -17,101 +15,126 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use quick_cache::unsync::{Cache, DefaultLifecycle};
+use quick_cache::{Equivalent, Weighter};
 
 use super::Tree;
 use super::memtable::Run;
-use super::row_blocks::{RowBlocks, RowKey};
 
-/// Larger rows are not kept: what a lookup costs does not matter beside their size.
+/// Larger rows are not cached: the lookup is a small part of their cost.
 const ROW_BYTES_MAX: usize = 16 << 10;
-/// Parts with a lock of their own, at most, and what each has space for at least.
+/// Memory per row besides key and value: its map entry and allocations.
+const ROW_OVERHEAD_BYTES: usize = 128;
+/// The maximum number of separately locked partitions, and the minimum capacity of each.
 const PARTS_MAX: u64 = 16;
 const PART_BYTES_MIN: u64 = 512 << 10;
 
-/// Rows of the trees of current versions, up to a number of bytes.
+/// Rows of the trees of current versions, bounded in bytes.
 pub(super) struct RowCache {
-    /// Each row is in the part that its hash tells; their number is a power of two.
-    parts: Box<[Mutex<RowBlocks>]>,
+    /// Partitions by key hash; their number is a power of two.
+    parts: Box<[Mutex<Part>]>,
     hasher: RandomState,
     flushes: AtomicU64,
 }
 
-/// When a reader looked at the memtables.
+/// The number of flushes begun before a reader searched the memtables.
 #[derive(Clone, Copy)]
 pub(super) struct Moment(u64);
 
+type Part = Cache<RowKey, Bytes, RowWeight, RandomState>;
+type RowKey = (KeyspaceId, Box<[u8]>);
+
+/// A borrowed [`RowKey`] with the same hash.
+#[derive(Hash)]
+struct RowKeyRef<'a>(KeyspaceId, &'a [u8]);
+
+impl Equivalent<RowKey> for RowKeyRef<'_> {
+    fn equivalent(&self, row: &RowKey) -> bool {
+        self.0 == row.0 && *self.1 == *row.1
+    }
+}
+
+struct RowWeight;
+
+impl Weighter<RowKey, Bytes> for RowWeight {
+    fn weight(&self, (_, key): &RowKey, value: &Bytes) -> u64 {
+        (key.len() + value.len() + ROW_OVERHEAD_BYTES) as u64
+    }
+}
+
 impl RowCache {
-    /// Space for `bytes`; 0 keeps nothing.
+    /// A cache of at most `bytes`; 0 disables it.
     pub(super) fn new(bytes: u64) -> Self {
         let count = 1 << (bytes / PART_BYTES_MIN).clamp(1, PARTS_MAX).ilog2();
-        let part_bytes = usize::try_from(bytes / count).unwrap_or(usize::MAX);
-        let parts = (0..count).map(|_| Mutex::new(RowBlocks::new(part_bytes)));
+        let rows = (bytes / count) as usize / (4 * ROW_OVERHEAD_BYTES);
+        let parts = (0..count).map(|_| {
+            let (hasher, lifecycle) = (RandomState::default(), DefaultLifecycle::default());
+            Mutex::new(Part::with(rows, bytes / count, RowWeight, hasher, lifecycle))
+        });
         Self { parts: parts.collect(), hasher: RandomState::default(), flushes: AtomicU64::new(0) }
     }
 
-    /// To be taken before the memtables are looked at.
+    /// Must be called before the memtables are searched.
     pub(super) fn moment(&self) -> Moment {
         Moment(self.flushes.load(SeqCst))
     }
 
-    /// The row, if it is here; tables have the same then. The bytes are the reader's own.
+    /// The cached value, which equals that in the tables.
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Option<Bytes> {
         let Tree::Current(keyspace) = tree else { return None };
-        let row = self.row(keyspace, key);
-        self.part(row).get(row)
+        self.part(key).get(&RowKeyRef(keyspace, key)).cloned()
     }
 
-    /// Keeps what tables had for a reader whose key was in no memtable at `moment`.
-    pub(super) fn keep(&self, tree: Tree, key: &[u8], value: &[u8], moment: Moment) {
+    /// Caches the tables' value of a key that was in no memtable at `moment`. `value` must not be
+    /// a slice of a larger buffer.
+    pub(super) fn keep(&self, tree: Tree, key: &[u8], value: &Bytes, moment: Moment) {
         let Tree::Current(keyspace) = tree else { return };
         if key.len() + value.len() > ROW_BYTES_MAX {
             return;
         }
-        let row = self.row(keyspace, key);
-        let mut part = self.part(row);
-        // A flush that is counted after this finds the row when it comes to this part.
+        let mut part = self.part(key);
+        // A flush that begins after this check needs the lock, and then finds the row.
         if self.flushes.load(SeqCst) == moment.0 {
-            part.put(row, value);
+            part.insert((keyspace, key.into()), value.clone());
         }
     }
 
-    /// Renews the rows of a run on its way into tables; what is not here does not come here.
+    /// Applies a run that is being flushed to the rows already cached; adds none.
     pub(super) fn renew(&self, tree: Tree, run: &Run) {
         let Tree::Current(keyspace) = tree else { return };
         self.flushes.fetch_add(1, SeqCst);
         for (key, value) in run {
-            let row = self.row(keyspace, key);
-            let mut part = self.part(row);
+            let (mut part, row) = (self.part(key), RowKeyRef(keyspace, key));
             match value {
+                _ if !part.contains_key(&row) => {}
                 Some(value) if key.len() + value.len() <= ROW_BYTES_MAX => {
-                    part.replace(row, value);
+                    // Copied, so that the row does not pin the memtable's buffer. A row that is
+                    // too large for the partition fails here and is evicted.
+                    let value = Bytes::copy_from_slice(value);
+                    let _ = part.replace((keyspace, key[..].into()), value, true);
                 }
-                _ => part.remove(row),
+                _ => drop(part.remove(&row)),
             }
         }
     }
 
-    /// Forgets a keyspace's rows.
+    /// Evicts a keyspace's rows.
     pub(super) fn forget(&self, keyspace: KeyspaceId) {
         self.flushes.fetch_add(1, SeqCst);
-        self.parts.iter().for_each(|part| locked(part).forget(keyspace));
+        self.parts.iter().for_each(|part| locked(part).retain(|row, _| row.0 != keyspace));
     }
 
-    /// Bytes of the rows.
+    /// The estimated memory of the rows.
     pub(super) fn bytes(&self) -> u64 {
-        self.parts.iter().map(|part| locked(part).bytes() as u64).sum()
+        self.parts.iter().map(|part| locked(part).weight()).sum()
     }
 
-    fn row<'a>(&self, keyspace: KeyspaceId, key: &'a [u8]) -> RowKey<'a> {
-        RowKey { hash: self.hasher.hash_one((keyspace.0, key)), keyspace, key }
-    }
-
-    fn part(&self, row: RowKey<'_>) -> MutexGuard<'_, RowBlocks> {
-        locked(&self.parts[row.hash as usize & (self.parts.len() - 1)])
+    fn part(&self, key: &[u8]) -> MutexGuard<'_, Part> {
+        locked(&self.parts[self.hasher.hash_one(key) as usize & (self.parts.len() - 1)])
     }
 }
 
-fn locked(part: &Mutex<RowBlocks>) -> MutexGuard<'_, RowBlocks> {
+fn locked(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
     part.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -153,6 +176,25 @@ mod tests {
         rows.renew(TREE, &vec![(b("a"), Some(b("new")))]);
         rows.keep(TREE, b"a", &b("old"), before);
         assert_eq!(rows.get(TREE, b"a"), None);
+    }
+
+    #[test]
+    fn row_that_outgrows_the_cache_is_evicted() {
+        let rows = RowCache::new(1_000);
+        rows.keep(TREE, b"a", &b("old"), rows.moment());
+        assert_eq!(rows.get(TREE, b"a"), Some(b("old")));
+        rows.renew(TREE, &vec![(b("a"), Some(Bytes::from(vec![0; 2_000])))]);
+        assert_eq!(rows.get(TREE, b"a"), None);
+    }
+
+    #[test]
+    fn rows_that_are_read_outlive_others() {
+        let rows = RowCache::new(100_000);
+        rows.keep(TREE, b"hot", &b("1"), rows.moment());
+        for n in 0..10_000_u32 {
+            rows.keep(TREE, &n.to_be_bytes(), &b("1"), rows.moment());
+            assert!(rows.get(TREE, b"hot").is_some(), "after {n} rows");
+        }
     }
 
     #[test]
