@@ -78,7 +78,6 @@ mod settle;
 mod stream_stats;
 mod subjects;
 mod threads;
-mod timed_disk;
 mod work;
 
 pub(crate) use balance::balance;

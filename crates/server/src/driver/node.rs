@@ -10,7 +10,7 @@ use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
 use atoll_node::{Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, RaftSettings};
 use atoll_storage::{
-    Engine, EngineError, FjallOptions, LogError, LogOptions, LogWriter, Recovered,
+    Engine, EngineError, FjallOptions, LogError, LogOptions, LogWriter, RealDisk, Recovered,
 };
 use atoll_transport::link::{self, LinkSettings, Links, Peer, Receiver};
 use prometheus_client::registry::Registry;
@@ -37,7 +37,6 @@ use super::settle::Reports;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
 use super::threads::{self, Running};
-use super::timed_disk::{SyncTime, TimedDisk};
 use super::work::{LogQueue, MaintenanceQueue};
 use crate::config::NodeConfig;
 
@@ -88,7 +87,6 @@ pub(crate) struct Node {
 struct Opened {
     engine: Arc<dyn Engine>,
     writer: LogWriter,
-    syncing: SyncTime,
     recovered: Recovered,
 }
 
@@ -123,8 +121,7 @@ impl Node {
         ctx.probation.send_replace(!is_proven);
         let first = if is_proven { &founders[..] } else { &[] };
         let lanes = open_lanes(config, &ctx, &opened.writer, opened.recovered, first)?;
-        let log = threads::log::start(opened.writer, opened.syncing, ctx.clone())
-            .map_err(StartError::Thread)?;
+        let log = threads::log::start(opened.writer, ctx.clone()).map_err(StartError::Thread)?;
         let maintenance = threads::maintenance::start(ctx.clone()).map_err(StartError::Thread)?;
         // Before the lanes load the catalog: a link keeps the first address that it is given.
         for member in &config.bootstrap.members {
@@ -276,11 +273,9 @@ fn open(path: &Path, config: &NodeConfig) -> Result<Opened, StartError> {
         record_bytes_max: LOG_RECORD_BYTES_MAX.min(segment_bytes as usize - 4096),
         ..LogOptions::default()
     };
-    let disk = TimedDisk::default();
-    let syncing = disk.sync_time();
-    let (writer, recovered) = LogWriter::open(Arc::new(disk), &log_path, options)
+    let (writer, recovered) = LogWriter::open(Arc::new(RealDisk), &log_path, options)
         .map_err(|source| StartError::Log { path: log_path.display().to_string(), source })?;
-    Ok(Opened { engine: Arc::new(engine), writer, syncing, recovered })
+    Ok(Opened { engine: Arc::new(engine), writer, recovered })
 }
 
 pub(super) fn ctx(

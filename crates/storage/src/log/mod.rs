@@ -63,6 +63,8 @@ mod shard;
 mod tests;
 mod writer;
 
+use std::time::Duration;
+
 use atoll_base::{LogIndex, ShardId, Term};
 
 pub use error::LogError;
@@ -104,10 +106,12 @@ pub struct WrittenEntry {
 }
 
 /// What a write made durable.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct WrittenAt {
     /// Every entry of the batches, in order.
     pub entries: Vec<WrittenEntry>,
     /// Bytes that went to disk.
     pub bytes: u64,
+    /// Real time spent in syncs. For metrics only: it differs between runs of a simulation.
+    pub sync_time: Duration,
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use atoll_base::{LogIndex, ShardId, Term};
 
@@ -420,10 +421,10 @@ impl LogWriter {
         let result = self.put(start, &buffer);
         let len = buffer.len() as u32;
         self.buffer = buffer;
-        if let Err(error) = result {
+        if result.is_err() {
             self.remnants_end = self.remnants_end.max(Some(start + len));
-            return Err(error);
         }
+        written.sync_time += result?;
         written.bytes += u64::from(len);
         let tail = self.segments.back_mut().expect("a frame goes into a segment");
         tail.end = start + len;
@@ -469,15 +470,17 @@ impl LogWriter {
         places
     }
 
-    /// The one write and the one sync of a frame.
-    fn put(&self, start: u32, bytes: &[u8]) -> Result<(), LogError> {
+    /// Writes and syncs a frame. Returns how long the sync took.
+    fn put(&self, start: u32, bytes: &[u8]) -> Result<Duration, LogError> {
         let file = self.tail.as_ref().expect("a frame goes into an open segment");
         let tail = self.segments.back().expect("an open tail is among the segments");
         // Made for errors only: this is done for every write.
         let path = || segment_path(&self.dir, tail.number);
         file.write_at(u64::from(start), bytes)
             .map_err(|error| full_or_io(&path(), bytes.len())(error))?;
-        file.sync().map_err(|error| full_or_sync(&path(), bytes.len())(error))
+        let began = Instant::now();
+        file.sync().map_err(|error| full_or_sync(&path(), bytes.len())(error))?;
+        Ok(began.elapsed())
     }
 
     /// Takes note of a record that is durable now.

@@ -14,16 +14,11 @@ use atoll_storage::LogWriter;
 
 use super::running::Running;
 use crate::driver::node_context::NodeContext;
-use crate::driver::timed_disk::SyncTime;
 use worker::Worker;
 
 /// Starts the thread, which runs until the queue is closed and empty.
-pub(crate) fn start(
-    writer: LogWriter,
-    syncing: SyncTime,
-    ctx: Arc<NodeContext>,
-) -> std::io::Result<Running> {
+pub(crate) fn start(writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("log-{}", ctx.node);
-    let mut worker = Worker::new(writer, syncing, ctx);
+    let mut worker = Worker::new(writer, ctx);
     Running::start(name, move || worker.run())
 }

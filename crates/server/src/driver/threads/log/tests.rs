@@ -134,7 +134,7 @@ impl Log {
         let (disk, faults) = (MemDisk::new(1), Arc::new(Faults::default()));
         let ctx = ctx_in(folder.path());
         let (writer, _) = open(FaultyDisk(disk.clone(), faults.clone()));
-        let running = start(writer, SyncTime::default(), ctx.clone()).unwrap();
+        let running = start(writer, ctx.clone()).unwrap();
         Self { disk, faults, ctx, running, last: 0, inbox: Vec::new(), _folder: folder }
     }
 

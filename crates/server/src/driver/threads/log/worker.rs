@@ -14,7 +14,6 @@ use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
 use crate::driver::threads::abort::{AbortOnPanic, abort};
-use crate::driver::timed_disk::SyncTime;
 use crate::driver::work::LogJob;
 
 /// Idle time before log maintenance runs.
@@ -27,7 +26,6 @@ const FULL_RETRY: Duration = Duration::from_millis(200);
 pub(super) struct Worker {
     ctx: Arc<NodeContext>,
     writer: LogWriter,
-    syncing: SyncTime,
     is_full: bool,
     /// Something was written since the last maintenance.
     wrote: bool,
@@ -62,8 +60,8 @@ impl Group {
 struct Full(Group);
 
 impl Worker {
-    pub(super) fn new(writer: LogWriter, syncing: SyncTime, ctx: Arc<NodeContext>) -> Self {
-        Self { ctx, writer, syncing, is_full: false, wrote: false }
+    pub(super) fn new(writer: LogWriter, ctx: Arc<NodeContext>) -> Self {
+        Self { ctx, writer, is_full: false, wrote: false }
     }
 
     /// Works until the queue is closed and empty.
@@ -97,7 +95,6 @@ impl Worker {
     /// the process, since the disk's contents are then unknown.
     fn try_commit(&mut self, group: Group) -> Result<(), Full> {
         self.ctx.check_disk_space();
-        self.syncing.take();
         let began = Instant::now();
         match self.writer.write(&group.batches) {
             Ok(written) => {
@@ -117,9 +114,8 @@ impl Worker {
 
     fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {
         let metrics = &self.ctx.metrics;
-        let syncing = self.syncing.take();
-        observe(&metrics.log_write, took.saturating_sub(syncing));
-        observe(&metrics.fsync, syncing);
+        observe(&metrics.log_write, took.saturating_sub(written.sync_time));
+        observe(&metrics.fsync, written.sync_time);
         metrics.log_bytes.inc_by(written.bytes);
         metrics.log_segments.set(self.writer.segment_count() as i64);
         metrics.log_group.observe(group.lanes.len() as f64);
