@@ -15,6 +15,7 @@ pub mod cov_mark;
 pub mod entry;
 pub mod failure;
 pub mod format;
+pub mod histogram;
 pub mod id;
 pub mod injected_bug;
 pub mod ordkey;
@@ -25,6 +26,7 @@ pub mod version_vector;
 pub use entry::{Entry, EntryKind};
 pub use failure::{Code, Failure, Happened, Retry};
 pub use format::ClusterFormat;
+pub use histogram::Histogram;
 pub use id::{
     ClientId, Epoch, Incarnation, KeyspaceId, LaneId, LeaseId, LogIndex, LogWriteId, NodeId,
     Revision, Sequence, ShardId, Term,

@@ -17,7 +17,6 @@ mod atoll;
 mod etcd;
 mod fanout;
 mod grpc;
-mod histogram;
 mod load;
 mod messages;
 mod plan;

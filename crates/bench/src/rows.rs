@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use atoll_base::Histogram;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use crate::PlanArgs;
-use crate::histogram::Histogram;
 use crate::process::Server;
 
 /// How long the last operations of a row may take.
@@ -60,18 +60,18 @@ impl<'a> Rows<'a> {
         }
         sleep_until(start).await;
         let cpu = || self.servers.iter().map(Server::cpu).sum::<Result<Duration>>();
-        let (cpu_before, mut count, mut latencies) = (cpu()?, 0, Histogram::new());
+        let (cpu_before, mut count, mut latencies) = (cpu()?, 0, Histogram::default());
         let name = || format!("{}: {load}", self.system);
         let ended = timeout_at(end + STALL_TIMEOUT, loops.join_all()).await.with_context(name)?;
         let seconds = start.elapsed().min(self.length).as_secs_f64();
         for one in ended {
             let (done, seen) = one.with_context(name)?;
             count += done;
-            latencies.add(&seen);
+            latencies.merge(&seen);
         }
         let [p50, p99] = [500, 990].map(|permille| match latencies.total() {
             0 => "-".to_owned(),
-            _ => latencies.quantile(permille).to_string(),
+            _ => latencies.quantile(permille).as_micros().to_string(),
         });
         let cost = (cpu()? - cpu_before).as_secs_f64() * 1e6 / count as f64;
         let (system, rate) = (self.system, count as f64 / seconds);
@@ -85,7 +85,7 @@ async fn repeat(
     counted: std::ops::Range<Instant>,
     pace: Option<Duration>,
 ) -> Result<(u64, Histogram)> {
-    let (mut count, mut latencies, mut ticks) = (0, Histogram::new(), pace.map(interval));
+    let (mut count, mut latencies, mut ticks) = (0, Histogram::default(), pace.map(interval));
     while Instant::now() < counted.end {
         if let Some(ticks) = &mut ticks {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);

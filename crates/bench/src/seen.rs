@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::histogram::Histogram;
+use atoll_base::Histogram;
 
 /// What the clients saw.
 pub(crate) struct Seen {
@@ -17,12 +17,12 @@ pub(crate) struct Seen {
 impl Seen {
     /// Nothing yet.
     pub(crate) fn new() -> Self {
-        Self { latencies: Histogram::new(), errors: 0, first_error: None }
+        Self { latencies: Histogram::default(), errors: 0, first_error: None }
     }
 
     /// Adds what another client saw.
     pub(crate) fn add(&mut self, other: Self) {
-        self.latencies.add(&other.latencies);
+        self.latencies.merge(&other.latencies);
         self.errors += other.errors;
         self.first_error = self.first_error.take().or(other.first_error);
     }

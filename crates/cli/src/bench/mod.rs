@@ -1,18 +1,15 @@
 //! `bench`: a closed-loop load generator. Each client is a task with one request in flight.
 
-mod histogram;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use atoll_base::Rng;
+use atoll_base::{Histogram, Rng};
 use atoll_client::{Bytes, Cached, Copies, Failure, Keys, Keyspace, Options};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::task::JoinSet;
 
-use self::histogram::Histogram;
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, say, table};
@@ -131,7 +128,7 @@ impl BenchArgs {
             _ = tokio::signal::ctrl_c() => {}
         }
         stop.store(true, Ordering::Relaxed);
-        let mut all = Seen { times: Histogram::new(), errors: 0, first_error: None };
+        let mut all = Seen { times: Histogram::default(), errors: 0, first_error: None };
         while let Some(seen) = clients.join_next().await {
             let seen = seen.map_err(|e| Problem::local("a client's task", &e))?;
             all.times.merge(&seen.times);
@@ -263,11 +260,11 @@ struct Load {
 
 impl Load {
     async fn run(mut self, stop: Arc<AtomicBool>) -> Seen {
-        let mut seen = Seen { times: Histogram::new(), errors: 0, first_error: None };
+        let mut seen = Seen { times: Histogram::default(), errors: 0, first_error: None };
         while !stop.load(Ordering::Relaxed) {
             let before = Instant::now();
             match self.call().await {
-                Ok(()) => seen.times.add(before.elapsed()),
+                Ok(()) => seen.times.record(before.elapsed()),
                 Err(failure) => {
                     seen.errors += 1;
                     seen.first_error = seen.first_error.or(Some(failure));

@@ -7,25 +7,29 @@ const BUCKETS: usize = (64 - SUB_BITS as usize + 1) << SUB_BITS;
 
 /// A histogram of times in nanoseconds.
 #[derive(Clone)]
-pub(super) struct Histogram {
+pub struct Histogram {
     counts: Vec<u64>,
     total: u64,
     max: u64,
 }
 
-impl Histogram {
-    pub(super) fn new() -> Self {
+impl Default for Histogram {
+    fn default() -> Self {
         Self { counts: vec![0; BUCKETS], total: 0, max: 0 }
     }
+}
 
-    pub(super) fn add(&mut self, time: Duration) {
+impl Histogram {
+    /// Counts one sample.
+    pub fn record(&mut self, time: Duration) {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.counts[bucket(nanos)] += 1;
         self.total += 1;
         self.max = self.max.max(nanos);
     }
 
-    pub(super) fn merge(&mut self, other: &Self) {
+    /// Adds the samples of `other`.
+    pub fn merge(&mut self, other: &Self) {
         for (mine, theirs) in self.counts.iter_mut().zip(&other.counts) {
             *mine += theirs;
         }
@@ -33,16 +37,21 @@ impl Histogram {
         self.max = self.max.max(other.max);
     }
 
-    pub(super) fn total(&self) -> u64 {
+    /// The number of samples.
+    #[must_use]
+    pub fn total(&self) -> u64 {
         self.total
     }
 
-    pub(super) fn max(&self) -> Duration {
+    /// The largest sample.
+    #[must_use]
+    pub fn max(&self) -> Duration {
         Duration::from_nanos(self.max)
     }
 
     /// The quantile `per_mille / 1000`.
-    pub(super) fn quantile(&self, per_mille: u64) -> Duration {
+    #[must_use]
+    pub fn quantile(&self, per_mille: u64) -> Duration {
         let rank = (self.total * per_mille).div_ceil(1000).max(1);
         let mut seen = 0;
         for (bucket, count) in self.counts.iter().enumerate() {
@@ -89,9 +98,10 @@ mod tests {
 
     #[test]
     fn quantiles_are_near_the_truth() {
-        let mut h = Histogram::new();
+        let mut h = Histogram::default();
+        assert_eq!(h.quantile(500), Duration::ZERO);
         for i in 1..=10_000_u64 {
-            h.add(Duration::from_micros(i));
+            h.record(Duration::from_micros(i));
         }
         for (per_mille, truth) in [(500, 5000.0), (990, 9900.0), (999, 9990.0), (1000, 10_000.0)] {
             let got = h.quantile(per_mille).as_secs_f64() * 1e6;
