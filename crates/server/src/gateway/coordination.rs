@@ -1,33 +1,24 @@
 //! The gRPC service for leases, locks, semaphores and elections, for clients that manage their own
 //! sessions. Any node forwards a request to the shard's leader.
 
-use std::pin::Pin;
-
 use atoll_base::{Code, Failure, Happened};
-use atoll_client::{
-    Bytes, Client, Include, Keyspace, LeaseId, LeaseOp, LeaseReply, LockOp, LockReply,
-};
+use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
 use atoll_cluster::KeepAliveResponse;
-use atoll_state_machine::{Command, CommandId, Op, Reply};
+use atoll_state_machine::{CommandId, Op, Reply};
 use atoll_transport::call::{
     command_id, decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant,
     decode_lease_revoke, decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive,
     encode_lease_status, encode_lock_info, encode_observed, encode_reply,
 };
-use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::coordination_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
 use tokio::sync::{mpsc, watch};
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::kv::{TIMEOUT_MAX, keyspace_of};
+use super::kv::{Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused};
 use super::request_timeout;
-
-/// Answers of a stream that wait for the network.
-const STREAM_QUEUE: usize = 4;
 
 /// `atoll.v1.Coordination`.
 #[derive(Clone)]
@@ -42,48 +33,20 @@ fn stopping() -> Failure {
     Failure::new(Code::ShuttingDown, text).with_happened(Happened::Maybe)
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-fn refused(failure: Failure) -> Status {
-    to_status(&failure)
-}
-
 /// Where leases are that are for nothing in particular: in the first shard.
 fn key_of(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }
 
-/// An answer to another kind of request, which had the same id.
-fn mismatch() -> Status {
-    refused(Failure::new(
-        Code::InvalidArgument,
-        "the request's id belongs to an earlier request of another kind",
-    ))
-}
-
-/// Carries out a command on a lease, under the name that its caller gave it if there is one.
-async fn lease(
+/// Executes a command on a lock. The response is empty unless it reports a token or a holder.
+async fn lock(
     keyspace: &Keyspace,
-    key: &Bytes,
     id: Option<CommandId>,
-    op: LeaseOp,
-) -> Result<LeaseReply, Status> {
-    let Some(id) = id else { return keyspace.lease_command(key, op).await.map_err(refused) };
-    let command = Command { id: Some(id), op: Op::Lease(op) };
-    match keyspace.carry_out(key, command).await.map_err(refused)? {
-        Reply::Lease(reply) => Ok(reply),
-        _ => Err(mismatch()),
-    }
-}
-
-/// Carries out a command on a lock that is done at once.
-async fn lock(keyspace: &Keyspace, id: Option<CommandId>, op: LockOp) -> Result<LockReply, Status> {
-    let (Some(id), Some(name)) = (id, op.lock().cloned()) else {
-        return keyspace.lock_command(op).await.map_err(refused);
-    };
-    let command = Command { id: Some(id), op: Op::Lock(op) };
-    match keyspace.carry_out(&name, command).await.map_err(refused)? {
-        Reply::Lock(reply) => Ok(reply),
+    op: LockOp,
+) -> Result<Option<pb::AcquireResponse>, Status> {
+    match execute(keyspace, op.lock().cloned().unwrap_or_default(), id, Op::Lock(op)).await? {
+        Body::Acquire(acquired) => Ok(Some(acquired)),
+        Body::LockDone(_) => Ok(None),
         _ => Err(mismatch()),
     }
 }
@@ -135,11 +98,9 @@ impl coordination_server::Coordination for Coordination {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
-        match lease(&keyspace, &key, id, decode_lease_grant(&wire)).await? {
-            LeaseReply::Granted { id, ttl_ms } => {
-                Ok(Response::new(pb::LeaseGrantResponse { lease: id.0, ttl_ms }))
-            }
-            LeaseReply::Ended { .. } => Err(mismatch()),
+        match execute(&keyspace, key, id, Op::Lease(decode_lease_grant(&wire))).await? {
+            Body::LeaseGrant(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
         }
     }
 
@@ -151,11 +112,9 @@ impl coordination_server::Coordination for Coordination {
         let mut wire = request.into_inner();
         let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
         let op = decode_lease_revoke(&wire).map_err(refused)?;
-        match lease(&keyspace, &key, id, op).await? {
-            LeaseReply::Ended { revision, deleted } => {
-                Ok(Response::new(pb::LeaseRevokeResponse { revision: revision.0, deleted }))
-            }
-            LeaseReply::Granted { .. } => Err(mismatch()),
+        match execute(&keyspace, key, id, Op::Lease(op)).await? {
+            Body::LeaseRevoke(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
         }
     }
 
@@ -206,16 +165,18 @@ impl coordination_server::Coordination for Coordination {
         let id = wire.id.take().map(command_id);
         let op = decode_acquire(wire).map_err(refused)?;
         let asked = async {
-            match id {
-                Some(_) => lock(&keyspace.with_timeout(patience), id, LockOp::Acquire(op)).await,
-                None => keyspace.claim(&op, patience).await.map_err(refused),
+            if id.is_some() {
+                let (key, op) = (op.claim.lock.clone(), Op::Lock(LockOp::Acquire(op)));
+                return execute(&keyspace.with_timeout(patience), key, id, op).await;
             }
+            let reply = keyspace.claim(&op, patience).await;
+            reply.map(Reply::Lock).and_then(encode_reply).map_err(refused)
         };
         let reply = tokio::select! {
             reply = asked => reply?,
             () = super::stopped(self.stop.clone()) => return Err(refused(stopping())),
         };
-        match encode_reply(Reply::Lock(reply)).map_err(refused)? {
+        match reply {
             Body::Acquire(acquired) => Ok(Response::new(acquired)),
             _ => Err(mismatch()),
         }
@@ -239,12 +200,8 @@ impl coordination_server::Coordination for Coordination {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
-        match lock(&keyspace, id, decode_cancel(wire).map_err(refused)?).await? {
-            LockReply::Acquired { token } => {
-                Ok(Response::new(pb::CancelAcquireResponse { token: token.0 }))
-            }
-            _ => Ok(Response::new(pb::CancelAcquireResponse { token: 0 })),
-        }
+        let acquired = lock(&keyspace, id, decode_cancel(wire).map_err(refused)?).await?;
+        Ok(Response::new(pb::CancelAcquireResponse { token: acquired.map_or(0, |a| a.token) }))
     }
 
     async fn show_lock(

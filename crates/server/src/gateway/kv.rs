@@ -31,7 +31,7 @@ use super::in_flight::InFlight;
 use super::request_timeout;
 
 /// Answers of a stream that wait for the network.
-const STREAM_QUEUE: usize = 4;
+pub(super) const STREAM_QUEUE: usize = 4;
 /// The longest that a call may take, whatever its caller allows.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Keys in a page where the caller gives no limit.
@@ -45,7 +45,7 @@ pub(super) struct Kv {
     pub(super) stop: watch::Receiver<bool>,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Kv {
     fn keyspace<T>(&self, request: &Request<T>, name: &str) -> Keyspace {
@@ -77,7 +77,7 @@ async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keysp
     Ok(keyspace)
 }
 
-fn refused(failure: Failure) -> Status {
+pub(super) fn refused(failure: Failure) -> Status {
     to_status(&failure)
 }
 
@@ -89,43 +89,49 @@ fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
     }
 }
 
-/// Carries out a command that its caller named.
-async fn named(keyspace: &Keyspace, key: &Bytes, id: CommandId, op: Op) -> Result<Body, Failure> {
-    let reply: Reply = keyspace.carry_out(key, Command { id: Some(id), op }).await?;
-    encode_reply(reply)
+/// Executes the command of a unary call. With an `id` it goes unchanged to the shard of `key`, so
+/// that the caller's retries are deduplicated; without one the client library assigns its own.
+pub(super) async fn execute(
+    keyspace: &Keyspace,
+    key: Bytes,
+    id: Option<CommandId>,
+    op: Op,
+) -> Result<Body, Status> {
+    let reply = match (id, op) {
+        (None, Op::Put(op)) => {
+            let done = keyspace.put_with(op).await;
+            done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
+        }
+        (None, Op::Delete(op)) => delete(keyspace, op).await,
+        (None, Op::Txn(op)) => keyspace.transact(op).await.map(|done| Reply::Txn {
+            revision: done.revision,
+            succeeded: done.succeeded,
+            results: done.results,
+        }),
+        (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
+        (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
+        (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
+    };
+    reply.and_then(encode_reply).map_err(refused)
 }
 
-fn mismatch() -> Status {
+/// The error for a response of the wrong kind.
+pub(super) fn mismatch() -> Status {
     refused(Failure::new(
         Code::InvalidArgument,
         "the request's id belongs to an earlier request of another kind",
     ))
 }
 
-async fn delete(
-    keyspace: &Keyspace,
-    id: Option<CommandId>,
-    op: DeleteOp,
-) -> Result<pb::DeleteResponse, Status> {
-    if let Some(id) = id {
-        let key = op.key.clone();
-        return match named(keyspace, &key, id, Op::Delete(op)).await.map_err(refused)? {
-            Body::Delete(done) => Ok(done),
-            _ => Err(mismatch()),
-        };
-    }
+async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
     let previous = if op.prev_kv { Previous::Return } else { Previous::Drop };
     let done = match op.end {
-        KeyEnd::Single => keyspace.delete_with(op.key, previous).await,
-        end => keyspace.delete_range(keys_of(op.key, end), previous).await,
+        KeyEnd::Single => keyspace.delete_with(op.key, previous).await?,
+        end => keyspace.delete_range(keys_of(op.key, end), previous).await?,
     };
-    let done = done.map_err(refused)?;
-    Ok(pb::DeleteResponse {
-        // With several shards there are several revisions, which nobody may compare.
-        revision: if let [(_, revision)] = done.revisions[..] { revision.0 } else { 0 },
-        deleted: done.count,
-        prev_kvs: done.previous.into_iter().map(key_value).collect(),
-    })
+    // Revisions of several shards are not comparable, so none is reported.
+    let revision = if let [(_, revision)] = done.revisions[..] { revision } else { Revision::ZERO };
+    Ok(Reply::Delete { revision, deleted: done.count, previous: done.previous })
 }
 
 /// A key of the shard that a transaction is for.
@@ -209,16 +215,10 @@ impl kv_server::Kv for Kv {
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
         let id = put.id.take().map(command_id);
         let op = decode_put(put);
-        if let Some(id) = id {
-            let key = op.key.clone();
-            return match named(&keyspace, &key, id, Op::Put(op)).await.map_err(refused)? {
-                Body::Put(done) => Ok(Response::new(done)),
-                _ => Err(mismatch()),
-            };
+        match execute(&keyspace, op.key.clone(), id, Op::Put(op)).await? {
+            Body::Put(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
         }
-        let done = keyspace.put_with(op).await.map_err(refused)?;
-        let prev_kv = done.previous.map(key_value);
-        Ok(Response::new(pb::PutResponse { revision: done.revision.0, prev_kv }))
     }
 
     async fn get(
@@ -251,7 +251,11 @@ impl kv_server::Kv for Kv {
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
-        delete(&keyspace, id, decode_delete(wire)).await.map(Response::new)
+        let op = decode_delete(wire);
+        match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
+            Body::Delete(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
     }
 
     async fn range(
@@ -317,18 +321,9 @@ impl kv_server::Kv for Kv {
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
         let op = decode_txn(wire).map_err(refused)?;
-        let body = match (id, first_key(&op)) {
-            (Some(id), Some(key)) => named(&keyspace, &key, id, Op::Txn(op)).await,
-            _ => match keyspace.transact(op).await {
-                Ok(done) => encode_reply(Reply::Txn {
-                    revision: done.revision,
-                    succeeded: done.succeeded,
-                    results: done.results,
-                }),
-                Err(failure) => Err(failure),
-            },
-        };
-        match body.map_err(refused)? {
+        // A transaction without keys has no shard that could record its id.
+        let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
+        match execute(&keyspace, key, id, Op::Txn(op)).await? {
             Body::Txn(done) => Ok(Response::new(done)),
             _ => Err(mismatch()),
         }
