@@ -20,17 +20,17 @@ pub enum DecodeError {
         /// How many bytes are missing.
         needed: usize,
     },
-    /// The bytes are there but mean nothing.
+    /// A value is invalid or unknown to this build.
     #[error("decode {what} failed: value {value} at offset {offset} is not known")]
     Unknown {
         /// What was being read.
         what: &'static str,
         /// Where, from the start of the input.
         offset: usize,
-        /// What stood there.
+        /// The value found.
         value: u64,
     },
-    /// The value ended before the bytes did.
+    /// Bytes remain after the value.
     #[error("decode {what} failed: {extra} bytes left over")]
     TrailingBytes {
         /// What was being read.
@@ -53,7 +53,7 @@ impl Writer {
         Self { out: Vec::with_capacity(capacity) }
     }
 
-    /// Writes behind what `out` holds.
+    /// Appends to `out`.
     #[must_use]
     pub fn onto(out: Vec<u8>) -> Self {
         Self { out }
@@ -119,7 +119,7 @@ impl Writer {
     }
 }
 
-/// Takes values off the front of shared bytes; byte strings come out without a copy.
+/// Decodes values from a shared buffer; byte strings are returned without a copy.
 #[derive(Clone, Debug)]
 pub struct Reader {
     input: Bytes,
@@ -204,7 +204,7 @@ impl Reader {
         Err(DecodeError::Unknown { what, offset, value })
     }
 
-    /// All that is left, which shares the input and ends the reading.
+    /// Returns the unread bytes without a copy.
     #[must_use]
     pub fn rest(self) -> Bytes {
         let Self { mut input, at } = self;
@@ -215,8 +215,7 @@ impl Reader {
     /// A length and that many bytes, shared with the input.
     ///
     /// # Errors
-    /// As [`Reader::varint`], and [`DecodeError::Truncated`] when the length says more than is
-    /// there.
+    /// As [`Reader::varint`], and [`DecodeError::Truncated`] when the length exceeds the input.
     pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, DecodeError> {
         let len = self.varint(what)?;
         let len = usize::try_from(len).map_err(|_| DecodeError::Unknown {

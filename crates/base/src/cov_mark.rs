@@ -1,11 +1,10 @@
 //! Coverage marks on rare branches, so that a simulation can report which ones it reached.
 //!
-//! `cov_mark!("catch-up by snapshot")` in a branch costs nothing unless the crate is built with the
-//! feature `marks` (the simulator asks for it), and then a look at one thread-local flag, unless
-//! the thread counts ([`start`]). Marks decide nothing: code that reads them back would be
-//! different code under test.
+//! `cov_mark!("catch-up by snapshot")` compiles to nothing without the feature `marks`, which the
+//! simulator enables. With it, a mark checks one thread-local flag and is counted after [`start`].
+//! Product code must never read marks: it would behave differently under test.
 
-/// Says that this branch was taken. The name is a lower-case phrase, unique in the workspace.
+/// Records that this branch was taken. The name is a lower-case phrase, unique in the workspace.
 #[macro_export]
 macro_rules! cov_mark {
     ($name:literal) => {
@@ -25,8 +24,7 @@ mod counting {
         static HITS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
     }
 
-    /// Counts one more visit of `name` on this thread, if it counts. Use
-    /// [`cov_mark!`](crate::cov_mark!).
+    /// Counts a hit of `name` if this thread is counting. Use [`cov_mark!`](crate::cov_mark!).
     #[inline]
     pub fn hit(name: &'static str) {
         if COUNTS.get() {
@@ -39,13 +37,13 @@ mod counting {
         HITS.with_borrow_mut(|hits| *hits.entry(name).or_default() += 1);
     }
 
-    /// This thread counts from now on, from nothing.
+    /// Resets this thread's counts and starts counting.
     pub fn start() {
         COUNTS.set(true);
         HITS.take();
     }
 
-    /// What this thread has counted since it started, which ends with it.
+    /// Stops counting on this thread and returns the counts.
     #[must_use]
     pub fn take() -> BTreeMap<&'static str, u64> {
         COUNTS.set(false);
@@ -57,14 +55,14 @@ mod counting {
 mod counting {
     use std::collections::BTreeMap;
 
-    /// Nothing: this build keeps no marks. Use [`cov_mark!`](crate::cov_mark!).
+    /// Does nothing without the feature `marks`. Use [`cov_mark!`](crate::cov_mark!).
     #[inline(always)]
     pub fn hit(_name: &'static str) {}
 
-    /// Nothing: this build keeps no marks.
+    /// Does nothing without the feature `marks`.
     pub fn start() {}
 
-    /// Nothing: this build keeps no marks.
+    /// Empty without the feature `marks`.
     #[must_use]
     pub fn take() -> BTreeMap<&'static str, u64> {
         BTreeMap::new()

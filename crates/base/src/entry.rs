@@ -1,5 +1,5 @@
-//! The unit of a replicated log, known to consensus (which orders it) and to storage (which keeps
-//! it) so that neither needs to know the other.
+//! The entry of a replicated log. Defined here so that consensus and storage need not depend on
+//! each other.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use crate::id::{LogIndex, Term};
 pub enum EntryKind {
     /// A new leader's first entry (Raft thesis 6.4); no payload.
     Empty = 0,
-    /// A batch of the machine's commands.
+    /// A batch of state machine commands.
     Commands = 1,
     /// A configuration of the group (Raft thesis 4).
     Membership = 2,
@@ -47,8 +47,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Bytes that this entry counts against windows and batches: its payload and a fixed share for
-    /// what surrounds it.
+    /// The entry's size for flow control and batching: its payload plus a fixed overhead.
     #[must_use]
     pub fn cost(&self) -> usize {
         self.payload.len() + 32

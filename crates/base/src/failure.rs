@@ -1,30 +1,30 @@
-//! The one shape of a refusal: did it happen, may I retry, where next.
+//! The client-visible error: whether the operation took effect, when to retry, and on which node.
 //!
-//! Every error that reaches a client is a [`Failure`]. gRPC statuses, etcd's error strings and
-//! Redis' error prefixes are translations of it, made at the gateways.
+//! Every error that reaches a client is a [`Failure`]. Gateways translate it into gRPC statuses and
+//! etcd's error strings.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::id::NodeId;
 
-/// Whether the refused operation took effect.
+/// Whether the failed operation took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Happened {
     /// It had no effect and never will.
     No,
-    /// It may have had its effect, or may still have it. The same idempotency key will tell.
+    /// It may have taken effect, or still may. Retry with the same idempotency key to find out.
     Maybe,
-    /// It had its effect; only the answer could not be given.
+    /// It took effect, but the response is unavailable.
     Yes,
 }
 
-/// Whether asking again makes sense.
+/// Whether and when to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Retry {
     /// At once, perhaps at another node.
     Now,
-    /// Not before this long from now.
+    /// After at least this delay.
     After(Duration),
     /// The same request will be refused again.
     Never,
@@ -63,7 +63,7 @@ macro_rules! codes {
     };
 }
 
-/// As long as a transaction over several shards holds its locks, about.
+/// Roughly how long a cross-shard transaction holds its locks.
 const BRIEFLY: Retry = Retry::After(Duration::from_millis(2));
 const SOON: Retry = Retry::After(Duration::from_millis(20));
 const LATER: Retry = Retry::After(Duration::from_millis(500));
@@ -79,11 +79,11 @@ codes! {
     AlreadyExists = 4, "already_exists", No, Retry::Never;
     /// A guard or precondition does not hold.
     PreconditionFailed = 5, "precondition_failed", No, Retry::Never;
-    /// The revision asked for is no longer kept.
+    /// The requested revision has been compacted.
     Compacted = 6, "compacted", No, Retry::Never;
-    /// The revision asked for lies in the future.
+    /// The requested revision does not exist yet.
     FutureRevision = 7, "future_revision", No, Retry::Never;
-    /// This idempotency key is older than what the shard still remembers.
+    /// The shard no longer has the deduplication record for this idempotency key.
     SessionExpired = 8, "session_expired", Maybe, Retry::Never;
     /// The operation is not offered by this keyspace's protocol.
     Unsupported = 9, "unsupported", No, Retry::Never;
@@ -91,7 +91,7 @@ codes! {
     Unauthenticated = 10, "unauthenticated", No, Retry::Never;
     /// The user lacks a permission or a role.
     PermissionDenied = 11, "permission_denied", No, Retry::Never;
-    /// This replica does not lead the shard; a hint may name who does.
+    /// This replica is not the shard's leader; the error may include a leader hint.
     NotLeader = 20, "not_leader", No, Retry::Now;
     /// The request's epoch is not the shard's, or the key is not in its range: fetch the shard map.
     StaleEpoch = 21, "stale_epoch", No, Retry::Now;
@@ -119,37 +119,37 @@ codes! {
     Internal = 60, "internal", Maybe, Retry::Never;
 }
 
-/// A refusal with its three answers.
+/// An error as clients see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// What kind of refusal, stable across versions.
+    /// The kind of error, stable across versions.
     pub code: Code,
-    /// Did it happen?
+    /// Whether the operation took effect.
     pub happened: Happened,
-    /// May I ask again?
+    /// Whether and when to retry.
     pub retry: Retry,
-    /// Who is likely to know better.
+    /// The node to try next, if known.
     pub leader: Option<NodeId>,
     /// For people: lower case, with ids, both values and the limit, no final dot.
     pub message: String,
 }
 
 impl Failure {
-    /// A failure with the answers that its code usually has.
+    /// A failure with the code's default `happened` and `retry`.
     #[must_use]
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         let (happened, retry) = code.answers();
         Self { code, happened, retry, leader: None, message: message.into() }
     }
 
-    /// The same failure, naming the node to ask instead.
+    /// Sets the leader hint.
     #[must_use]
     pub fn with_leader(mut self, leader: Option<NodeId>) -> Self {
         self.leader = leader;
         self
     }
 
-    /// The same failure with another answer to "did it happen".
+    /// Overrides whether the operation took effect.
     #[must_use]
     pub fn with_happened(mut self, happened: Happened) -> Self {
         self.happened = happened;

@@ -5,7 +5,7 @@
 //! nodes of two builds work together during an upgrade, and it can be undone until
 //! `atoll cluster upgrade` raises the format.
 //!
-//! To ask whether something new may be written:
+//! To check whether a new feature may be written:
 //!
 //! ```
 //! # use atoll_base::ClusterFormat;

@@ -1,4 +1,4 @@
-//! Newtypes for everything that is counted or named, so that a term is never taken for an index.
+//! Newtypes for ids and counters, so that a term cannot be passed as an index.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ macro_rules! id {
 macro_rules! counter {
     ($name:ident, $repr:ty) => {
         impl $name {
-            /// The value before anything was counted.
+            /// The initial value.
             pub const ZERO: Self = Self(0);
 
             /// The next value. Panics on overflow, which no real system reaches.

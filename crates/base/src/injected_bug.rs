@@ -1,46 +1,46 @@
 //! Known bugs of other systems that can be injected into the product's crates, to prove that the
 //! simulator's checkers catch them.
 //!
-//! `injected_bug!(LogCutTooFar)` is `false` at compile time, unless the crate is built with the
-//! feature `injected-bugs`, and then only true on a thread that asked for that mistake ([`inject`]).
-//! The consensus core has a list of its own.
+//! `injected_bug!(LogCutTooFar)` is `false` at compile time without the feature `injected-bugs`.
+//! With it, it is true only on a thread that enabled that bug ([`inject`]). The Raft core has its
+//! own list.
 
-/// One mistake.
+/// A bug that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum InjectedBug {
-    /// Acknowledgements and votes leave before the write that makes them true (trap T13).
+    /// Acknowledgements and votes are sent before their write is durable (trap T13).
     AcknowledgedUnsynced,
-    /// A write is answered when it is proposed, with what it will probably come to.
+    /// A write is acknowledged when it is proposed, with a predicted result.
     AnsweredUnapplied,
     /// A read is served before its index is applied.
     ReadUnapplied,
-    /// Snapshots leave the replies out that clients may still ask for (trap T11).
+    /// Snapshots omit the replies stored for client retries (trap T11).
     SessionsNotInSnapshot,
-    /// The engine's record of what is applied lags behind what it holds.
+    /// The engine's applied index lags behind its data.
     EngineAhead,
-    /// Logs are cut up to what is applied, not to what the engine has persisted.
+    /// Logs are compacted up to the applied index instead of the persisted one.
     LogCutTooFar,
-    /// Recovery takes records whose checksums are wrong.
+    /// Recovery accepts records with wrong checksums.
     TornRecordTaken,
     /// A watch that resumes begins one revision too late.
     WatchResumesLate,
-    /// Leases begin with a quarter of their time, under a new leader too (trap T29).
+    /// Leases start with a quarter of their TTL, also under a new leader (trap T29).
     LeasesCutShort,
-    /// A lease is kept alive though its end is proposed.
+    /// A keepalive succeeds after the lease's expiry was proposed.
     KeptAliveTooLate,
-    /// Writes are not held to the tokens that they name (trap T26).
+    /// Fencing tokens of writes are not checked (trap T26).
     FencingIgnored,
-    /// An expired holder's lock opens at once.
+    /// The lock delay is skipped when a holder expires.
     DelayIgnored,
-    /// A replica of the catalog that is rebuilt takes whom it hears for a source of the catalog.
+    /// A rebuilding catalog replica reports its leader as if it could supply the catalog.
     CatalogHeardRebuilding,
-    /// Where the last snapshot ended is not looked up when the log does not continue from there.
+    /// The last snapshot's index is ignored when the log does not continue from it.
     SnapshotEndForgotten,
-    /// A replica that lost the count of its log's lives is not told it.
+    /// A replica that lost its log generation is not sent it.
     LivesNotTold,
-    /// What a dropped keyspace held goes at once, before replica tombstones are durable.
+    /// A dropped keyspace's data is deleted before the replica tombstones are durable.
     DroppedAtOnce,
-    /// Initial members don't remember with whom they founded their group.
+    /// Initial members don't record their group's bootstrap configuration.
     FoundingForgotten,
     /// A primary commits without a backup whose addition to the in-sync set is in progress.
     AddedNotRequired,
@@ -60,7 +60,7 @@ pub enum InjectedBug {
     RemovedBeforeReplaced,
     /// The balancer deletes old replicas only during a move, not on nodes that return later.
     LeftoversKept,
-    /// Locks of transactions over several shards stop nobody.
+    /// Locks of cross-shard transactions block nothing.
     LocksPassed,
     /// Such transactions lock only what they write.
     ReadsNotLocked,
@@ -68,25 +68,25 @@ pub enum InjectedBug {
     DecisionForgotten,
     /// A transaction that was aborted can still be committed.
     TombstoneMissing,
-    /// What an abandoned transaction left is dropped without asking for the decision.
+    /// Intents of an abandoned transaction are dropped without looking up its decision.
     AbortedUnasked,
-    /// A late copy of a prepare is carried out again.
+    /// A delayed duplicate of a prepare is applied again.
     PrepareRepeated,
     /// A prepared publish, ack or guard locks nothing.
     ResourcesNotLocked,
     /// A range that a transaction has read is validated without counting its keys.
     RangeNotCounted,
-    /// A snapshot of several shards is what one round of questions finds.
+    /// A snapshot of several shards uses a single round of requests.
     OneRound,
-    /// A message that came from a peer goes on to other peers.
+    /// A message from a peer is forwarded to other peers.
     PeerMessageForwarded,
     /// Every node picks a member of a queue, although one was picked already.
     QueuePickedByEachNode,
-    /// What a slow subscriber lost is not counted.
+    /// Messages dropped for a slow subscriber are not counted.
     LossNotCounted,
     /// A flush does not wait until peers know of the subscriptions.
     FlushUnconfirmed,
-    /// A leaderless replica takes an update before those that its origin had.
+    /// A leaderless replica applies an update before its causal dependencies.
     CausalOrderIgnored,
     /// A leaderless update is applied and sent before it is durable.
     UpdateSentBeforeSync,
@@ -114,13 +114,13 @@ pub enum InjectedBug {
     CacheOwnWriteIgnored,
     /// A cache is confirmed before its watch has reached the revision.
     CacheWatchLagIgnored,
-    /// An acknowledgement is taken whatever delivery it names (trap T18).
+    /// An acknowledgement of an earlier delivery is accepted (trap T18).
     OldDeliveryAcked,
     /// A message whose tries are used up is dropped (trap T17).
     DeadLetterDropped,
-    /// Work streams remove messages that are taken up and not acknowledged.
+    /// Work streams remove delivered messages that are not acknowledged.
     OpenMessageRemoved,
-    /// Messages of one key are delivered at once.
+    /// Messages of one key are delivered concurrently.
     KeyOrderIgnored,
     /// Snapshots leave out which messages are not settled.
     OpenNotInSnapshot,
@@ -128,7 +128,7 @@ pub enum InjectedBug {
     IdsNotInSnapshot,
     /// A replica without state is made though another one of its node still holds its keys.
     RangesNotCompared,
-    /// A shard that is split off doesn't get the replies that clients may still ask for.
+    /// A split does not copy the replies stored for client retries to the new shard.
     SessionsNotSplit,
     /// A split forgets which tokens of the locks in the other half are stale.
     FloorsNotSplit,
@@ -149,7 +149,7 @@ pub enum InjectedBug {
 }
 
 impl InjectedBug {
-    /// Every mistake.
+    /// Every bug.
     pub const ALL: &[Self] = &[
         Self::AcknowledgedUnsynced,
         Self::AnsweredUnapplied,
@@ -223,8 +223,7 @@ impl InjectedBug {
     ];
 }
 
-/// True when this mistake is injected on this thread; `false` at compile time in any build that can
-/// ship.
+/// True when this bug is injected on this thread; constant `false` in shipped builds.
 #[macro_export]
 macro_rules! injected_bug {
     ($mistake:ident) => {
@@ -244,7 +243,7 @@ mod switch {
         static INJECTED: Cell<Option<InjectedBug>> = const { Cell::new(None) };
     }
 
-    /// Plants a mistake on this thread, or none.
+    /// Injects a bug on this thread; `None` clears it.
     pub fn inject(mistake: Option<InjectedBug>) {
         INJECTED.set(mistake);
     }
@@ -260,10 +259,10 @@ mod switch {
 mod switch {
     use super::InjectedBug;
 
-    /// Nothing: this build has no mistakes to plant.
+    /// Does nothing without the feature `injected-bugs`.
     pub fn inject(_mistake: Option<InjectedBug>) {}
 
-    /// Never. Use [`injected_bug!`](crate::injected_bug!).
+    /// Always false. Use [`injected_bug!`](crate::injected_bug!).
     #[inline(always)]
     #[must_use]
     pub const fn is_injected(_mistake: InjectedBug) -> bool {

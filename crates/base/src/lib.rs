@@ -1,11 +1,12 @@
-//! The ground floor: words that every other crate speaks.
+//! Basic types that all other crates share.
 //!
-//! Nothing here decides anything. [`id`] names things, [`time`] measures them, [`rng`] rolls seeded
-//! dice, [`codec`] and [`ordkey`] turn values into bytes (the second one keeps their order),
-//! [`checksum`] guards bytes, [`entry`] is the unit of every replicated log, and [`failure`] is the
-//! one shape in which every refusal leaves the system. [`format`](mod@format) says which version of the formats
-//! a cluster writes, [`version_vector`] which updates a replica has where none leads. [`cov_mark`](mod@cov_mark)
-//! lets simulations see rare branches.
+//! - [`id`], [`time`], [`rng`]: ids and counters, time, seeded random numbers.
+//! - [`codec`], [`ordkey`], [`checksum`]: binary encoding, order-preserving encoding, CRC32C.
+//! - [`entry`]: the entry of every replicated log.
+//! - [`failure`]: the error that clients see.
+//! - [`format`](mod@format): the format version that a cluster writes.
+//! - [`version_vector`]: the updates that a leaderless replica has.
+//! - [`cov_mark`](mod@cov_mark), [`histogram`]: coverage of simulations, latencies of benchmarks.
 //!
 //! Reading order: `id`, `entry`, `failure`, then the rest when needed.
 

@@ -21,13 +21,13 @@ impl KeyWriter {
         Self { out: Vec::with_capacity(capacity) }
     }
 
-    /// Writes behind what `out` holds.
+    /// Appends to `out`.
     #[must_use]
     pub fn onto(out: Vec<u8>) -> Self {
         Self { out }
     }
 
-    /// One byte, usually a tag that parts key spaces from each other.
+    /// One byte, usually a tag that separates key ranges.
     #[must_use]
     pub fn u8(mut self, v: u8) -> Self {
         self.out.push(v);
@@ -67,7 +67,7 @@ impl KeyWriter {
         self
     }
 
-    /// The last part, as it is.
+    /// The last part, unescaped.
     #[must_use]
     pub fn tail(mut self, v: &[u8]) -> Vec<u8> {
         self.out.extend_from_slice(v);
@@ -81,8 +81,7 @@ impl KeyWriter {
     }
 }
 
-/// Takes an ordered key apart, front first. Every method returns `None` when the bytes do not hold
-/// such a part.
+/// Decodes an ordered key part by part. Every method returns `None` on malformed input.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyReader<'a> {
     rest: &'a [u8],
@@ -137,7 +136,7 @@ impl<'a> KeyReader<'a> {
         (mark == 1).then_some(Cow::Owned(out))
     }
 
-    /// What stands before the next zero, which is taken too.
+    /// Returns the bytes before the next zero and consumes the zero.
     fn until_zero(&mut self) -> Option<&'a [u8]> {
         let zero = self.rest.iter().position(|byte| *byte == 0)?;
         let plain = &self.rest[..zero];

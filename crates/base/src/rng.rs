@@ -9,7 +9,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// A generator whose whole future is fixed by `seed`.
+    /// A generator whose sequence is determined by `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut x = seed;

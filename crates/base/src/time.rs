@@ -1,4 +1,4 @@
-//! Time as cores see it: a number that the shell or the simulator hands in.
+//! Time in cores: a number that the server or the simulator passes in.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,20 +1,20 @@
 //! Version vectors: the last update seen from each replica (Parker et al. 1983).
 //!
-//! A replica numbers its own updates from 1 on, without gaps, and every replica takes the updates
-//! of another in that order. So the number of the last one says which ones it has.
+//! A replica numbers its updates from 1 without gaps, and other replicas apply them in that order.
+//! So the last number identifies all updates received from it.
 
 use bytes::Bytes;
 
 use crate::codec::{DecodeError, Reader, Writer};
 use crate::id::{Incarnation, NodeId};
 
-/// A replica of a leaderless shard for as long as its disk keeps what it wrote. One that lost it
-/// comes back with another incarnation, so that no number is given to two updates.
+/// The identity of a leaderless replica. After data loss it gets a new incarnation, so that no
+/// update number is used twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ReplicaId {
-    /// Where it is.
+    /// The replica's node.
     pub node: NodeId,
-    /// Which life of its disk.
+    /// Changes when the replica loses its data.
     pub incarnation: Incarnation,
 }
 
@@ -69,7 +69,7 @@ impl VersionVector {
         }
     }
 
-    /// Leaves what `other` includes, too.
+    /// Keeps only the updates that `other` includes too.
     pub fn intersect(&mut self, other: &Self) {
         for (replica, number) in &mut self.numbers {
             *number = (*number).min(other.get(*replica));
@@ -96,10 +96,10 @@ impl VersionVector {
         }
     }
 
-    /// Takes a vector off the front of `r`.
+    /// Decodes a vector from `r`.
     ///
     /// # Errors
-    /// [`DecodeError`] where there is none, or its replicas are out of order.
+    /// [`DecodeError`] for malformed bytes or replicas that are out of order.
     pub fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let unknown = |what, value| DecodeError::Unknown { what, offset: 0, value };
         let count = r.varint("replicas of a version vector")?;
