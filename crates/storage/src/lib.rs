@@ -1,20 +1,19 @@
 //! The storage of a node: the write-ahead log of all its shards, and the engine with their state.
 //!
-//! Three seams and what stands on them:
+//! Modules:
 //!
-//! - [`disk`]: files as the log needs them. [`RealDisk`] is the machine's; [`MemDisk`] is the
-//!   simulator's, which loses, tears and flips what was not synced.
-//! - [`log`]: one log for all shards of a node, group commit, one fsync for everything that a turn
-//!   of the node wrote. The format is `docs/formats/log.md`.
-//! - [`engine`]: ordered bytes with atomic batches and read views. [`FjallEngine`] keeps them on
-//!   disk, [`MemEngine`] in memory and forgets what was not persisted.
+//! - [`disk`]: the file system interface. [`RealDisk`] is the host's; [`MemDisk`] is the
+//!   simulator's, with lost writes, torn writes and bit flips.
+//! - [`log`]: one log for all shards of a node, with group commit: one fsync for all writes of a
+//!   turn. The format is `docs/formats/log.md`.
+//! - [`engine`]: ordered keys with atomic batches and read views. [`FjallEngine`] is on disk;
+//!   [`MemEngine`] is in memory and can simulate the loss of unpersisted batches.
 //!
 //! Only the log is fsynced per commit. The engine is persisted in the background, and the log is
-//! cut only below what the engine has persisted, so together they lose nothing that was
-//! acknowledged.
+//! compacted only up to the persisted index, so no acknowledged write is lost.
 //!
-//! Nothing here knows consensus: the log keeps [`Entry`](atoll_base::Entry) and a
-//! [`LogHardState`], and says what of them it could not read.
+//! This crate does not depend on consensus: the log stores [`Entry`](atoll_base::Entry) and
+//! [`LogHardState`] records and reports those that it could not read.
 //!
 //! Reading order: `disk`, `log` (module docs), `log::record`, `log::writer`, `log::recover`,
 //! `log::shard`, then `engine`.

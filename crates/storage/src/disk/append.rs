@@ -1,13 +1,12 @@
-//! Files that are written from front to back, past the page cache.
+//! Append-only files written with direct IO.
 //!
-//! The log writes a frame and waits until it is durable, again and again. Through the page cache
-//! that is a copy, a write-back and a flush, in two system calls; with `O_DIRECT | O_DSYNC` one
-//! call hands the blocks to the device and returns when they are safe (ADR 0003 has figures).
+//! The log writes a frame and waits until it is durable. Through the page cache that is a copy, a
+//! write-back and a flush, in two system calls; with `O_DIRECT | O_DSYNC` it is one call (ADR 0003
+//! has figures).
 //!
-//! The device takes whole blocks at aligned addresses, so the bytes of the last, half-filled block
-//! are kept here and written again with what follows them. Power may fail during that: a device
-//! replaces a sector whole or not at all, and the earlier bytes of a sector are the same in its old
-//! and its new form.
+//! Direct IO needs whole, aligned blocks, so the last partial block is kept in memory and rewritten
+//! with the next write. That is safe under power loss: a device writes a sector atomically, and the
+//! earlier bytes are the same in its old and new contents.
 //!
 //! Readers open the same file in the ordinary way. The kernel drops cached pages under a direct
 //! write before and after it.
@@ -23,7 +22,7 @@ use super::DiskFile;
 /// Addresses, offsets and lengths of direct writes are multiples of this.
 const BLOCK_BYTES: usize = 4096;
 
-/// A buffer that grew beyond this is given back after its write.
+/// A larger buffer is shrunk after its write.
 const BUFFER_BYTES_KEPT: usize = 1 << 20;
 
 /// A file of whole blocks, open for appending.
@@ -33,19 +32,19 @@ pub(super) struct AppendFile {
     staged: Mutex<Staged>,
 }
 
-/// What is to be written, from the start of the block that it begins in.
+/// Bytes to write, from the start of their first block.
 #[derive(Default)]
 struct Staged {
     buffer: BlockBuffer,
     /// The file's offset of the buffer's first byte, a multiple of a block.
     base: u64,
-    /// Bytes of the buffer that count; 0 when nothing is known yet.
+    /// Valid bytes of the buffer.
     len: usize,
     is_dirty: bool,
 }
 
 impl AppendFile {
-    /// Opens a file, or says with `None` that the file system or the file is not made for this.
+    /// Opens a file; `None` when its file system or length does not allow direct IO.
     pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
         let flags = rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC;
         let flags = i32::try_from(flags.bits()).expect("open flags are an int");
@@ -58,7 +57,7 @@ impl AppendFile {
         if len == 0 || !len.is_multiple_of(BLOCK_BYTES as u64) {
             return Ok(None);
         }
-        // Some file systems refuse only when it is tried.
+        // Some file systems reject direct IO only at the first access.
         let mut probe = BlockBuffer::default();
         match file.read_exact_at(probe.first(BLOCK_BYTES), 0) {
             Ok(()) => Ok(Some(Self { file, len, staged: Mutex::default() })),
@@ -72,20 +71,20 @@ impl AppendFile {
     }
 }
 
-/// True when the system says that it has no direct access here.
+/// True when the error means that direct IO is unsupported.
 fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
 impl Staged {
-    /// Goes to `offset`: the bytes before it in its block are read.
+    /// Moves to `offset` and reads the preceding bytes of its block.
     fn seek(&mut self, file: &File, offset: u64) -> io::Result<()> {
         if self.len > 0 && offset == self.base + self.len as u64 {
             return Ok(());
         }
         self.write_out(file)?;
         let before = (offset % BLOCK_BYTES as u64) as usize;
-        // Nothing is known until the read is through.
+        // The buffer is invalid until the read succeeds.
         (self.base, self.len) = (offset - before as u64, 0);
         if before > 0 {
             file.read_exact_at(self.buffer.first(BLOCK_BYTES), self.base)?;
@@ -155,11 +154,11 @@ impl DiskFile for AppendFile {
     }
 }
 
-/// Bytes that begin at an address which is a multiple of a block.
+/// A block-aligned buffer.
 #[derive(Default)]
 struct BlockBuffer {
     memory: Vec<u8>,
-    /// Bytes of the memory before that address.
+    /// Padding before the aligned address.
     skip: usize,
 }
 

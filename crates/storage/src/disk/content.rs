@@ -5,11 +5,11 @@ const PAGE_BYTES: usize = 4096;
 
 type Page = Box<[u8; PAGE_BYTES]>;
 
-/// The bytes of a file. What lies in a page beyond the file's end is zero.
+/// The bytes of a file. The last page is zero beyond the file's end.
 #[derive(Clone, Default)]
 pub(super) struct Content {
     len: usize,
-    /// As many as the file is long; those that are `None` are zeros.
+    /// One per page of the file; `None` is all zeros.
     pages: Vec<Option<Page>>,
 }
 
@@ -65,7 +65,7 @@ impl Content {
 
 type Range = std::ops::Range<usize>;
 
-/// A section of a file as pages: which one, what of it, and what of the section that is.
+/// Splits a byte range by pages: page number, range in the page, range in the caller's buffer.
 fn pieces(offset: usize, len: usize) -> impl Iterator<Item = (usize, Range, Range)> {
     let mut done = 0;
     std::iter::from_fn(move || {

@@ -1,13 +1,12 @@
 //! An in-memory disk with seeded fault injection.
 //!
-//! Each file has two contents: what readers see, and what is on the platter. A write changes the
-//! first and is remembered; a sync brings the second up to it. [`MemDisk::crash`] lets the seed
-//! decide for every remembered write whether it reached the platter, in full, sector by sector, or
-//! not at all, and then forgets what readers saw. Names work the same way, except that changes of
-//! names survive in order, as on a journaling file system.
+//! Each file has visible and durable contents. A write changes the visible ones and stays pending
+//! until a sync. In [`MemDisk::crash`] the seed decides whether each pending write survives fully,
+//! in some sectors or not at all. Directory changes work the same way, except that they survive in
+//! order, as on a journaling file system.
 //!
-//! A clone is the same disk. Files opened before a crash are dead afterwards: every call on them
-//! fails, so that what a killed node still held can't reach its successor's disk.
+//! Clones share the disk. Every call on a file opened before a crash fails, so that a killed node
+//! can't write to the disk after its restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,12 +19,12 @@ use atoll_base::Rng;
 use super::content::Content;
 use super::{Disk, DiskFile, OpenMode};
 
-/// What survives a power loss in one piece.
+/// The unit that is written atomically under power loss.
 pub const SECTOR_BYTES: usize = 512;
 
 type FileId = u64;
 
-/// What was done to a disk so far.
+/// Operation counts of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DiskCounts {
     /// Calls of `write_at`.
@@ -52,7 +51,7 @@ struct State {
     pending_names: Vec<NameChange>,
     dirs: BTreeSet<PathBuf>,
     next_file: FileId,
-    /// Grows with every crash; files of an earlier life are dead.
+    /// Incremented by every crash, which invalidates open files.
     log_generation: u64,
     capacity: u64,
     failing_syncs: u64,
@@ -66,7 +65,7 @@ struct State {
 struct FileState {
     /// What readers see.
     seen: Content,
-    /// What a power loss leaves at least.
+    /// The contents as of the last sync.
     durable: Content,
     /// Changes since the last sync, in order.
     pending: Vec<Change>,
@@ -101,7 +100,7 @@ impl NameChange {
         }
     }
 
-    /// True when the change is one of names in `dir`.
+    /// True when the change affects `dir`.
     fn touches(&self, dir: &Path) -> bool {
         let inside = |path: &PathBuf| path.parent() == Some(dir);
         match self {
@@ -134,8 +133,8 @@ impl MemDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// Loses power: every change that was not synced survives, is torn at sectors or vanishes, as
-    /// the seed says. Open files are dead afterwards.
+    /// Simulates a power loss: the seed decides whether each unsynced change survives, is torn or
+    /// is lost. Invalidates open files.
     pub fn crash(&self) {
         let state = &mut *self.lock();
         state.log_generation += 1;
@@ -151,7 +150,7 @@ impl MemDisk {
         }
     }
 
-    /// Loses power in the way that keeps nothing that was not synced.
+    /// Simulates a power loss that drops all unsynced changes.
     pub fn crash_to_synced(&self) {
         let state = &mut *self.lock();
         state.log_generation += 1;
@@ -165,8 +164,7 @@ impl MemDisk {
         }
     }
 
-    /// The process dies and the power stays: open files are dead, what was not synced is still
-    /// there and still not synced.
+    /// Simulates a killed process: invalidates open files; unsynced changes stay pending.
     pub fn kill(&self) {
         self.lock().log_generation += 1;
     }
@@ -177,7 +175,7 @@ impl MemDisk {
         self.lock().files.values_mut().for_each(|file| file.pending.clear());
     }
 
-    /// A disk with the same contents and its own future.
+    /// An independent copy of the visible contents.
     #[must_use]
     pub fn fork(&self, seed: u64) -> Self {
         let copy = Self::new(seed);
@@ -197,7 +195,7 @@ impl MemDisk {
         copy
     }
 
-    /// Turns one bit of the byte at `offset` over, on the platter and for readers.
+    /// Flips one bit of the byte at `offset`, in the visible and the durable contents.
     ///
     /// # Errors
     /// `NotFound`, or `UnexpectedEof` when the file is shorter.
@@ -205,7 +203,7 @@ impl MemDisk {
         self.damage(path, offset, 1, |bytes| bytes[0] ^= 1 << (bit % 8))
     }
 
-    /// Replaces bytes on the platter and for readers, without any write.
+    /// Corrupts bytes in the visible and the durable contents.
     ///
     /// # Errors
     /// As [`MemDisk::flip_bit`].
@@ -241,7 +239,7 @@ impl MemDisk {
         self.lock().stall
     }
 
-    /// What was done so far.
+    /// The operation counts so far.
     #[must_use]
     pub fn counts(&self) -> DiskCounts {
         self.lock().counts
@@ -272,7 +270,7 @@ impl MemDisk {
         file.seen.read(at, &mut bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
         change(&mut bytes);
         file.seen.write(at, &bytes);
-        // The platter may hold less than readers see.
+        // The durable contents may be shorter than the visible ones.
         bytes.truncate(file.durable.len().saturating_sub(at));
         if !bytes.is_empty() && file.durable.read(at, &mut bytes).is_some() {
             change(&mut bytes);
@@ -416,7 +414,7 @@ impl Disk for MemDisk {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let state = &mut *self.lock();
         state.counts.dir_syncs += 1;
-        // Changes survive in order, so a sync takes along what came before its last own change.
+        // Changes survive in order, so this also syncs earlier changes of other folders.
         let own = state.pending_names.iter().rposition(|change| change.touches(dir));
         for change in state.pending_names.drain(..own.map_or(0, |last| last + 1)) {
             change.apply(&mut state.durable_names);

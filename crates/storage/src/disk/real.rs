@@ -1,4 +1,4 @@
-//! The machine's file system.
+//! The host's file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

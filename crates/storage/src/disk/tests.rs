@@ -46,7 +46,7 @@ fn both_disks_conform() {
     conforms(&MemDisk::new(1), Path::new("/x/y"));
 }
 
-/// Appends of all sizes, read back by somebody else after every sync, and by the next writer.
+/// Appends of all sizes, read back through another handle after every sync and after reopening.
 fn appends(disk: &dyn Disk, dir: &Path, seed: u64) {
     const LEN: usize = 1 << 20;
     disk.create_dir_all(dir).unwrap();

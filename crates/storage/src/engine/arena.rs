@@ -1,31 +1,31 @@
 //! The arena for a memtable's keys and values; it is freed as a whole.
 //!
-//! A memtable takes in hundreds of thousands of small pairs on one thread and lets them continue
-//! another. As allocations of their own they took half as much memory again and stayed with the
-//! allocator, in pages of the first thread that something else had a place in, too.
+//! A memtable allocates hundreds of thousands of small pairs on one thread and frees them on
+//! another. Separate allocations would take half as much memory again and fragment the first
+//! thread's heap.
 
 use bytes::{Bytes, BytesMut};
 
-/// The first block; each is twice as large as the one before,
+/// The size of the first block; each further one doubles.
 const BLOCK_BYTES_MIN: usize = 16 << 10;
-/// up to this.
+/// The largest block size.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
-/// Larger ones stay in memory of their own, as they come.
+/// Larger keys and values keep their own allocation.
 const COPIED_BYTES_MAX: usize = 8 << 10;
 
 /// The blocks of one memtable.
 #[derive(Default)]
 pub(super) struct Arena {
-    /// What is free of the last block.
+    /// The unused part of the last block.
     free: BytesMut,
-    /// What was left of the blocks before; it keeps them.
+    /// The remainders of earlier blocks, which keep those allocated.
     full: Vec<BytesMut>,
-    /// Where blocks begin and end in memory, in order.
+    /// The address ranges of the blocks, sorted.
     spans: Vec<(usize, usize)>,
 }
 
 impl Arena {
-    /// The same bytes, kept here, and how many more are kept now: none where they lie here already.
+    /// Stores `bytes` and returns them with the memory added: 0 if they are in the arena already.
     pub(super) fn keep(&mut self, bytes: &Bytes) -> (Bytes, u64) {
         let grown = bytes.len() as u64;
         if bytes.len() > COPIED_BYTES_MAX {
@@ -37,7 +37,7 @@ impl Arena {
         }
     }
 
-    /// As [`Arena::keep`], where it is known that they don't lie here.
+    /// As [`Arena::keep`], for bytes known to be outside the arena.
     pub(super) fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.len() > COPIED_BYTES_MAX {
             return Bytes::copy_from_slice(bytes);
@@ -49,7 +49,7 @@ impl Arena {
         self.free.split().freeze()
     }
 
-    /// How many bytes are free when these, which were kept, are needed no more.
+    /// The memory freed by dropping these stored bytes.
     pub(super) fn freed(bytes: &Bytes) -> u64 {
         if bytes.len() > COPIED_BYTES_MAX { bytes.len() as u64 } else { 0 }
     }
@@ -91,7 +91,7 @@ mod tests {
         let large = Bytes::from(vec![1; COPIED_BYTES_MAX + 1]);
         let (same, grown) = arena.keep(&large);
         assert_eq!((same.as_ptr(), grown), (large.as_ptr(), large.len() as u64));
-        // A part of what lies here lies here.
+        // A slice of stored bytes is not copied again.
         let part = kept[4_999].0.slice(3..9);
         assert_eq!(arena.keep(&part).1, 0);
     }

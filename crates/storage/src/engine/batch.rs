@@ -1,4 +1,4 @@
-//! A list of changes that happen together.
+//! The atomic write batch.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ pub enum EngineOp {
     },
 }
 
-/// Changes that happen together or not at all, in order.
+/// Changes that are applied atomically, in order.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct WriteBatch {
     ops: Vec<EngineOp>,
@@ -44,13 +44,13 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    /// A batch that changes nothing.
+    /// An empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A batch that changes nothing, with space for so many changes.
+    /// An empty batch with capacity for `changes`.
     #[must_use]
     pub fn with_capacity(changes: usize) -> Self {
         Self { ops: Vec::with_capacity(changes), ..Self::default() }
@@ -135,7 +135,7 @@ impl WriteBatch {
         self.ranges > 0
     }
 
-    /// Takes every change out and keeps the space for the next ones.
+    /// Removes all changes and keeps the capacity.
     pub fn clear(&mut self) {
         self.ops.clear();
         self.bytes = 0;

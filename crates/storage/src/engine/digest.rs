@@ -2,7 +2,7 @@
 
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A hash over hashes in their order.
+/// An order-dependent hash of hashes.
 #[derive(Clone, Copy, Debug)]
 pub struct Digest(u64);
 
@@ -13,7 +13,7 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// Takes the next hash in.
+    /// Adds the next hash.
     pub fn add(&mut self, hash: u64) {
         self.0 = step(self.0, hash);
     }
@@ -35,8 +35,8 @@ fn step(hash: u64, word: u64) -> u64 {
     (hash ^ word).wrapping_mul(MULTIPLIER).rotate_left(29)
 }
 
-/// A multiply-and-rotate hash over eight bytes at a time, of long strings four times eight that do
-/// not wait for each other; the length closes each string.
+/// A multiply-and-rotate hash over 8-byte words, with four independent accumulators for long
+/// inputs. The length is hashed last.
 fn mix(mut hash: u64, bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<32>();
     if !blocks.is_empty() {

@@ -1,11 +1,11 @@
 //! The engine on disk: recent writes in memory over the tables of fjall, a log-structured merge
 //! tree in Rust.
 //!
-//! Writes go to a memtable in memory, in order, and cost what a map costs; what a crash takes of
-//! it, the write-ahead log replays. In the background a full memtable becomes tables, in one step
-//! (`engine::flush`, `engine::tables`, `engine::redo`). So a key that is written often reaches
-//! the disk once per memtable, fjall's own journal and memtables stay empty, and a crash leaves the
-//! state of some flush: a prefix of the batches (ENGINE-2).
+//! Writes go to a memtable; after a crash the write-ahead log replays them. A background thread
+//! flushes a full memtable to tables atomically (`engine::flush`, `engine::tables`,
+//! `engine::redo`). So a hot key reaches the disk once per memtable, fjall's own journal and
+//! memtables stay empty, and a crash leaves the state of some flush: a prefix of the batches
+//! (ENGINE-2).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -29,13 +29,13 @@ pub struct FjallEngine {
 }
 
 impl FjallEngine {
-    /// Opens the engine in `dir`, making it where there is none.
+    /// Opens or creates the engine in `dir`.
     ///
     /// # Errors
-    /// [`EngineError::Damaged`] when what is there can't be trusted, else [`EngineError::Failed`].
+    /// [`EngineError::Damaged`] when the stored data is corrupt, else [`EngineError::Failed`].
     pub fn open(dir: &Path, options: FjallOptions) -> Result<Self, EngineError> {
-        // The library's threads take their priority from the one that starts them. And some kinds
-        // of damage make it panic.
+        // On a separate thread: fjall's threads inherit its priority, and some kinds of corruption
+        // make fjall panic.
         let opened = std::thread::scope(|scope| {
             let open = || {
                 yield_to_lanes();
@@ -52,13 +52,13 @@ impl FjallEngine {
         Ok(Self { store })
     }
 
-    /// Bytes of what scans found and the engine keeps.
+    /// The size of the range cache in bytes.
     #[cfg(test)]
     pub(super) fn range_cache_bytes(&self) -> u64 {
         self.store.tables().range_cache_bytes()
     }
 
-    /// Replaces range deletes by deletes of the keys that are there, the batch's own included.
+    /// Expands range deletes into deletes of existing keys, including those that the batch puts.
     fn without_ranges(&self, batch: WriteBatch) -> Result<WriteBatch, EngineError> {
         let view = self.view();
         let mut last: BTreeMap<(Tree, Bytes), Option<Bytes>> = BTreeMap::new();
@@ -136,7 +136,7 @@ impl Engine for FjallEngine {
     }
 }
 
-/// A moment of the memtables and of the tables.
+/// A consistent view of the memtables and the tables.
 struct FjallView {
     /// Newest first.
     memtables: Vec<Held>,

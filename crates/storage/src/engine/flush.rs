@@ -1,16 +1,16 @@
 //! Memtables over tables, and the flush thread.
 //!
-//! Writes go to the *active* memtable. Once it is full, or a caller asks to persist, it is *sealed*
-//! and a new one takes its place; the flush thread puts the sealed one into the tables and then
-//! lets it go. There is one sealed memtable at most: a writer that fills the next one too waits.
+//! Writes go to the *active* memtable. When it is full or a caller persists, it is *sealed* and
+//! replaced; the flush thread writes the sealed one to tables and drops it. At most one memtable is
+//! sealed: a writer that also fills the next one waits.
 //!
 //! ```text
 //!   write -> active --seal--> sealed --flush--> tables
 //!   read  -> active, then sealed, then tables
 //! ```
 //!
-//! A full disk is not the end: the sealed memtable stays, the flush is tried again, and writes are
-//! taken as long as the active memtable has space. After any other error no more is written.
+//! On a full disk the sealed memtable stays, the flush is retried, and writes are accepted while
+//! the active memtable has space. Any other error stops all writes.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,23 +32,23 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// could still store must be applied, or their replicas would stop until a restart.
 const DISK_FULL_OVERFLOW_BYTES: u64 = 512 << 20;
 
-/// Gives this thread, and those that it starts, less of a busy core than threads that answer
-/// requests get; on failure all stay equal.
+/// Lowers the priority of this thread and those that it starts, in favor of threads that serve
+/// requests. Best effort.
 pub(super) fn yield_to_lanes() {
     let _ = rustix::process::nice(5);
 }
 
-/// The memtables that reads look at.
+/// The current memtables.
 struct Memtables {
     active: Arc<Memtable>,
     sealed: Option<Arc<Memtable>>,
 }
 
-/// Why nothing is flushed.
+/// Why the last flush failed.
 enum Failure {
     DiskFull,
     Damaged(String),
-    /// Told once as it is; from then on the engine is poisoned.
+    /// Returned once; later calls get `Poisoned`.
     Other(Option<EngineError>),
 }
 
@@ -81,7 +81,7 @@ struct Progress {
 
 struct Shared {
     tables: Tables,
-    /// Bytes of a memtable that is full.
+    /// The size at which a memtable is sealed.
     memtable_bytes: u64,
     memtables: RwLock<Memtables>,
     progress: Mutex<Progress>,
@@ -133,7 +133,7 @@ impl LsmStore {
         &self.shared.tables
     }
 
-    /// Takes a batch without range deletes.
+    /// Applies a batch without range deletes.
     pub(super) fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
         let shared = &*self.shared;
         let memtable_bytes = shared.memtable_bytes;
@@ -166,7 +166,7 @@ impl LsmStore {
         }
     }
 
-    /// Brings what the memtables have of these keys near.
+    /// Prefetches the memtable entries of these keys into the CPU cache.
     pub(super) fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         let memtables = self.shared.memtables();
         memtables.active.prefetch(tree, keys);
@@ -229,7 +229,7 @@ impl LsmStore {
 
 impl Drop for LsmStore {
     fn drop(&mut self) {
-        // What can't be persisted now, the log has.
+        // On failure the log replays these writes.
         let _ = self.persist();
         self.shared.progress().is_stopping = true;
         self.shared.changed.notify_all();

@@ -1,9 +1,9 @@
 //! An engine in memory, for the simulator and for tests: it keeps several versions of each key, so
 //! that a view costs nothing and a crash can return to any batch since the last persist.
 //!
-//! Batches are numbered. A version carries its batch's number; a view is a number. A version may go
-//! once a newer one is at or below every live view and the persisted number. Same calls, same
-//! answers: there is no clock, no thread and no unseeded choice here.
+//! Batches are numbered. A version carries its batch's number, and a view is such a number. A
+//! version is dropped once a newer one is at or below every live view and the persisted number. The
+//! engine is deterministic: no clock, thread or unseeded choice.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -19,10 +19,9 @@ use super::{
     as_slice, check_keys, is_empty_range,
 };
 
-/// Pairs that a scan takes out under its first lock, and twice as many under each further one:
-/// many a scan wants a few pairs only.
+/// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
 const SCAN_CHUNK_MIN: usize = 4;
-/// Pairs that a scan takes out under one lock at most.
+/// The most pairs that a scan copies under one lock.
 const SCAN_CHUNK_MAX: usize = 64;
 
 /// The number of a batch, from 1; 0 is before the first.
@@ -38,11 +37,11 @@ struct State {
     newest: BatchNumber,
     /// Batches up to here survive a crash.
     persisted: BatchNumber,
-    /// Live views by what they see, and how many of each.
+    /// The number of live views at each batch number.
     views: BTreeMap<BatchNumber, usize>,
-    /// Keys that have versions to drop once the floor moves on, each of them once.
+    /// Keys with versions to drop when the oldest visible batch advances.
     untidy: Vec<(Tree, Bytes)>,
-    /// The floor of the last tidying.
+    /// The oldest visible batch at the last garbage collection.
     tidied: BatchNumber,
     /// Refuse writes, as a full disk does.
     is_full: bool,
@@ -61,28 +60,28 @@ impl MemEngine {
         Self::default()
     }
 
-    /// Loses power: returns to the persisted batch or, as `rng` decides, to a later one. Views made
-    /// before are void: they read what is left.
+    /// Simulates a power loss: rolls back to the persisted batch or a later one chosen by `rng`.
+    /// Existing views become invalid and read what remains.
     pub fn crash(&self, rng: &mut Rng) {
         let mut state = self.lock();
         let kept = rng.range(state.persisted, state.newest + 1);
         state.forget_after(kept);
     }
 
-    /// Loses power and everything that was not persisted.
+    /// Simulates a power loss that drops all unpersisted batches.
     pub fn crash_to_persisted(&self) {
         let mut state = self.lock();
         let kept = state.persisted;
         state.forget_after(kept);
     }
 
-    /// The number of the newest batch: what a persist that begins now will surely have.
+    /// The number of the newest batch, which a persist that begins now includes.
     #[must_use]
     pub fn newest_batch(&self) -> u64 {
         self.lock().newest
     }
 
-    /// A persist ends that began when `batch` was the newest one: what came later may be lost.
+    /// Completes a persist that began when `batch` was the newest; later batches may be lost.
     pub fn persist_to(&self, batch: u64) {
         let mut state = self.lock();
         state.persisted = state.persisted.max(batch.min(state.newest));
@@ -213,7 +212,7 @@ impl State {
         }
     }
 
-    /// Drops versions that nobody can see any more.
+    /// Drops versions that no view or crash can expose.
     fn tidy(&mut self) {
         let oldest_view = self.views.keys().next().copied().unwrap_or(self.newest);
         let floor = oldest_view.min(self.persisted);
@@ -235,7 +234,7 @@ impl State {
         }
     }
 
-    /// Forgets every batch after `kept`, which becomes the newest and the persisted one.
+    /// Drops every batch after `kept`, which becomes the newest and the persisted one.
     fn forget_after(&mut self, kept: BatchNumber) {
         for pairs in self.trees.values_mut() {
             pairs.retain(|_, versions| {
@@ -342,7 +341,7 @@ struct MemScan<'a> {
     from: Bound<Bytes>,
     to: Bound<Bytes>,
     direction: Direction,
-    /// Pairs to take out next.
+    /// The size of the next chunk.
     chunk: usize,
     ready: VecDeque<Pair>,
     is_exhausted: bool,

@@ -1,16 +1,14 @@
 //! The memtable: recent batches in memory.
 //!
-//! Batches are numbered within their memtable. Each key has its newest value and, only where a live
-//! view still looks at them, older ones; a view is a number. Nothing here is durable: the
-//! write-ahead log has what a crash takes.
+//! Batches are numbered within their memtable, and a view is such a number. Each key has its newest
+//! value, plus older ones that a live view needs. Nothing here is durable: the write-ahead log
+//! replays it after a crash.
 //!
-//! History and records of changes are written with every change and seldom read. What is written to
-//! their trees waits in a tail, in the order of writing, until somebody reads the tree or it is
-//! flushed; then it is sorted in.
+//! History and change records are written often and read rarely. Writes to their trees are appended
+//! to an unsorted tail, which is sorted when the tree is read or flushed.
 //!
-//! Keys and values lie in the memtable's own blocks ([`Arena`]), so that what is counted is what
-//! there is. A version that moves to history in the memtable that it was written to is not copied
-//! again.
+//! Keys and values are stored in an [`Arena`], which keeps the memory accounting accurate. A
+//! version that moves to history within the same memtable is not copied again.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,16 +22,16 @@ pub(super) use super::sorted::BatchNumber;
 use super::sorted::{KEY_OVERHEAD_BYTES, Sorted, Versions};
 use super::{Direction, EngineOp, KeyRange, Tree, WriteBatch, as_slice, is_empty_range};
 
-/// Sees every batch, whatever comes.
+/// Reads at this number see every batch.
 pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;
 
-/// What a memtable knows of a key: its value, or that it was deleted.
+/// A key with its value, or `None` for a tombstone.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
-/// What a change costs beside its bytes as long as it waits.
+/// Memory per unsorted change besides key and value.
 const WAITING_OVERHEAD_BYTES: u64 = size_of::<Waiting>() as u64;
 
-/// A change that is not sorted in yet.
+/// A change in the unsorted tail.
 struct Waiting {
     key: Bytes,
     number: BatchNumber,
@@ -44,11 +42,11 @@ struct Waiting {
 #[derive(Default)]
 struct Changes {
     sorted: Sorted,
-    /// Later than what is sorted, in the order of writing.
+    /// Changes newer than `sorted`, in write order.
     tail: Tail,
 }
 
-/// Changes in the order of writing, in pieces that stay where they are as it grows.
+/// Changes in write order, in chunks so that growth copies nothing.
 #[derive(Default)]
 struct Tail {
     pieces: Vec<Vec<Waiting>>,
@@ -61,7 +59,7 @@ impl Tail {
     fn push(&mut self, waiting: Waiting) {
         match self.pieces.last_mut() {
             Some(last) if last.len() < PIECE_LEN => last.push(waiting),
-            // The first grows with what is in it: most trees are small.
+            // The first chunk is not preallocated: most trees are small.
             None => self.pieces.push(vec![waiting]),
             Some(_) => {
                 let mut piece = Vec::with_capacity(PIECE_LEN);
@@ -83,7 +81,7 @@ impl Tail {
         self.pieces.iter().flatten()
     }
 
-    /// All of it in one piece.
+    /// Removes and returns all changes.
     fn take(&mut self) -> Vec<Waiting> {
         std::mem::take(&mut self.pieces).into_iter().flatten().collect()
     }
@@ -96,7 +94,7 @@ struct State {
     arena: Arena,
 }
 
-/// Live views by what they see, and how many of each.
+/// The number of live views at each batch number.
 type Views = BTreeMap<BatchNumber, usize>;
 
 /// All changes of one tree, each key once, in order.
@@ -108,7 +106,7 @@ pub(super) type Run = Vec<Change>;
 #[derive(Default)]
 pub(super) struct Memtable {
     state: RwLock<State>,
-    /// Taken after `state` where both are.
+    /// Lock order: `state`, then `views`.
     views: Mutex<Views>,
     bytes: AtomicU64,
 }
@@ -119,7 +117,7 @@ impl Memtable {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes a batch without range deletes.
+    /// Applies a batch without range deletes.
     pub(super) fn write(&self, batch: WriteBatch) {
         let mut state = self.write_state();
         let views = self.views();
@@ -137,20 +135,20 @@ impl Memtable {
         self.bytes.fetch_add(added, Ordering::Relaxed);
     }
 
-    /// What is known of `key` at `number`; `None` when nothing is.
+    /// The value or tombstone of `key` at `number`; `None` when the memtable has neither.
     pub(super) fn get(&self, tree: Tree, key: &[u8], number: BatchNumber) -> Option<Option<Bytes>> {
         let state = self.sorted(tree);
         state.trees.get(&tree)?.sorted.get(key)?.at(number).cloned()
     }
 
-    /// Brings what is known of these keys near.
+    /// Prefetches the memtable entries of these keys into the CPU cache.
     pub(super) fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         if let Some(changes) = self.read_state().trees.get(&tree) {
             changes.sorted.prefetch(keys);
         }
     }
 
-    /// Keeps what there is now alive until [`Memtable::release`].
+    /// Pins the current versions until [`Memtable::release`].
     pub(super) fn hold(&self) -> BatchNumber {
         let state = self.read_state();
         let number = state.newest;
@@ -211,7 +209,7 @@ impl Memtable {
         drop(state);
         if has_tail {
             sort(&mut run);
-            // Of several changes of a key the last one counts.
+            // The last change of a key wins.
             run.dedup_by(|later, kept| {
                 let is_same = later.0 == kept.0;
                 if is_same {
@@ -223,7 +221,7 @@ impl Memtable {
         run
     }
 
-    /// Forgets a tree's changes, for views too.
+    /// Drops a tree's changes, also from views.
     pub(super) fn forget(&self, tree: Tree) {
         self.write_state().trees.remove(&tree);
     }
@@ -255,9 +253,8 @@ impl Memtable {
     }
 }
 
-/// Sorts by key; changes of one key stay in their order. Keys lie all over the memory, so what
-/// nearly always tells two of them apart is looked up once for each: the bytes after those that all
-/// keys share.
+/// A stable sort by key. To avoid cache misses it first compares a copy of the 16 bytes after the
+/// common prefix, which nearly always decides.
 fn sort(run: &mut Run) {
     let Some((first, _)) = run.first() else { return };
     let same = |a: &[u8], b: &[u8]| a.iter().zip(b).take_while(|(a, b)| a == b).count();
@@ -273,7 +270,7 @@ fn sort(run: &mut Run) {
     order.sort_unstable_by(|a, b| {
         a.0.cmp(&b.0).then_with(|| (&run[a.1].0, a.1).cmp(&(&run[b.1].0, b.1)))
     });
-    // In place, cycle by cycle: a memtable's memory is not free yet when it is sorted.
+    // Permutes in place, since the memtable still occupies its memory.
     for begin in 0..order.len() {
         let mut to = begin;
         loop {
@@ -321,8 +318,8 @@ impl State {
 }
 
 impl Changes {
-    /// Returns how many bytes are free now that a version is gone. A key that is new here comes
-    /// from `own_key`: the one that was given may be a slice of a message many times its size.
+    /// Returns the bytes freed by replacing a version. A new key is taken from `own_key`, since
+    /// `key` may be a slice of a much larger message.
     fn set(
         &mut self,
         key: &[u8],
@@ -345,7 +342,7 @@ impl Changes {
     }
 }
 
-/// Goes through a range of a memtable, a chunk at a time, so that writes may happen meanwhile.
+/// Scans a range of a memtable in chunks, so that writes can proceed in between.
 pub(super) struct MemtableScan<'a> {
     memtable: &'a Memtable,
     number: BatchNumber,

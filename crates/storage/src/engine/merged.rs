@@ -17,7 +17,7 @@ struct Source<'a> {
 pub(super) struct MergedScan<'a> {
     memtables: Vec<Source<'a>>,
     tables: Option<Scan<'a>>,
-    /// What the tables gave and nobody took yet.
+    /// The next pair from the tables.
     below: Option<Pair>,
     direction: Direction,
 }
@@ -45,8 +45,8 @@ impl<'a> MergedScan<'a> {
         Ok(())
     }
 
-    /// The next key in the scan's order, and which memtable speaks for it: its place, or none for
-    /// the tables.
+    /// The next key in scan order and the index of the newest memtable that has it; no index if
+    /// only the tables do.
     fn first(&self) -> Option<(&Bytes, Option<usize>)> {
         let mut first = None;
         for (place, source) in self.memtables.iter().enumerate() {
@@ -70,8 +70,7 @@ impl<'a> MergedScan<'a> {
         }
     }
 
-    /// Takes the word of the memtable at `place` on its key, and drops what older sources say of
-    /// it.
+    /// Takes the next change of memtable `place` and skips that key in older sources.
     fn take(&mut self, place: usize) -> Option<Change> {
         let (_, older) = self.memtables.split_at_mut(place);
         let (source, older) = older.split_first_mut()?;

@@ -1,11 +1,11 @@
 //! The engine interface: ordered byte keys in a few trees, atomic batches, read views.
 //!
-//! A node has one engine for all its shards. What belongs to users lies in up to three trees per
-//! keyspace, keyed so that a split of a shard moves nothing; what belongs to a shard itself
-//! (applied index, sessions, leases) lies in the one [`Tree::Meta`], keyed by shard.
+//! A node has one engine for all its shards. User data is stored in up to three trees per keyspace,
+//! keyed so that a shard split moves nothing. Shard metadata (applied index, sessions, leases) is
+//! stored in [`Tree::Meta`], keyed by shard.
 //!
-//! Durability is not the engine's business but the log's: [`Engine::write`] syncs nothing, and
-//! after a crash any *prefix* of the batches since the last [`Engine::persist`] may be there.
+//! The log provides durability: [`Engine::write`] does not sync, and any *prefix* of the batches
+//! since the last [`Engine::persist`] may survive a crash.
 //!
 //! - ENGINE-1 A batch is atomic across trees: a view or a restart sees all of it or nothing.
 //! - ENGINE-2 Batches survive a crash as a prefix: never a later one without an earlier one.
@@ -82,52 +82,51 @@ pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// A key with its value.
 pub type Pair = (Bytes, Bytes);
 
-/// What a scan gives, one pair after the other; after an error it ends.
+/// An iterator over pairs that ends after an error.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a>;
 
-/// Why the engine could not do something.
+/// An error of the engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     /// Stored bytes fail their checks. What the engine holds can't be trusted: quarantine and
     /// rebuild from peers.
     #[error("engine {during} failed: stored data is damaged: {reason}")]
     Damaged {
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
-        /// What the engine said.
+        /// The details.
         reason: String,
     },
-    /// No space is left. The batch did not happen; whoever can't do without it opens the engine
-    /// again once there is space, and a restart decides what was kept.
+    /// The disk is full and the batch was not applied. A caller that needs it must reopen the
+    /// engine once there is space; recovery determines what was kept.
     #[error("engine {during} failed: disk is full")]
     DiskFull {
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
     },
-    /// A key that no engine takes; nothing was changed.
+    /// A key is empty or too long; nothing was changed.
     #[error("engine write refused: a key has {bytes} bytes, 1 to {KEY_BYTES_MAX} are allowed")]
     BadKey {
         /// The key's length.
         bytes: usize,
     },
-    /// An earlier write or sync failed; only a reopen tells what survived.
+    /// An earlier write or sync failed; the engine must be reopened.
     #[error("engine {during} refused: an earlier write or sync failed")]
     Poisoned {
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
     },
     /// The operating system or the library failed in another way.
     #[error("engine {during} failed: {source}")]
     Failed {
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
-        /// What was reported.
+        /// The underlying error.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
-/// A consistent picture of all trees at one moment. Cheap to make; holds old versions alive, so
-/// drop it soon.
+/// A consistent view of all trees. Cheap to create, but it pins old versions, so drop it soon.
 pub trait ReadView: Send {
     /// The value of `key`, if it is there.
     ///
@@ -140,8 +139,7 @@ pub trait ReadView: Send {
     /// The items fail as [`ReadView::get`] does.
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a>;
 
-    /// A hash over the pairs of `range`, which is the same wherever they are the same. Reads all of
-    /// them.
+    /// A hash of the pairs in `range`, equal on all engines with the same pairs. Reads all of them.
     ///
     /// # Errors
     /// As [`ReadView::get`].
@@ -165,22 +163,22 @@ pub trait Engine: Send + Sync {
     /// As [`ReadView::get`].
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Says which keys are looked up next. Changes nothing, and may do nothing: keys that are
-    /// looked up one by one, with work between them, wait for memory one by one.
+    /// Hints that these keys are read next, so that their CPU cache misses can overlap. May do
+    /// nothing.
     fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
         let _ = (tree, keys);
     }
 
-    /// A picture of everything written so far.
+    /// A view of everything written so far.
     fn view(&self) -> Box<dyn ReadView>;
 
-    /// Carries `batch` out, atomically across trees and in order: a later operation on a key wins.
-    /// Trees come into being when first written. No fsync.
+    /// Applies `batch` atomically across trees and in order: a later operation on a key wins. Trees
+    /// are created on first write. No fsync.
     ///
     /// # Errors
-    /// [`EngineError::BadKey`] before anything was done; [`EngineError::DiskFull`],
-    /// [`EngineError::Poisoned`] or [`EngineError::Failed`]: the batch then counts as not done, and
-    /// a restart decides.
+    /// [`EngineError::BadKey`] changes nothing. After [`EngineError::DiskFull`],
+    /// [`EngineError::Poisoned`] or [`EngineError::Failed`] the batch counts as not applied until
+    /// recovery determines its outcome.
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError>;
 
     /// Returns when every earlier write survives a power loss.
@@ -189,7 +187,7 @@ pub trait Engine: Send + Sync {
     /// As [`Engine::write`].
     fn persist(&self) -> Result<(), EngineError>;
 
-    /// Forgets all trees of `keyspace` at once, however large they are. Survives a restart.
+    /// Durably drops all trees of `keyspace` in one step, whatever their size.
     ///
     /// # Errors
     /// As [`Engine::write`].
@@ -204,7 +202,7 @@ pub trait Engine: Send + Sync {
     /// Bytes of memory held by caches and write buffers.
     fn memory_bytes(&self) -> u64;
 
-    /// Reads every pair of every tree, and with it every checksum. As long as the data is large.
+    /// Reads every pair of every tree to verify all checksums. Linear in the size of the data.
     ///
     /// # Errors
     /// [`EngineError::Damaged`] at the first bytes that fail their checks.
@@ -237,7 +235,7 @@ pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
     }
 }
 
-/// An owned end of a range, as scans take it.
+/// Borrows a range bound.
 pub(crate) fn as_slice(bound: &Bound<Bytes>) -> Bound<&[u8]> {
     match bound {
         Bound::Included(b) => Bound::Included(b),

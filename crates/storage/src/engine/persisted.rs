@@ -1,4 +1,4 @@
-//! A small file that counts persists, so that an engine that lost one shows.
+//! A small file that counts persists, to detect an engine that lost one.
 //!
 //! Two slots of 512 bytes, used in turn, so that a torn write spares the one before: `ATOLLPER`,
 //! the count (8 bytes, little endian), CRC32C of the 16 bytes before (4), zeros.
@@ -45,7 +45,7 @@ impl PersistedMark {
         self.count
     }
 
-    /// Notes, durably, that persist `count` is done.
+    /// Durably records that persist `count` is complete.
     pub(crate) fn record(&mut self, count: u64) -> io::Result<()> {
         let mut slot = [0; SLOT_BYTES];
         slot[..8].copy_from_slice(MAGIC);

@@ -1,20 +1,18 @@
 //! A cache of key ranges that scans have read from the tables of current versions.
 //!
-//! A scan of tables merges the runs of a tree, block by block, and costs several times what its
-//! rows do. What it found is kept here in order: a cached range has every row of its span of keys,
-//! so a later scan walks it and opens no table.
+//! A table scan merges the runs of a tree block by block, which costs several times as much as
+//! copying the rows. A cached range holds every row of its key span in order, so a later scan reads
+//! no table.
 //!
-//! Flushes change tables, and a view must not see what was flushed after it was made. So flushes
-//! are counted, and each puts its changes into the cached ranges that have space for them
-//! ([`RangeCache::renew`], at any time before the end of the flush). Then, at one count:
+//! A view must not see data flushed after its creation. So flushes are counted, and each applies
+//! its changes to the cached ranges before it ends ([`RangeCache::renew`]). For the current count:
 //!
-//! - Cached ranges are kept only by views that were made at this count, as the last flush left the
-//!   tables or will leave them: while a memtable is being flushed, its changes are put into what
-//!   was found ([`Moment`]). No view of this count sees less of that memtable than all.
-//! - Cached ranges are read only by views of this count. Such a view either was made after that
-//!   flush, and its tables are the same; or it holds the memtable that was being flushed, and that
-//!   memtable speaks for every row in which the tables, or a cached range that is not renewed yet,
-//!   may differ.
+//! - Only views created at this count insert ranges, in the state after the latest flush. While a
+//!   memtable is being flushed, its changes are merged into the scanned rows ([`Moment`]). Every
+//!   view of this count sees that whole memtable.
+//! - Only views of this count read ranges. Such a view was either created after the flush and has
+//!   the same tables, or it holds the flushed memtable, which shadows every row in which the tables
+//!   or a range that is not yet updated may differ.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -27,14 +25,14 @@ use bytes::Bytes;
 use super::memtable::{Change, Memtable, NEWEST, Run};
 use super::{Direction, Tree};
 
-/// What a cached range costs beside its bytes and rows.
+/// Memory per cached range besides its rows.
 const STRETCH_OVERHEAD_BYTES: usize = 256;
-/// What a row costs beside its bytes.
+/// Memory per row besides key and value.
 const ROW_OVERHEAD_BYTES: usize = 8;
-/// A cached range that would grow beyond this is let go when it is renewed.
+/// A range that a flush would grow beyond this is evicted.
 const RENEWED_BYTES_MAX: usize = 64 << 10;
 
-/// The rows of a span of keys, in order, in one piece.
+/// The rows of a key span, in order, in one buffer.
 #[derive(Default)]
 pub(super) struct CachedRange {
     bytes: Vec<u8>,
@@ -45,17 +43,17 @@ pub(super) struct CachedRange {
 /// Cached ranges that do not overlap, up to a number of bytes.
 pub(super) struct RangeCache {
     places: RwLock<Places>,
-    /// Changed under the lock of `places`; here for who only wants to know it.
+    /// Written under the lock of `places`; may be read without it.
     flushes: AtomicU64,
     bytes_max: u64,
 }
 
 #[derive(Default)]
 struct Places {
-    /// A flush changes the tables, and was counted.
+    /// A flush is in progress and is included in the count.
     is_flushing: bool,
     trees: BTreeMap<KeyspaceId, BTreeMap<Bytes, Place>>,
-    /// Whose turn it is to go, unless it was read since it was last asked.
+    /// The eviction queue; ranges that were read get a second chance.
     queue: VecDeque<(KeyspaceId, Bytes)>,
     bytes: u64,
 }
@@ -67,34 +65,34 @@ struct Place {
     is_wanted: AtomicBool,
 }
 
-/// When a view was made, and what it may keep.
+/// The flush count and the state of the tables when a view was created.
 #[derive(Clone)]
 pub(super) struct Moment {
     flushes: u64,
     found: Found,
 }
 
-/// What a view's tables are.
+/// The state of a view's tables.
 #[derive(Clone)]
 enum Found {
-    /// Nobody knows: they changed meanwhile.
+    /// Unknown: they changed while the view was created.
     Something,
     /// As the last flush left them.
     Settled,
-    /// Somewhere on the way to what they will be once this memtable is in them.
+    /// They may contain any part of this memtable.
     Flushing(Arc<Memtable>),
 }
 
-/// What is known of the keys from some place on.
+/// The result of a cache lookup.
 pub(super) enum Next {
-    /// This cached range has them, up to its end: exclusive, `None` is the end of the tree.
+    /// A hit: the range and its exclusive end; `None` is the end of the tree.
     Kept(Arc<CachedRange>, Option<Bytes>),
-    /// Nothing up to this key, where a cached range begins; `None`: nothing at all.
+    /// A miss, with the start of the next cached range, if any.
     Unknown(Option<Bytes>),
 }
 
 impl CachedRange {
-    /// Adds a row behind the others; false when the cached range can't hold it.
+    /// Appends a row; false when its offset would overflow.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) -> bool {
         let value_at = self.bytes.len() + key.len();
         let (Ok(value_at), Ok(end)) =
@@ -140,7 +138,7 @@ impl CachedRange {
         low
     }
 
-    /// A copy of some rows, for one reader: the pairs share its bytes, and nobody else's.
+    /// Copies rows into one new buffer, which the returned pairs share.
     pub(super) fn copy(
         &self,
         rows: std::ops::Range<usize>,
@@ -157,8 +155,7 @@ impl CachedRange {
         })
     }
 
-    /// The cached range with these changes of its span, in order of their keys; `None` when it gets
-    /// too large.
+    /// A copy with the sorted `changes` applied; `None` when it would be too large.
     fn renewed(&self, changes: &[Change]) -> Option<Self> {
         let mut renewed = Self::default();
         let mut row = 0;
@@ -194,17 +191,17 @@ impl CachedRange {
 }
 
 impl RangeCache {
-    /// Space for `bytes_max`; 0 keeps nothing.
+    /// A cache of at most `bytes_max`; 0 disables it.
     pub(super) fn new(bytes_max: u64) -> Self {
         Self { places: RwLock::default(), flushes: AtomicU64::new(0), bytes_max }
     }
 
-    /// To be taken before the memtables are looked at.
+    /// Must be called before the memtables are read.
     pub(super) fn moment(&self) -> Moment {
         Moment { flushes: self.flushes.load(Ordering::SeqCst), found: Found::Something }
     }
 
-    /// To be taken after the tables were looked at, while `sealed` was being flushed, or about to.
+    /// Completes `moment` after the tables' snapshot was taken. `sealed` is the memtable to flush.
     pub(super) fn settle(&self, moment: Moment, sealed: Option<&Arc<Memtable>>) -> Moment {
         let places = self.read();
         let found = match sealed {
@@ -216,7 +213,7 @@ impl RangeCache {
         Moment { found, ..moment }
     }
 
-    /// What is known from `key` on for a view of that moment.
+    /// Looks up `key` for a view created at `moment`.
     pub(super) fn next(&self, keyspace: KeyspaceId, key: &[u8], moment: &Moment) -> Next {
         let places = self.read();
         let Some(tree) = places.trees.get(&keyspace) else { return Next::Unknown(None) };
@@ -234,8 +231,8 @@ impl RangeCache {
         Next::Unknown(after.map(|(from, _)| from.clone()))
     }
 
-    /// Keeps what the tables have between `from` and `to` (exclusive; `None` is the end of the
-    /// tree), if that is still so and overlaps nothing.
+    /// Caches the tables' rows from `from` to `to` (exclusive; `None` is the end of the tree),
+    /// unless they are outdated or overlap a cached range.
     pub(super) fn keep(
         &self,
         keyspace: KeyspaceId,
@@ -279,14 +276,14 @@ impl RangeCache {
         places.evict(self.bytes_max);
     }
 
-    /// To be told before a flush changes any table.
+    /// Must be called before a flush changes any table.
     pub(super) fn flush_begins(&self) {
         let mut places = self.write();
         places.is_flushing = true;
         self.flushes.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// To be told when all tables are as a flush leaves them.
+    /// Must be called after a flush has changed all tables.
     pub(super) fn flush_ended(&self) {
         self.write().is_flushing = false;
     }
@@ -305,7 +302,7 @@ impl RangeCache {
         });
         let changed: Vec<_> = changed.collect();
         drop(places);
-        // Readers continue meanwhile, and nothing is kept until the flush has ended.
+        // The lock is released for readers; ranges that they insert include this flush.
         for (from, cached_range, changes) in changed {
             let renewed = cached_range.renewed(&run[changes]);
             let mut places = self.write();
@@ -314,7 +311,7 @@ impl RangeCache {
         }
     }
 
-    /// Forgets a keyspace's cached ranges.
+    /// Evicts a keyspace's ranges.
     pub(super) fn forget(&self, keyspace: KeyspaceId) {
         let mut places = self.write();
         self.flushes.fetch_add(1, Ordering::SeqCst);
@@ -336,7 +333,7 @@ impl RangeCache {
 }
 
 impl Places {
-    /// Lets go what was not read for longest, roughly, until the rest fits.
+    /// Evicts ranges in approximate LRU order until the rest fits.
     fn evict(&mut self, bytes_max: u64) {
         while self.bytes > bytes_max {
             let Some((keyspace, from)) = self.queue.pop_front() else { return };
@@ -351,7 +348,7 @@ impl Places {
         }
     }
 
-    /// Puts `renewed` in the place of `stretch`, if that still is there.
+    /// Replaces `cached_range` with `renewed`, if it is still cached.
     fn replace(
         &mut self,
         keyspace: KeyspaceId,
@@ -407,7 +404,7 @@ mod tests {
         range_cache.keep(KEYSPACE, (from, to), cached_range(&[span.0]), moment);
     }
 
-    /// A view of now, beside no flush.
+    /// The moment of a new view while no flush is in progress.
     fn settled(range_cache: &RangeCache) -> Moment {
         range_cache.settle(range_cache.moment(), None)
     }

@@ -1,9 +1,8 @@
 //! The redo file: a durable copy of a memtable, written before its flush changes any table.
 //!
-//! Tables of several trees can't be changed at once. So a flush writes all of its memtable here
-//! first, and a start that finds this file puts it into the tables again, from the beginning: the
-//! changes are values, so twice is as good as once. It is written under another name and renamed
-//! when it is synced: a file with the final name is whole, or damaged.
+//! fjall cannot ingest into several trees atomically. So a flush first writes its whole memtable
+//! here, and recovery ingests the file again, which is idempotent. The file is synced under a
+//! temporary name and then renamed, so an incomplete file with the final name is corrupt.
 //!
 //! The format is in `docs/formats/engine.md`.
 
@@ -25,7 +24,7 @@ const MAGIC: &[u8; 8] = b"ATOLLRED";
 const VERSION: u8 = 1;
 /// A block is closed once it has this many bytes.
 const BLOCK_BYTES: usize = 256 << 10;
-/// More than any block has: a key and a value, and what came before them.
+/// An upper bound for a block, including one large pair at its end.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
 
 /// Why a redo file could not be read.
@@ -56,12 +55,12 @@ impl RedoFile {
         Self { dir: dir.to_owned() }
     }
 
-    /// Writes the runs of a memtable as flush `number`; on return it survives a power loss. On
-    /// failure the file before stays, and nothing else takes space.
+    /// Durably writes the runs of a memtable as flush `number`. On failure the previous file stays
+    /// and the temporary one is removed.
     pub(super) fn write(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
         let written = self.write_or_leave(number, runs);
         if written.is_err() {
-            // It is full, most likely: make space, as far as that goes.
+            // The disk is probably full, so free the space.
             let _ = fs::remove_file(self.dir.join(UNFINISHED_NAME));
         }
         written
@@ -103,7 +102,7 @@ impl RedoFile {
         File::open(&self.dir)?.sync_all()
     }
 
-    /// The flush that was in progress, and its memtable. Forgets one that never was whole.
+    /// The number and memtable of an interrupted flush. Removes an unfinished file.
     pub(super) fn read(&self) -> Result<Option<(u64, Memtable)>, RedoError> {
         remove_if_there(&self.dir.join(UNFINISHED_NAME))?;
         let bytes = match fs::read(self.dir.join(FILE_NAME)) {
@@ -137,7 +136,7 @@ impl RedoFile {
         }
     }
 
-    /// Forgets the file, once its memtable is in the tables.
+    /// Removes the file once its memtable is in the tables.
     pub(super) fn remove(&self) -> io::Result<()> {
         remove_if_there(&self.dir.join(FILE_NAME))
     }

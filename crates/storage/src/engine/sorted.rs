@@ -1,7 +1,7 @@
 //! The keys of a tree in order, with the versions of each.
 //!
-//! A walk down a map of many keys looks at a dozen of them, each somewhere else in memory; who
-//! knows the key, as every change does, finds it by its hash.
+//! A B-tree lookup compares a dozen keys, each a likely cache miss, so point lookups and updates
+//! use a hash index.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,8 +13,8 @@ use super::KeyRange;
 /// The number of a batch within a memtable, from 1; 0 is before the first.
 pub(super) type BatchNumber = u64;
 
-/// What a key costs beside its bytes and those of its values: its places in both maps, which are
-/// two thirds full, and its versions.
+/// Memory per key besides key and values: its entries in both maps, which are two thirds full, and
+/// its versions.
 pub(super) const KEY_OVERHEAD_BYTES: u64 = 190;
 
 /// The values of a key.
@@ -26,7 +26,7 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    /// What there was after that batch, if anything was known.
+    /// The value or tombstone as of batch `number`, if any.
     pub(super) fn at(&self, number: BatchNumber) -> Option<&Option<Bytes>> {
         if self.number <= number {
             return Some(&self.value);
@@ -38,9 +38,9 @@ impl Versions {
 /// Keys and their versions.
 #[derive(Default)]
 pub(super) struct Sorted {
-    /// Where the versions of each key are.
+    /// Each key's index in `versions`.
     order: BTreeMap<Bytes, u32>,
-    /// The same, and never gone through.
+    /// The same by hash; never iterated.
     places: HashMap<Bytes, u32, RandomState>,
     versions: Vec<Versions>,
 }
@@ -59,16 +59,16 @@ impl Sorted {
         self.order.len()
     }
 
-    /// Brings what there is of these keys near. No step for one key waits for one for another, so
-    /// the waits for memory overlap.
+    /// Prefetches these keys and their values. The lookups are independent, so cache misses
+    /// overlap.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) {
         let found: Vec<&Versions> = keys.iter().filter_map(|key| self.get(key)).collect();
         let heads = found.iter().filter_map(|versions| versions.value.as_ref()?.first());
-        // Kept from being left out as of no use.
+        // Keeps the compiler from removing the loads.
         std::hint::black_box(heads.fold(0, |all, head| all ^ head));
     }
 
-    /// Adds a key that is not here.
+    /// Adds a new key.
     pub(super) fn insert(&mut self, key: Bytes, versions: Versions) {
         let place = u32::try_from(self.versions.len()).expect("a layer has fewer than 2^32 keys");
         self.versions.push(versions);
@@ -80,7 +80,7 @@ impl Sorted {
         self.order.iter().map(|(key, place)| (key, &self.versions[*place as usize]))
     }
 
-    /// What lies in a range that is not empty.
+    /// The entries in `range`, which must not be empty or inverted.
     pub(super) fn range(
         &self,
         range: KeyRange<'_>,

@@ -7,32 +7,29 @@ use bytes::Bytes;
 use super::range_cache::{CachedRange, Moment, Next, RangeCache};
 use super::{EngineError, Pair, Scan};
 
-/// Rows that are copied out of a cached range first, and how many at most at a time: many a scan
-/// wants a few rows only.
+/// The first and the largest number of rows copied from a cached range at a time. Many scans need
+/// only a few rows.
 const COPY_MIN: usize = 16;
 const COPY_MAX: usize = 128;
-/// A cached range that has as many bytes of rows is kept and the next one begun, so that a write
-/// makes little of what is kept stale.
+/// The target size of a cached range; small, so that a write outdates little of the cache.
 const STRETCH_BYTES: usize = 16 << 10;
-/// Smaller ones are kept only where a scan went on to the end of what it was asked for.
+/// Ranges with fewer rows are cached only if the scan reached its end.
 const STRETCH_ROWS_MIN: usize = 16;
-/// Cached ranges that one scan keeps at most: who reads all there is shall not displace what others
-/// read often.
+/// The most ranges that one scan caches, so that a full scan does not evict hot ranges.
 const KEPT_MAX: usize = 64;
 
-/// What a scan reads through where nothing is kept: the tables from a key on to another, which it
-/// does not include.
+/// The source for cache misses: scans the tables from `from` to `to`, exclusive.
 pub(super) trait Below<'a> {
     fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a>;
 }
 
 /// Where a scan is.
 enum State<'a> {
-    /// Before `at`, with nothing in hand.
+    /// Before `at`, with no rows buffered.
     Between,
-    /// In rows that were copied out of a cached range.
+    /// Returning rows copied from a cached range.
     Copied(Box<dyn Iterator<Item = Pair> + 'a>),
-    /// In tables up to a key, and what was found since the scan's `at`.
+    /// Reading the tables up to `until`; `found` collects the rows since `at`.
     Read {
         rows: Scan<'a>,
         until: Option<Bytes>,
@@ -47,7 +44,7 @@ pub(super) struct TableScan<'a, B> {
     range_cache: &'a RangeCache,
     moment: &'a Moment,
     keyspace: KeyspaceId,
-    /// The first key that was not looked at.
+    /// The first key not yet scanned.
     at: Bytes,
     /// Exclusive; `None` is the end of the tree.
     to: Option<Bytes>,
@@ -76,7 +73,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         }
     }
 
-    /// What is next at `at`.
+    /// Continues at `at`, from the cache or the tables.
     fn look(&mut self) -> State<'a> {
         if self.to.as_ref().is_some_and(|to| self.at >= to) {
             return State::Ended;
@@ -92,7 +89,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         }
     }
 
-    /// Takes some rows out of a cached range that has `at` and ends at `end`.
+    /// Copies rows from a cached range that contains `at` and ends at `end`.
     fn copy(&mut self, cached_range: &CachedRange, end: Option<Bytes>) -> State<'a> {
         let first = cached_range.first_from(&self.at);
         let of_range =
@@ -112,7 +109,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         State::Copied(Box::new(cached_range.copy(first..until)))
     }
 
-    /// Adds a row of the tables to what was found, and keeps that once it is large enough.
+    /// Collects a row from the tables, and caches the range once it is large enough.
     fn find(&mut self, (key, value): &Pair) {
         let State::Read { found, .. } = &mut self.state else { return };
         let Some(cached_range) = found else { return };
@@ -132,7 +129,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         }
     }
 
-    /// Ends the part in tables, which was read to its end.
+    /// Caches the remaining rows when a table read reaches its end.
     fn end_read(&mut self) {
         let State::Read { until, found, .. } = std::mem::replace(&mut self.state, State::Between)
         else {
@@ -179,7 +176,7 @@ impl<'a, B: Below<'a>> Iterator for TableScan<'a, B> {
 }
 
 impl<B> Drop for TableScan<'_, B> {
-    /// Keeps what was found, if it is worth it.
+    /// Caches the collected rows if there are enough.
     fn drop(&mut self) {
         if let State::Read { found: Some(cached_range), .. } = &mut self.state
             && cached_range.len() >= STRETCH_ROWS_MIN
@@ -190,7 +187,7 @@ impl<B> Drop for TableScan<'_, B> {
     }
 }
 
-/// Of two ends the one that comes first; `None` is the end of the tree.
+/// The smaller of two ends; `None` is the end of the tree.
 fn nearer(a: Option<Bytes>, b: Option<Bytes>) -> Option<Bytes> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),
@@ -210,7 +207,7 @@ mod tests {
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
 
-    /// Tables that count how often they are asked and how many rows they gave.
+    /// Tables that count scans and returned rows.
     #[derive(Default)]
     struct Rows {
         rows: BTreeMap<Vec<u8>, Vec<u8>>,

@@ -1,11 +1,11 @@
 //! The on-disk tables, stored by fjall.
 //!
-//! One fjall keyspace per [`Tree`], made when first flushed. A memtable comes in as one sorted run
-//! per tree ([`Tables::flush`]), past fjall's journal and memtables: the write-ahead log is journal
-//! enough. What makes the runs of several trees one step is the redo file.
+//! Each [`Tree`] is a fjall keyspace, created at its first flush. A memtable is ingested as one
+//! sorted run per tree ([`Tables::flush`]), bypassing fjall's journal and memtables, since the
+//! write-ahead log has the data. The redo file makes a flush atomic across trees.
 //!
-//! Each flush is counted, in fjall *and*, once fjall has synced, in a small file beside it; tables
-//! that know fewer flushes than that file have lost something.
+//! Each flush is counted in fjall and, after fjall has synced, in a separate file. Tables with a
+//! lower count than that file have lost data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -41,16 +41,16 @@ const PERSISTED_KEY: &[u8] = b"persisted";
 /// More changes than one run of the process makes; the library's counter holds 2^63.
 const RUN_CHANGES_MAX: u64 = 1 << 32;
 
-/// Runs in a tree's first level from which on a flush waits for compaction.
+/// A flush waits for compaction while level 0 of a tree has this many runs.
 const RUNS_MAX: usize = 24;
-/// How long a flush waits at most, and how often it looks.
+/// The limit and the poll interval of that wait.
 const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
 const RUNS_LOOK: Duration = Duration::from_millis(20);
 
 /// How table blocks are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Compression {
-    /// As they are.
+    /// Uncompressed.
     None,
     /// LZ4 from the third level on, where most of the data lies.
     Lz4,
@@ -59,14 +59,13 @@ pub enum Compression {
 /// Settings of a [`FjallEngine`](super::FjallEngine).
 #[derive(Clone, Debug)]
 pub struct FjallOptions {
-    /// Bytes of what is kept of the tables in memory, for all trees: an eighth for single rows, a
-    /// quarter for what scans found, the rest for blocks.
+    /// Total cache size in bytes: an eighth for the row cache, a quarter for the range cache, the
+    /// rest for the block cache.
     pub cache_bytes: u64,
-    /// Bytes of recent writes in memory before they are flushed; twice that, and what is being
-    /// flushed, are held at most.
+    /// The size at which a memtable is flushed. During a flush the next one may grow to twice that.
     pub memtable_bytes: u64,
-    /// Threads that compact. With more than one the library keeps the first for flushes of its
-    /// own, which never come, and that one turns idly while another compacts.
+    /// Compaction threads. With more than one, fjall reserves the first for its own flushes, which
+    /// never occur, and that thread spins while another compacts.
     pub worker_threads: usize,
     /// How new trees store their blocks.
     pub compression: Compression,
@@ -88,13 +87,12 @@ impl Default for FjallOptions {
 
 pub(super) type Trees = BTreeMap<Tree, Keyspace>;
 
-/// Flushes that ended, and how far the next one has come: after a full disk it continues from
-/// there.
+/// The count of completed flushes and the progress of the next, which resumes after a full disk.
 struct Flushes {
     persisted: PersistedMark,
     /// The next flush has its redo file, whole and durable.
     has_redo: bool,
-    /// The trees that have their part of the next flush.
+    /// The trees that have ingested their run of the next flush.
     taken: BTreeSet<Tree>,
 }
 
@@ -130,7 +128,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Opens the tables in `dir` and carries a flush to its end that was in progress.
+    /// Opens the tables in `dir` and completes an interrupted flush.
     pub(super) fn open(dir: &Path, options: &FjallOptions) -> Result<Self, EngineError> {
         RealDisk.create_dir_all(dir).map_err(|e| failed("open", e))?;
         let persisted = PersistedMark::open(&RealDisk, dir).map_err(|e| failed("open", e))?;
@@ -163,10 +161,9 @@ impl Tables {
             let reason = format!("it knows persist {found}, but persist {count} was acknowledged");
             return Err(EngineError::Damaged { during: "open", reason });
         }
-        // The library finds its counter of changes from the trees alone, though drops of trees
-        // count in it too and their numbers of trees are used again: a tree made now could look
-        // older than the drop of one before it. So each run begins far above all that the one
-        // before can have counted, and says so on the disk.
+        // fjall recovers its sequence number from existing trees only, although drops advance it
+        // too and tree ids are reused: a new tree could look older than the drop of its
+        // predecessor. So each start skips far past the previous run's numbers, and persists that.
         db.supervisor.seqno.fetch_max(db.seqno() + RUN_CHANGES_MAX);
         own.insert(PERSISTED_KEY, found.to_le_bytes()).map_err(|e| error("open", e))?;
         db.persist(PersistMode::SyncData).map_err(|e| error("open", e))?;
@@ -186,7 +183,7 @@ impl Tables {
         Ok(tables)
     }
 
-    /// Carries out what the redo file says.
+    /// Replays the redo file.
     fn finish_flush(&self) -> Result<(), EngineError> {
         let (number, memtable) = match self.redo.read() {
             Ok(None) => return Ok(()),
@@ -209,8 +206,8 @@ impl Tables {
         self.redo.remove().map_err(|e| io_error("open", e))
     }
 
-    /// Puts a memtable into the tables, all or nothing; on return it survives a power loss. After
-    /// an error the same memtable must come again.
+    /// Writes a memtable to the tables, atomically and durably. After an error it must be retried
+    /// with the same memtable.
     pub(super) fn flush(&self, memtable: &Memtable) -> Result<(), EngineError> {
         let mut flushes = self.flushes();
         let runs = memtable.runs();
@@ -223,7 +220,7 @@ impl Tables {
     }
 
     fn take_in(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
-        // Fails if one of the library's threads met an error: then nothing is begun.
+        // Fails early if one of fjall's threads had an error.
         self.db.persist(PersistMode::Buffer).map_err(|e| error("flush", e))?;
         let wait_until = Instant::now() + RUNS_WAIT_MAX;
         self.range_cache.flush_begins();
@@ -289,13 +286,12 @@ impl Tables {
         drop(before);
     }
 
-    /// To be taken before the memtables are looked at, for [`Tables::get`].
+    /// Must be called before the memtables are read, for [`Tables::get`].
     pub(super) fn moment(&self) -> Moment {
         self.rows.moment()
     }
 
-    /// The value of `key`, which was in no memtable at `moment`. The bytes are its own: a block
-    /// that it lay in is not kept.
+    /// The value of `key`, which was in no memtable at `moment`. It is a copy and pins no block.
     pub(super) fn get(
         &self,
         tree: Tree,
@@ -314,13 +310,13 @@ impl Tables {
         Ok(Some(value))
     }
 
-    /// To be taken before the memtables are looked at, for [`Tables::view`].
+    /// Must be called before the memtables are read, for [`Tables::view`].
     pub(super) fn view_moment(&self) -> range_cache::Moment {
         self.range_cache.moment()
     }
 
-    /// A picture of the tables as they are, while `sealed` is to be flushed or is being flushed;
-    /// no other memtable is sealed meanwhile.
+    /// A view of the tables. `sealed` is the memtable to flush; no other may be sealed during the
+    /// call.
     pub(super) fn view(
         &self,
         moment: range_cache::Moment,
@@ -331,7 +327,7 @@ impl Tables {
         TablesView { snapshot, trees, range_cache: Arc::clone(&self.range_cache), moment }
     }
 
-    /// Forgets a keyspace's trees; not while a flush is in progress.
+    /// Drops a keyspace's trees. Must not run during a flush.
     pub(super) fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
         let mut next = Trees::clone(&self.trees());
         for tree in Tree::of_keyspace(keyspace) {
@@ -364,14 +360,14 @@ impl Tables {
         self.db.cache_size() + self.db.write_buffer_size() + kept
     }
 
-    /// Bytes of what scans found.
+    /// The size of the range cache in bytes.
     #[cfg(test)]
     pub(super) fn range_cache_bytes(&self) -> u64 {
         self.range_cache.bytes()
     }
 }
 
-/// A picture of the tables.
+/// A consistent view of the tables.
 pub(super) struct TablesView {
     snapshot: Snapshot,
     trees: Arc<Trees>,
@@ -530,7 +526,7 @@ fn open_tree(db: &Database, compression: Compression, tree: Tree) -> fjall::Resu
     })
 }
 
-/// An error of a file of our own.
+/// Converts an IO error from a file outside fjall.
 fn io_error(during: &'static str, source: std::io::Error) -> EngineError {
     match source.kind() {
         std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
@@ -555,7 +551,7 @@ fn error(during: &'static str, source: fjall::Error) -> EngineError {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
                 EngineError::DiskFull { during }
             }
-            // Tables and journals have known lengths: one that ends early was cut.
+            // Tables and journals have known lengths, so an early end means truncation.
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::InvalidData => {
                 EngineError::Damaged { during, reason: source.to_string() }
             }

@@ -1,4 +1,4 @@
-//! One suite for every engine: hand-made cases, then random lives against a map.
+//! One suite for every engine: fixed cases, then random operations checked against a map.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use atoll_base::Rng;
 
 use super::*;
 
-/// An engine that can be stopped in the three ways.
+/// An engine that can be restarted.
 trait Bench {
     fn engine(&self) -> &dyn Engine;
     /// Ends cleanly and starts again.
@@ -427,7 +427,7 @@ fn failed_flush_resumes() {
     tables.flush(&memtable(&TREES[..2], "1")).unwrap();
     let runs = |tree: Tree| tables.trees()[&tree].table_count();
     assert_eq!((runs(TREES[0]), runs(TREES[1])), (1, 1));
-    // Links to nowhere stand where the next trees' folders would be.
+    // Dangling symlinks block the folders of the next trees.
     let folders = dir.path().join("fjall/keyspaces");
     let in_the_way: Vec<_> = (0..20)
         .map(|n| folders.join(n.to_string()))
@@ -547,7 +547,7 @@ fn point_reads_beside_flushes_see_the_newest_write() {
     };
     let is_over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // Others read what the writer writes: what they keep must not outlive it.
+        // Concurrent readers must not cache a value that was overwritten.
         for reader in 0..2 {
             let is_over = &is_over;
             scope.spawn(move || {

@@ -1,4 +1,4 @@
-//! Why the log could not do something.
+//! Errors of the log.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,21 +11,21 @@ use super::Location;
 /// usable; after any other error of a write the process must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// No space for the write. Nothing of it counts; later writes succeed once there is space.
+    /// The disk is full. The write had no effect; later ones succeed once there is space.
     #[error("log write failed: disk is full, {needed} bytes needed for {path}")]
     DiskFull {
         /// The file that could not grow or be made.
         path: PathBuf,
-        /// Bytes that were wanted.
+        /// Bytes needed.
         needed: u64,
     },
-    /// A sync failed. What the disk holds is unknown and another sync would not tell (the system
-    /// may have dropped the bytes): abort the process, restart, recover.
+    /// A sync failed. The kernel may have dropped the dirty pages, so a retry proves nothing: abort
+    /// the process and recover.
     #[error("log sync of {path} failed: {source}")]
     SyncFailed {
         /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
     /// An earlier write failed in a way that leaves the disk's state unknown.
@@ -36,22 +36,22 @@ pub enum LogError {
     RecordTooLarge {
         /// The record's shard.
         shard: ShardId,
-        /// What it would take in a segment.
+        /// Its encoded size.
         bytes: usize,
-        /// The most that is allowed.
+        /// The largest size allowed.
         limit: usize,
     },
-    /// The system failed in another way.
+    /// Another IO error.
     #[error("log {during} of {path} failed: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         during: &'static str,
         /// To which file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// What stands where an entry should be is not that entry.
+    /// The record at an entry's location is corrupt or another entry.
     #[error(
         "log read failed: entry {index} of shard {shard} is damaged in segment {} at offset {}",
         .at.segment, .at.offset
@@ -72,12 +72,12 @@ pub enum LogError {
         /// Its version.
         version: u32,
     },
-    /// Entries that were cut away or are not there yet.
+    /// The entry was compacted or does not exist yet.
     #[error("log read failed: entry {index} of shard {shard} is not within {first}..={last}")]
     OutOfRange {
         /// The shard.
         shard: ShardId,
-        /// The entry asked for.
+        /// The requested index.
         index: LogIndex,
         /// The first one kept.
         first: LogIndex,

@@ -16,11 +16,10 @@
 //!    prev = 6, its end         prev = 7, its end  ^ next write
 //! ```
 //!
-//! The log is cut into *segments*, files of equal size that are filled with zeros before use and
-//! recycled afterwards, so that the fsync of a write changes no metadata. What one write puts into
-//! one segment is a *frame*: some records, whole. A record names its shard, counts it
-//! ([`record`]), names the frame it is in, and carries a checksum over itself, its segment's number
-//! and its place.
+//! The log consists of *segments*, files of equal size that are zero-filled before use and recycled
+//! afterwards, so that an fsync changes no metadata. A *frame* is the whole records of one write to
+//! one segment. A [`record`] has its shard, a per-shard sequence number, its frame's offset, and a
+//! checksum over its bytes, segment number and offset.
 //!
 //! The log thread owns the [`LogWriter`]. A lane owns one [`ShardLog`] per replica: the index of
 //! that shard's entries and the newest payloads. They exchange values only: [`LogBatch`] to the
@@ -28,27 +27,24 @@
 //!
 //! # Invariants
 //!
-//! - WAL-1 A frame is written only after the frame before it is durable. So whatever precedes a
-//!   valid frame was durable once, and if it can't be read, it was damaged. Opening writes the last
-//!   frame again and syncs it.
-//! - WAL-2 A torn frame is the last one. Recovery keeps its valid front, cuts the rest and scrubs
-//!   it, so
-//!   that nothing of it is ever read as part of a later frame.
-//! - WAL-3 What is damaged is never silently skipped: each shard that may have lost a record is
-//!   named, by the place in the record's own header, by a gap in the shard's count of records, or,
-//!   where neither tells, because it can't be ruled out.
-//! - WAL-4 A number is given to one segment only, and the checksum covers it, so records of a
-//!   file's former life never count.
-//! - WAL-5 Segments are recycled from the oldest on, each only when no shard needs one of its
-//!   entries and every hard state and log start in it was recorded again later.
-//! - WAL-6 A write that fails with [`LogError::DiskFull`] leaves the log as if it had not been
-//!   asked for, save that (as after a crash) some of its records may be found by a restart.
-//! - WAL-7 A damaged shard stays damaged, whatever is written later, until a snapshot replaces its
-//!   log or it is removed: its next record says that it is damaged, and is recorded again before
-//!   its segment goes.
+//! - WAL-1 A frame is written only after the previous one is durable. So unreadable bytes before a
+//!   valid frame are corruption. Recovery rewrites and syncs the last frame.
+//! - WAL-2 Only the last frame can be torn. Recovery keeps its valid prefix and zeroes the rest, so
+//!   that none of it is ever read as part of a later frame.
+//! - WAL-3 Corruption is never skipped silently. Each shard that may have lost a record is
+//!   reported: identified by the record's header or by a gap in its sequence numbers, or because a
+//!   loss can't be ruled out.
+//! - WAL-4 Segment numbers are never reused and are covered by the checksum, so old records in a
+//!   recycled file are invalid.
+//! - WAL-5 Segments are recycled oldest first, and only when no shard needs their entries and every
+//!   hard state and log start in them has been recorded again.
+//! - WAL-6 A write that fails with [`LogError::DiskFull`] has no effect, except that a restart may
+//!   find some of its records, as after a crash.
+//! - WAL-7 A shard stays damaged until a snapshot replaces its log or it is removed. Its next
+//!   record is a damage mark, which is rewritten before its segment is recycled.
 //!
-//! A torn frame and a damaged last frame look the same: both are cut. No format can tell them apart
-//! without a second sync per write.
+//! A torn frame and a corrupt last frame look the same, and both are truncated. Distinguishing them
+//! would need a second sync per write.
 
 mod error;
 mod pool;
@@ -99,9 +95,9 @@ pub struct WrittenEntry {
     pub shard: ShardId,
     /// Its index.
     pub index: LogIndex,
-    /// Its term: with the index it tells whether the lane's log still holds this very entry.
+    /// Its term, to detect that the lane has replaced the entry meanwhile.
     pub term: Term,
-    /// Where it stands.
+    /// Its location on disk.
     pub location: Location,
 }
 

@@ -1,4 +1,4 @@
-//! Segment files that wait for their turn: prepared ahead, recycled, made durable under their name.
+//! The pool of spare segment files: preallocation, activation and recycling.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -50,8 +50,7 @@ impl SegmentPool {
         Ok(pool)
     }
 
-    /// Removes all spares: without a segment nothing tells which numbers their bytes are of
-    /// (WAL-4).
+    /// Removes all spares. In an empty log their old records could match a new segment (WAL-4).
     pub(crate) fn discard(&mut self) -> Result<(), LogError> {
         for number in self.spares.drain(..) {
             let path = spare_path(&self.dir, number);
@@ -76,12 +75,12 @@ impl SegmentPool {
         self.ensure(self.spares_max)
     }
 
-    /// What the next segment can hold.
+    /// The size of a new segment.
     pub(crate) fn segment_bytes(&self) -> u32 {
         self.segment_bytes
     }
 
-    /// Gives a spare the name of segment `number`, durably, and opens it.
+    /// Durably renames a spare to segment `number` and opens it.
     pub(crate) fn activate(&mut self, number: u64) -> Result<Arc<dyn DiskFile>, LogError> {
         self.ensure(1)?;
         let spare = self.spares.pop_front().expect("one spare was ensured");
@@ -113,7 +112,7 @@ impl SegmentPool {
         let prepared = self.make_zeroed(&from).and_then(|()| self.disk.rename(&from, &to));
         if let Err(source) = prepared {
             atoll_base::cov_mark!("a segment could not be prepared");
-            // A half-made file must not keep the space that is missing.
+            // Free the space of the partial file.
             let _ = self.disk.remove(&from);
             let needed = u64::from(self.segment_bytes);
             return Err(match source.kind() {

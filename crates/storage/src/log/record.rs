@@ -7,28 +7,28 @@ use bytes::Bytes;
 /// Bytes before a record's payload.
 pub(crate) const HEADER_BYTES: usize = 48;
 
-/// Where in a header the segment's tag stands.
+/// The offset of the segment tag in a record header.
 pub(crate) const TAG_AT: usize = 8;
 
 /// Records start at multiples of this.
 pub(crate) const ALIGN_BYTES: usize = 8;
 
-/// What a replica must remember besides its entries (Raft paper, figure 2).
+/// A replica's persistent state besides its entries (Raft paper, figure 2).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct LogHardState {
     /// The latest term seen.
     pub term: Term,
-    /// Who got this term's vote.
+    /// The node voted for in this term.
     pub vote: Option<NodeId>,
     /// A commit index known at that time; a hint.
     pub commit: LogIndex,
     /// How often entries were lost that may have been acknowledged.
     pub log_generation: u64,
-    /// What is missing since such a loss, until all of it is there again.
+    /// The extent of that loss, until the replica has recovered.
     pub log_loss: StoredLogLoss,
 }
 
-/// What a replica may have forgotten of its promises.
+/// Which persistent state a replica may have lost.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[repr(u8)]
 pub enum StoredLogLoss {
@@ -37,7 +37,7 @@ pub enum StoredLogLoss {
     None = 0,
     /// Entries that it acknowledged.
     Entries = 1,
-    /// Entries, and whom it voted for.
+    /// Entries and its vote.
     Votes = 2,
 }
 
@@ -45,16 +45,16 @@ pub enum StoredLogLoss {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum StartReason {
-    /// The front was cut away; entries from `first` on stay.
+    /// The log was compacted; entries from `first` on stay.
     Cut = 0,
     /// A snapshot replaced the log; no entry stays.
     Snapshot = 1,
-    /// Something of the log was lost before this record: until a snapshot replaces it, nothing that
-    /// it says may be taken for all that the replica ever promised. Entries from `first` on stay.
+    /// Earlier records were lost: until a snapshot replaces it, the log may lack votes or
+    /// acknowledged entries. Entries from `first` on stay.
     Damaged = 2,
 }
 
-/// One fact about one shard.
+/// A record of one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LogRecord {
     /// An entry. It replaces the shard's entries at and above its index.
@@ -82,7 +82,7 @@ pub enum LogRecord {
         /// Whether entries from `first` on stay.
         reason: StartReason,
     },
-    /// Nothing before this record is the shard's any more.
+    /// Invalidates all earlier records of the shard.
     ShardRemoved {
         /// The shard.
         shard: ShardId,
@@ -90,7 +90,7 @@ pub enum LogRecord {
 }
 
 impl LogRecord {
-    /// The shard that this is about.
+    /// The record's shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         match self {
@@ -114,8 +114,8 @@ impl LogRecord {
     }
 }
 
-/// The kinds' numbers. Any two differ in four bits, so that a flipped bit never makes one kind of
-/// another. Never reuse a number.
+/// Record kinds. Any two differ in four bits, so a bit flip never yields another valid kind. Never
+/// reuse a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -147,15 +147,15 @@ pub(crate) fn segment_tag(number: u64) -> u32 {
     (number as u32) ^ 0x5245_4341
 }
 
-/// Where a record stands: part of what its checksum covers, so that bytes of another segment, place
-/// or life of the file are never taken for it.
+/// A record's position. The checksum covers it, so misplaced records and old ones in a recycled
+/// file are invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
     pub(crate) segment: u64,
     pub(crate) offset: u32,
 }
 
-/// A record's header, as read; the payload stays where it is.
+/// A decoded record header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RecordHeader {
     pub(crate) len: u32,
@@ -163,7 +163,7 @@ pub(crate) struct RecordHeader {
     pub(crate) frame: u32,
     pub(crate) kind: Kind,
     pub(crate) detail: u8,
-    /// Counts the shard's records, so that a missing one shows.
+    /// The per-shard sequence number, which reveals missing records.
     pub(crate) sequence: u32,
     pub(crate) shard: ShardId,
     pub(crate) term: Term,
@@ -238,14 +238,13 @@ fn checksum(record: &[u8], place: Place) -> u32 {
     crc32c_append(salt(record, place), &record[8..])
 }
 
-/// A short checksum over the header alone: it tells whose record it was whose payload is damaged.
+/// A short checksum of the header alone, to identify the shard of a record with a corrupt payload.
 fn header_check(record: &[u8], place: Place) -> u16 {
     let crc = crc32c_append(salt(record, place), &record[8..18]);
     crc32c_append(crc, &record[20..HEADER_BYTES]) as u16
 }
 
-/// Reads the header at the start of `bytes` without trusting it: `None` when it can't be one of a
-/// record of this segment that fits `bytes`.
+/// Parses a header without verifying checksums; `None` when its tag, length or kind is invalid.
 pub(crate) fn claimed_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
     let head = bytes.first_chunk::<HEADER_BYTES>()?;
     let len = word(head, 0);
@@ -267,15 +266,14 @@ pub(crate) fn claimed_header(bytes: &[u8], place: Place) -> Option<RecordHeader>
     })
 }
 
-/// Reads the header at the start of `bytes`; `None` unless the header is as it was written,
-/// whatever became of the payload.
+/// Parses a header and verifies the header checksum only.
 pub(crate) fn sound_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
     let header = claimed_header(bytes, place)?;
     let check = u16::from_le_bytes([bytes[18], bytes[19]]);
     (check == header_check(bytes, place)).then_some(header)
 }
 
-/// Reads the header at the start of `bytes`; `None` unless the whole record is as it was written.
+/// Parses a header and verifies the checksum of the whole record.
 pub(crate) fn valid_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
     let header = claimed_header(bytes, place)?;
     let record = &bytes[..header.len as usize];
@@ -283,7 +281,7 @@ pub(crate) fn valid_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
     is_whole.then_some(header)
 }
 
-/// Makes the record of a valid header; `None` when the header's details mean nothing to this build.
+/// Decodes the record of a valid header; `None` when this build does not know its detail byte.
 pub(crate) fn decode(header: &RecordHeader, payload: Bytes) -> Option<LogRecord> {
     let RecordHeader { shard, term, index, .. } = *header;
     Some(match header.kind {

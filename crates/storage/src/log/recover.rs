@@ -15,12 +15,12 @@ use super::segment::{FileRole, SEGMENT_HEADER_BYTES, SegmentHeader, file_role, s
 use super::{LogHardState, ShardLog, StoredLogLoss};
 use crate::disk::{Disk, DiskFile, OpenMode};
 
-/// What a log held when it was opened.
+/// The result of log recovery.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Every shard that the log knows and that was not removed.
+    /// Every shard in the log that was not removed.
     pub shards: BTreeMap<ShardId, RecoveredShard>,
-    /// What was cut or is damaged, with file and offset; for the operator.
+    /// Truncations and corruption, with file and offset, for the operator.
     pub warnings: Vec<String>,
     /// Sections that were durable once and can't be read now.
     pub damaged_sections: usize,
@@ -28,7 +28,7 @@ pub struct Recovered {
     pub unexplained: Option<String>,
 }
 
-/// One shard as the log knows it.
+/// The recovered state of one shard.
 #[derive(Debug)]
 pub struct RecoveredShard {
     /// The newest hard state, if there is one.
@@ -38,7 +38,7 @@ pub struct RecoveredShard {
     /// Why this shard may neither vote nor lead until it is rebuilt from its peers: records of it
     /// are, or may be, lost. The log then holds what precedes the loss.
     pub damaged: Option<String>,
-    /// What of the replica's promises may be lost by that.
+    /// Which state the replica may have lost.
     pub forgot: StoredLogLoss,
 }
 
@@ -47,11 +47,11 @@ pub struct RecoveredShard {
 pub(crate) struct SegmentState {
     pub(crate) number: u64,
     pub(crate) end: u32,
-    /// The file is shorter than it was made.
+    /// The file is shorter than its preallocated size.
     pub(crate) is_cut: bool,
 }
 
-/// Everything that a writer continues from.
+/// The recovered state that a writer starts with.
 pub(crate) struct Opened {
     pub(crate) replay: Replay,
     /// Oldest first; the last one is the tail. Empty for a new log.
@@ -60,7 +60,7 @@ pub(crate) struct Opened {
     pub(crate) damaged_sections: usize,
 }
 
-/// Reads all segments of `dir`, and scrubs what a torn write left behind the end.
+/// Reads all segments of `dir` and zeroes the remains of a torn write.
 pub(crate) fn recover(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Opened, LogError> {
     let mut opened = Opened {
         replay: Replay::default(),
@@ -124,8 +124,8 @@ struct SegmentFile {
     bytes: Bytes,
 }
 
-/// A whole segment, in which the pages nothing was written to take no memory: a segment is as long
-/// as it may become from its beginning, and mostly zeros until it is full.
+/// Reads a whole segment without touching the memory of all-zero pages. A preallocated segment is
+/// mostly zeros until it fills.
 fn read_written(file: &dyn DiskFile, len: usize) -> io::Result<Vec<u8>> {
     static ZEROS: [u8; 16 << 10] = [0; 16 << 10];
     let mut bytes = vec![0; len];
@@ -170,7 +170,7 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// True when the file lost its end: it was filled and synced before its first use.
+    /// True when the file was truncated: its full length was synced before its first use.
     fn is_cut(&self, header: Option<SegmentHeader>) -> bool {
         let capacity = header.map_or(SEGMENT_HEADER_BYTES, |header| header.capacity);
         self.bytes.len() < capacity as usize
@@ -241,7 +241,7 @@ impl SegmentFile {
         })
     }
 
-    /// The segment's first write was torn: its number stays its own, its content goes.
+    /// Discards the contents of a segment whose first write was torn. It keeps its number.
     fn give_up_tail(&mut self, scanned: &Scanned, opened: &mut Opened) -> Result<(), LogError> {
         atoll_base::cov_mark!("the first write of a segment was torn");
         let end = scanned.remnants_end.max(Some(scanned.end));

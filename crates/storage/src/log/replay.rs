@@ -10,49 +10,50 @@ use super::record::{
 use super::scan::{Claim, Found, Hole};
 use super::{Location, LogReaderHandle, ShardLog};
 
-/// One entry, or the knowledge that there was one.
+/// An entry that is intact or known to be corrupt.
 #[derive(Clone, Copy, Debug)]
 enum ReplayedEntry {
     Sound { term: Term, kind: EntryKind, location: Location },
     Damaged,
 }
 
-/// What is known of one shard so far.
+/// The replay state of one shard.
 #[derive(Default)]
 pub(crate) struct ShardReplay {
     /// The number of the last record seen or known to be missing.
     pub(crate) sequence: u32,
     pub(crate) hard_state: Option<(LogHardState, u64)>,
-    /// First index, the term before it, and the segment that says so.
+    /// The first index, the term before it, and the segment of that record.
     pub(crate) start: Option<(LogIndex, Term, u64)>,
     pub(crate) is_removed: bool,
-    /// The segment that says that the shard is damaged.
+    /// The segment with the shard's damage mark.
     pub(crate) marked: Option<u64>,
-    /// A hard state came after that mark; it says whether votes are missing.
+    /// A hard state follows that mark and records whether the vote was lost.
     is_told: bool,
     /// Something was lost since the last hard state.
     votes_in_doubt: bool,
     entries: BTreeMap<LogIndex, ReplayedEntry>,
-    /// A hard state that can't be read; cured by a later one.
+    /// An unreadable hard state; cleared by a later one.
     hard_state_damage: Option<String>,
-    /// Anything may be missing; cured by a new start only.
+    /// Any record may be missing; cleared only by a snapshot or removal.
     damage: Option<String>,
-    /// A section that may have held a record of this shard; its next record tells.
+    /// A corrupt section that may have held a record of this shard; the next sequence number
+    /// decides.
     suspicion: Option<String>,
 }
 
-/// What is known of all shards so far.
+/// The replay state of all shards.
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) shards: BTreeMap<ShardId, ShardReplay>,
-    /// An unexplained section, which may have held the first records of a shard.
+    /// A corrupt section of unknown shards, which may have held a shard's first records.
     pub(crate) unexplained: Option<String>,
     /// The highest index of each shard in each segment, sound or not.
     pub(crate) highest: BTreeMap<u64, BTreeMap<ShardId, LogIndex>>,
 }
 
 impl Replay {
-    /// Takes in the next record.
+    /// Replays the next record.
     pub(crate) fn on_record(&mut self, segment: u64, found: &Found) {
         let RecordHeader { shard, sequence, .. } = found.header;
         let is_new = !self.shards.contains_key(&shard);
@@ -83,7 +84,7 @@ impl Replay {
         state.on_record(segment, found, decoded);
     }
 
-    /// Takes in a section that can't be read.
+    /// Handles an unreadable section.
     pub(crate) fn on_hole(&mut self, segment: u64, hole: &Hole) {
         let text = format!("segment {segment:x} is damaged at {}..{}", hole.from, hole.to);
         if let Some(claims) = &hole.claims
@@ -103,7 +104,8 @@ impl Replay {
         self.unexplained.get_or_insert(text);
     }
 
-    /// True when each claim is the very next record of its shard, as far as that is known.
+    /// True when each damaged record has the next sequence number of its shard, where that is
+    /// known.
     fn explains(&self, claims: &[Claim]) -> bool {
         let mut next: BTreeMap<ShardId, u32> = BTreeMap::new();
         claims.iter().all(|claim| {
@@ -150,8 +152,7 @@ impl ShardReplay {
                     StartReason::Cut => {}
                     StartReason::Snapshot => {
                         self.entries.clear();
-                        // A snapshot stands for entries. A vote that was lost before it is known
-                        // again only by a hard state after the loss.
+                        // A snapshot restores entries only. A lost vote needs a later hard state.
                         let damage = self.damage.take();
                         if self.votes_in_doubt {
                             self.hard_state_damage = self.hard_state_damage.take().or(damage);
@@ -188,14 +189,12 @@ impl ShardReplay {
         self.entries.insert(index, entry);
     }
 
-    /// The first entry that counts and the term before it.
+    /// The first index and the term before it.
     pub(crate) fn beginning(&self) -> (LogIndex, Term) {
         self.start.map_or((LogIndex(1), Term::ZERO), |(first, prev_term, _)| (first, prev_term))
     }
 
-    /// The shard's log up to the first entry that is missing, and what is wrong, if anything is,
-    /// and
-    /// how much of the replica's promises that may cost.
+    /// Returns the shard's log up to the first missing entry, and the extent and cause of any loss.
     pub(crate) fn finish(
         self,
         shard: ShardId,
@@ -220,8 +219,8 @@ impl ShardReplay {
                 }
             }
         }
-        // Only where the lost records are known to be entries are the votes what they were. A shard
-        // that calls itself damaged has said in a hard state since whether they are.
+        // The vote is intact only if all lost records are known to be entries. After a damage mark,
+        // a later hard state records whether it is.
         let votes = self.damage.or(self.hard_state_damage).or(self.suspicion);
         let votes = votes.map(|text| (StoredLogLoss::Votes, text));
         let marked = self.marked.map(|segment| format!("it was found damaged before {segment:x}"));

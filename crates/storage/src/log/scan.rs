@@ -1,9 +1,8 @@
 //! Parses one segment into records and unreadable sections.
 //!
-//! The scan walks from record to record. Where the next one is not valid, three things may be the
-//! case: the records end here; the last frame was torn here and never acknowledged (WAL-2); or
-//! something that was durable is damaged (WAL-1, WAL-3). A valid record of a frame that starts
-//! later, or anything in a later segment, proves the third.
+//! An invalid record has three possible causes: the end of the records, a torn last frame that was
+//! never acknowledged (WAL-2), or corruption of durable data (WAL-1, WAL-3). A valid record of a
+//! later frame, or a later segment, proves corruption.
 
 use super::record::{self, ALIGN_BYTES, Kind, Place, RecordHeader, aligned};
 use super::segment::SEGMENT_HEADER_BYTES;
@@ -19,7 +18,7 @@ pub(crate) struct Found {
     pub(crate) payload: Bytes,
 }
 
-/// What a record that can't be read says it is.
+/// The intact header fields of a corrupt record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Claim {
     pub(crate) shard: ShardId,
@@ -33,11 +32,11 @@ pub(crate) struct Claim {
 pub(crate) struct Hole {
     pub(crate) from: u32,
     pub(crate) to: u32,
-    /// What its records say they are, when their headers are sound and fill the section exactly.
+    /// Its records, if their headers are intact and cover the section exactly.
     pub(crate) claims: Option<Vec<Claim>>,
 }
 
-/// One thing that a segment holds, in order.
+/// A record or an unreadable section.
 #[derive(Clone, Debug)]
 pub(crate) enum Item {
     Record(Found),
@@ -47,7 +46,7 @@ pub(crate) enum Item {
 /// What the scan knows of a segment's end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ending {
-    /// The next segment says that records end here.
+    /// The end offset, from the next segment's header.
     At(u32),
     /// There is a later segment, so everything here was durable, but where it ends is not known.
     Durable,
@@ -59,9 +58,9 @@ pub(crate) enum Ending {
 #[derive(Debug)]
 pub(crate) struct Scanned {
     pub(crate) items: Vec<Item>,
-    /// One past the last record that counts.
+    /// The end of the accepted records.
     pub(crate) end: u32,
-    /// One past what a torn frame left behind, if it left anything.
+    /// The end of a torn frame's remains, if any.
     pub(crate) remnants_end: Option<u32>,
 }
 
@@ -164,7 +163,7 @@ impl Walk {
         claims.filter_map(|p| Some(p as u32 + self.claimed(p)?.stored_bytes())).max()
     }
 
-    /// The places after `at` where a record may begin: at others there is no tag of this segment.
+    /// The offsets after `at` that have this segment's tag and so may start a record.
     fn places_after(&self, at: usize) -> impl Iterator<Item = usize> {
         let mut from = aligned(at + 1);
         std::iter::from_fn(move || {
@@ -174,8 +173,8 @@ impl Walk {
         })
     }
 
-    /// The first aligned place from `from` on that bears this segment's tag. Most of a segment is
-    /// empty for most of its life, so many places are looked at together.
+    /// The first aligned offset at or after `from` with this segment's tag. Segments are often
+    /// mostly empty, so offsets are checked in blocks.
     fn next_tagged(&self, from: usize) -> Option<usize> {
         let tag = record::segment_tag(self.number).to_le_bytes();
         let (words, _) = self.bytes.get(from + record::TAG_AT..)?.as_chunks::<ALIGN_BYTES>();

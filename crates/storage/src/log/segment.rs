@@ -18,7 +18,7 @@ const FORMAT_VERSION: u32 = 1;
 /// Segments kept open for reading.
 const OPEN_FILES_MAX: usize = 64;
 
-/// What the first bytes of a segment say.
+/// The header of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
     /// The segment's number, from 1, never used again.
@@ -27,7 +27,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) prev_number: u64,
     /// Where the records of the segment before end.
     pub(crate) prev_end: u32,
-    /// The file's length; 0 where it is not told.
+    /// The file's length; 0 if not recorded.
     pub(crate) capacity: u32,
 }
 
@@ -76,11 +76,11 @@ impl SegmentHeader {
 pub(crate) enum FileRole {
     /// A segment with records.
     Segment(u64),
-    /// A prepared segment that waits for its turn.
+    /// A preallocated, unused segment.
     Spare(u64),
     /// A segment that is being prepared.
     Unfinished,
-    /// Not the log's.
+    /// Not a log file.
     Foreign,
 }
 
@@ -134,7 +134,7 @@ impl SegmentFiles {
         Ok(file)
     }
 
-    /// Forgets a segment whose file is about to be used for another one.
+    /// Closes a segment before its file is recycled.
     pub(crate) fn close(&self, number: u64) {
         self.open.lock().expect("no code panics while it holds this lock").remove(&number);
     }

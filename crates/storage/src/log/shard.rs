@@ -1,8 +1,7 @@
 //! The lane's side of the log: one shard's entries by index.
 //!
-//! Every entry has a slot. A slot holds its payload until the entry is on disk *and* memory is
-//! wanted back; then it holds only the place. Terms are kept as runs, since they change with
-//! leaders only.
+//! Every entry has a slot. Its payload can be evicted once the entry is on disk; then only the
+//! location remains. Terms are run-length encoded, since they change only with the leader.
 
 use std::collections::VecDeque;
 
@@ -18,7 +17,7 @@ const SLOT_BYTES: usize = size_of::<Slot>();
 /// Payloads that are read with one call of the disk lie within this many bytes.
 const READ_SPAN_BYTES: u32 = 256 << 10;
 
-/// Of the payload bytes that stay in memory, those of applied entries are one in so many.
+/// Applied entries may use the payload limit divided by this.
 const SETTLED_PART: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -48,15 +47,15 @@ pub struct ShardLog {
     payload_bytes_max: usize,
     /// Every entry below has been evicted.
     resident: LogIndex,
-    /// No caller waits for the entries up to this one.
+    /// Entries up to this one are applied.
     settled: LogIndex,
     reader: Option<LogReaderHandle>,
 }
 
 impl ShardLog {
-    /// An empty log of a new shard. Payloads beyond `payload_bytes_max`, and beyond a part of it
-    /// those of applied entries, are dropped from memory once they are on disk, oldest first, and
-    /// read back through `reader`; without one they all stay.
+    /// An empty log of a new shard. Payloads that are on disk are evicted, oldest first, beyond
+    /// `payload_bytes_max`, or a quarter of that for applied entries. They are read back through
+    /// `reader`; without one nothing is evicted.
     #[must_use]
     pub fn new(shard: ShardId, payload_bytes_max: usize, reader: Option<LogReaderHandle>) -> Self {
         Self {
@@ -110,11 +109,11 @@ impl ShardLog {
         Some(self.terms[run - 1].1)
     }
 
-    /// Adds entries. The first one's index may lie inside the log: what is there and above goes.
-    /// The indexes must be consecutive, from `first_index` to one past the last.
+    /// Appends entries, replacing those at and above the first one's index. Indexes must be
+    /// consecutive and start between `first_index` and one past the last.
     ///
     /// # Panics
-    /// When they are not: the owner hands over what its core put out.
+    /// When they don't; the Raft core guarantees that they do.
     pub fn append(&mut self, entries: &[Entry]) {
         let Some(head) = entries.first() else { return };
         assert!(
@@ -145,7 +144,7 @@ impl ShardLog {
         self.evict();
     }
 
-    /// Says that the entries up to `index` were applied: of their payloads fewer stay in memory.
+    /// Marks the entries up to `index` as applied, so that their payloads are evicted sooner.
     pub fn settle(&mut self, index: LogIndex) {
         if index > self.settled {
             self.settled = index;
@@ -201,7 +200,7 @@ impl ShardLog {
         self.read_run(run_first, &mut run, out)
     }
 
-    /// Forgets the entries below `first_kept` (at most all of them).
+    /// Drops the entries below `first_kept`.
     pub fn compact(&mut self, first_kept: LogIndex) {
         let first_kept = first_kept.min(self.last_index().next());
         if first_kept <= self.first {
@@ -222,7 +221,7 @@ impl ShardLog {
         }
     }
 
-    /// Forgets every entry: a snapshot that ends at `(index, term)` replaced them.
+    /// Drops every entry: a snapshot that ends at `(index, term)` replaced them.
     pub fn reset(&mut self, index: LogIndex, term: Term) {
         self.slots.clear();
         self.terms.clear();
@@ -244,10 +243,10 @@ impl ShardLog {
         self.evict();
     }
 
-    /// Checks what this log claims of itself; for tests and the simulator.
+    /// Checks the internal invariants; for tests and the simulator.
     ///
     /// # Panics
-    /// When something is wrong.
+    /// When one is violated.
     pub fn validate(&self) {
         let held: usize =
             self.slots.iter().filter_map(|s| s.payload.as_ref()).map(Bytes::len).sum();
@@ -293,7 +292,7 @@ impl ShardLog {
         self.slots.push_back(slot);
     }
 
-    /// Forgets the entries at `from` and above.
+    /// Drops the entries at `from` and above.
     fn truncate(&mut self, from: LogIndex) {
         for slot in self.slots.drain((from.0 - self.first.0) as usize..) {
             self.payload_bytes -= slot.payload.map_or(0, |p| p.len());

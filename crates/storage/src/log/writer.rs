@@ -1,4 +1,4 @@
-//! The log thread's side of the log: turns batches into frames and frames into durable bytes.
+//! The log writer: encodes batches into frames and makes them durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::ErrorKind;
@@ -57,16 +57,16 @@ impl LogOptions {
     }
 }
 
-/// What the writer must know of a shard to number its records and to let segments go.
+/// Per-shard state for sequence numbers and segment recycling.
 #[derive(Default)]
 struct ShardState {
     /// The number of its last record.
     sequence: u32,
     /// Its newest hard state and the segment that holds it.
     hard_state: Option<(LogHardState, u64)>,
-    /// Its first index, the term before, and the segment that says so.
+    /// The first index, the term before it, and the segment of that record.
     start: Option<(LogIndex, Term, u64)>,
-    /// The segment that says that it is damaged.
+    /// The segment with the shard's damage mark.
     marked: Option<u64>,
 }
 
@@ -114,17 +114,17 @@ pub struct LogWriter {
     pins: BTreeSet<ShardId>,
     /// The tail when pins were last reported.
     pins_taken_at: Option<u64>,
-    /// Cuts that go with the next write.
+    /// Compactions to record with the next write.
     cuts: BTreeMap<ShardId, (LogIndex, Term)>,
-    /// One past what a failed write may have left behind the tail's end.
+    /// The end of the bytes that a failed write may have left after the tail.
     remnants_end: Option<u32>,
     is_poisoned: bool,
     buffer: Vec<u8>,
 }
 
 impl LogWriter {
-    /// Opens the log in `dir`, making the folder where needed, and says what it holds. Bytes of a
-    /// torn write behind the end are scrubbed.
+    /// Opens or creates the log in `dir` and returns its contents. Zeroes the remains of a torn
+    /// write.
     ///
     /// # Errors
     /// [`LogError::BadOptions`]; [`LogError::UnknownVersion`] for a newer build's log;
@@ -164,8 +164,8 @@ impl LogWriter {
         Ok((writer, recovered))
     }
 
-    /// Makes all records of `batches` durable, in order: one write and one sync, two where a
-    /// segment ends between them. Also writes down what [`LogWriter::release`] was told.
+    /// Makes all records of `batches` durable, in order, with one write and one sync per segment.
+    /// Also records pending [`LogWriter::release`] calls.
     ///
     /// # Errors
     /// [`LogError::RecordTooLarge`] and [`LogError::DiskFull`] leave the log as it was (WAL-6).
@@ -183,8 +183,8 @@ impl LogWriter {
         result
     }
 
-    /// Says that `shard` needs no entry below `first_kept`, before which the term is `prev_term`.
-    /// Takes effect with the next write, as a [`LogRecord::LogStart`] in a batch does.
+    /// Releases the entries of `shard` below `first_kept`; `prev_term` is the term before it. Takes
+    /// effect with the next write, like a [`LogRecord::LogStart`] in a batch.
     pub fn release(&mut self, shard: ShardId, first_kept: LogIndex, prev_term: Term) {
         let Some(state) = self.shards.get(&shard) else { return };
         if first_kept > state.first_kept() {
@@ -192,8 +192,8 @@ impl LogWriter {
         }
     }
 
-    /// Does what is better done when nothing waits: writes cuts down, lets the oldest segment go if
-    /// only hard states keep it, prepares spares.
+    /// Idle-time work: records pending compactions, recycles the oldest segment if only hard states
+    /// pin it, and prepares spares.
     ///
     /// # Errors
     /// As [`LogWriter::write`].
@@ -208,7 +208,7 @@ impl LogWriter {
         LogReaderHandle::new(Arc::clone(&self.files), Arc::clone(&self.dir))
     }
 
-    /// How many segments hold records. They can only go from the oldest on.
+    /// The number of segments that hold records.
     #[must_use]
     pub fn segment_count(&self) -> usize {
         self.segments.len()
@@ -245,7 +245,7 @@ impl LogWriter {
             self.segments.push_back(Segment {
                 number: state.number,
                 end: state.end,
-                // Nothing goes into a file that is not what it was.
+                // A truncated file gets no more writes.
                 capacity: if state.is_cut { state.end } else { len as u32 }
                     .max(SEGMENT_HEADER_BYTES),
                 highest: highest.remove(&state.number).unwrap_or_default(),
@@ -302,12 +302,12 @@ impl LogWriter {
         Ok(written)
     }
 
-    /// The records that the log itself has to say: cuts, and what would else go with the oldest
-    /// segment (WAL-5).
+    /// Records that the writer adds: compactions, damage marks, and copies of the state that only
+    /// the oldest segment has (WAL-5).
     fn own_records(&self) -> Vec<LogRecord> {
         let mut own = Vec::new();
         for (&shard, &(first, prev_term)) in &self.cuts {
-            // A snapshot may have overtaken the cut.
+            // A snapshot may have superseded the compaction.
             if self.shards.get(&shard).is_some_and(|state| first > state.first_kept()) {
                 let reason = StartReason::Cut;
                 own.push(LogRecord::LogStart { shard, first, prev_term, reason });
@@ -338,7 +338,7 @@ impl LogWriter {
         own
     }
 
-    /// Says that a shard is damaged.
+    /// The damage mark of a shard.
     fn damage_record(&self, shard: ShardId) -> Option<LogRecord> {
         let start = self.shards.get(&shard)?.start;
         let (first, prev_term) =
@@ -357,7 +357,7 @@ impl LogWriter {
         }
     }
 
-    /// Which records go together into which segment.
+    /// Splits the records into frames, one per segment.
     fn plan(&self, records: &[&LogRecord]) -> Vec<Frame> {
         let mut room = self.segments.back().map_or(0, Segment::room);
         let mut frames = vec![Frame { count: 0, in_new_segment: false }];
@@ -474,7 +474,7 @@ impl LogWriter {
     fn put(&self, start: u32, bytes: &[u8]) -> Result<Duration, LogError> {
         let file = self.tail.as_ref().expect("a frame goes into an open segment");
         let tail = self.segments.back().expect("an open tail is among the segments");
-        // Made for errors only: this is done for every write.
+        // Built only on error: this is the hot path.
         let path = || segment_path(&self.dir, tail.number);
         file.write_at(u64::from(start), bytes)
             .map_err(|error| full_or_io(&path(), bytes.len())(error))?;
@@ -483,7 +483,7 @@ impl LogWriter {
         Ok(began.elapsed())
     }
 
-    /// Takes note of a record that is durable now.
+    /// Updates the writer's state for a durable record.
     fn commit(&mut self, record: &LogRecord, location: Location, written: &mut WrittenAt) {
         let shard = record.shard();
         let segment = location.segment;
@@ -539,7 +539,7 @@ impl LogWriter {
         }
     }
 
-    /// Lets go of the oldest segments while nothing in them is needed (WAL-5).
+    /// Recycles the oldest segments while nothing in them is needed (WAL-5).
     fn reclaim(&mut self) -> Result<(), LogError> {
         while self.segments.len() > 1 {
             if !self.pins.is_empty() {

@@ -38,7 +38,7 @@ fn torn_write_is_truncated_for_good() {
         disk.overwrite(Path::new(SEGMENT), cut as u64, &vec![0; starts[3] - cut]).unwrap();
         check_torn(&disk, &format!("cut at {cut}"));
     }
-    // The front of the write is missing and its rest is there, sector order being free.
+    // Sectors persist in any order: the start of the write is lost and the rest survives.
     for lost in starts[2]..starts[3] {
         let disk = whole.fork(lost as u64);
         let zeros = vec![0; lost + 1 - starts[2]];
@@ -58,7 +58,7 @@ fn check_torn(disk: &MemDisk, what: &str) {
     }
     let two = entries(&recovered.shards[&ShardId(2)].log);
     let next = one.len() as u64 + 1;
-    // As long as the lost write's first record: what followed that one would follow this one.
+    // The same length as the torn write's first record, so that its second would line up.
     log.write(&batch(&[put(1, next, 5, b"a")])).unwrap();
     let (_, between) = open(&disk.fork(1));
     assert_eq!(entries(&between.shards[&ShardId(2)].log), two, "{what}: nothing came back");
@@ -149,7 +149,7 @@ fn later_writes_do_not_hide_a_gap() {
     let (mut log, recovered) = open(&disk);
     assert!(recovered.shards[&ShardId(1)].damaged.is_some(), "its gap is hidden");
     assert_eq!(recovered.shards[&ShardId(2)].damaged, None);
-    // Nor does it go with the segment that shows it.
+    // The damage also outlasts the recycling of its segment.
     for index in 3..=20 {
         log.write(&batch(&[put(2, index, 1, &[0; 900])])).unwrap();
     }
@@ -184,11 +184,11 @@ fn truncated_segment_is_damage_until_snapshot() {
                 let warnings = recovered.warnings.join("; ");
                 assert!(warnings.contains(&format!("was cut to {len} bytes")), "{warnings}");
             }
-            // Whoever opens it says what else was here.
+            // The caller marks its replicas that have no records.
             if !recovered.shards.contains_key(&ShardId(1)) {
                 log.write(&batch(&[start(1, 1, 0, StartReason::Damaged)])).unwrap();
             }
-            // Terms that it hears of are not written behind the cut, and hide nothing.
+            // New hard states are not written to the truncated file and don't hide the damage.
             log.write(&batch(&[vote(1, 8, 0, 0)])).unwrap();
         }
         let (mut log, _) = open(&disk);
@@ -208,7 +208,7 @@ fn a_snapshot_does_not_bring_a_lost_vote_back() {
     log.write(&batch(&[vote(1, 2, 0, 0), put(2, 1, 1, b"x")])).unwrap();
     let from = disk.contents(Path::new(SEGMENT)).unwrap().iter().rposition(|b| *b != 0).unwrap();
     log.write(&batch(&[vote(1, 2, 3, 0)])).unwrap();
-    // Not a rebuild: whoever installs a snapshot knows its vote, and writes none.
+    // An ordinary snapshot install, which writes no hard state.
     log.write(&batch(&[start(1, 40, 1, StartReason::Snapshot)])).unwrap();
     drop(log);
     let from = (from as u64 + 1).next_multiple_of(8);
@@ -251,7 +251,7 @@ fn hole_of_unknown_shards_is_reported() {
     let (mut log, recovered) = open(&disk);
     assert!(!recovered.shards.contains_key(&ShardId(2)));
     assert!(recovered.unexplained.is_some());
-    // Whoever knows that shard 2 was here says so; it holds as long as nothing replaces it.
+    // The caller marks shard 2 as damaged; the mark lasts until a snapshot.
     log.write(&batch(&[start(2, 1, 0, StartReason::Damaged), vote(2, 3, 0, 0)])).unwrap();
     drop(log);
     assert!(open(&disk).1.shards[&ShardId(2)].damaged.is_some());

@@ -1,4 +1,4 @@
-//! The bytes of `docs/formats/log.md`, and the plain life of a log.
+//! The bytes of `docs/formats/log.md`, and writing and reopening without faults.
 
 use std::fmt::Write as _;
 
@@ -103,7 +103,7 @@ fn hard_state_records_the_log_generation() {
         log.write(&batch(&[record])).unwrap();
     }
     let file = disk.contents(Path::new("/log/0000000000000001.seg")).unwrap();
-    // The second record: kind and detail, then at its end the vote and the life.
+    // The second record: kind and detail, then the vote and the log generation.
     assert_eq!(file[64 + 64 + 16..][..2], [0x22, 1]);
     assert_eq!(file[64 + 64 + 48..][..16], [2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0]);
     drop(log);

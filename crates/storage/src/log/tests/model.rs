@@ -1,4 +1,4 @@
-//! Random lives of a log, with crashes inside writes, against a model that is a map.
+//! Random operations, with crashes during writes, checked against a map.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +95,7 @@ fn live(seed: u64, steps: usize) {
         let records = next_records(&model, &mut rng);
         let fate = rng.below(10);
         if fate == 0 {
-            // Power goes while the write is in progress: some prefix of it is there, or nothing.
+            // Power fails during the write: any prefix of it may survive.
             disk.fail_syncs(1);
             let result = log.write(&batch(&records));
             if result.is_ok() {

@@ -1,4 +1,4 @@
-//! Segments go when nobody needs them, and come back as others.
+//! Recycling of segments that no shard needs.
 
 use super::*;
 
