@@ -19,7 +19,7 @@ use crate::target::{self, Route, Swap, Target};
 const NODES: usize = 3;
 /// Ports of a node: clients, peers, HTTP.
 const PORTS: usize = 3;
-/// The keyspace that is there from the beginning.
+/// The keyspace that every cluster has.
 const KEYSPACE: &str = "default";
 
 /// A cluster of three Atoll processes.
@@ -34,7 +34,7 @@ pub(crate) struct Atoll {
 }
 
 impl Atoll {
-    /// A cluster of this program, not started yet; without a name, of the `atoll` beside this one.
+    /// A cluster that is not started yet. `binary` defaults to the `atoll` next to this program.
     pub(crate) fn new(binary: Option<&Path>) -> Result<Self> {
         let binary = match binary {
             Some(binary) => binary.to_owned(),
@@ -142,7 +142,7 @@ impl Target for Atoll {
         &self.servers
     }
 
-    /// The library asks leaders directly whatever the route.
+    /// The library sends requests to leaders directly and ignores the route.
     async fn connect(&self, count: usize, _route: Route) -> Result<Vec<Client>> {
         let ports = self.client_ports();
         let mut clients = Vec::with_capacity(count);
@@ -272,7 +272,7 @@ impl target::Client for Client {
     }
 
     async fn leave(&mut self) -> Result<()> {
-        // A wait that was given up and a holding that was dropped are told to the shard.
+        // The library cancels abandoned waits and releases dropped locks itself.
         Ok(())
     }
 
@@ -289,7 +289,7 @@ impl target::Client for Client {
         }
         let _ = stood.send(());
         loop {
-            // Whichever has something; the first ones first, which is as good as any order.
+            // Takes from the first watch that has an event; the order does not matter.
             let next = poll_fn(|context| {
                 let ready =
                     watches.iter_mut().find_map(|watch| match pin!(watch.next()).poll(context) {

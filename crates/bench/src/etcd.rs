@@ -160,11 +160,11 @@ pub(crate) async fn connect(ports: &[u16], count: usize, route: Route) -> Result
 pub(crate) struct Client {
     connection: Connection,
     calls: Rc<Calls>,
-    /// What holds its locks.
+    /// The lease of its locks.
     lease: i64,
 }
 
-/// What it calls.
+/// The gRPC methods used.
 struct Calls {
     put: Call,
     range: Call,
@@ -200,7 +200,7 @@ impl Client {
     }
 }
 
-/// What is looked at in the answer to a range: `RangeResponse`, its pairs left as they came.
+/// The needed part of a `RangeResponse`, with the pairs left encoded.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Pairs {
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -321,7 +321,7 @@ impl target::Client for Client {
     }
 }
 
-/// The watches of one stream, as long as that takes.
+/// Receives the events of one watch stream until it ends.
 async fn follow(
     mut answers: Answers,
     count: usize,

@@ -1,9 +1,8 @@
-//! Changes of one key that reach many watchers.
+//! Watch fan-out: changes of one key are delivered to many watchers.
 //!
-//! A few writers go round in a closed loop: each writes the key and waits until every watcher has
-//! told of it, then writes again. So no system is asked for more than it can deliver, the rate is
-//! that of deliveries, and the latency, from sending the write to each delivery, is comparable
-//! between systems of different speed.
+//! A few writers run in a closed loop: each writes the key and waits until every watcher has
+//! received the event. So no system is overloaded, the rate counts deliveries, and the latency from
+//! write to delivery is comparable between systems of different speed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,14 +18,14 @@ use crate::target::{Client, Streams};
 
 /// The key that all watch.
 const KEY: &[u8] = b"bench/watched";
-/// Writers, each with one change on its way at a time.
+/// Writers, each with one change in flight.
 const WRITERS: usize = 16;
-/// Bytes of a value: who wrote it, and padding.
+/// Bytes of a value: writer, round and padding.
 const VALUE_BYTES: usize = 64;
-/// How long all watchers may take to tell of one change before it counts as lost.
+/// A change that has not reached all watchers after this long counts as lost.
 const LOST: Duration = Duration::from_secs(10);
 
-/// One writer's change on its way.
+/// One writer's change in flight.
 struct Round {
     sent: Cell<Instant>,
     number: Cell<u64>,
@@ -41,7 +40,7 @@ struct Board {
 }
 
 impl Board {
-    /// A watcher told of a change.
+    /// Counts one delivery.
     fn saw(&self, value: &[u8]) {
         let Some((writer, number)) = read(value) else { return };
         let Some(round) = self.rounds.get(writer) else { return };
@@ -70,7 +69,7 @@ fn read(value: &[u8]) -> Option<(usize, u64)> {
     Some((usize::try_from(u64::from_le_bytes(*writer)).ok()?, u64::from_le_bytes(*number)))
 }
 
-/// Runs the writers until the window has passed; `watchers` watches tell.
+/// Runs the writers and `watchers` watches until the window ends.
 pub(crate) async fn run<C: Client>(
     connections: &[C],
     watchers: usize,

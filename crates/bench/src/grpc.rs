@@ -1,11 +1,9 @@
-//! A gRPC client that costs little, for all that is driven over etcd's API.
+//! A lightweight gRPC client for all loads over etcd's API.
 //!
-//! Load and servers share a machine, so what a client takes is missing where it is to be measured.
-//! This one has no layers between a call and its stream of HTTP/2: a call is a head that was built
-//! once, one piece with the message in it, and an answer that is decoded where it lies. One task
-//! drives a connection; requests of all callers that were woken together leave in one packet, and
-//! so do the returns of flow control. A connection that breaks, or on which nothing is heard for
-//! long, ends with its calls; the next call opens another.
+//! The load generator shares a host with the servers, so its CPU use distorts the result. This
+//! client uses HTTP/2 streams directly: prebuilt headers, one buffer per request, responses decoded
+//! in place. One task drives a connection and batches the requests and window updates of callers
+//! that woke together. A broken or idle connection fails its calls; the next call reconnects.
 
 use std::io;
 use std::pin::Pin;
@@ -26,15 +24,15 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
 use tonic::{Code, Status};
 
-/// How long opening a connection may take, and how long nothing may be heard on one that is used. A
-/// timer for each call took some hundredths of what the call takes.
+/// The connect timeout, and the idle timeout of a connection. A timer per call would add a few
+/// percent to its cost.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Bytes that may be on their way to us on one stream, and on all of a connection.
+/// The receive windows of a stream and of a connection.
 const WINDOW_BYTES: u32 = 2 << 20;
 const WINDOW_BYTES_ALL: u32 = 16 << 20;
 /// Bytes before a message: whether it is compressed, and its length.
 const PREFIX: usize = 5;
-/// The largest message that is taken.
+/// The largest message accepted.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// A connection to a server on this machine. Clones share it.
@@ -55,14 +53,14 @@ impl Drop for Open {
     }
 }
 
-/// The head of all requests for one method.
+/// The request headers of one method.
 #[derive(Clone)]
 pub(crate) struct Call {
     head: Request<()>,
 }
 
 impl Call {
-    /// The head for a method on a port: `path` is `/package.Service/Method`.
+    /// Builds the headers; `path` is `/package.Service/Method`.
     pub(crate) fn new(port: u16, path: &'static str) -> Result<Self> {
         let uri: Uri = format!("http://127.0.0.1:{port}{path}").parse()?;
         let mut head = Request::new(());
@@ -81,8 +79,7 @@ impl Connection {
         Ok(Self { port, open: Arc::new(Mutex::new(Open::new(port).await?)) })
     }
 
-    /// One message there, one back. Fails with a [`Status`] where the server refuses. Cancel safe:
-    /// the server is told.
+    /// Makes a unary call. A server error is a [`Status`]. Cancel safe: the stream is reset.
     pub(crate) async fn unary<A: Message + Default>(
         &self,
         call: &Call,
@@ -96,7 +93,7 @@ impl Connection {
         Ok(answer)
     }
 
-    /// Sends all messages and leaves the stream open; returns what comes back as long as it does.
+    /// Sends all messages, leaves the stream open and returns its responses.
     pub(crate) async fn stream(
         &self,
         call: &Call,
@@ -110,7 +107,7 @@ impl Connection {
     }
 
     async fn begin(&self, call: &Call) -> Result<(SendStream<Bytes>, ResponseFuture)> {
-        // A handle that asked for nothing yet need not wait for its turn.
+        // A fresh handle has no pending request, so it is ready at once.
         let mut sender = self.sender().await?;
         let (response, stream) = sender.send_request(call.head.clone(), false)?;
         Ok((stream, response))
@@ -140,19 +137,19 @@ impl Open {
         let opened = tokio::time::timeout(SILENCE_MAX, opened).await;
         let (sender, connection) = opened.context("a connection took too long to open")??;
         let driver = tokio::spawn(async move {
-            // The calls that were in progress are told of what went wrong.
+            // Calls in progress receive the error.
             let _ = connection.await;
         });
         Ok(Self { sender, driver })
     }
 }
 
-/// What comes back on one stream.
+/// The responses of one stream.
 pub(crate) struct Answers {
     body: RecvStream,
-    /// What came and was not taken yet.
+    /// Received bytes not yet decoded.
     held: Bytes,
-    /// Dropped before its end, it ends the stream.
+    /// Dropping this ends the stream.
     _requests: SendStream<Bytes>,
 }
 
@@ -166,7 +163,7 @@ impl Answers {
         Ok(Self { body, held: Bytes::new(), _requests: requests })
     }
 
-    /// The next message; `None` once all came and the server says that all is well.
+    /// The next message; `None` once the stream has ended with status OK.
     pub(crate) async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
         if !self.hold(PREFIX).await? {
             ensure!(self.held.is_empty(), "an answer breaks off after {} bytes", self.held.len());
@@ -182,7 +179,7 @@ impl Answers {
         Ok(Some(A::decode(self.held.split_to(length))?))
     }
 
-    /// Takes from the stream until so many bytes are held; false when it ends before.
+    /// Reads until `length` bytes are buffered; false when the stream ends first.
     async fn hold(&mut self, length: usize) -> Result<bool> {
         if self.held.len() >= length {
             return Ok(true);
@@ -205,7 +202,7 @@ impl Answers {
         Ok(is_enough)
     }
 
-    /// The next bytes, of which there are some.
+    /// The next non-empty chunk.
     async fn piece(&mut self) -> Result<Option<Bytes>> {
         while let Some(piece) = self.body.data().await {
             let piece = piece?;
@@ -218,7 +215,7 @@ impl Answers {
     }
 }
 
-/// Whether a call that ended so is a success.
+/// Checks the gRPC status in the trailers.
 fn succeeded(trailers: &HeaderMap) -> Result<()> {
     if trailers.get(Status::GRPC_STATUS).is_some_and(|status| status == "0") {
         return Ok(());
@@ -239,14 +236,13 @@ fn framed(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-/// A stream that says of itself that it takes one piece at a time: HTTP/2 then puts frames of up to
-/// a kilobyte together instead of sending each. Reading fails when for too long nothing came and
-/// nothing was sent.
+/// A TCP stream without vectored writes, which makes `h2` coalesce frames of up to a kilobyte.
+/// Reads fail after the idle timeout.
 struct Plain {
     stream: TcpStream,
     silence_max: Duration,
     look_at: Pin<Box<Sleep>>,
-    /// Something came or was sent since that was set.
+    /// Bytes were sent or received since the timer was set.
     is_used: bool,
 }
 
@@ -281,7 +277,7 @@ impl AsyncWrite for Plain {
         cx: &mut Context<'_>,
         piece: &[u8],
     ) -> Poll<io::Result<usize>> {
-        // Who asks now is not to pay for the silence before.
+        // Idle time before a request must not count against it.
         self.is_used = true;
         Pin::new(&mut self.stream).poll_write(cx, piece)
     }

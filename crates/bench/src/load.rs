@@ -15,9 +15,9 @@ use crate::seen::{Pace, Seen, Window};
 use crate::target::{Client, Streams};
 use crate::workload::{RANGE_KEYS, Workload};
 
-/// Who waits for so long for the last answer will not get it.
+/// How long to wait for the last response.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Keys that one batch of the filling writes; etcd takes at most 128 in one transaction.
+/// Keys per batch of the initial load; etcd allows 128 in one transaction.
 const FILL_BATCH: u64 = 100;
 
 /// What the clients do.
@@ -34,13 +34,13 @@ pub(crate) enum Operation {
     Range,
     /// Reads 100 keys of a listing that begins at a random key and goes on to the last one.
     Page,
-    /// Writes a key if it is still as it was when the client last saw it. Clients share no keys.
+    /// Compare-and-swap on a key's revision. Clients share no keys.
     Cas,
-    /// Takes one lock that all clients want, and gives it back at once; what is counted are the
-    /// hand-overs, and the latency is the time from asking to having it.
+    /// Acquires and releases one contended lock. Counts acquisitions; the latency is the time from
+    /// request to grant.
     Lock,
-    /// Changes of one key reach as many watchers as there are clients, each on a stream of its
-    /// own; what is counted are deliveries, and the latency is the time from sending the change.
+    /// Each client watches the same key on its own stream. Counts deliveries; the latency is the
+    /// time from write to delivery.
     Watch,
     /// The same with one stream of watches for each connection.
     #[value(name = "watch-shared")]
@@ -65,7 +65,7 @@ impl fmt::Display for Operation {
 
 /// Keys of its own that a client of [`Operation::Cas`] writes.
 const CAS_KEYS: u64 = 16;
-/// The lock that all want.
+/// The contended lock.
 const LOCK: &str = "bench/lock";
 
 /// Runs `count` clients, spread evenly over the connections, until the window has passed.
@@ -106,7 +106,7 @@ pub(crate) async fn run<C: Client>(
     Ok(seen)
 }
 
-/// One client, which waits for one answer at a time.
+/// One client with one request in flight.
 struct Loop<C> {
     client: C,
     rng: Rng,
@@ -192,7 +192,7 @@ impl<C: Client> Loop<C> {
             if begin >= self.window.to {
                 break;
             }
-            // Those who still wait when the window has passed are not waited for.
+            // Clients that are still waiting when the window ends give up.
             let locked = tokio::time::timeout_at(self.window.to.into(), client.lock(LOCK)).await;
             match locked {
                 Err(_) => break,

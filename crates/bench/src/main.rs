@@ -1,17 +1,16 @@
 //! The benchmark of whole clusters: `cargo run --release -p atoll-bench -- <target>`.
 //!
-//! Every target is measured the same way. [`plan`] starts three servers, fills them, restarts them,
-//! and takes one cell of the table after another; [`load`] is the load of one cell; [`target`] is
-//! what a system has to offer to be measured, [`mod@etcd`] and [`mod@atoll`] do; [`process`] runs
-//! the servers and reads what they cost; [`seen`] counts and [`report`] prints;
-//! [`mod@grpc`] is the client of all that is driven over etcd's API. [`versus`] measures
-//! one system after the other and shows them side by side; [`fanout`] is the load of watches.
-//! [`recovery`] kills servers instead and takes the time until all is well again.
+//! Every target is measured the same way. [`plan`] starts three servers, loads data, restarts them
+//! and measures each cell of the result table with [`load`], or [`fanout`] for watches. [`target`]
+//! is the interface that [`mod@etcd`] and [`mod@atoll`] implement, and [`mod@grpc`] the client for
+//! etcd's API. [`process`] runs the servers and reads their resource use, [`seen`] collects
+//! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
+//! and measures the time to recover.
 //!
-//! Servers and load share the machine, so the load is kept cheap: one thread, tasks in a closed
-//! loop over few connections. What it costs itself is in the report, beside what the servers cost
-//! and what other programs took meanwhile. On a busy machine CPU time per operation is the figure
-//! to compare, and only where operations are many: with few, a server's idle work is shared by few.
+//! Servers and load generator share the host, so the generator is kept cheap: one thread, closed
+//! loops, few connections. The report shows the CPU use of the generator, the servers and other
+//! programs. On a busy host compare CPU time per operation, and only at high rates: at low rates a
+//! server's background work dominates it.
 
 mod atoll;
 mod etcd;
@@ -40,7 +39,7 @@ use clap::{Parser, Subcommand};
 use crate::report::Report;
 use crate::target::Target;
 
-/// As the servers that are measured: the system's took a tenth of what the load takes.
+/// The servers' allocator. The system allocator costs a tenth of the load generator's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -57,13 +56,13 @@ struct Cli {
 enum Task {
     /// Measures Atoll.
     Atoll {
-        /// The atoll program; without it the one beside this program.
+        /// The atoll binary; defaults to the one next to this program.
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
     },
     /// Measures Atoll through etcd's API, with the same client as etcd.
     AtollEtcd {
-        /// As for `atoll`.
+        /// The atoll binary; defaults to the one next to this program.
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
     },
@@ -75,7 +74,7 @@ enum Task {
     },
     /// Measures transactions over shards, closures beside etcd's STM, and snapshots.
     Transactions {
-        /// As for `atoll`.
+        /// The atoll binary; defaults to the one next to this program.
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
         /// The etcd program.
@@ -84,26 +83,26 @@ enum Task {
     },
     /// Measures publish-subscribe and streams beside nats-server with JetStream.
     Messages {
-        /// As for `atoll`.
+        /// The atoll binary; defaults to the one next to this program.
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
         /// The nats-server program, 2.10 or later.
         #[arg(long, env = "NATS_BIN", default_value = "nats-server")]
         peer: PathBuf,
     },
-    /// Kills servers: how long until one is back, how long nobody can write without the leader.
+    /// Kills servers and measures restart time and write unavailability.
     Recovery {
-        /// What is measured; its program is found as for its own task.
+        /// The system to measure.
         #[arg(value_enum)]
         target: Peer,
     },
-    /// Measures etcd and Atoll over etcd's API, one after the other, and shows how many times as
-    /// good Atoll is. What is measured is given: numbers of clients and operations are not taken.
+    /// Compares etcd and Atoll over etcd's API with a fixed set of loads; ignores `--clients` and
+    /// `--operations`.
     Versus {
-        /// Programs of etcd, one for each version.
+        /// The etcd binaries, one per version.
         #[arg(long, value_delimiter = ',', default_value = "etcd")]
         peers: Vec<PathBuf>,
-        /// The atoll program; without it the one beside this program.
+        /// The atoll binary; defaults to the one next to this program.
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
     },
@@ -111,9 +110,9 @@ enum Task {
     Security(security::SecurityArgs),
     /// Shows two JSON reports side by side.
     Compare {
-        /// The report that the other one's costs are divided by.
+        /// The baseline report.
         base: PathBuf,
-        /// The other one.
+        /// The report to compare with it.
         other: PathBuf,
     },
 }
@@ -121,9 +120,9 @@ enum Task {
 /// A system whose recovery is measured.
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Peer {
-    /// Atoll; its program is what `ATOLL_BIN` names or the one beside this.
+    /// The binary in `ATOLL_BIN`, or the `atoll` next to this program.
     Atoll,
-    /// etcd; its program is what `ETCD_BIN` names or `etcd`.
+    /// The binary in `ETCD_BIN`, or `etcd`.
     Etcd,
 }
 
@@ -133,8 +132,8 @@ pub(crate) struct PlanArgs {
     /// Numbers of clients, each a closed loop.
     #[arg(long, global = true, value_delimiter = ',', default_value = "1,16,64,256,1000")]
     clients: Vec<usize>,
-    /// Operations per second of all clients together, begun on time whatever the answers take: for
-    /// latencies at equal load. Not for locks and watches.
+    /// A fixed total rate in operations per second, to compare latencies at equal load. Not for
+    /// locks and watches.
     #[arg(long, global = true, value_parser = parse_rate)]
     rate: Option<f64>,
     /// Operations to measure.
@@ -146,7 +145,7 @@ pub(crate) struct PlanArgs {
     /// Seconds of load before the measurement begins.
     #[arg(long, global = true, default_value_t = 1.0)]
     warmup: f64,
-    /// Keys to fill in before; keys have 16 bytes.
+    /// Keys to load first; keys have 16 bytes.
     #[arg(long, global = true, default_value_t = 100_000)]
     keys: u64,
     /// Bytes of a value.
@@ -155,7 +154,7 @@ pub(crate) struct PlanArgs {
     /// Connections, shared by the clients.
     #[arg(long, global = true, default_value_t = 6)]
     connections: usize,
-    /// Which servers the connections lead to.
+    /// Which servers the clients connect to.
     #[arg(long, global = true, value_enum, default_value_t = target::Route::All)]
     route: target::Route,
     /// The folder below which the servers keep their data, on the disk that is to be measured.
@@ -229,7 +228,7 @@ fn main() -> Result<()> {
 }
 
 fn measure(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
-    // One thread: the load must not take from the servers what it does not need.
+    // One thread, to leave the CPU to the servers.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = runtime.block_on(plan::measure(target, &plan.cells(), plan))?;
     println!("{}", report.table());

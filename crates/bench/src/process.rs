@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail};
 const TICKS_PER_SECOND: u64 = 100;
 /// How long a server may take to stop before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// How often a stopping server is looked at.
+/// The poll interval for a stopping server.
 const STOP_POLL: Duration = Duration::from_millis(20);
 
 /// A running server. Killed when dropped.
@@ -44,7 +44,7 @@ impl Server {
         Ok(())
     }
 
-    /// Asks the process to stop.
+    /// Sends SIGTERM.
     fn terminate(&self) -> Result<()> {
         let id = self.child.id().to_string();
         Command::new("kill").args(["-TERM", &id]).status().context("cannot start kill")?;
@@ -71,7 +71,7 @@ pub(crate) fn memory_bytes_of(process: u32) -> Result<u64> {
     Ok(kib.with_context(|| format!("{path} has no VmRSS"))? * 1024)
 }
 
-/// Asks all to stop and waits for them. What takes too long is killed, and that is an error.
+/// Stops all servers and waits for them. One that times out is killed, which is an error.
 pub(crate) async fn stop_all(servers: Vec<Server>) -> Result<()> {
     servers.iter().try_for_each(Server::terminate)?;
     let deadline = Instant::now() + STOP_MAX;

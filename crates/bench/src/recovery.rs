@@ -26,13 +26,13 @@ const AFTER: Duration = Duration::from_secs(6);
 /// How long a writer waits after a failure.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// What was seen.
+/// The results.
 pub(crate) struct Recovery {
     target: String,
     keys: u64,
     /// Resident bytes of each server after filling.
     filled: Vec<u64>,
-    /// From the start of a killed follower to its first answer.
+    /// From the restart of a killed follower to its first response.
     back: Duration,
     /// Of each round, the longest time without a successful write.
     gaps: Vec<Duration>,

@@ -11,7 +11,7 @@ use crate::target::Route;
 pub(crate) struct Report {
     /// Name and version of what was measured.
     pub(crate) target: String,
-    /// Where the connections led.
+    /// Which servers the clients connected to.
     pub(crate) route: Route,
     /// Connections that the clients shared.
     pub(crate) connections: usize,
@@ -19,14 +19,14 @@ pub(crate) struct Report {
     pub(crate) keys: u64,
     /// Bytes of a value.
     pub(crate) value_bytes: usize,
-    /// Operations per second that were asked for; without it, as many as there could be.
+    /// The requested operations per second; `None` for a closed loop.
     #[serde(default)]
     pub(crate) rate: Option<f64>,
     /// Cores of the machine.
     pub(crate) cores: usize,
     /// Seconds that filling took.
     pub(crate) fill_seconds: f64,
-    /// Seconds from starting the stopped servers to their first answer.
+    /// Seconds from restarting the servers to their first response.
     pub(crate) restart_seconds: f64,
     /// The measured cells.
     pub(crate) cells: Vec<CellReport>,
@@ -66,7 +66,7 @@ pub(crate) struct CellReport {
     pub(crate) per_second: f64,
     /// Median latency, microseconds.
     pub(crate) p50_us: u64,
-    /// Latency that 99 of 100 do not exceed, microseconds.
+    /// 99th percentile latency, microseconds.
     pub(crate) p99_us: u64,
     /// CPU time of all servers per operation, microseconds.
     pub(crate) server_cpu_us: f64,
@@ -78,7 +78,7 @@ pub(crate) struct CellReport {
     pub(crate) memory_bytes: u64,
 }
 
-/// Cores busy elsewhere from which on throughput and latencies say more about the machine.
+/// Results are unreliable when other programs use more cores than this.
 const OTHER_CORES_MAX: f64 = 0.1;
 
 impl Report {
@@ -113,8 +113,7 @@ impl Report {
         format!("{}\n{table}\n{}", self.head(), self.warnings())
     }
 
-    /// Two reports side by side; the last column says how much CPU time of `self` one of `other`
-    /// is.
+    /// Two reports side by side; the last column is the CPU time of `other` relative to `self`.
     pub(crate) fn comparison(&self, other: &Self) -> String {
         let mut table = table_with(&[
             "operation",
@@ -171,7 +170,7 @@ impl Report {
         )
     }
 
-    /// What makes the figures worth less than they look.
+    /// Warnings about errors and interference from other programs.
     fn warnings(&self) -> String {
         let mut text = String::new();
         let others = self.cells.iter().map(|cell| cell.other_cores).fold(0.0, f64::max);

@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use atoll_base::Histogram;
 
-/// What the clients saw.
+/// Latencies and errors of one or more clients.
 pub(crate) struct Seen {
-    /// Latencies of what succeeded within the measured time.
+    /// Latencies of operations that succeeded within the window.
     pub(crate) latencies: Histogram,
-    /// What failed in the measured time.
+    /// Operations that failed within the window.
     pub(crate) errors: u64,
     /// The first failure's text.
     pub(crate) first_error: Option<String>,
 }
 
 impl Seen {
-    /// Nothing yet.
+    /// No samples.
     pub(crate) fn new() -> Self {
         Self { latencies: Histogram::default(), errors: 0, first_error: None }
     }
 
-    /// Adds what another client saw.
+    /// Adds another client's samples.
     pub(crate) fn add(&mut self, other: Self) {
         self.latencies.merge(&other.latencies);
         self.errors += other.errors;
@@ -34,7 +34,7 @@ impl Seen {
         }
     }
 
-    /// Counts a failure; what follows is a pause, not to spin on a server that refuses at once.
+    /// Counts a failure, then pauses so as not to spin on a server that fails fast.
     pub(crate) async fn fail(&mut self, error: anyhow::Error, window: Window) {
         let now = Instant::now();
         self.errors += u64::from(now >= window.from && now < window.to);
@@ -43,7 +43,7 @@ impl Seen {
     }
 }
 
-/// When the load begins to count and when it ends, and how much of it there is.
+/// The measured interval and the rate of the load.
 #[derive(Clone, Copy)]
 pub(crate) struct Window {
     /// From here on operations are counted.
@@ -54,8 +54,8 @@ pub(crate) struct Window {
     pub(crate) rate: Option<f64>,
 }
 
-/// The times at which one client begins its operations, whatever became of the ones before: who is
-/// late because it waited for an answer counts that as latency (no coordinated omission).
+/// One client's fixed schedule of operations. A delay caused by a slow earlier response counts as
+/// latency (no coordinated omission).
 pub(crate) struct Pace {
     next: Option<Instant>,
     every: Duration,
@@ -77,7 +77,7 @@ impl Pace {
         if due <= Instant::now() {
             return due;
         }
-        // A timer that is late is no fault of a server's.
+        // Timer delay does not count as server latency.
         tokio::time::sleep_until(due.into()).await;
         Instant::now()
     }

@@ -13,18 +13,18 @@ use tokio::sync::oneshot;
 
 use crate::process::Server;
 
-/// How long servers may take until they answer.
+/// How long servers may take to become ready.
 const START_MAX: Duration = Duration::from_secs(60);
-/// How often starting servers are asked.
+/// The poll interval for starting servers.
 const START_POLL: Duration = Duration::from_millis(50);
 
-/// Which servers the connections lead to.
+/// Which servers the clients connect to.
 #[derive(
     Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize, serde::Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Route {
-    /// All of them in turn, as clients that know nothing do.
+    /// All of them, round-robin.
     All,
     /// The leader only.
     Leader,
@@ -32,7 +32,7 @@ pub(crate) enum Route {
 
 /// A cluster of three servers on this machine.
 pub(crate) trait Target {
-    /// How its clients speak to it.
+    /// The system's client.
     type Client: Client;
 
     /// Name and version, for the report.
@@ -42,7 +42,7 @@ pub(crate) trait Target {
     /// [`stop`](Self::stop), on the same data.
     fn start(&mut self, folder: &Path) -> impl Future<Output = Result<()>>;
 
-    /// Stops the servers in good order.
+    /// Stops the servers gracefully.
     fn stop(&mut self) -> impl Future<Output = Result<()>>;
 
     /// Which server leads.
@@ -51,10 +51,10 @@ pub(crate) trait Target {
     /// Ends a server as `kill -9` does.
     fn kill(&mut self, server: usize) -> Result<()>;
 
-    /// Starts a killed server again and waits until it answers by itself.
+    /// Restarts a killed server and waits until it serves requests.
     fn revive(&mut self, server: usize, folder: &Path) -> impl Future<Output = Result<()>>;
 
-    /// The running servers, for what they cost.
+    /// The running servers, for their resource use.
     fn servers(&self) -> &[Server];
 
     /// Opens connections: one client for each, to be cloned as often as is wanted.
@@ -97,17 +97,17 @@ pub(crate) trait Client: Clone + 'static {
     /// A client that takes locks for itself, on the same connection.
     fn contender(&mut self) -> impl Future<Output = Result<Self>>;
 
-    /// Waits until a lock is had.
+    /// Acquires a lock.
     fn lock(&mut self, name: &'static str) -> impl Future<Output = Result<Self::Held>>;
 
-    /// Gives it back.
+    /// Releases a lock.
     fn unlock(&mut self, held: Self::Held) -> impl Future<Output = Result<()>>;
 
-    /// Ends a contender: whatever it still holds or waits for is for others to have.
+    /// Releases a contender's locks and cancels its waits.
     fn leave(&mut self) -> impl Future<Output = Result<()>>;
 
-    /// Watches a key `count` times, on one stream, until it is dropped: `stood` is told when all
-    /// watches stand, `seen` of the value of every change that one of them tells.
+    /// Watches a key `count` times on one stream until dropped. Signals `stood` when all watches
+    /// are created, and calls `seen` with the value of every event.
     fn watch(
         &mut self,
         key: Bytes,
@@ -117,7 +117,7 @@ pub(crate) trait Client: Clone + 'static {
     ) -> impl Future<Output = Result<()>>;
 }
 
-/// What came of a conditional write.
+/// The result of a compare-and-swap.
 #[derive(Debug)]
 pub(crate) struct Swap {
     /// Whether the key is written.
@@ -135,8 +135,8 @@ pub(crate) enum Streams {
     Shared,
 }
 
-/// Starts a server per command, each with its log in `folder`, and asks until the answer is good.
-/// Fails when a server ends or all take too long.
+/// Starts a server per command, with its log in `folder`, and waits until they are ready. Fails
+/// when a server exits or on timeout.
 pub(crate) async fn start_all(
     commands: Vec<Command>,
     folder: &Path,
@@ -155,7 +155,7 @@ pub(crate) fn log_file(folder: &Path, server: usize) -> PathBuf {
     folder.join(format!("server-{server}.log"))
 }
 
-/// Asks until the answer is good; fails when a server ends or all take too long.
+/// Polls until the probe succeeds; fails when a server exits or on timeout.
 pub(crate) async fn wait_until_ready(
     servers: &mut [Server],
     ask: impl AsyncFn() -> Result<()>,
@@ -173,7 +173,7 @@ pub(crate) async fn wait_until_ready(
     }
 }
 
-/// Reads something, whether it is there or not.
+/// Checks that a read succeeds.
 pub(crate) async fn probe(mut client: impl Client) -> Result<()> {
     client.get(Bytes::from_static(b"probe")).await?;
     Ok(())

@@ -1,5 +1,5 @@
-//! etcd and Atoll side by side over etcd's API: each is measured in turn, in one run, by the same
-//! client, at the sizes that its users ask about; then Atoll through its own client library.
+//! Compares etcd and Atoll over etcd's API, in one run with the same client, then measures Atoll
+//! through its own client library.
 
 use std::path::{Path, PathBuf};
 

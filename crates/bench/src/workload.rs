@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 /// Keys that a range read asks for.
 pub(crate) const RANGE_KEYS: u64 = 100;
-/// The generator whose bytes values are cut from has this many.
+/// The size of the random buffer that values are sliced from.
 const POOL_BYTES: usize = 1 << 16;
 
 /// What is written and read.

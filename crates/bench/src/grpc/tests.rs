@@ -13,7 +13,7 @@ use super::*;
 /// Answers ranges with what their key asks for, and puts with the length of the value.
 #[derive(Clone, Default)]
 struct Small {
-    /// Somebody asked for what is never answered.
+    /// Signals a request that gets no response.
     was_asked: Arc<Notify>,
 }
 
@@ -76,7 +76,7 @@ impl Kv for Small {
     }
 }
 
-/// A server until it is aborted; where it listens.
+/// Starts a server that runs until aborted; returns its port.
 async fn serve(small: Small) -> (u16, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
