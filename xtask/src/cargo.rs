@@ -1,4 +1,4 @@
-//! Commands of cargo.
+//! Runs cargo.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

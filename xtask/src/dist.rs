@@ -1,10 +1,8 @@
-//! `cargo x dist`: the program as it is handed out, optimized by a profile of itself.
+//! `cargo x dist`: the distribution build, with profile-guided optimization.
 //!
-//! The server is built with counters in it, three of them are driven by the benchmark for a minute
-//! or so, and it is built once more by what they counted: which branches are taken and which
-//! functions are called is no guess then. What a load does that the training lacks is laid out as
-//! rarely used, so the training has some of everything: both protocols, few clients and many, a
-//! restart.
+//! Builds an instrumented server, benchmarks three of them for about a minute, and rebuilds with
+//! the profile. Code that the training misses is treated as cold, so it covers both protocols, few
+//! and many clients, and a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,18 +12,19 @@ use anyhow::{Context, Result, bail};
 
 use crate::cargo;
 
-/// What is driven, over each protocol.
+/// The training operations, for each protocol.
 const OPERATIONS: &str = "put,get,range,page,cas,watch,watch-shared,lock";
 const PROTOCOLS: [&str; 2] = ["atoll-etcd", "atoll"];
 const SERVER: &str = "atoll-server";
-/// How the environment names flags of the compiler, and what is between them.
+/// The environment variable for compiler flags, and its separator.
 const FLAGS: &str = "CARGO_ENCODED_RUSTFLAGS";
 const FLAGS_BETWEEN: &str = "\u{1f}";
 
-/// Where things are.
+/// Paths of the build.
 struct Places {
     root: PathBuf,
-    /// Of the toolchain; build scripts and macros are built without flags where it is named.
+    /// The host triple. With an explicit target, build scripts and macros are built without the
+    /// flags.
     host: String,
     merger: PathBuf,
     target: PathBuf,
@@ -91,12 +90,12 @@ impl Places {
         succeeded(command.env_remove("RUSTFLAGS").env(FLAGS, flags.join(FLAGS_BETWEEN)))
     }
 
-    /// What such a build makes.
+    /// The path of the resulting binary.
     fn built(&self, target: &Path) -> PathBuf {
         target.join(&self.host).join("dist/atoll")
     }
 
-    /// Drives a build that counts; it writes what it counted when it stops.
+    /// Benchmarks an instrumented build, which writes its profile on exit.
     fn train(&self, protocol: &str, server: &Path, counts: &Path) -> Result<bool> {
         let mut command = Command::new(self.target.join("release/atoll-bench"));
         command

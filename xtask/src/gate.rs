@@ -32,7 +32,7 @@ pub(crate) enum Step {
     Simulate,
     /// Two minutes of real processes under faults.
     Torture,
-    /// A client that is installed from its registry; no part of the gate, which needs none.
+    /// Tests with clients from other registries; not in the gate, which needs only cargo's.
     Clients,
 }
 
@@ -51,7 +51,7 @@ pub(crate) const ALL: &[Step] = &[
 
 /// How long the random walk takes.
 const WALK_SECONDS: &str = "60";
-/// And how many steps it takes at most.
+/// The step limit of the random walk.
 const WALK_STEPS: &str = "80000000";
 
 /// The tests that install something: ignored, so that the gate needs no registry but cargo's.
@@ -146,7 +146,7 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
     Ok(true)
 }
 
-/// Programs that tests hold Atoll against, where there are any.
+/// External programs that tests use if they are installed.
 const PEERS: &[&str] = &[
     "etcd",
     "etcdctl",

@@ -1,7 +1,7 @@
 //! `cargo x`: the project's own tasks.
 //!
-//! [`gate`] runs what a change must pass, one named and timed step after another. [`tidy`] holds
-//! the rules that the compiler and clippy cannot see; it reads the tree as [`tree`] lists it.
+//! [`gate`] runs the checks that a change must pass. [`tidy`] has the rules that the compiler and
+//! clippy cannot check, over the files that [`tree`] lists.
 
 mod cargo;
 mod dist;

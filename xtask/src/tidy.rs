@@ -10,7 +10,7 @@ use std::fmt;
 
 use crate::tree::Tree;
 
-/// One place where a rule does not hold.
+/// One violation of a rule.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Finding {
     /// The file, from the root.

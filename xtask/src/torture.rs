@@ -1,4 +1,4 @@
-//! `cargo x torture`: the torture of real processes, which is a test of the server, made longer.
+//! `cargo x torture`: a longer run of the server's fault injection test with real processes.
 
 use std::path::Path;
 
@@ -6,16 +6,16 @@ use anyhow::{Context, Result, bail};
 
 use crate::cargo;
 
-/// Nodes of the clusters that are tortured, and the tests that do it.
+/// Cluster sizes and their tests.
 const SIZES: [(u64, &str); 2] =
     [(3, "three_processes_are_tortured"), (5, "five_processes_are_tortured")];
 
-/// What the caller may choose.
+/// Command-line options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Options {
-    /// Faults last so long, over all clusters; healing and judging come on top.
+    /// The duration of faults over all clusters, without recovery and final checks.
     seconds: u64,
-    /// The schedule.
+    /// The seed of the fault schedule.
     seed: u64,
     /// Only the cluster of this size.
     nodes: Option<u64>,
@@ -55,7 +55,7 @@ impl Options {
     }
 }
 
-/// Tortures; `false` when a promise was broken or a cluster did not heal.
+/// Runs the tests; `false` when a guarantee was violated or a cluster did not recover.
 pub(crate) fn run(root: &Path, options: Options) -> Result<bool> {
     let tests: Vec<&str> = options.tests().collect();
     let each = options.seconds.div_ceil(tests.len() as u64);

@@ -13,7 +13,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Reads the tree below `root`. Files that are not text are kept with what of them is.
+    /// Reads the tree below `root`. Files that are not UTF-8 are decoded lossily.
     pub(crate) fn load(root: &Path) -> Result<Self> {
         let listing = Command::new("git")
             .current_dir(root)
@@ -34,7 +34,7 @@ impl Tree {
         Ok(Self { files })
     }
 
-    /// A tree of injected files, for tests.
+    /// A tree of the given files, for tests.
     #[cfg(test)]
     pub(crate) fn of(files: &[(&str, &str)]) -> Self {
         Self { files: files.iter().map(|(p, t)| ((*p).to_owned(), (*t).to_owned())).collect() }

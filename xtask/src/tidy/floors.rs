@@ -1,11 +1,11 @@
-//! Floors: a crate depends on crates of lower floors only, and pure crates build without the shell.
+//! Layering: a crate depends on lower layers only, and pure crates on no runtime.
 
 use toml::Table;
 
 use super::Finding;
 use crate::tree::Tree;
 
-/// What stands where. `docs/ARCHITECTURE.md` shows the same map.
+/// The layer of each crate, as in `docs/ARCHITECTURE.md`.
 const FLOORS: &[(&str, u8)] = &[
     ("base", 0),
     ("raft", 1),
@@ -24,10 +24,10 @@ const FLOORS: &[(&str, u8)] = &[
     ("bench", DEV),
 ];
 
-/// The floor of what is not shipped as a library: it may use everything.
+/// The layer of development tools, which may depend on everything.
 const DEV: u8 = 8;
 
-/// Edges within a floor or upwards that are meant.
+/// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[
     ("transport", "node", "links carry what a node's step gives and takes"),
     ("cli", "sim", "`atoll sim` is in the shipped binary"),
@@ -35,11 +35,11 @@ const EDGES: &[(&str, &str, &str)] = &[
     ("bench", "sim", "simulated runs are measured too"),
 ];
 
-/// Crates that decide and never act; see `lints` for the same list's clippy rules.
+/// Crates without IO; `lints` checks their clippy rules.
 pub(super) const PURE: &[&str] =
     &["base", "raft", "replica", "state-machine", "cluster", "wire", "node", "sim"];
 
-/// What would let a pure crate act. `storage` is no core, but has no runtime either.
+/// Dependencies that pure crates must not have. `storage` does IO but has no runtime either.
 const SHELL: &[&str] = &[
     "tokio",
     "tonic",

@@ -1,5 +1,5 @@
-//! Lint parity: clippy takes the nearest `clippy.toml` and forgets the root's, so every crate that
-//! has its own repeats the root's rules, and every core has at least the rules of determinism.
+//! Clippy reads only the nearest `clippy.toml`, so a crate's file must repeat the root's rules.
+//! Every core must also have the determinism rules.
 
 use toml::{Table, Value};
 
