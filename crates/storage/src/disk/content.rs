@@ -58,7 +58,7 @@ impl Content {
     /// All bytes.
     pub(super) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.len];
-        self.read(0, &mut bytes).expect("a file is as long as it is");
+        self.read(0, &mut bytes).expect("the read is within the file");
         bytes
     }
 }

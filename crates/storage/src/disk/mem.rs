@@ -52,7 +52,7 @@ struct State {
     dirs: BTreeSet<PathBuf>,
     next_file: FileId,
     /// Incremented by every crash, which invalidates open files.
-    log_generation: u64,
+    generation: u64,
     capacity: u64,
     failing_syncs: u64,
     sync_error: io::ErrorKind,
@@ -64,7 +64,7 @@ struct State {
 #[derive(Default)]
 struct FileState {
     /// What readers see.
-    seen: Content,
+    visible: Content,
     /// The contents as of the last sync.
     durable: Content,
     /// Changes since the last sync, in order.
@@ -122,7 +122,7 @@ impl MemDisk {
             pending_names: Vec::new(),
             dirs: BTreeSet::new(),
             next_file: 0,
-            log_generation: 0,
+            generation: 0,
             capacity: u64::MAX,
             failing_syncs: 0,
             sync_error: io::ErrorKind::Other,
@@ -137,7 +137,7 @@ impl MemDisk {
     /// is lost. Invalidates open files.
     pub fn crash(&self) {
         let state = &mut *self.lock();
-        state.log_generation += 1;
+        state.generation += 1;
         let kept = state.rng.range(0, state.pending_names.len() as u64 + 1) as usize;
         for change in state.pending_names.drain(..).take(kept) {
             change.apply(&mut state.durable_names);
@@ -153,20 +153,20 @@ impl MemDisk {
     /// Simulates a power loss that drops all unsynced changes.
     pub fn crash_to_synced(&self) {
         let state = &mut *self.lock();
-        state.log_generation += 1;
+        state.generation += 1;
         state.pending_names.clear();
         state.names = state.durable_names.clone();
         let named: BTreeSet<FileId> = state.names.values().copied().collect();
         state.files.retain(|id, _| named.contains(id));
         for file in state.files.values_mut() {
             file.pending.clear();
-            file.seen.clone_from(&file.durable);
+            file.visible.clone_from(&file.durable);
         }
     }
 
     /// Simulates a killed process: invalidates open files; unsynced changes stay pending.
     pub fn kill(&self) {
-        self.lock().log_generation += 1;
+        self.lock().generation += 1;
     }
 
     /// Marks unsynced writes as clean, as Linux does after a failed fsync: readers still see them,
@@ -183,8 +183,8 @@ impl MemDisk {
             let from = self.lock();
             let to = &mut *copy.lock();
             for (id, file) in &from.files {
-                let (seen, durable) = (file.seen.clone(), file.seen.clone());
-                to.files.insert(*id, FileState { seen, durable, pending: Vec::new() });
+                let (visible, durable) = (file.visible.clone(), file.visible.clone());
+                to.files.insert(*id, FileState { visible, durable, pending: Vec::new() });
             }
             to.names.clone_from(&from.names);
             to.durable_names.clone_from(&from.names);
@@ -252,7 +252,7 @@ impl MemDisk {
     pub fn contents(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut state = self.lock();
         let id = state.find(path)?;
-        Ok(state.file(id).seen.to_vec())
+        Ok(state.file(id).visible.to_vec())
     }
 
     fn damage(
@@ -267,9 +267,9 @@ impl MemDisk {
         let file = state.file(id);
         let at = offset as usize;
         let mut bytes = vec![0; len];
-        file.seen.read(at, &mut bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
+        file.visible.read(at, &mut bytes).ok_or(io::ErrorKind::UnexpectedEof)?;
         change(&mut bytes);
-        file.seen.write(at, &bytes);
+        file.visible.write(at, &bytes);
         // The durable contents may be shorter than the visible ones.
         bytes.truncate(file.durable.len().saturating_sub(at));
         if !bytes.is_empty() && file.durable.read(at, &mut bytes).is_some() {
@@ -294,7 +294,11 @@ impl State {
     }
 
     fn used(&self) -> u64 {
-        self.names.values().filter_map(|id| self.files.get(id)).map(|f| f.seen.len() as u64).sum()
+        self.names
+            .values()
+            .filter_map(|id| self.files.get(id))
+            .map(|f| f.visible.len() as u64)
+            .sum()
     }
 
     fn change_name(&mut self, change: NameChange) {
@@ -313,7 +317,7 @@ impl State {
 
 impl FileState {
     fn change(&mut self, change: Change) {
-        change.apply(&mut self.seen);
+        change.apply(&mut self.visible);
         self.pending.push(change);
     }
 
@@ -325,7 +329,7 @@ impl FileState {
 
     fn crash(&mut self, rng: &mut Rng) {
         if self.pending.is_empty() {
-            return; // all that readers see is on the platter
+            return; // everything is durable
         }
         for change in self.pending.drain(..) {
             match rng.below(3) {
@@ -334,7 +338,7 @@ impl FileState {
                 _ => change.tear(&mut self.durable, rng),
             }
         }
-        self.seen.clone_from(&self.durable);
+        self.visible.clone_from(&self.durable);
     }
 }
 
@@ -378,9 +382,9 @@ impl Disk for MemDisk {
             }
             (_, found) => found.ok_or(io::ErrorKind::NotFound)?,
         };
-        let log_generation = state.log_generation;
+        let generation = state.generation;
         drop(state);
-        Ok(Box::new(MemFile { disk: self.clone(), id, log_generation, mode }))
+        Ok(Box::new(MemFile { disk: self.clone(), id, generation, mode }))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
@@ -436,14 +440,14 @@ impl Disk for MemDisk {
 struct MemFile {
     disk: MemDisk,
     id: FileId,
-    log_generation: u64,
+    generation: u64,
     mode: OpenMode,
 }
 
 impl MemFile {
     fn lock(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.lock();
-        if state.log_generation == self.log_generation {
+        if state.generation == self.generation {
             return Ok(state);
         }
         Err(io::Error::other("the process that opened this file is dead"))
@@ -460,7 +464,7 @@ impl MemFile {
 impl DiskFile for MemFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()> {
         let mut state = self.lock()?;
-        let found = state.file(self.id).seen.read(offset as usize, buf);
+        let found = state.file(self.id).visible.read(offset as usize, buf);
         found.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
@@ -468,7 +472,7 @@ impl DiskFile for MemFile {
         let mut state = self.lock_for_write()?;
         state.counts.writes += 1;
         state.counts.written_bytes += bytes.len() as u64;
-        let len = state.file(self.id).seen.len();
+        let len = state.file(self.id).visible.len();
         state.reserve(len, offset + bytes.len() as u64)?;
         let mut bytes = bytes.to_vec();
         let is_short = state.short_writes > 0;
@@ -497,7 +501,7 @@ impl DiskFile for MemFile {
 
     fn allocate_zeroed(&self, len: u64) -> io::Result<()> {
         let mut state = self.lock_for_write()?;
-        let old = state.file(self.id).seen.len();
+        let old = state.file(self.id).visible.len();
         state.reserve(old, len)?;
         let file = state.file(self.id);
         file.change(Change::SetLen(0));
@@ -507,12 +511,12 @@ impl DiskFile for MemFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.lock()?.file(self.id).seen.len() as u64)
+        Ok(self.lock()?.file(self.id).visible.len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.lock_for_write()?;
-        let old = state.file(self.id).seen.len();
+        let old = state.file(self.id).visible.len();
         state.reserve(old, len)?;
         state.file(self.id).change(Change::SetLen(len as usize));
         Ok(())

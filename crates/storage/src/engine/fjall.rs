@@ -14,7 +14,7 @@ use std::path::Path;
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
-use super::flush::{Held, LsmStore, yield_to_lanes};
+use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::memtable::MemtableScan;
 use super::merged::MergedScan;
 use super::tables::{FjallOptions, Tables, TablesView};
@@ -38,7 +38,7 @@ impl FjallEngine {
         // make fjall panic.
         let opened = std::thread::scope(|scope| {
             let open = || {
-                yield_to_lanes();
+                lower_priority();
                 Tables::open(dir, &options)
             };
             scope.spawn(open).join()
@@ -139,7 +139,7 @@ impl Engine for FjallEngine {
 /// A consistent view of the memtables and the tables.
 struct FjallView {
     /// Newest first.
-    memtables: Vec<Held>,
+    memtables: Vec<MemtableView>,
     tables: TablesView,
 }
 

@@ -34,7 +34,7 @@ const DISK_FULL_OVERFLOW_BYTES: u64 = 512 << 20;
 
 /// Lowers the priority of this thread and those that it starts, in favor of threads that serve
 /// requests. Best effort.
-pub(super) fn yield_to_lanes() {
+pub(super) fn lower_priority() {
     let _ = rustix::process::nice(5);
 }
 
@@ -61,7 +61,7 @@ impl Failure {
         }
     }
 
-    fn told(&mut self, during: &'static str) -> EngineError {
+    fn error(&mut self, during: &'static str) -> EngineError {
         match self {
             Self::DiskFull => EngineError::DiskFull { during },
             Self::Damaged(reason) => EngineError::Damaged { during, reason: reason.clone() },
@@ -99,12 +99,12 @@ pub(super) struct LsmStore {
 }
 
 /// A memtable as a view sees it.
-pub(super) struct Held {
+pub(super) struct MemtableView {
     pub(super) memtable: Arc<Memtable>,
     pub(super) number: BatchNumber,
 }
 
-impl Drop for Held {
+impl Drop for MemtableView {
     fn drop(&mut self) {
         if self.number != NEWEST {
             self.memtable.release(self.number);
@@ -155,14 +155,14 @@ impl LsmStore {
     }
 
     pub(super) fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let moment = self.shared.tables.moment();
+        let stamp = self.shared.tables.stamp();
         let memtables = self.shared.memtables();
         let above = memtables.active.get(tree, key, NEWEST);
         let above = above.or_else(|| memtables.sealed.as_ref()?.get(tree, key, NEWEST));
         drop(memtables);
         match above {
             Some(value) => Ok(value),
-            None => self.shared.tables.get(tree, key, moment),
+            None => self.shared.tables.get(tree, key, stamp),
         }
     }
 
@@ -176,13 +176,15 @@ impl LsmStore {
     }
 
     /// The memtables, newest first, and the tables, at one moment.
-    pub(super) fn view(&self) -> (Vec<Held>, TablesView) {
-        let moment = self.shared.tables.view_moment();
+    pub(super) fn view(&self) -> (Vec<MemtableView>, TablesView) {
+        let stamp = self.shared.tables.view_stamp();
         let memtables = self.shared.memtables();
         let active = Arc::clone(&memtables.active);
-        let mut held = vec![Held { number: active.hold(), memtable: active }];
-        held.extend(memtables.sealed.clone().map(|memtable| Held { memtable, number: NEWEST }));
-        (held, self.shared.tables.view(moment, memtables.sealed.as_ref()))
+        let mut held = vec![MemtableView { number: active.hold(), memtable: active }];
+        held.extend(
+            memtables.sealed.clone().map(|memtable| MemtableView { memtable, number: NEWEST }),
+        );
+        (held, self.shared.tables.view(stamp, memtables.sealed.as_ref()))
     }
 
     /// Returns when every earlier write survives a power loss.
@@ -193,7 +195,7 @@ impl LsmStore {
         let target = progress.sealed + u64::from(shared.memtables().active.bytes() > 0);
         loop {
             if let Some(failure) = &mut progress.failure {
-                return Err(failure.told("persist"));
+                return Err(failure.error("persist"));
             }
             if progress.sealed < target {
                 shared.seal(&mut progress);
@@ -255,7 +257,7 @@ impl Shared {
             let overflow = self.memtables().active.bytes().saturating_sub(2 * self.memtable_bytes);
             match &mut progress.failure {
                 Some(Failure::DiskFull) if overflow < DISK_FULL_OVERFLOW_BYTES => return Ok(()),
-                Some(failure) => return Err(failure.told("write")),
+                Some(failure) => return Err(failure.error("write")),
                 None => {}
             }
             self.seal_if_full(&mut progress);
@@ -284,7 +286,7 @@ impl Shared {
 
     /// The flush thread.
     fn run(&self) {
-        yield_to_lanes();
+        lower_priority();
         let mut progress = self.progress();
         loop {
             let Some(memtable) = self.memtables().sealed.clone() else {

@@ -29,10 +29,10 @@ pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;
 pub(super) type Change = (Bytes, Option<Bytes>);
 
 /// Memory per unsorted change besides key and value.
-const WAITING_OVERHEAD_BYTES: u64 = size_of::<Waiting>() as u64;
+const UNSORTED_OVERHEAD_BYTES: u64 = size_of::<Unsorted>() as u64;
 
 /// A change in the unsorted tail.
-struct Waiting {
+struct Unsorted {
     key: Bytes,
     number: BatchNumber,
     value: Option<Bytes>,
@@ -49,14 +49,14 @@ struct Changes {
 /// Changes in write order, in chunks so that growth copies nothing.
 #[derive(Default)]
 struct Tail {
-    pieces: Vec<Vec<Waiting>>,
+    pieces: Vec<Vec<Unsorted>>,
 }
 
 /// Changes in one piece of a tail.
 const PIECE_LEN: usize = 256;
 
 impl Tail {
-    fn push(&mut self, waiting: Waiting) {
+    fn push(&mut self, waiting: Unsorted) {
         match self.pieces.last_mut() {
             Some(last) if last.len() < PIECE_LEN => last.push(waiting),
             // The first chunk is not preallocated: most trees are small.
@@ -77,12 +77,12 @@ impl Tail {
         self.pieces.iter().map(Vec::len).sum()
     }
 
-    fn iter(&self) -> impl Iterator<Item = &Waiting> {
+    fn iter(&self) -> impl Iterator<Item = &Unsorted> {
         self.pieces.iter().flatten()
     }
 
     /// Removes and returns all changes.
-    fn take(&mut self) -> Vec<Waiting> {
+    fn take(&mut self) -> Vec<Unsorted> {
         std::mem::take(&mut self.pieces).into_iter().flatten().collect()
     }
 }
@@ -292,8 +292,8 @@ impl State {
         let kept = value.map(|value| arena.keep(&value));
         let (value, grown) = kept.map_or((None, 0), |(value, grown)| (Some(value), grown));
         let Tree::Current(_) = tree else {
-            changes.tail.push(Waiting { key: arena.copy(&key), number: *number, value });
-            return grown + key.len() as u64 + WAITING_OVERHEAD_BYTES;
+            changes.tail.push(Unsorted { key: arena.copy(&key), number: *number, value });
+            return grown + key.len() as u64 + UNSORTED_OVERHEAD_BYTES;
         };
         let mut added = 0;
         let freed = changes.set(&key, *number, value, views, || {
@@ -307,10 +307,10 @@ impl State {
     fn sort_in(&mut self, tree: Tree, views: &Views) -> u64 {
         let Some(changes) = self.trees.get_mut(&tree) else { return 0 };
         let mut tail = changes.tail.take();
-        let grown = tail.len() as u64 * (KEY_OVERHEAD_BYTES - WAITING_OVERHEAD_BYTES);
+        let grown = tail.len() as u64 * (KEY_OVERHEAD_BYTES - UNSORTED_OVERHEAD_BYTES);
         // Stable: changes of one key stay in order.
         tail.sort_by(|a, b| a.key.cmp(&b.key));
-        for Waiting { key, number, value } in tail {
+        for Unsorted { key, number, value } in tail {
             changes.set(&key, number, value, views, || key.clone());
         }
         grown

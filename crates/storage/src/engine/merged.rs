@@ -33,7 +33,7 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Fills `below` if the tables have more.
-    fn look_below(&mut self) -> Result<(), EngineError> {
+    fn peek_tables(&mut self) -> Result<(), EngineError> {
         if self.below.is_none()
             && let Some(tables) = &mut self.tables
         {
@@ -90,7 +90,7 @@ impl Iterator for MergedScan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Err(error) = self.look_below() {
+            if let Err(error) = self.peek_tables() {
                 self.tables = None;
                 self.memtables.clear();
                 return Some(Err(error));

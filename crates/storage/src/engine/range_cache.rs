@@ -8,7 +8,7 @@
 //! its changes to the cached ranges before it ends ([`RangeCache::renew`]). For the current count:
 //!
 //! - Only views created at this count insert ranges, in the state after the latest flush. While a
-//!   memtable is being flushed, its changes are merged into the scanned rows ([`Moment`]). Every
+//!   memtable is being flushed, its changes are merged into scanned rows ([`FlushStamp`]). Every
 //!   view of this count sees that whole memtable.
 //! - Only views of this count read ranges. Such a view was either created after the flush and has
 //!   the same tables, or it holds the flushed memtable, which shadows every row in which the tables
@@ -26,7 +26,7 @@ use super::memtable::{Change, Memtable, NEWEST, Run};
 use super::{Direction, Tree};
 
 /// Memory per cached range besides its rows.
-const STRETCH_OVERHEAD_BYTES: usize = 256;
+const RANGE_OVERHEAD_BYTES: usize = 256;
 /// Memory per row besides key and value.
 const ROW_OVERHEAD_BYTES: usize = 8;
 /// A range that a flush would grow beyond this is evicted.
@@ -42,41 +42,41 @@ pub(super) struct CachedRange {
 
 /// Cached ranges that do not overlap, up to a number of bytes.
 pub(super) struct RangeCache {
-    places: RwLock<Places>,
-    /// Written under the lock of `places`; may be read without it.
+    state: RwLock<State>,
+    /// Written under the lock of `state`; may be read without it.
     flushes: AtomicU64,
     bytes_max: u64,
 }
 
 #[derive(Default)]
-struct Places {
+struct State {
     /// A flush is in progress and is included in the count.
     is_flushing: bool,
-    trees: BTreeMap<KeyspaceId, BTreeMap<Bytes, Place>>,
+    trees: BTreeMap<KeyspaceId, BTreeMap<Bytes, Slot>>,
     /// The eviction queue; ranges that were read get a second chance.
     queue: VecDeque<(KeyspaceId, Bytes)>,
     bytes: u64,
 }
 
-struct Place {
+struct Slot {
     /// Exclusive; `None` is the end of the tree.
     to: Option<Bytes>,
     cached_range: Arc<CachedRange>,
-    is_wanted: AtomicBool,
+    was_read: AtomicBool,
 }
 
 /// The flush count and the state of the tables when a view was created.
 #[derive(Clone)]
-pub(super) struct Moment {
+pub(super) struct FlushStamp {
     flushes: u64,
-    found: Found,
+    found: TableState,
 }
 
 /// The state of a view's tables.
 #[derive(Clone)]
-enum Found {
+enum TableState {
     /// Unknown: they changed while the view was created.
-    Something,
+    Unknown,
     /// As the last flush left them.
     Settled,
     /// They may contain any part of this memtable.
@@ -86,9 +86,9 @@ enum Found {
 /// The result of a cache lookup.
 pub(super) enum Next {
     /// A hit: the range and its exclusive end; `None` is the end of the tree.
-    Kept(Arc<CachedRange>, Option<Bytes>),
+    Hit(Arc<CachedRange>, Option<Bytes>),
     /// A miss, with the start of the next cached range, if any.
-    Unknown(Option<Bytes>),
+    Miss(Option<Bytes>),
 }
 
 impl CachedRange {
@@ -186,49 +186,49 @@ impl CachedRange {
 
     fn cost(&self) -> u64 {
         let rows = self.rows.capacity() * ROW_OVERHEAD_BYTES;
-        (self.bytes.capacity() + rows + STRETCH_OVERHEAD_BYTES) as u64
+        (self.bytes.capacity() + rows + RANGE_OVERHEAD_BYTES) as u64
     }
 }
 
 impl RangeCache {
     /// A cache of at most `bytes_max`; 0 disables it.
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { places: RwLock::default(), flushes: AtomicU64::new(0), bytes_max }
+        Self { state: RwLock::default(), flushes: AtomicU64::new(0), bytes_max }
     }
 
     /// Must be called before the memtables are read.
-    pub(super) fn moment(&self) -> Moment {
-        Moment { flushes: self.flushes.load(Ordering::SeqCst), found: Found::Something }
+    pub(super) fn stamp(&self) -> FlushStamp {
+        FlushStamp { flushes: self.flushes.load(Ordering::SeqCst), found: TableState::Unknown }
     }
 
-    /// Completes `moment` after the tables' snapshot was taken. `sealed` is the memtable to flush.
-    pub(super) fn settle(&self, moment: Moment, sealed: Option<&Arc<Memtable>>) -> Moment {
-        let places = self.read();
+    /// Completes `stamp` after the tables' snapshot was taken. `sealed` is the memtable to flush.
+    pub(super) fn settle(&self, stamp: FlushStamp, sealed: Option<&Arc<Memtable>>) -> FlushStamp {
+        let state = self.read();
         let found = match sealed {
-            _ if self.flushes.load(Ordering::SeqCst) != moment.flushes => Found::Something,
-            _ if !places.is_flushing => Found::Settled,
-            Some(memtable) => Found::Flushing(Arc::clone(memtable)),
-            None => Found::Something,
+            _ if self.flushes.load(Ordering::SeqCst) != stamp.flushes => TableState::Unknown,
+            _ if !state.is_flushing => TableState::Settled,
+            Some(memtable) => TableState::Flushing(Arc::clone(memtable)),
+            None => TableState::Unknown,
         };
-        Moment { found, ..moment }
+        FlushStamp { found, ..stamp }
     }
 
-    /// Looks up `key` for a view created at `moment`.
-    pub(super) fn next(&self, keyspace: KeyspaceId, key: &[u8], moment: &Moment) -> Next {
-        let places = self.read();
-        let Some(tree) = places.trees.get(&keyspace) else { return Next::Unknown(None) };
-        if self.flushes.load(Ordering::SeqCst) != moment.flushes {
-            return Next::Unknown(None);
+    /// Looks up `key` for a view created at `stamp`.
+    pub(super) fn next(&self, keyspace: KeyspaceId, key: &[u8], stamp: &FlushStamp) -> Next {
+        let state = self.read();
+        let Some(tree) = state.trees.get(&keyspace) else { return Next::Miss(None) };
+        if self.flushes.load(Ordering::SeqCst) != stamp.flushes {
+            return Next::Miss(None);
         }
         let before = tree.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        if let Some((_, place)) = before
-            && place.to.as_ref().is_none_or(|to| key < to)
+        if let Some((_, slot)) = before
+            && slot.to.as_ref().is_none_or(|to| key < to)
         {
-            place.is_wanted.store(true, Ordering::Relaxed);
-            return Next::Kept(Arc::clone(&place.cached_range), place.to.clone());
+            slot.was_read.store(true, Ordering::Relaxed);
+            return Next::Hit(Arc::clone(&slot.cached_range), slot.to.clone());
         }
         let after = tree.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded)).next();
-        Next::Unknown(after.map(|(from, _)| from.clone()))
+        Next::Miss(after.map(|(from, _)| from.clone()))
     }
 
     /// Caches the tables' rows from `from` to `to` (exclusive; `None` is the end of the tree),
@@ -238,12 +238,12 @@ impl RangeCache {
         keyspace: KeyspaceId,
         (from, to): (Bytes, Option<Bytes>),
         mut cached_range: CachedRange,
-        moment: &Moment,
+        stamp: &FlushStamp,
     ) {
-        match &moment.found {
-            Found::Something => return,
-            Found::Settled => {}
-            Found::Flushing(memtable) => {
+        match &stamp.found {
+            TableState::Unknown => return,
+            TableState::Settled => {}
+            TableState::Flushing(memtable) => {
                 let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 let span = (Bound::Included(&from[..]), end);
                 let tree = Tree::Current(keyspace);
@@ -259,27 +259,27 @@ impl RangeCache {
         if cost > self.bytes_max {
             return;
         }
-        let mut places = self.write();
-        if self.flushes.load(Ordering::SeqCst) != moment.flushes {
+        let mut state = self.write();
+        if self.flushes.load(Ordering::SeqCst) != stamp.flushes {
             return;
         }
-        let tree = places.trees.entry(keyspace).or_default();
+        let tree = state.trees.entry(keyspace).or_default();
         let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let before = tree.range::<[u8], _>((Bound::Unbounded, end)).next_back();
-        if before.is_some_and(|(_, place)| place.to.as_ref().is_none_or(|to| *to > from)) {
+        if before.is_some_and(|(_, slot)| slot.to.as_ref().is_none_or(|to| *to > from)) {
             return;
         }
         let cached_range = Arc::new(cached_range);
-        tree.insert(from.clone(), Place { to, cached_range, is_wanted: AtomicBool::new(false) });
-        places.queue.push_back((keyspace, from));
-        places.bytes += cost;
-        places.evict(self.bytes_max);
+        tree.insert(from.clone(), Slot { to, cached_range, was_read: AtomicBool::new(false) });
+        state.queue.push_back((keyspace, from));
+        state.bytes += cost;
+        state.evict(self.bytes_max);
     }
 
     /// Must be called before a flush changes any table.
     pub(super) fn flush_begins(&self) {
-        let mut places = self.write();
-        places.is_flushing = true;
+        let mut state = self.write();
+        state.is_flushing = true;
         self.flushes.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -291,31 +291,31 @@ impl RangeCache {
     /// Applies a flushed run to the ranges already cached; adds none.
     pub(super) fn renew(&self, tree: Tree, run: &Run) {
         let Tree::Current(keyspace) = tree else { return };
-        let mut places = self.write();
+        let mut state = self.write();
         self.flushes.fetch_add(1, Ordering::SeqCst);
-        let tree = places.trees.entry(keyspace).or_default();
-        let changed = tree.iter().filter_map(|(from, place)| {
+        let tree = state.trees.entry(keyspace).or_default();
+        let changed = tree.iter().filter_map(|(from, slot)| {
             let begin = run.partition_point(|(key, _)| key < from);
-            let in_span = |(key, _): &Change| place.to.as_ref().is_none_or(|to| key < to);
+            let in_span = |(key, _): &Change| slot.to.as_ref().is_none_or(|to| key < to);
             let end = begin + run[begin..].partition_point(in_span);
-            (begin < end).then(|| (from.clone(), Arc::clone(&place.cached_range), begin..end))
+            (begin < end).then(|| (from.clone(), Arc::clone(&slot.cached_range), begin..end))
         });
         let changed: Vec<_> = changed.collect();
-        drop(places);
+        drop(state);
         // The lock is released for readers; ranges that they insert include this flush.
         for (from, cached_range, changes) in changed {
             let renewed = cached_range.renewed(&run[changes]);
-            let mut places = self.write();
-            places.replace(keyspace, &from, &cached_range, renewed);
-            places.evict(self.bytes_max);
+            let mut state = self.write();
+            state.replace(keyspace, &from, &cached_range, renewed);
+            state.evict(self.bytes_max);
         }
     }
 
     /// Evicts a keyspace's ranges.
     pub(super) fn forget(&self, keyspace: KeyspaceId) {
-        let mut places = self.write();
+        let mut state = self.write();
         self.flushes.fetch_add(1, Ordering::SeqCst);
-        places.forget(keyspace);
+        state.forget(keyspace);
     }
 
     /// Bytes of the cached ranges.
@@ -323,27 +323,27 @@ impl RangeCache {
         self.read().bytes
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Places> {
-        self.places.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Places> {
-        self.places.write().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Places {
+impl State {
     /// Evicts ranges in approximate LRU order until the rest fits.
     fn evict(&mut self, bytes_max: u64) {
         while self.bytes > bytes_max {
             let Some((keyspace, from)) = self.queue.pop_front() else { return };
             let Some(tree) = self.trees.get_mut(&keyspace) else { continue };
-            let Some(place) = tree.get(&from) else { continue };
-            if place.is_wanted.swap(false, Ordering::Relaxed) {
+            let Some(slot) = tree.get(&from) else { continue };
+            if slot.was_read.swap(false, Ordering::Relaxed) {
                 self.queue.push_back((keyspace, from));
                 continue;
             }
-            self.bytes -= place.cached_range.cost() + from.len() as u64;
+            self.bytes -= slot.cached_range.cost() + from.len() as u64;
             tree.remove(&from);
         }
     }
@@ -357,25 +357,25 @@ impl Places {
         renewed: Option<CachedRange>,
     ) {
         let Some(tree) = self.trees.get_mut(&keyspace) else { return };
-        let Some(place) = tree.get_mut(from) else { return };
-        if !Arc::ptr_eq(&place.cached_range, cached_range) {
+        let Some(slot) = tree.get_mut(from) else { return };
+        if !Arc::ptr_eq(&slot.cached_range, cached_range) {
             return;
         }
         self.bytes -= cached_range.cost();
         if let Some(mut renewed) = renewed {
             renewed.trim();
             self.bytes += renewed.cost();
-            place.cached_range = Arc::new(renewed);
+            slot.cached_range = Arc::new(renewed);
             return;
         }
         self.bytes -= from.len() as u64;
         tree.remove(from);
-        self.queue.retain(|(of, place)| *of != keyspace || place != from);
+        self.queue.retain(|(of, slot)| *of != keyspace || slot != from);
     }
 
     fn forget(&mut self, keyspace: KeyspaceId) {
         let Some(tree) = self.trees.remove(&keyspace) else { return };
-        let costs = tree.iter().map(|(from, place)| place.cached_range.cost() + from.len() as u64);
+        let costs = tree.iter().map(|(from, slot)| slot.cached_range.cost() + from.len() as u64);
         self.bytes -= costs.sum::<u64>();
         self.queue.retain(|(of, _)| *of != keyspace);
     }
@@ -399,20 +399,20 @@ mod tests {
         cached_range
     }
 
-    fn keep(range_cache: &RangeCache, span: (&'static str, &'static str), moment: &Moment) {
+    fn keep(range_cache: &RangeCache, span: (&'static str, &'static str), stamp: &FlushStamp) {
         let (from, to) = (b(span.0), Some(b(span.1)));
-        range_cache.keep(KEYSPACE, (from, to), cached_range(&[span.0]), moment);
+        range_cache.keep(KEYSPACE, (from, to), cached_range(&[span.0]), stamp);
     }
 
-    /// The moment of a new view while no flush is in progress.
-    fn settled(range_cache: &RangeCache) -> Moment {
-        range_cache.settle(range_cache.moment(), None)
+    /// The stamp of a new view while no flush is in progress.
+    fn settled(range_cache: &RangeCache) -> FlushStamp {
+        range_cache.settle(range_cache.stamp(), None)
     }
 
     /// Whether `key` is in a cached range for a view that is made now.
     fn knows(range_cache: &RangeCache, key: &str) -> bool {
-        let moment = range_cache.moment();
-        matches!(range_cache.next(KEYSPACE, key.as_bytes(), &moment), Next::Kept(..))
+        let stamp = range_cache.stamp();
+        matches!(range_cache.next(KEYSPACE, key.as_bytes(), &stamp), Next::Hit(..))
     }
 
     #[test]
@@ -434,8 +434,8 @@ mod tests {
         keep(&range_cache, ("c", "e"), &now);
         keep(&range_cache, ("g", "i"), &now);
         let end = |key: &str| match range_cache.next(KEYSPACE, key.as_bytes(), &now) {
-            Next::Kept(_, end) => ("kept", end),
-            Next::Unknown(end) => ("unknown", end),
+            Next::Hit(_, end) => ("kept", end),
+            Next::Miss(end) => ("unknown", end),
         };
         assert_eq!(
             ["a", "c", "dz"].map(end),
@@ -454,8 +454,8 @@ mod tests {
 
     /// The rows from `key` on to the end of its cached range; `None` where there is none.
     fn rows(range_cache: &RangeCache, key: &str) -> Option<String> {
-        let now = range_cache.moment();
-        let Next::Kept(cached_range, _) = range_cache.next(KEYSPACE, key.as_bytes(), &now) else {
+        let now = range_cache.stamp();
+        let Next::Hit(cached_range, _) = range_cache.next(KEYSPACE, key.as_bytes(), &now) else {
             return None;
         };
         let pairs = cached_range.copy(cached_range.first_from(key.as_bytes())..cached_range.len());
@@ -518,9 +518,9 @@ mod tests {
         keep(&range_cache, ("a", "c"), &before);
         range_cache.renew(TREE, &vec![(b("x"), None)]);
         assert!(knows(&range_cache, "a"));
-        assert!(matches!(range_cache.next(KEYSPACE, b"a", &before), Next::Unknown(None)));
+        assert!(matches!(range_cache.next(KEYSPACE, b"a", &before), Next::Miss(None)));
         keep(&range_cache, ("m", "n"), &before);
-        keep(&range_cache, ("p", "q"), &range_cache.moment());
+        keep(&range_cache, ("p", "q"), &range_cache.stamp());
         let changed_meanwhile = range_cache.settle(before, None);
         keep(&range_cache, ("r", "s"), &changed_meanwhile);
         assert_eq!(["m", "p", "r"].map(|key| knows(&range_cache, key)), [false; 3]);
@@ -534,20 +534,20 @@ mod tests {
         batch.put(TREE, b("a"), b("new")).delete(TREE, b("c")).put(TREE, b("d"), b("of another"));
         memtable.write(batch);
         // It waits to be flushed: the tables have nothing of it.
-        let waiting = range_cache.settle(range_cache.moment(), Some(&memtable));
+        let waiting = range_cache.settle(range_cache.stamp(), Some(&memtable));
         let found = || cached_range(&["a", "b", "c"]);
         range_cache.keep(KEYSPACE, (b("a"), Some(b("d"))), found(), &waiting);
         assert_eq!(rows(&range_cache, "a").unwrap(), "a=value b=value c=value");
         range_cache.forget(KEYSPACE);
         range_cache.flush_begins();
         assert!(!knows(&range_cache, "a"));
-        let beside = range_cache.settle(range_cache.moment(), Some(&memtable));
+        let beside = range_cache.settle(range_cache.stamp(), Some(&memtable));
         range_cache.keep(KEYSPACE, (b("a"), Some(b("d"))), found(), &waiting);
         assert_eq!(rows(&range_cache, "a"), None, "its tables may have been any");
         range_cache.keep(KEYSPACE, (b("a"), Some(b("d"))), found(), &beside);
         assert_eq!(rows(&range_cache, "a").unwrap(), "a=new b=value");
         range_cache.flush_ended();
-        keep(&range_cache, ("m", "n"), &range_cache.settle(range_cache.moment(), Some(&memtable)));
+        keep(&range_cache, ("m", "n"), &range_cache.settle(range_cache.stamp(), Some(&memtable)));
         assert_eq!(rows(&range_cache, "m").unwrap(), "m=value", "all of it is in the tables");
     }
 
@@ -560,7 +560,7 @@ mod tests {
             (key(n), Some(key(n + 1)))
         };
         let is_kept =
-            |n: u32| matches!(range_cache.next(KEYSPACE, &n.to_be_bytes(), &now), Next::Kept(..));
+            |n: u32| matches!(range_cache.next(KEYSPACE, &n.to_be_bytes(), &now), Next::Hit(..));
         for n in 0..1_000 {
             range_cache.keep(KEYSPACE, span(n), cached_range(&["key"]), &now);
             assert!(range_cache.bytes() <= 20_000, "{} bytes", range_cache.bytes());

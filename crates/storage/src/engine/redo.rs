@@ -58,7 +58,7 @@ impl RedoFile {
     /// Durably writes the runs of a memtable as flush `number`. On failure the previous file stays
     /// and the temporary one is removed.
     pub(super) fn write(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
-        let written = self.write_or_leave(number, runs);
+        let written = self.write_and_rename(number, runs);
         if written.is_err() {
             // The disk is probably full, so free the space.
             let _ = fs::remove_file(self.dir.join(UNFINISHED_NAME));
@@ -71,7 +71,7 @@ impl RedoFile {
         self.dir.join(FILE_NAME).try_exists()
     }
 
-    fn write_or_leave(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
+    fn write_and_rename(&self, number: u64, runs: &[(Tree, Run)]) -> io::Result<()> {
         let unfinished = self.dir.join(UNFINISHED_NAME);
         let file = File::create(&unfinished)?;
         let mut blocks =
@@ -113,7 +113,7 @@ impl RedoFile {
         let mut blocks = BlockReader { rest: bytes, count: 0 };
         let mut head = Reader::new(blocks.next()?);
         if head.raw(MAGIC.len(), "magic")?[..] != MAGIC[..] {
-            return Err(RedoError::Damaged("redo file: it begins with other bytes".to_owned()));
+            return Err(RedoError::Damaged("redo file: wrong magic number".to_owned()));
         }
         let version = head.u8("version")?;
         if version != VERSION {

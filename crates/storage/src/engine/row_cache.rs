@@ -39,7 +39,7 @@ pub(super) struct RowCache {
 
 /// The number of flushes begun before a reader searched the memtables.
 #[derive(Clone, Copy)]
-pub(super) struct Moment(u64);
+pub(super) struct FlushStamp(u64);
 
 type Part = Cache<RowKey, Bytes, RowWeight, RandomState>;
 type RowKey = (KeyspaceId, Box<[u8]>);
@@ -75,8 +75,8 @@ impl RowCache {
     }
 
     /// Must be called before the memtables are searched.
-    pub(super) fn moment(&self) -> Moment {
-        Moment(self.flushes.load(SeqCst))
+    pub(super) fn stamp(&self) -> FlushStamp {
+        FlushStamp(self.flushes.load(SeqCst))
     }
 
     /// The cached value, which equals that in the tables.
@@ -85,16 +85,16 @@ impl RowCache {
         self.part(key).get(&RowKeyRef(keyspace, key)).cloned()
     }
 
-    /// Caches the tables' value of a key that was in no memtable at `moment`. `value` must not be
+    /// Caches the tables' value of a key that was in no memtable at `stamp`. `value` must not be
     /// a slice of a larger buffer.
-    pub(super) fn keep(&self, tree: Tree, key: &[u8], value: &Bytes, moment: Moment) {
+    pub(super) fn keep(&self, tree: Tree, key: &[u8], value: &Bytes, stamp: FlushStamp) {
         let Tree::Current(keyspace) = tree else { return };
         if key.len() + value.len() > ROW_BYTES_MAX {
             return;
         }
         let mut part = self.part(key);
         // A flush that begins after this check needs the lock, and then finds the row.
-        if self.flushes.load(SeqCst) == moment.0 {
+        if self.flushes.load(SeqCst) == stamp.0 {
             part.insert((keyspace, key.into()), value.clone());
         }
     }
@@ -152,7 +152,7 @@ mod tests {
     fn flush_updates_only_cached_rows() {
         let rows = RowCache::new(1 << 20);
         for key in ["a", "b"] {
-            rows.keep(TREE, key.as_bytes(), &b("1"), rows.moment());
+            rows.keep(TREE, key.as_bytes(), &b("1"), rows.stamp());
         }
         let run: Run = vec![(b("a"), Some(b("2"))), (b("b"), None), (b("c"), Some(b("2")))];
         rows.renew(TREE, &run);
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(got, [Some(b("2")), None, None]);
         rows.renew(TREE, &vec![(b("a"), Some(Bytes::from(vec![0; ROW_BYTES_MAX])))]);
         assert_eq!(rows.get(TREE, b"a"), None, "too large to be kept");
-        rows.keep(TREE, b"a", &b("1"), rows.moment());
+        rows.keep(TREE, b"a", &b("1"), rows.stamp());
         assert_eq!(rows.get(Tree::History(KeyspaceId(1)), b"a"), None);
         assert_eq!(rows.get(Tree::Current(KeyspaceId(2)), b"a"), None);
         rows.forget(KeyspaceId(2));
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn read_before_flush_is_not_cached_after() {
         let rows = RowCache::new(1 << 20);
-        let before = rows.moment();
+        let before = rows.stamp();
         rows.renew(TREE, &vec![(b("a"), Some(b("new")))]);
         rows.keep(TREE, b"a", &b("old"), before);
         assert_eq!(rows.get(TREE, b"a"), None);
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn row_that_outgrows_the_cache_is_evicted() {
         let rows = RowCache::new(1_000);
-        rows.keep(TREE, b"a", &b("old"), rows.moment());
+        rows.keep(TREE, b"a", &b("old"), rows.stamp());
         assert_eq!(rows.get(TREE, b"a"), Some(b("old")));
         rows.renew(TREE, &vec![(b("a"), Some(Bytes::from(vec![0; 2_000])))]);
         assert_eq!(rows.get(TREE, b"a"), None);
@@ -190,9 +190,9 @@ mod tests {
     #[test]
     fn rows_that_are_read_outlive_others() {
         let rows = RowCache::new(100_000);
-        rows.keep(TREE, b"hot", &b("1"), rows.moment());
+        rows.keep(TREE, b"hot", &b("1"), rows.stamp());
         for n in 0..10_000_u32 {
-            rows.keep(TREE, &n.to_be_bytes(), &b("1"), rows.moment());
+            rows.keep(TREE, &n.to_be_bytes(), &b("1"), rows.stamp());
             assert!(rows.get(TREE, b"hot").is_some(), "after {n} rows");
         }
     }
@@ -202,12 +202,12 @@ mod tests {
         let rows = RowCache::new(100_000);
         for n in 0..10_000_u32 {
             let value = Bytes::from(vec![0; 100 + n as usize % 300]);
-            rows.keep(TREE, &n.to_be_bytes(), &value, rows.moment());
+            rows.keep(TREE, &n.to_be_bytes(), &value, rows.stamp());
             assert!(rows.bytes() <= 100_000, "{} bytes", rows.bytes());
         }
         assert!(rows.bytes() > 50_000, "{} bytes", rows.bytes());
         let none = RowCache::new(0);
-        none.keep(TREE, b"a", &b("1"), none.moment());
+        none.keep(TREE, b"a", &b("1"), none.stamp());
         assert_eq!(none.get(TREE, b"a"), None);
     }
 }

@@ -70,7 +70,8 @@ impl Sorted {
 
     /// Adds a new key.
     pub(super) fn insert(&mut self, key: Bytes, versions: Versions) {
-        let place = u32::try_from(self.versions.len()).expect("a layer has fewer than 2^32 keys");
+        let place =
+            u32::try_from(self.versions.len()).expect("a memtable has fewer than 2^32 keys");
         self.versions.push(versions);
         self.places.insert(key.clone(), place);
         self.order.insert(key, place);

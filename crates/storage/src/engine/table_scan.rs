@@ -4,7 +4,7 @@ use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
-use super::range_cache::{CachedRange, Moment, Next, RangeCache};
+use super::range_cache::{CachedRange, FlushStamp, Next, RangeCache};
 use super::{EngineError, Pair, Scan};
 
 /// The first and the largest number of rows copied from a cached range at a time. Many scans need
@@ -12,14 +12,14 @@ use super::{EngineError, Pair, Scan};
 const COPY_MIN: usize = 16;
 const COPY_MAX: usize = 128;
 /// The target size of a cached range; small, so that a write outdates little of the cache.
-const STRETCH_BYTES: usize = 16 << 10;
+const RANGE_BYTES: usize = 16 << 10;
 /// Ranges with fewer rows are cached only if the scan reached its end.
-const STRETCH_ROWS_MIN: usize = 16;
+const RANGE_ROWS_MIN: usize = 16;
 /// The most ranges that one scan caches, so that a full scan does not evict hot ranges.
 const KEPT_MAX: usize = 64;
 
 /// The source for cache misses: scans the tables from `from` to `to`, exclusive.
-pub(super) trait Below<'a> {
+pub(super) trait TableSource<'a> {
     fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a>;
 }
 
@@ -42,7 +42,7 @@ enum State<'a> {
 pub(super) struct TableScan<'a, B> {
     below: B,
     range_cache: &'a RangeCache,
-    moment: &'a Moment,
+    stamp: &'a FlushStamp,
     keyspace: KeyspaceId,
     /// The first key not yet scanned.
     at: Bytes,
@@ -53,17 +53,17 @@ pub(super) struct TableScan<'a, B> {
     state: State<'a>,
 }
 
-impl<'a, B: Below<'a>> TableScan<'a, B> {
+impl<'a, B: TableSource<'a>> TableScan<'a, B> {
     pub(super) fn new(
         below: B,
-        (range_cache, moment): (&'a RangeCache, &'a Moment),
+        (range_cache, stamp): (&'a RangeCache, &'a FlushStamp),
         keyspace: KeyspaceId,
         (at, to): (Bytes, Option<Bytes>),
     ) -> Self {
         Self {
             below,
             range_cache,
-            moment,
+            stamp,
             keyspace,
             at,
             to,
@@ -78,9 +78,9 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         if self.to.as_ref().is_some_and(|to| self.at >= to) {
             return State::Ended;
         }
-        match self.range_cache.next(self.keyspace, &self.at, self.moment) {
-            Next::Kept(cached_range, end) => self.copy(&cached_range, end),
-            Next::Unknown(end) => {
+        match self.range_cache.next(self.keyspace, &self.at, self.stamp) {
+            Next::Hit(cached_range, end) => self.copy(&cached_range, end),
+            Next::Miss(end) => {
                 let until = nearer(end, self.to.clone());
                 let rows = self.below.scan(&self.at, until.as_deref());
                 let found = (self.kept < KEPT_MAX).then(CachedRange::default);
@@ -117,7 +117,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
             *found = None;
             return;
         }
-        if cached_range.bytes() >= STRETCH_BYTES {
+        if cached_range.bytes() >= RANGE_BYTES {
             let cached_range = std::mem::take(cached_range);
             let end = successor(key);
             self.kept += 1;
@@ -125,7 +125,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
                 *found = None;
             }
             let from = std::mem::replace(&mut self.at, end.clone());
-            self.range_cache.keep(self.keyspace, (from, Some(end)), cached_range, self.moment);
+            self.range_cache.keep(self.keyspace, (from, Some(end)), cached_range, self.stamp);
         }
     }
 
@@ -138,7 +138,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
         if let Some(cached_range) = found {
             self.kept += 1;
             let span = (self.at.clone(), until.clone());
-            self.range_cache.keep(self.keyspace, span, cached_range, self.moment);
+            self.range_cache.keep(self.keyspace, span, cached_range, self.stamp);
         }
         match until {
             Some(until) => self.at = until,
@@ -147,7 +147,7 @@ impl<'a, B: Below<'a>> TableScan<'a, B> {
     }
 }
 
-impl<'a, B: Below<'a>> Iterator for TableScan<'a, B> {
+impl<'a, B: TableSource<'a>> Iterator for TableScan<'a, B> {
     type Item = Result<Pair, EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -179,10 +179,10 @@ impl<B> Drop for TableScan<'_, B> {
     /// Caches the collected rows if there are enough.
     fn drop(&mut self) {
         if let State::Read { found: Some(cached_range), .. } = &mut self.state
-            && cached_range.len() >= STRETCH_ROWS_MIN
+            && cached_range.len() >= RANGE_ROWS_MIN
         {
             let span = (self.at.clone(), Some(successor(cached_range.key(cached_range.len() - 1))));
-            self.range_cache.keep(self.keyspace, span, std::mem::take(cached_range), self.moment);
+            self.range_cache.keep(self.keyspace, span, std::mem::take(cached_range), self.stamp);
         }
     }
 }
@@ -215,7 +215,7 @@ mod tests {
         given: Cell<usize>,
     }
 
-    impl<'a> Below<'a> for &'a Rows {
+    impl<'a> TableSource<'a> for &'a Rows {
         fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a> {
             self.scans.set(self.scans.get() + 1);
             let to = to.map_or(Bound::Unbounded, Bound::Excluded);
@@ -245,7 +245,7 @@ mod tests {
 
     fn scan<'a>(
         rows: &'a Rows,
-        kept: (&'a RangeCache, &'a Moment),
+        kept: (&'a RangeCache, &'a FlushStamp),
         span: &(Bytes, Option<Bytes>),
     ) -> TableScan<'a, &'a Rows> {
         TableScan::new(rows, kept, KEYSPACE, span.clone())
@@ -264,12 +264,12 @@ mod tests {
             let mut rng = Rng::new(seed);
             let rows = filled(&mut rng, 2_000);
             let range_cache = RangeCache::new(64 << 20);
-            let moment = &range_cache.settle(range_cache.moment(), None);
+            let stamp = &range_cache.settle(range_cache.stamp(), None);
             for round in 0..200 {
                 let span = range(&mut rng, 2_000);
                 let want = expected(&rows, &span);
                 let take = if rng.below(2) == 0 { usize::MAX } else { rng.below(300) as usize };
-                let got = scan(&rows, (&range_cache, moment), &span).take(take);
+                let got = scan(&rows, (&range_cache, stamp), &span).take(take);
                 let got: Vec<_> = got.map(Result::unwrap).collect();
                 let same =
                     |(got, want): (&Pair, &(Vec<u8>, Vec<u8>))| got.0 == want.0 && got.1 == want.1;
@@ -277,12 +277,12 @@ mod tests {
                 assert!(got.iter().zip(&want).all(same), "seed {seed} round {round}: {span:?}");
             }
             let all = (Bytes::new(), None);
-            assert_eq!(scan(&rows, (&range_cache, moment), &all).count(), rows.rows.len());
+            assert_eq!(scan(&rows, (&range_cache, stamp), &all).count(), rows.rows.len());
             let (scans, given) = (rows.scans.get(), rows.given.get());
             assert!(given <= 2 * rows.rows.len(), "{given} rows of {}", rows.rows.len());
             for _ in 0..50 {
                 let span = range(&mut rng, 2_000);
-                let got = scan(&rows, (&range_cache, moment), &span).count();
+                let got = scan(&rows, (&range_cache, stamp), &span).count();
                 assert_eq!(got, expected(&rows, &span).len());
             }
             assert_eq!((rows.scans.get(), rows.given.get()), (scans, given));
@@ -294,15 +294,15 @@ mod tests {
         let mut rng = Rng::new(1);
         let rows = filled(&mut rng, 40_000);
         let range_cache = RangeCache::new(64 << 20);
-        let moment = &range_cache.settle(range_cache.moment(), None);
+        let stamp = &range_cache.settle(range_cache.stamp(), None);
         let all = (Bytes::new(), None);
-        assert_eq!(scan(&rows, (&range_cache, moment), &all).count(), rows.rows.len());
+        assert_eq!(scan(&rows, (&range_cache, stamp), &all).count(), rows.rows.len());
         let kept = range_cache.bytes();
-        let room = (KEPT_MAX * (STRETCH_BYTES + 4_096)) as u64;
-        assert!((room / 2..room).contains(&kept), "{kept} bytes are kept");
+        let limit = (KEPT_MAX * (RANGE_BYTES + 4_096)) as u64;
+        assert!((limit / 2..limit).contains(&kept), "{kept} bytes are kept");
 
         struct Broken;
-        impl<'a> Below<'a> for Broken {
+        impl<'a> TableSource<'a> for Broken {
             fn scan(&self, _: &[u8], _: Option<&[u8]>) -> Scan<'a> {
                 let pair = Ok((Bytes::from_static(b"a"), Bytes::new()));
                 let error = EngineError::Damaged { during: "scan", reason: "a bit".into() };
@@ -310,8 +310,8 @@ mod tests {
             }
         }
         let empty = RangeCache::new(1 << 20);
-        let moment = empty.settle(empty.moment(), None);
-        let kept = (&empty, &moment);
+        let stamp = empty.settle(empty.stamp(), None);
+        let kept = (&empty, &stamp);
         let mut scan = TableScan::new(Broken, kept, KEYSPACE, all);
         assert!(matches!(scan.next(), Some(Ok(_))));
         assert!(matches!(scan.next(), Some(Err(EngineError::Damaged { .. }))));

@@ -29,8 +29,8 @@ use super::memtable::{Memtable, Run};
 use super::persisted::PersistedMark;
 use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
-use super::row_cache::{Moment, RowCache};
-use super::table_scan::{Below, TableScan};
+use super::row_cache::{FlushStamp, RowCache};
+use super::table_scan::{TableScan, TableSource};
 use super::{Direction, EngineError, KeyRange, Pair, Scan, Tree, is_empty_range};
 use crate::disk::{Disk, RealDisk};
 
@@ -45,7 +45,7 @@ const RUN_CHANGES_MAX: u64 = 1 << 32;
 const RUNS_MAX: usize = 24;
 /// The limit and the poll interval of that wait.
 const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
-const RUNS_LOOK: Duration = Duration::from_millis(20);
+const RUNS_POLL: Duration = Duration::from_millis(20);
 
 /// How table blocks are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -158,7 +158,8 @@ impl Tables {
         let found = found.and_then(|v| v.first_chunk().copied()).map_or(0, u64::from_le_bytes);
         if found < persisted.count() {
             let count = persisted.count();
-            let reason = format!("it knows persist {found}, but persist {count} was acknowledged");
+            let reason =
+                format!("tables end at persist {found}, but persist {count} was acknowledged");
             return Err(EngineError::Damaged { during: "open", reason });
         }
         // fjall recovers its sequence number from existing trees only, although drops advance it
@@ -196,10 +197,10 @@ impl Tables {
         let mut flushes = self.flushes();
         match number.checked_sub(flushes.persisted.count()) {
             Some(0) => {}
-            Some(1) => self.take_in(memtable.runs(), &mut flushes)?,
+            Some(1) => self.ingest(memtable.runs(), &mut flushes)?,
             _ => {
                 let count = flushes.persisted.count();
-                let reason = format!("redo file of flush {number} stands beside flush {count}");
+                let reason = format!("redo file of flush {number} does not follow flush {count}");
                 return Err(EngineError::Damaged { during: "open", reason });
             }
         }
@@ -215,11 +216,11 @@ impl Tables {
             self.redo.write(flushes.next(), &runs).map_err(|e| io_error("flush", e))?;
             flushes.has_redo = true;
         }
-        self.take_in(runs, &mut flushes)?;
+        self.ingest(runs, &mut flushes)?;
         self.redo.remove().map_err(|e| io_error("flush", e))
     }
 
-    fn take_in(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
+    fn ingest(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
         // Fails early if one of fjall's threads had an error.
         self.db.persist(PersistMode::Buffer).map_err(|e| error("flush", e))?;
         let wait_until = Instant::now() + RUNS_WAIT_MAX;
@@ -287,16 +288,16 @@ impl Tables {
     }
 
     /// Must be called before the memtables are read, for [`Tables::get`].
-    pub(super) fn moment(&self) -> Moment {
-        self.rows.moment()
+    pub(super) fn stamp(&self) -> FlushStamp {
+        self.rows.stamp()
     }
 
-    /// The value of `key`, which was in no memtable at `moment`. It is a copy and pins no block.
+    /// The value of `key`, which was in no memtable at `stamp`. It is a copy and pins no block.
     pub(super) fn get(
         &self,
         tree: Tree,
         key: &[u8],
-        moment: Moment,
+        stamp: FlushStamp,
     ) -> Result<Option<Bytes>, EngineError> {
         if let Some(row) = self.rows.get(tree, key) {
             return Ok(Some(row));
@@ -306,25 +307,25 @@ impl Tables {
         let value = handle.get(key).map_err(|e| error("get", e))?;
         let Some(value) = value else { return Ok(None) };
         let value = Bytes::copy_from_slice(&value);
-        self.rows.keep(tree, key, &value, moment);
+        self.rows.keep(tree, key, &value, stamp);
         Ok(Some(value))
     }
 
     /// Must be called before the memtables are read, for [`Tables::view`].
-    pub(super) fn view_moment(&self) -> range_cache::Moment {
-        self.range_cache.moment()
+    pub(super) fn view_stamp(&self) -> range_cache::FlushStamp {
+        self.range_cache.stamp()
     }
 
     /// A view of the tables. `sealed` is the memtable to flush; no other may be sealed during the
     /// call.
     pub(super) fn view(
         &self,
-        moment: range_cache::Moment,
+        stamp: range_cache::FlushStamp,
         sealed: Option<&Arc<Memtable>>,
     ) -> TablesView {
         let (snapshot, trees) = (self.db.snapshot(), self.trees());
-        let moment = self.range_cache.settle(moment, sealed);
-        TablesView { snapshot, trees, range_cache: Arc::clone(&self.range_cache), moment }
+        let stamp = self.range_cache.settle(stamp, sealed);
+        TablesView { snapshot, trees, range_cache: Arc::clone(&self.range_cache), stamp }
     }
 
     /// Drops a keyspace's trees. Must not run during a flush.
@@ -372,7 +373,7 @@ pub(super) struct TablesView {
     snapshot: Snapshot,
     trees: Arc<Trees>,
     range_cache: Arc<RangeCache>,
-    moment: range_cache::Moment,
+    stamp: range_cache::FlushStamp,
 }
 
 impl TablesView {
@@ -407,7 +408,7 @@ impl TablesView {
             Bound::Unbounded => None,
         };
         let below = TreeView { tables: self, handle };
-        let range_cache = (&*self.range_cache, &self.moment);
+        let range_cache = (&*self.range_cache, &self.stamp);
         Some(Box::new(TableScan::new(below, range_cache, keyspace, (from, to))))
     }
 
@@ -441,7 +442,7 @@ struct TreeView<'a> {
     handle: &'a Keyspace,
 }
 
-impl<'a> Below<'a> for TreeView<'a> {
+impl<'a> TableSource<'a> for TreeView<'a> {
     fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a> {
         let to = to.map_or(Bound::Unbounded, Bound::Excluded);
         self.tables.read(self.handle, (Bound::Included(from), to), Direction::Forward)
@@ -479,7 +480,7 @@ fn pair(guard: Guard) -> Result<Pair, EngineError> {
 /// Lets compaction catch up where a tree has many runs, for a while.
 fn wait_for_compaction(handle: &Keyspace, until: Instant) {
     while handle.l0_table_count() >= RUNS_MAX && Instant::now() < until {
-        std::thread::sleep(RUNS_LOOK);
+        std::thread::sleep(RUNS_POLL);
     }
 }
 

@@ -185,21 +185,21 @@ pub(crate) fn encode(
     sequence: u32,
     out: &mut Vec<u8>,
 ) -> u32 {
-    let mut promise = [0; 16];
+    let mut vote_bytes = [0; 16];
     let (kind, detail, term, index, payload): (_, u8, _, _, &[u8]) = match record {
         LogRecord::Entry { entry, .. } => {
             (Kind::Entry, entry.kind as u8, entry.term, entry.index, &entry.payload)
         }
         LogRecord::HardState { state, .. } => {
-            promise[..8].copy_from_slice(&state.vote.unwrap_or_default().0.to_le_bytes());
-            promise[8..].copy_from_slice(&state.log_generation.to_le_bytes());
+            vote_bytes[..8].copy_from_slice(&state.vote.unwrap_or_default().0.to_le_bytes());
+            vote_bytes[8..].copy_from_slice(&state.log_generation.to_le_bytes());
             let len = match (state.vote, state.log_generation) {
                 (None, 0) => 0,
                 (Some(_), 0) => 8,
                 _ => 16,
             };
             let detail = state.log_loss as u8;
-            (Kind::HardState, detail, state.term, state.commit, &promise[..len])
+            (Kind::HardState, detail, state.term, state.commit, &vote_bytes[..len])
         }
         LogRecord::LogStart { first, prev_term, reason, .. } => {
             (Kind::LogStart, *reason as u8, *prev_term, *first, &[])
@@ -245,7 +245,7 @@ fn header_check(record: &[u8], place: Place) -> u16 {
 }
 
 /// Parses a header without verifying checksums; `None` when its tag, length or kind is invalid.
-pub(crate) fn claimed_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
+pub(crate) fn unchecked_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
     let head = bytes.first_chunk::<HEADER_BYTES>()?;
     let len = word(head, 0);
     if word(head, TAG_AT) != segment_tag(place.segment)
@@ -267,15 +267,15 @@ pub(crate) fn claimed_header(bytes: &[u8], place: Place) -> Option<RecordHeader>
 }
 
 /// Parses a header and verifies the header checksum only.
-pub(crate) fn sound_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
-    let header = claimed_header(bytes, place)?;
+pub(crate) fn intact_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
+    let header = unchecked_header(bytes, place)?;
     let check = u16::from_le_bytes([bytes[18], bytes[19]]);
     (check == header_check(bytes, place)).then_some(header)
 }
 
 /// Parses a header and verifies the checksum of the whole record.
 pub(crate) fn valid_header(bytes: &[u8], place: Place) -> Option<RecordHeader> {
-    let header = claimed_header(bytes, place)?;
+    let header = unchecked_header(bytes, place)?;
     let record = &bytes[..header.len as usize];
     let is_whole = word(record, 4) == checksum(record, place) || injected_bug!(TornRecordTaken);
     is_whole.then_some(header)

@@ -48,7 +48,7 @@ pub(crate) struct SegmentState {
     pub(crate) number: u64,
     pub(crate) end: u32,
     /// The file is shorter than its preallocated size.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 /// The recovered state that a writer starts with.
@@ -73,7 +73,7 @@ pub(crate) fn recover(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Opened, LogErr
         match file_role(&path) {
             FileRole::Segment(number) => numbers.push(number),
             FileRole::Foreign => {
-                opened.warnings.push(format!("{} is not the log's; left alone", path.display()));
+                opened.warnings.push(format!("{} is not a log file; ignored", path.display()));
             }
             FileRole::Spare(_) | FileRole::Unfinished => {}
         }
@@ -92,10 +92,10 @@ pub(crate) fn recover(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Opened, LogErr
             Some(Some(next)) if next.prev_number == number => Ending::At(next.prev_end),
             Some(_) => Ending::Durable,
         };
-        let is_cut = file.is_cut(headers[at]);
+        let is_truncated = file.is_truncated(headers[at]);
         file.replay(ending, later.is_none().then_some(headers[at]).flatten(), &mut opened)?;
-        if is_cut {
-            file.report_cut(&mut opened);
+        if is_truncated {
+            file.report_truncation(&mut opened);
         }
     }
     Ok(opened)
@@ -171,19 +171,19 @@ impl SegmentFile {
     }
 
     /// True when the file was truncated: its full length was synced before its first use.
-    fn is_cut(&self, header: Option<SegmentHeader>) -> bool {
+    fn is_truncated(&self, header: Option<SegmentHeader>) -> bool {
         let capacity = header.map_or(SEGMENT_HEADER_BYTES, |header| header.capacity);
         self.bytes.len() < capacity as usize
     }
 
-    fn report_cut(&self, opened: &mut Opened) {
+    fn report_truncation(&self, opened: &mut Opened) {
         let Some(state) = opened.segments.last_mut() else { return };
-        state.is_cut = true;
+        state.is_truncated = true;
         let hole = Hole { from: state.end, to: self.bytes.len() as u32, claims: None };
         opened.replay.on_hole(self.number, &hole);
         opened.damaged_sections += 1;
         let (path, len) = (self.path.display(), self.bytes.len());
-        opened.warnings.push(format!("{path} was cut to {len} bytes, by nothing of the log's"));
+        opened.warnings.push(format!("{path} was cut to {len} bytes outside of Atoll"));
     }
 
     fn replay(
@@ -194,7 +194,7 @@ impl SegmentFile {
     ) -> Result<(), LogError> {
         let scanned = scan::scan(self.number, &self.bytes, ending);
         if ending == Ending::Open && tail_header.is_none() && !self.header_was_durable(&scanned) {
-            return self.give_up_tail(&scanned, opened);
+            return self.discard_tail(&scanned, opened);
         }
         for item in &scanned.items {
             match item {
@@ -215,7 +215,11 @@ impl SegmentFile {
         if ending == Ending::Open {
             self.rewrite_last_frame(&scanned)?;
         }
-        opened.segments.push(SegmentState { number: self.number, end: scanned.end, is_cut: false });
+        opened.segments.push(SegmentState {
+            number: self.number,
+            end: scanned.end,
+            is_truncated: false,
+        });
         Ok(())
     }
 
@@ -242,12 +246,12 @@ impl SegmentFile {
     }
 
     /// Discards the contents of a segment whose first write was torn. It keeps its number.
-    fn give_up_tail(&mut self, scanned: &Scanned, opened: &mut Opened) -> Result<(), LogError> {
+    fn discard_tail(&mut self, scanned: &Scanned, opened: &mut Opened) -> Result<(), LogError> {
         atoll_base::cov_mark!("the first write of a segment was torn");
         let end = scanned.remnants_end.max(Some(scanned.end));
         let had_any = end > Some(SEGMENT_HEADER_BYTES);
         self.scrub(SEGMENT_HEADER_BYTES, end.filter(|_| had_any), opened)?;
-        opened.segments.push(SegmentState { number: self.number, end: 0, is_cut: false });
+        opened.segments.push(SegmentState { number: self.number, end: 0, is_truncated: false });
         Ok(())
     }
 

@@ -7,13 +7,13 @@ use atoll_base::{EntryKind, LogIndex, ShardId, Term};
 use super::record::{
     self, HEADER_BYTES, Kind, LogHardState, LogRecord, RecordHeader, StartReason, StoredLogLoss,
 };
-use super::scan::{Claim, Found, Hole};
+use super::scan::{CorruptRecord, Found, Hole};
 use super::{Location, LogReaderHandle, ShardLog};
 
 /// An entry that is intact or known to be corrupt.
 #[derive(Clone, Copy, Debug)]
 enum ReplayedEntry {
-    Sound { term: Term, kind: EntryKind, location: Location },
+    Intact { term: Term, kind: EntryKind, location: Location },
     Damaged,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct ShardReplay {
     /// The segment with the shard's damage mark.
     pub(crate) marked: Option<u64>,
     /// A hard state follows that mark and records whether the vote was lost.
-    is_told: bool,
+    has_state_after_mark: bool,
     /// Something was lost since the last hard state.
     votes_in_doubt: bool,
     entries: BTreeMap<LogIndex, ReplayedEntry>,
@@ -39,7 +39,7 @@ pub(crate) struct ShardReplay {
     damage: Option<String>,
     /// A corrupt section that may have held a record of this shard; the next sequence number
     /// decides.
-    suspicion: Option<String>,
+    possible_loss: Option<String>,
 }
 
 /// The replay state of all shards.
@@ -93,20 +93,20 @@ impl Replay {
             atoll_base::cov_mark!("damage in the log was laid to whose records it hit");
             for claim in claims {
                 let state = self.shards.entry(claim.shard).or_default();
-                state.on_claim(claim, &text);
+                state.on_corrupt_record(claim, &text);
             }
             return;
         }
         atoll_base::cov_mark!("damage in the log could be anybody's");
         for state in self.shards.values_mut() {
-            state.suspicion.get_or_insert_with(|| text.clone());
+            state.possible_loss.get_or_insert_with(|| text.clone());
         }
         self.unexplained.get_or_insert(text);
     }
 
     /// True when each damaged record has the next sequence number of its shard, where that is
     /// known.
-    fn explains(&self, claims: &[Claim]) -> bool {
+    fn explains(&self, claims: &[CorruptRecord]) -> bool {
         let mut next: BTreeMap<ShardId, u32> = BTreeMap::new();
         claims.iter().all(|claim| {
             let before = claim.sequence.wrapping_sub(1);
@@ -120,9 +120,9 @@ impl Replay {
 
 impl ShardReplay {
     fn on_sequence(&mut self, sequence: u32, segment: u64, offset: u32) {
-        let suspicion = self.suspicion.take();
+        let possible_loss = self.possible_loss.take();
         if sequence != self.sequence.wrapping_add(1) {
-            let text = suspicion.unwrap_or_else(|| {
+            let text = possible_loss.unwrap_or_else(|| {
                 let expected = self.sequence.wrapping_add(1);
                 format!("record {sequence} at {segment:x}:{offset} follows a gap from {expected}")
             });
@@ -137,12 +137,12 @@ impl ShardReplay {
             LogRecord::Entry { entry, .. } => {
                 let location = Location { segment, offset: found.offset, len: found.header.len };
                 let (term, kind) = (entry.term, entry.kind);
-                self.set_entry(entry.index, ReplayedEntry::Sound { term, kind, location });
+                self.set_entry(entry.index, ReplayedEntry::Intact { term, kind, location });
             }
             LogRecord::HardState { state, .. } => {
                 self.hard_state = Some((state, segment));
                 self.hard_state_damage = None;
-                self.is_told = true;
+                self.has_state_after_mark = true;
                 self.votes_in_doubt = false;
             }
             LogRecord::LogStart { first, prev_term, reason, .. } => {
@@ -158,11 +158,11 @@ impl ShardReplay {
                             self.hard_state_damage = self.hard_state_damage.take().or(damage);
                         }
                         self.marked = None;
-                        self.is_told = false;
+                        self.has_state_after_mark = false;
                     }
                     StartReason::Damaged => {
                         self.marked = Some(segment);
-                        self.is_told = false;
+                        self.has_state_after_mark = false;
                     }
                 }
             }
@@ -174,7 +174,7 @@ impl ShardReplay {
         self.is_removed = false;
     }
 
-    fn on_claim(&mut self, claim: &Claim, text: &str) {
+    fn on_corrupt_record(&mut self, claim: &CorruptRecord, text: &str) {
         self.sequence = claim.sequence;
         self.is_removed = false;
         match claim.kind {
@@ -207,7 +207,7 @@ impl ShardReplay {
         let mut missing = None;
         for (index, entry) in self.entries {
             match entry {
-                ReplayedEntry::Sound { term, kind, location }
+                ReplayedEntry::Intact { term, kind, location }
                     if index == log.last_index().next() =>
                 {
                     let payload_len = location.len - HEADER_BYTES as u32;
@@ -221,12 +221,12 @@ impl ShardReplay {
         }
         // The vote is intact only if all lost records are known to be entries. After a damage mark,
         // a later hard state records whether it is.
-        let votes = self.damage.or(self.hard_state_damage).or(self.suspicion);
+        let votes = self.damage.or(self.hard_state_damage).or(self.possible_loss);
         let votes = votes.map(|text| (StoredLogLoss::Votes, text));
         let marked = self.marked.map(|segment| format!("it was found damaged before {segment:x}"));
-        let untold = marked.clone().filter(|_| !self.is_told);
-        let untold = untold.map(|text| (StoredLogLoss::Votes, text));
+        let unconfirmed = marked.clone().filter(|_| !self.has_state_after_mark);
+        let unconfirmed = unconfirmed.map(|text| (StoredLogLoss::Votes, text));
         let entries = missing.or(marked).map(|text| (StoredLogLoss::Entries, text));
-        (log, votes.or(untold).or(entries))
+        (log, votes.or(unconfirmed).or(entries))
     }
 }

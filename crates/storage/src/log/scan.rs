@@ -20,7 +20,7 @@ pub(crate) struct Found {
 
 /// The intact header fields of a corrupt record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct CorruptRecord {
     pub(crate) shard: ShardId,
     pub(crate) sequence: u32,
     pub(crate) kind: Kind,
@@ -33,7 +33,7 @@ pub(crate) struct Hole {
     pub(crate) from: u32,
     pub(crate) to: u32,
     /// Its records, if their headers are intact and cover the section exactly.
-    pub(crate) claims: Option<Vec<Claim>>,
+    pub(crate) claims: Option<Vec<CorruptRecord>>,
 }
 
 /// A record or an unreadable section.
@@ -126,11 +126,11 @@ impl Walk {
     }
 
     fn claimed(&self, at: usize) -> Option<RecordHeader> {
-        record::claimed_header(self.bytes.get(at..)?, self.place(at))
+        record::unchecked_header(self.bytes.get(at..)?, self.place(at))
     }
 
     fn sound(&self, at: usize) -> Option<RecordHeader> {
-        record::sound_header(self.bytes.get(at..)?, self.place(at))
+        record::intact_header(self.bytes.get(at..)?, self.place(at))
     }
 
     /// The record at `at`, if it is valid there: it continues with `frame` or starts a new one.
@@ -200,8 +200,12 @@ impl Walk {
         while at < to
             && let Some(h) = self.sound(at)
         {
-            let claim =
-                Claim { shard: h.shard, sequence: h.sequence, kind: h.kind, index: h.index };
+            let claim = CorruptRecord {
+                shard: h.shard,
+                sequence: h.sequence,
+                kind: h.kind,
+                index: h.index,
+            };
             claims.push(claim);
             at += h.stored_bytes() as usize;
         }

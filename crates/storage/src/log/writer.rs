@@ -45,11 +45,11 @@ impl Default for LogOptions {
 
 impl LogOptions {
     fn check(&self) -> Result<(), LogError> {
-        let room = (self.segment_bytes as usize).saturating_sub(SEGMENT_HEADER_BYTES as usize);
+        let space = (self.segment_bytes as usize).saturating_sub(SEGMENT_HEADER_BYTES as usize);
         let reason = if !self.segment_bytes.is_multiple_of(8) || self.segment_bytes > 1 << 30 {
             format!("segment_bytes {} is not a multiple of 8 up to 2^30", self.segment_bytes)
-        } else if self.record_bytes_max > room || self.record_bytes_max < 256 {
-            format!("record_bytes_max {} is not within 256..={room}", self.record_bytes_max)
+        } else if self.record_bytes_max > space || self.record_bytes_max < 256 {
+            format!("record_bytes_max {} is not within 256..={space}", self.record_bytes_max)
         } else {
             return Ok(());
         };
@@ -90,7 +90,7 @@ impl Segment {
         self.end.max(SEGMENT_HEADER_BYTES)
     }
 
-    fn room(&self) -> usize {
+    fn space(&self) -> usize {
         (self.capacity - self.next_frame()) as usize
     }
 }
@@ -246,7 +246,7 @@ impl LogWriter {
                 number: state.number,
                 end: state.end,
                 // A truncated file gets no more writes.
-                capacity: if state.is_cut { state.end } else { len as u32 }
+                capacity: if state.is_truncated { state.end } else { len as u32 }
                     .max(SEGMENT_HEADER_BYTES),
                 highest: highest.remove(&state.number).unwrap_or_default(),
             });
@@ -359,15 +359,15 @@ impl LogWriter {
 
     /// Splits the records into frames, one per segment.
     fn plan(&self, records: &[&LogRecord]) -> Vec<Frame> {
-        let mut room = self.segments.back().map_or(0, Segment::room);
+        let mut space = self.segments.back().map_or(0, Segment::space);
         let mut frames = vec![Frame { count: 0, in_new_segment: false }];
         for record in records {
             let bytes = record.stored_bytes();
-            if bytes > room {
+            if bytes > space {
                 frames.push(Frame { count: 0, in_new_segment: true });
-                room = (self.pool.segment_bytes() - SEGMENT_HEADER_BYTES) as usize;
+                space = (self.pool.segment_bytes() - SEGMENT_HEADER_BYTES) as usize;
             }
-            room -= bytes;
+            space -= bytes;
             if let Some(frame) = frames.last_mut() {
                 frame.count += 1;
             }

@@ -290,7 +290,7 @@ fn a_missing_segment_is_damage() {
 }
 
 #[test]
-fn a_full_disk_refuses_and_later_takes() {
+fn writes_resume_after_a_full_disk() {
     let disk = MemDisk::new(1);
     let (mut log, _) = open(&disk);
     let mut written = 0;

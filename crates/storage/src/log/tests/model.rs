@@ -151,7 +151,7 @@ fn live(seed: u64, steps: usize) {
 }
 
 #[test]
-fn random_lives_match_the_model() {
+fn random_operations_match_the_model() {
     for seed in 0..60 {
         live(seed, 120);
     }
