@@ -21,7 +21,7 @@ const FLAGS: &str = "CARGO_ENCODED_RUSTFLAGS";
 const FLAGS_BETWEEN: &str = "\u{1f}";
 
 /// Paths of the build.
-struct Places {
+struct Paths {
     root: PathBuf,
     /// The host triple. With an explicit target, build scripts and macros are built without the
     /// flags.
@@ -32,17 +32,17 @@ struct Places {
 
 /// Builds it; `false` when a build or the training failed.
 pub(crate) fn run(root: &Path) -> Result<bool> {
-    let places = Places::find(root)?;
-    let counts = places.target.join("dist-counts");
+    let paths = Paths::find(root)?;
+    let counts = paths.target.join("dist-counts");
     if counts.exists() {
         fs::remove_dir_all(&counts)
             .with_context(|| format!("cannot empty {}", counts.display()))?;
     }
-    let profile = places.target.join("dist.profdata");
-    let counting = places.target.join("dist-counting");
-    println!("== a build that counts");
+    let profile = paths.target.join("dist.profdata");
+    let counting = paths.target.join("dist-counting");
+    println!("== instrumented build");
     let flag = format!("-Cprofile-generate={}", counts.display());
-    if !places.build(&counting, &flag)? {
+    if !paths.build(&counting, &flag)? {
         return Ok(false);
     }
     println!("== the load generator");
@@ -52,24 +52,25 @@ pub(crate) fn run(root: &Path) -> Result<bool> {
     }
     for protocol in PROTOCOLS {
         println!("== training: {protocol}");
-        if !places.train(protocol, &places.built(&counting), &counts)? {
+        if !paths.train(protocol, &paths.built(&counting), &counts)? {
             return Ok(false);
         }
     }
-    places.merge(&counts, &profile)?;
-    println!("== the program");
-    if !places.build(&places.target, &format!("-Cprofile-use={}", profile.display()))? {
+    paths.merge(&counts, &profile)?;
+    println!("== optimized build");
+    if !paths.build(&paths.target, &format!("-Cprofile-use={}", profile.display()))? {
         return Ok(false);
     }
-    println!("{}", places.built(&places.target).display());
+    println!("{}", paths.built(&paths.target).display());
     Ok(true)
 }
 
-impl Places {
+impl Paths {
     fn find(root: &Path) -> Result<Self> {
-        let version = said(Command::new("rustc").arg("-vV").current_dir(root))?;
+        let version = stdout_of(Command::new("rustc").arg("-vV").current_dir(root))?;
         let host = host_in(&version).context("rustc -vV names no host")?.to_owned();
-        let sysroot = said(Command::new("rustc").args(["--print", "sysroot"]).current_dir(root))?;
+        let sysroot =
+            stdout_of(Command::new("rustc").args(["--print", "sysroot"]).current_dir(root))?;
         let library = Path::new(sysroot.trim()).join("lib/rustlib");
         let merger = library.join(&host).join("bin/llvm-profdata");
         if !merger.exists() {
@@ -125,7 +126,7 @@ fn host_in(version: &str) -> Option<&str> {
     version.lines().find_map(|line| line.strip_prefix("host: "))
 }
 
-fn said(command: &mut Command) -> Result<String> {
+fn stdout_of(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
     Ok(String::from_utf8(output.stdout)?)
 }

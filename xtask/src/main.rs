@@ -26,9 +26,9 @@ tasks:
   doc     rustdoc of the workspace, warnings denied
   walk    one minute of the consensus core's random walk
   sim     simulator smoke run: one seed twice, the two traces compared
-  torture real processes under load that are killed, lose power, stand still and are cut off from
-          each other: [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
-  dist    the program as it is handed out, optimized by a profile of itself; some minutes
+  torture real processes under load with kills, power loss, pauses and partitions:
+          [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
+  dist    the distribution build, with profile-guided optimization; takes some minutes
   clients tests against programs that are fetched or built first: etcd's Python client, the first release
   help    this text";
 

@@ -2,7 +2,7 @@
 //!
 //! Each is a function from the tree to findings, in a file of its own.
 
-mod floors;
+mod layers;
 mod links;
 mod lints;
 
@@ -42,7 +42,7 @@ impl Finding {
 /// Every finding of every rule, sorted.
 pub(crate) fn check(tree: &Tree) -> Vec<Finding> {
     let mut found = Vec::new();
-    floors::check(tree, &mut found);
+    layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);
     found.sort();

@@ -34,8 +34,8 @@ impl Options {
         let mut options = Self::default();
         let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
         while let Some(name) = words.next() {
-            let text = words.next().with_context(|| format!("{name} is without a number"))?;
-            let number = text.parse().with_context(|| format!("{name} {text}: no number"))?;
+            let text = words.next().with_context(|| format!("{name} needs a number"))?;
+            let number = text.parse().with_context(|| format!("{name} {text}: not a number"))?;
             match name {
                 "--seconds" => options.seconds = number,
                 "--seed" => options.seed = number,
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_read_and_mistakes_refused() {
+    fn options_are_parsed_and_validated() {
         let given = parse("--seed 7 --nodes=5 --seconds 30").expect("they are fine");
         assert_eq!(given, Options { seconds: 30, seed: 7, nodes: Some(5) });
         assert_eq!(given.tests().collect::<Vec<_>>(), ["five_processes_are_tortured"]);

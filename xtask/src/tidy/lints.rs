@@ -4,7 +4,7 @@
 use toml::{Table, Value};
 
 use super::Finding;
-use super::floors::PURE;
+use super::layers::PURE;
 use crate::tree::Tree;
 
 /// What a core may not call or hold. Its `clippy.toml` may list more.
@@ -41,7 +41,7 @@ pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
         let name = name.strip_prefix("crates/").unwrap_or(name);
         let mut refuse = |text: String| found.push(Finding::new("lint-parity", path, 0, text));
         let Ok(own) = text.parse::<Table>() else {
-            refuse("is no TOML".into());
+            refuse("is not valid TOML".into());
             continue;
         };
         for (key, value) in root.iter().flatten() {

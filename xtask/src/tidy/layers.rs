@@ -6,7 +6,7 @@ use super::Finding;
 use crate::tree::Tree;
 
 /// The layer of each crate, as in `docs/ARCHITECTURE.md`.
-const FLOORS: &[(&str, u8)] = &[
+const LAYERS: &[(&str, u8)] = &[
     ("base", 0),
     ("raft", 1),
     ("storage", 1),
@@ -29,7 +29,7 @@ const DEV: u8 = 8;
 
 /// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[
-    ("transport", "node", "links carry what a node's step gives and takes"),
+    ("transport", "node", "links carry a node's inputs and outputs"),
     ("cli", "sim", "`atoll sim` is in the shipped binary"),
     ("server", "sim", "tests check the histories of real clusters, too"),
     ("bench", "sim", "simulated runs are measured too"),
@@ -61,15 +61,20 @@ pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
     for (path, text) in tree.files() {
         let name = path.strip_prefix("crates/").and_then(|p| p.strip_suffix("/Cargo.toml"));
         let Some(name) = name.filter(|name| !name.contains('/')) else { continue };
-        let mut refuse = |text: String| found.push(Finding::new("floors", path, 0, text));
-        let Some(floor) = floor_of(name) else {
-            refuse(format!("crate `{name}` has no floor: give it one in xtask and the design"));
+        let mut refuse = |text: String| found.push(Finding::new("layers", path, 0, text));
+        let Some(layer) = layer_of(name) else {
+            refuse(format!(
+                "crate `{name}` has no layer: give it one in xtask and ARCHITECTURE.md"
+            ));
             continue;
         };
         let manifest: Table = match text.parse() {
             Ok(manifest) => manifest,
             Err(error) => {
-                refuse(format!("is no manifest: {}", error.to_string().replace('\n', " ")));
+                refuse(format!(
+                    "is not a valid manifest: {}",
+                    error.to_string().replace('\n', " ")
+                ));
                 continue;
             }
         };
@@ -78,7 +83,7 @@ pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
         }
         for dependency in dependencies(&manifest) {
             match dependency.strip_prefix("atoll-") {
-                Some(other) => refuse_upward(name, floor, other, &mut refuse),
+                Some(other) => refuse_upward(name, layer, other, &mut refuse),
                 None if is_shell(name, &dependency) => {
                     refuse(format!("pure crate `{name}` depends on `{dependency}`"));
                 }
@@ -88,13 +93,13 @@ pub(super) fn check(tree: &Tree, found: &mut Vec<Finding>) {
     }
 }
 
-fn refuse_upward(name: &str, floor: u8, other: &str, refuse: &mut impl FnMut(String)) {
+fn refuse_upward(name: &str, layer: u8, other: &str, refuse: &mut impl FnMut(String)) {
     let is_meant = EDGES.iter().any(|(from, to, _)| (*from, *to) == (name, other));
-    match floor_of(other) {
-        None => refuse(format!("depends on `atoll-{other}`, which has no floor")),
-        Some(below) if below < floor || is_meant => {}
+    match layer_of(other) {
+        None => refuse(format!("depends on `atoll-{other}`, which has no layer")),
+        Some(below) if below < layer || is_meant => {}
         Some(below) => refuse(format!(
-            "`{name}` on floor {floor} depends on `{other}` on floor {below}: only lower floors"
+            "`{name}` on layer {layer} depends on `{other}` on layer {below}: only lower layers"
         )),
     }
 }
@@ -109,8 +114,8 @@ fn is_shell(name: &str, dependency: &str) -> bool {
         })
 }
 
-fn floor_of(name: &str) -> Option<u8> {
-    FLOORS.iter().find(|(known, _)| *known == name).map(|(_, floor)| *floor)
+fn layer_of(name: &str) -> Option<u8> {
+    LAYERS.iter().find(|(known, _)| *known == name).map(|(_, layer)| *layer)
 }
 
 /// The names of all dependencies, also those of targets, by their package names.
@@ -169,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_without_floor_or_lints_is_found() {
+    fn a_crate_without_layer_or_lints_is_found() {
         assert_eq!(findings("attic", "").len(), 1);
         let mut found = Vec::new();
         check(&Tree::of(&[("crates/base/Cargo.toml", "")]), &mut found);
