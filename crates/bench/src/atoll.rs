@@ -129,7 +129,7 @@ impl Target for Atoll {
         self.servers[server].kill()
     }
 
-    async fn revive(&mut self, server: usize, folder: &Path) -> Result<()> {
+    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
         let log = target::log_file(folder, server);
         self.servers[server] = Server::start(&mut self.command(server, folder), &log)?;
         let [port, ..] = self.ports[server];
@@ -194,8 +194,8 @@ impl Target for AtollEtcd {
         self.0.kill(server)
     }
 
-    async fn revive(&mut self, server: usize, folder: &Path) -> Result<()> {
-        self.0.revive(server, folder).await
+    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
+        self.0.restart(server, folder).await
     }
 
     fn servers(&self) -> &[Server] {
@@ -280,14 +280,14 @@ impl target::Client for Client {
         &mut self,
         key: Bytes,
         count: usize,
-        stood: oneshot::Sender<()>,
+        created: oneshot::Sender<()>,
         mut seen: impl FnMut(&[u8]),
     ) -> Result<()> {
         let mut watches = Vec::with_capacity(count);
         for _ in 0..count {
             watches.push(self.keyspace.watch(Keys::one(key.clone())).start().await?);
         }
-        let _ = stood.send(());
+        let _ = created.send(());
         loop {
             // Takes from the first watch that has an event; the order does not matter.
             let next = poll_fn(|context| {

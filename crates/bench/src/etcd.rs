@@ -10,7 +10,7 @@ use atoll_wire::etcd::{etcdserverpb as proto, v3lockpb};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::grpc::{Answers, Call, Connection};
+use crate::grpc::{Call, Connection, Responses};
 use crate::process::{self, Server};
 use crate::target::{self, Route, Swap, Target};
 
@@ -120,7 +120,7 @@ impl Target for Etcd {
         self.servers[server].kill()
     }
 
-    async fn revive(&mut self, server: usize, folder: &Path) -> Result<()> {
+    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
         let log = target::log_file(folder, server);
         self.servers[server] = Server::start(&mut self.command(server, folder), &log)?;
         let port = self.client_ports[server];
@@ -308,7 +308,7 @@ impl target::Client for Client {
         &mut self,
         key: Bytes,
         count: usize,
-        stood: oneshot::Sender<()>,
+        all_created: oneshot::Sender<()>,
         seen: impl FnMut(&[u8]),
     ) -> Result<()> {
         let create = proto::WatchCreateRequest { key, ..Default::default() };
@@ -316,27 +316,27 @@ impl target::Client for Client {
             request_union: Some(proto::watch_request::RequestUnion::CreateRequest(create)),
         };
         let creates = std::iter::repeat_n(create, count);
-        let answers = self.connection.stream(&self.calls.watch, creates).await?;
-        follow(answers, count, stood, seen).await
+        let responses = self.connection.stream(&self.calls.watch, creates).await?;
+        follow(responses, count, all_created, seen).await
     }
 }
 
 /// Receives the events of one watch stream until it ends.
 async fn follow(
-    mut answers: Answers,
+    mut responses: Responses,
     count: usize,
-    stood: oneshot::Sender<()>,
+    all_created: oneshot::Sender<()>,
     mut seen: impl FnMut(&[u8]),
 ) -> Result<()> {
     let mut created = 0;
-    let mut stood = Some(stood);
-    while let Some(answer) = answers.next::<proto::WatchResponse>().await? {
+    let mut all_created = Some(all_created);
+    while let Some(answer) = responses.next::<proto::WatchResponse>().await? {
         ensure!(!answer.canceled, "a watch was cancelled: {}", answer.cancel_reason);
         created += usize::from(answer.created);
         if created == count
-            && let Some(stood) = stood.take()
+            && let Some(all_created) = all_created.take()
         {
-            let _ = stood.send(());
+            let _ = all_created.send(());
         }
         for kv in answer.decoded_events()?.into_iter().filter_map(|event| event.kv) {
             seen(&kv.value);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::LocalSet;
 
-use crate::seen::{Seen, Window};
+use crate::seen::{Samples, Window};
 use crate::target::{Client, Streams};
 
 /// The key that all watch.
@@ -35,7 +35,7 @@ struct Round {
 
 struct Board {
     rounds: Vec<Round>,
-    seen: RefCell<Seen>,
+    seen: RefCell<Samples>,
     window: Window,
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn run<C: Client>(
     watchers: usize,
     streams: Streams,
     window: Window,
-) -> Result<Seen> {
+) -> Result<Samples> {
     let round = || Round {
         sent: Cell::new(window.from),
         number: Cell::new(0),
@@ -83,7 +83,7 @@ pub(crate) async fn run<C: Client>(
         complete: Notify::new(),
     };
     let rounds = (0..WRITERS).map(|_| round()).collect();
-    let board = Rc::new(Board { rounds, seen: RefCell::new(Seen::new()), window });
+    let board = Rc::new(Board { rounds, seen: RefCell::new(Samples::new()), window });
     let local = LocalSet::new();
     local.run_until(watch_and_write(connections, watchers, streams, &board)).await?;
     drop(local);
@@ -106,17 +106,17 @@ async fn watch_and_write<C: Client>(
     for group in 0..groups {
         let mut client = connections[group % connections.len()].clone();
         let count = watchers / groups + usize::from(group < watchers % groups);
-        let (stood, stands) = oneshot::channel();
+        let (created, stands) = oneshot::channel();
         standing.push(stands);
         let board = board.clone();
         watching.spawn_local(async move {
-            client.watch(Bytes::from_static(KEY), count, stood, |value| board.saw(value)).await
+            client.watch(Bytes::from_static(KEY), count, created, |value| board.saw(value)).await
         });
     }
     for stands in standing {
         if stands.await.is_err() {
             let ended = watching.join_next().await.context("no watch ended")?;
-            ended?.context("a watch did not stand")?;
+            ended?.context("a watch could not be created")?;
         }
     }
     let mut writing = tokio::task::JoinSet::new();
@@ -149,7 +149,7 @@ async fn write<C: Client>(
         client.put(Bytes::from_static(KEY), value(writer, number)).await?;
         let all = tokio::time::timeout(LOST, round.complete.notified()).await;
         let missing = round.missing.get();
-        ensure!(all.is_ok(), "{missing} of {watchers} watchers never told of a change");
+        ensure!(all.is_ok(), "{missing} of {watchers} watchers missed a change");
     }
     Ok(())
 }

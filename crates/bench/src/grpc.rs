@@ -26,7 +26,7 @@ use tonic::{Code, Status};
 
 /// The connect timeout, and the idle timeout of a connection. A timer per call would add a few
 /// percent to its cost.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The receive windows of a stream and of a connection.
 const WINDOW_BYTES: u32 = 2 << 20;
 const WINDOW_BYTES_ALL: u32 = 16 << 20;
@@ -87,9 +87,9 @@ impl Connection {
     ) -> Result<A> {
         let (mut stream, response) = self.begin(call).await?;
         stream.send_data(framed(message), true)?;
-        let mut answers = Answers::to(response, stream).await?;
-        let answer = answers.next().await?.context("a call was answered with no message")?;
-        ensure!(answers.next::<A>().await?.is_none(), "a call was answered twice");
+        let mut responses = Responses::to(response, stream).await?;
+        let answer = responses.next().await?.context("a call was answered with no message")?;
+        ensure!(responses.next::<A>().await?.is_none(), "a call was answered twice");
         Ok(answer)
     }
 
@@ -98,12 +98,12 @@ impl Connection {
         &self,
         call: &Call,
         messages: impl Iterator<Item = impl Message>,
-    ) -> Result<Answers> {
+    ) -> Result<Responses> {
         let (mut stream, response) = self.begin(call).await?;
         for message in messages {
             stream.send_data(framed(&message), false)?;
         }
-        Answers::to(response, stream).await
+        Responses::to(response, stream).await
     }
 
     async fn begin(&self, call: &Call) -> Result<(SendStream<Bytes>, ResponseFuture)> {
@@ -131,10 +131,10 @@ impl Open {
                 .initial_window_size(WINDOW_BYTES)
                 .initial_connection_window_size(WINDOW_BYTES_ALL)
                 .enable_push(false)
-                .handshake(Plain::new(stream, SILENCE_MAX));
+                .handshake(Plain::new(stream, IDLE_TIMEOUT));
             Ok::<_, anyhow::Error>(builder.await?)
         };
-        let opened = tokio::time::timeout(SILENCE_MAX, opened).await;
+        let opened = tokio::time::timeout(IDLE_TIMEOUT, opened).await;
         let (sender, connection) = opened.context("a connection took too long to open")??;
         let driver = tokio::spawn(async move {
             // Calls in progress receive the error.
@@ -145,7 +145,7 @@ impl Open {
 }
 
 /// The responses of one stream.
-pub(crate) struct Answers {
+pub(crate) struct Responses {
     body: RecvStream,
     /// Received bytes not yet decoded.
     held: Bytes,
@@ -153,7 +153,7 @@ pub(crate) struct Answers {
     _requests: SendStream<Bytes>,
 }
 
-impl Answers {
+impl Responses {
     async fn to(response: ResponseFuture, requests: SendStream<Bytes>) -> Result<Self> {
         let (head, body) = response.await?.into_parts();
         ensure!(head.status.is_success(), "a call was answered with HTTP status {}", head.status);
@@ -166,16 +166,16 @@ impl Answers {
     /// The next message; `None` once the stream has ended with status OK.
     pub(crate) async fn next<A: Message + Default>(&mut self) -> Result<Option<A>> {
         if !self.hold(PREFIX).await? {
-            ensure!(self.held.is_empty(), "an answer breaks off after {} bytes", self.held.len());
+            ensure!(self.held.is_empty(), "a response ends after {} bytes", self.held.len());
             let trailers = self.body.trailers().await?;
             succeeded(&trailers.context("a call ended without a status")?)?;
             return Ok(None);
         }
         let is_compressed = self.held.get_u8() != 0;
         let length = self.held.get_u32() as usize;
-        ensure!(!is_compressed, "an answer is compressed, which nobody asked for");
+        ensure!(!is_compressed, "unexpected compressed response");
         ensure!(length <= MESSAGE_BYTES_MAX, "a message of {length} bytes: {MESSAGE_BYTES_MAX}");
-        ensure!(self.hold(length).await?, "an answer of {length} bytes breaks off");
+        ensure!(self.hold(length).await?, "a response of {length} bytes is truncated");
         Ok(Some(A::decode(self.held.split_to(length))?))
     }
 
@@ -232,7 +232,7 @@ fn framed(message: &impl Message) -> Bytes {
     let mut bytes = BytesMut::with_capacity(PREFIX + length);
     bytes.put_u8(0);
     bytes.put_u32(u32::try_from(length).expect("requests have far less than 4 GiB"));
-    message.encode(&mut bytes).expect("there is room for the length that it said");
+    message.encode(&mut bytes).expect("the buffer has the encoded length");
     bytes.freeze()
 }
 
@@ -240,15 +240,15 @@ fn framed(message: &impl Message) -> Bytes {
 /// Reads fail after the idle timeout.
 struct Plain {
     stream: TcpStream,
-    silence_max: Duration,
+    idle_timeout: Duration,
     look_at: Pin<Box<Sleep>>,
     /// Bytes were sent or received since the timer was set.
     is_used: bool,
 }
 
 impl Plain {
-    fn new(stream: TcpStream, silence_max: Duration) -> Self {
-        Self { stream, silence_max, look_at: Box::pin(sleep(silence_max)), is_used: false }
+    fn new(stream: TcpStream, idle_timeout: Duration) -> Self {
+        Self { stream, idle_timeout, look_at: Box::pin(sleep(idle_timeout)), is_used: false }
     }
 }
 
@@ -264,7 +264,7 @@ impl AsyncRead for Plain {
             if !std::mem::take(&mut self.is_used) {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
-            let next = Instant::now() + self.silence_max;
+            let next = Instant::now() + self.idle_timeout;
             self.look_at.as_mut().reset(next);
         }
         read

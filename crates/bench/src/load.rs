@@ -11,12 +11,12 @@ use atoll_base::Rng;
 use tokio::task::LocalSet;
 
 use crate::fanout;
-use crate::seen::{Pace, Seen, Window};
+use crate::seen::{Pace, Samples, Window};
 use crate::target::{Client, Streams};
 use crate::workload::{RANGE_KEYS, Workload};
 
 /// How long to wait for the last response.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keys per batch of the initial load; etcd allows 128 in one transaction.
 const FILL_BATCH: u64 = 100;
 
@@ -75,7 +75,7 @@ pub(crate) async fn run<C: Client>(
     operation: Operation,
     workload: &Workload,
     window: Window,
-) -> Result<Seen> {
+) -> Result<Samples> {
     let is_paced =
         !matches!(operation, Operation::Watch | Operation::WatchShared | Operation::Lock);
     ensure!(window.rate.is_none() || is_paced, "{operation} takes no --rate");
@@ -95,10 +95,10 @@ pub(crate) async fn run<C: Client>(
         let workload = workload.clone();
         let pace = Pace::new(window, number, count);
         let one = Loop { client, rng, operation, workload, window, pace, own };
-        let ends = (window.to + ANSWER_MAX).into();
+        let ends = (window.to + RESPONSE_TIMEOUT).into();
         tasks.push(local.spawn_local(tokio::time::timeout_at(ends, one.run())));
     }
-    let mut seen = Seen::new();
+    let mut seen = Samples::new();
     local.await;
     for task in tasks {
         seen.add(task.await?.context("a call was never answered")?);
@@ -125,8 +125,8 @@ struct CasKeys {
 }
 
 impl<C: Client> Loop<C> {
-    async fn run(mut self) -> Seen {
-        let mut seen = Seen::new();
+    async fn run(mut self) -> Samples {
+        let mut seen = Samples::new();
         if self.operation == Operation::Lock {
             self.contend(&mut seen).await;
             return seen;
@@ -149,7 +149,7 @@ impl<C: Client> Loop<C> {
             Operation::Put => client.put(workload.any_key(rng), workload.any_value(rng)).await,
             Operation::Get => {
                 let is_there = client.get(workload.any_key(rng)).await?;
-                ensure!(is_there, "a key that was filled in is gone");
+                ensure!(is_there, "a loaded key is missing");
                 Ok(())
             }
             Operation::Range => {
@@ -178,11 +178,11 @@ impl<C: Client> Loop<C> {
         let swap = self.client.cas(Workload::key(key), expected.unwrap_or(0), value).await?;
         seen.insert(key, swap.revision);
         let is_right = swap.is_done == expected.is_some();
-        ensure!(is_right, "nobody else writes key {key}, seen at {expected:?}: {swap:?}");
+        ensure!(is_right, "unexpected result for key {key}, last seen at {expected:?}: {swap:?}");
         Ok(())
     }
 
-    async fn contend(mut self, seen: &mut Seen) {
+    async fn contend(mut self, seen: &mut Samples) {
         let mut client = match self.client.contender().await {
             Ok(client) => client,
             Err(error) => return seen.fail(error, self.window).await,

@@ -68,7 +68,7 @@ pub(crate) async fn measure<T: Target>(target: &mut T, args: &PlanArgs) -> Resul
     let follower = (target.leader().await? + 1) % target.servers().len();
     target.kill(follower)?;
     let begin = Instant::now();
-    target.revive(follower, folder).await?;
+    target.restart(follower, folder).await?;
     let back = begin.elapsed();
 
     let (mut gaps, mut errors) = (Vec::new(), 0);
@@ -114,7 +114,7 @@ async fn kill_leader<T: Target>(
         })
         .await?;
     local.await;
-    target.revive(leader, folder).await?;
+    target.restart(leader, folder).await?;
     let written = written.borrow();
     let last = written.last.context("no write succeeded")?;
     Ok((written.longest.max(end.saturating_duration_since(last)), written.errors))

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use atoll_base::Histogram;
 
 /// Latencies and errors of one or more clients.
-pub(crate) struct Seen {
+pub(crate) struct Samples {
     /// Latencies of operations that succeeded within the window.
     pub(crate) latencies: Histogram,
     /// Operations that failed within the window.
@@ -14,7 +14,7 @@ pub(crate) struct Seen {
     pub(crate) first_error: Option<String>,
 }
 
-impl Seen {
+impl Samples {
     /// No samples.
     pub(crate) fn new() -> Self {
         Self { latencies: Histogram::default(), errors: 0, first_error: None }

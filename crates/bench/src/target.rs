@@ -52,7 +52,7 @@ pub(crate) trait Target {
     fn kill(&mut self, server: usize) -> Result<()>;
 
     /// Restarts a killed server and waits until it serves requests.
-    fn revive(&mut self, server: usize, folder: &Path) -> impl Future<Output = Result<()>>;
+    fn restart(&mut self, server: usize, folder: &Path) -> impl Future<Output = Result<()>>;
 
     /// The running servers, for their resource use.
     fn servers(&self) -> &[Server];
@@ -106,13 +106,13 @@ pub(crate) trait Client: Clone + 'static {
     /// Releases a contender's locks and cancels its waits.
     fn leave(&mut self) -> impl Future<Output = Result<()>>;
 
-    /// Watches a key `count` times on one stream until dropped. Signals `stood` when all watches
+    /// Watches a key `count` times on one stream until dropped. Signals `created` when all watches
     /// are created, and calls `seen` with the value of every event.
     fn watch(
         &mut self,
         key: Bytes,
         count: usize,
-        stood: oneshot::Sender<()>,
+        created: oneshot::Sender<()>,
         seen: impl FnMut(&[u8]),
     ) -> impl Future<Output = Result<()>>;
 }

@@ -10,7 +10,7 @@ use tonic::{Response, transport::Server};
 
 use super::*;
 
-/// Answers ranges with what their key asks for, and puts with the length of the value.
+/// Responses ranges with what their key asks for, and puts with the length of the value.
 #[derive(Clone, Default)]
 struct Small {
     /// Signals a request that gets no response.
