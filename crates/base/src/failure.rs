@@ -56,7 +56,7 @@ macro_rules! codes {
                 match n { $($n => Some(Self::$name),)* _ => None }
             }
 
-            fn answers(self) -> (Happened, Retry) {
+            fn defaults(self) -> (Happened, Retry) {
                 match self { $(Self::$name => (Happened::$happened, $retry),)* }
             }
         }
@@ -138,7 +138,7 @@ impl Failure {
     /// A failure with the code's default `happened` and `retry`.
     #[must_use]
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        let (happened, retry) = code.answers();
+        let (happened, retry) = code.defaults();
         Self { code, happened, retry, leader: None, message: message.into() }
     }
 
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_gives_its_three_answers() {
+    fn failure_displays_outcome_retry_and_leader() {
         let f =
             Failure::new(Code::NotLeader, "shard 7 is led elsewhere").with_leader(Some(NodeId(2)));
         assert_eq!(

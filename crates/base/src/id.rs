@@ -57,7 +57,7 @@ id!(/// A named set of keys. Keyspace 1 is `system`.
     KeyspaceId, u32, "k");
 id!(/// A thread of a node that owns some replicas; from 0, dense.
     LaneId, u16, "l");
-id!(/// One life of a replica's disk: a replica that lost its data comes back with a larger one.
+id!(/// The generation of a replica's data; it increases when the replica loses its data.
     Incarnation, u64, "i");
 id!(/// Raft leadership counter (Raft thesis 3.3); 0 before the first election.
     Term, u64, "t");

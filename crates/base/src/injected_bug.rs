@@ -226,8 +226,8 @@ impl InjectedBug {
 /// True when this bug is injected on this thread; constant `false` in shipped builds.
 #[macro_export]
 macro_rules! injected_bug {
-    ($mistake:ident) => {
-        $crate::injected_bug::is_injected($crate::injected_bug::InjectedBug::$mistake)
+    ($bug:ident) => {
+        $crate::injected_bug::is_injected($crate::injected_bug::InjectedBug::$bug)
     };
 }
 
@@ -244,14 +244,14 @@ mod switch {
     }
 
     /// Injects a bug on this thread; `None` clears it.
-    pub fn inject(mistake: Option<InjectedBug>) {
-        INJECTED.set(mistake);
+    pub fn inject(bug: Option<InjectedBug>) {
+        INJECTED.set(bug);
     }
 
     /// Use [`injected_bug!`](crate::injected_bug!).
     #[must_use]
-    pub fn is_injected(mistake: InjectedBug) -> bool {
-        INJECTED.get() == Some(mistake)
+    pub fn is_injected(bug: InjectedBug) -> bool {
+        INJECTED.get() == Some(bug)
     }
 }
 
@@ -260,12 +260,12 @@ mod switch {
     use super::InjectedBug;
 
     /// Does nothing without the feature `injected-bugs`.
-    pub fn inject(_mistake: Option<InjectedBug>) {}
+    pub fn inject(_bug: Option<InjectedBug>) {}
 
     /// Always false. Use [`injected_bug!`](crate::injected_bug!).
     #[inline(always)]
     #[must_use]
-    pub const fn is_injected(_mistake: InjectedBug) -> bool {
+    pub const fn is_injected(_bug: InjectedBug) -> bool {
         false
     }
 }
