@@ -113,10 +113,6 @@ impl Replica {
     }
 
     fn snapshot_reader(&self, index: LogIndex, turn: &TurnContext) -> Option<SnapshotReader> {
-        if index == LogIndex::ZERO {
-            // There is no state to send yet.
-            return None;
-        }
         // A replica that replayed its log from the start may lack the configuration at `index`.
         self.group.core().membership_at(index).filter(|m| !m.members.is_empty())?;
         let chunk_bytes = turn.config.limits.snapshot_chunk_bytes;
@@ -183,10 +179,12 @@ impl Replica {
         let (mut over, mut unheard) = (Vec::new(), Vec::new());
         let core = self.group.core();
         self.outgoing.retain(|to, out| {
+            // Every follower matches index 0, also before it has installed an empty snapshot.
+            let end = out.index.max(LogIndex(1));
             let arrived = core
                 .progress()
                 .iter()
-                .any(|(node, p)| node == to && p.matched >= out.index && !p.is_stateless);
+                .any(|(node, p)| node == to && p.matched >= end && !p.is_stateless);
             // The follower may never be able to take keys that the shard has lost since.
             let idle_max = if out.range == self.held.range { IDLE_MAX } else { ANNOUNCE_AGAIN };
             if arrived || turn.now.since(out.used_at) > idle_max {

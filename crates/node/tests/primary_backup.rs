@@ -6,7 +6,7 @@ mod lanes;
 use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
-use atoll_node::Maintenance;
+use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
 
 use lanes::{Cluster, SECOND};
@@ -234,4 +234,20 @@ fn invalid_requests_name_value_and_limit() {
     }
     let raft = in_sync::recover(catalog, "default", lanes::DATA, primary).unwrap_err();
     assert_eq!(raft.code, Code::Unsupported);
+}
+
+#[test]
+fn required_backup_is_rebuilt_before_the_first_commit() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.loses = Box::new(|_, _, message| message.shard == SHARD);
+    cluster.change(|c| Ok(Some(in_sync::create_keyspace(c, &spec(2), 2)?.txn)));
+    let primary = cluster.leader(SHARD);
+    assert_eq!(cluster.status(primary, SHARD).commit_index.0, 0);
+    let backup = cluster.descriptor(SHARD).members[1].node;
+    let damage = Input::Damaged { shard: SHARD, reason: "injected".to_owned() };
+    cluster.nodes.get_mut(&backup).unwrap().inputs.push(damage);
+    cluster.loses = Box::new(|_, _, _| false);
+    assert_in_sync(&mut cluster, &[primary, backup]);
+    cluster.put(SHARD, "a", "1");
+    cluster.assert_equal(SHARD);
 }

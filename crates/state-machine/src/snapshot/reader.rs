@@ -30,10 +30,10 @@ pub struct SnapshotReader {
 
 impl StateMachine {
     /// Reads the whole state as `view` has it, in chunks of about `chunk_bytes_max`; one pair may
-    /// be larger.
+    /// be larger. A shard that has applied nothing has an empty snapshot at index 0.
     ///
     /// # Errors
-    /// When the view holds nothing of the shard, or can't be read.
+    /// When the view can't be read.
     pub fn snapshot_chunks(
         &self,
         view: Box<dyn ReadView>,
@@ -41,9 +41,8 @@ impl StateMachine {
     ) -> Result<SnapshotReader, MachineError> {
         let scope = self.scope.clone();
         let state = view.get(Tree::Meta, &scope.meta_key(keys::STATE));
-        let state_bytes = state
-            .map_err(|e| scope.engine(e))?
-            .ok_or_else(|| scope.inconsistent("nothing is applied yet, there is no snapshot"))?;
+        let state_bytes =
+            state.map_err(|e| scope.engine(e))?.unwrap_or_else(|| State::default().encode().into());
         let state = State::decode(state_bytes.clone()).map_err(|e| scope.record("state", e))?;
         let left = scope.parts().into_iter().rev().collect();
         Ok(SnapshotReader {

@@ -203,9 +203,12 @@ impl SnapshotWriter {
     pub fn finish(self) -> Result<WriteBatch, MachineError> {
         let shard = self.scope.shard;
         let head = self.head.filter(|_| self.is_complete);
-        let (head, _) = head.ok_or(MachineError::SnapshotUnfinished { shard })?;
+        let (head, state) = head.ok_or(MachineError::SnapshotUnfinished { shard })?;
         let mut batch = WriteBatch::new();
-        batch.put(Tree::Meta, self.scope.meta_key(keys::STATE), head.state);
+        // A shard stores no counters before its first entry (SNAP-2).
+        if state.applied > LogIndex::ZERO {
+            batch.put(Tree::Meta, self.scope.meta_key(keys::STATE), head.state);
+        }
         batch.delete(Tree::Meta, self.scope.meta_key(keys::INSTALLING));
         Ok(batch)
     }
