@@ -62,7 +62,8 @@ pub fn hash_place(key: &[u8]) -> [u8; 4] {
 pub struct ReplicaMember {
     /// Where it is.
     pub node: NodeId,
-    /// Which life of its disk is meant.
+    /// Distinguishes replicas of a shard on one node: the shard's id for one that the split
+    /// created, otherwise the node's incarnation (0 or 1).
     pub incarnation: Incarnation,
     /// What it does in the group.
     pub role: Role,
@@ -157,8 +158,11 @@ impl Descriptor {
     /// The child that this descriptor orders to be split off, with the keys up to `end`.
     #[must_use]
     pub fn child_up_to(&self, end: Option<Bytes>) -> Option<Self> {
+        let shard = self.child?;
+        let incarnation = Incarnation(shard.0);
         Some(Self {
-            shard: self.child?,
+            shard,
+            members: self.members.iter().map(|m| ReplicaMember { incarnation, ..*m }).collect(),
             start: self.end.clone()?,
             end,
             epoch: CHILD_EPOCH,
@@ -166,6 +170,14 @@ impl Descriptor {
             child: None,
             ..self.clone()
         })
+    }
+
+    /// Whether a split created this shard, and `node` has been a member ever since.
+    #[must_use]
+    pub fn is_member_since_split(&self, node: NodeId) -> bool {
+        let by_split = Incarnation(self.shard.0);
+        self.parent.is_some()
+            && self.members.iter().any(|m| m.node == node && m.incarnation == by_split)
     }
 
     /// The role of `node`, if it is a member.

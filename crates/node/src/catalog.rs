@@ -8,17 +8,18 @@
 //! entry, and store it apart from later descriptors (`bootstrap`). A replica created at a later
 //! epoch without local state is uninitialized: it has no configuration, neither votes nor
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
-//! outvote those that have the data.
+//! outvote those that have the data. Only a member that missed a split votes (SHARD-6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
+use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
 use atoll_state_machine::{
-    Event, EventKind, KeyEnd, KeyValue, MachineError, RangeQuery, Record, StateMachine,
+    CHILD_START, Event, EventKind, KeyEnd, KeyValue, MachineError, RangeQuery, Record, StateMachine,
 };
 use atoll_storage::{
     Engine, LogReaderHandle, LogRecord, RecoveredShard, ShardLog, StartReason, StoredLogLoss, Tree,
@@ -82,13 +83,17 @@ impl Lane {
         for descriptor in records::descriptors(start.engine.as_ref())?.into_iter().filter(mine) {
             known.insert(descriptor.shard, descriptor);
         }
+        if start.lost.is_some() {
+            records::persist_lost_section(start.engine.as_ref())?;
+        }
         let mut this = Self::empty(config, start.engine, start.log, now);
         this.undescribed = start.recovered;
+        this.opened_with_loss = start.lost.is_some();
         this.lost = start.lost;
         for descriptor in known.into_values() {
             this.create(descriptor)?;
         }
-        // A shard without records in the engine never had a replica on this node.
+        // A shard without records in the engine never voted here, except a child (SHARD-6).
         this.lost = None;
         this.resume_deletions()?;
         this.tell_catalog();
@@ -209,21 +214,7 @@ impl Lane {
         let shard = descriptor.shard;
         let engine = self.turn.engine.clone();
         let left = records::replica_tombstone(engine.as_ref(), shard)?;
-        if left == Some(MERGED) {
-            return Ok(());
-        }
-        let is_here = self.undescribed.contains_key(&shard);
-        let is_split_off = StateMachine::is_stored(shard, engine.as_ref());
-        let is_split_off = !is_here && is_split_off.map_err(RecordsError::from)?;
-        if left.is_some_and(|epoch| descriptor.epoch <= epoch) && !is_here {
-            atoll_base::cov_mark!("a gravestone kept an old description out");
-            let stored = records::descriptor(engine.as_ref(), shard)?;
-            let stored = stored.filter(|stored| stored.protocol != Protocol::Leaderless);
-            if is_split_off || stored.is_some() {
-                let described = || Held::described(stored.as_ref().unwrap_or(&descriptor));
-                let held = records::held(engine.as_ref(), shard)?.unwrap_or_else(described);
-                self.clear_leftover(descriptor, &held);
-            }
+        if self.apply_tombstone(&descriptor, left)? {
             return Ok(());
         }
         if descriptor.protocol == Protocol::Leaderless {
@@ -231,6 +222,7 @@ impl Lane {
             return Ok(());
         }
         let (mut recovered, may_be_lost) = self.log_of(shard);
+        let has_complete_log = self.has_complete_log(&descriptor, &recovered)?;
         let damage = recovered.damaged.take();
         let recorded = records::held(engine.as_ref(), shard)?;
         let range = recorded.unwrap_or_else(|| Held::described(&descriptor));
@@ -239,6 +231,8 @@ impl Lane {
         // An interrupted snapshot installation leaves the log and the hard state intact.
         let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
         let only_state_lost = unfinished && damage.is_none();
+        let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
+        let missed_split = has_complete_log && (is_empty || unfinished);
         let spooled = match only_state_lost {
             true => self.unfinished_snapshot(shard)?,
             false => None,
@@ -252,9 +246,13 @@ impl Lane {
         let is_recorded = recorded.is_some();
         let founding = records::founding(engine.as_ref(), shard)?;
         let founding = founding.filter(|_| !injected_bug!(FoundingForgotten));
-        let founding =
-            founding.unwrap_or_else(|| founding_members(&descriptor, self.turn.config.node));
         let start_of_log = recovered.log.first_index().prev();
+        // A child that kept its log but not its state may have to pass it on as interim leader.
+        let kept_log = missed_split && start_of_log == CHILD_START;
+        let founding = founding.unwrap_or_else(|| match descriptor.epoch {
+            CHILD_EPOCH if kept_log => wished(&descriptor),
+            _ => founding_members(&descriptor, self.turn.config.node),
+        });
         let start = GroupStart {
             shard,
             epoch: descriptor.epoch,
@@ -281,12 +279,15 @@ impl Lane {
         let limits = &self.turn.config.limits;
         let mut replica = Replica::new((descriptor, range), group, condition, limits);
         replica.is_newcomer = is_newcomer;
+        if self.opened_with_loss {
+            replica.reshaping.suspect_through = replica.group.last_index();
+        }
         if !is_recorded {
             replica.founded_at(start_of_log);
         }
         self.replicas.insert(shard, replica);
         self.guarded(shard, |replica, turn| {
-            let input = match (rebuilding, only_state_lost && !is_newcomer) {
+            let input = match (rebuilding, missed_split || only_state_lost && !is_newcomer) {
                 (false, _) => Input::Tick,
                 (true, true) => Input::StateLost,
                 (true, false) => Input::Damaged(forgot),
@@ -302,6 +303,33 @@ impl Lane {
             replica.load_in_sync(turn);
         });
         Ok(())
+    }
+
+    /// Returns whether the replica tombstone `left` forbids the replica, and deletes its leftovers.
+    fn apply_tombstone(
+        &mut self,
+        descriptor: &Descriptor,
+        left: Option<Epoch>,
+    ) -> Result<bool, OpenError> {
+        let (shard, engine) = (descriptor.shard, self.turn.engine.clone());
+        if left == Some(MERGED) {
+            return Ok(true);
+        }
+        let is_here = self.undescribed.contains_key(&shard);
+        let is_split_off = StateMachine::is_stored(shard, engine.as_ref());
+        let is_split_off = !is_here && is_split_off.map_err(RecordsError::from)?;
+        if left.is_some_and(|epoch| descriptor.epoch <= epoch) && !is_here {
+            atoll_base::cov_mark!("a gravestone kept an old description out");
+            let stored = records::descriptor(engine.as_ref(), shard)?;
+            let stored = stored.filter(|stored| stored.protocol != Protocol::Leaderless);
+            if is_split_off || stored.is_some() {
+                let described = || Held::described(stored.as_ref().unwrap_or(descriptor));
+                let held = records::held(engine.as_ref(), shard)?.unwrap_or_else(described);
+                self.clear_leftover(descriptor.clone(), &held);
+            }
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     /// Returns the fully staged snapshot whose installation a restart interrupted, if any.

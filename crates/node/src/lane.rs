@@ -50,6 +50,8 @@ pub struct Lane {
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
     /// `LaneStart::lost`, while the lane opens.
     pub(crate) lost: Option<String>,
+    /// Whether `LaneStart::lost` was set.
+    pub(crate) opened_with_loss: bool,
     /// The Raft counters of removed replicas.
     pub(crate) counted: Counters,
     pub(crate) reporting: Reporting,
@@ -86,6 +88,7 @@ impl Lane {
             bootstrap_replicas: BootstrapReplicas::default(),
             waiting: BTreeMap::new(),
             lost: None,
+            opened_with_loss: false,
             counted: Counters::default(),
             reporting: Reporting::default(),
             touched: Vec::new(),

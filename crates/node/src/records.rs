@@ -28,6 +28,8 @@ const GRAVESTONE_VERSION: u8 = 1;
 const WITNESS: u8 = b'w';
 const INSTALLED: u8 = b's';
 const RANGE: u8 = b'r';
+const LOST_SECTION: u8 = b'l';
+const LOST_SECTION_VERSION: u8 = 1;
 const RANGE_VERSION: u8 = 1;
 const PLACE_VERSION: u8 = 1;
 
@@ -347,10 +349,36 @@ pub(crate) fn replica_tombstone(
     r.varint("gravestone epoch").map(|e| Some(Epoch(e))).map_err(|e| damaged(e.to_string()))
 }
 
+/// Records durably that this node's log has lost a section of unknown shards. The log itself reports
+/// that only until it recycles the segment.
+pub(crate) fn persist_lost_section(engine: &dyn Engine) -> Result<(), RecordsError> {
+    if !has_lost_section(engine)? {
+        let mut batch = WriteBatch::new();
+        batch.put(Tree::Meta, key(ShardId(0), LOST_SECTION), vec![LOST_SECTION_VERSION]);
+        engine.write(batch)?;
+        engine.persist()?;
+    }
+    Ok(())
+}
+
+/// Whether this node's log has ever lost a section of unknown shards.
+pub(crate) fn has_lost_section(engine: &dyn Engine) -> Result<bool, RecordsError> {
+    Ok(engine.get(Tree::Meta, &key(ShardId(0), LOST_SECTION))?.is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use atoll_storage::MemEngine;
+
+    #[test]
+    fn lost_section_record_is_durable_and_has_the_documented_bytes() {
+        let engine = MemEngine::default();
+        persist_lost_section(&engine).unwrap();
+        engine.crash_to_persisted();
+        let name = [0xfe, 0, 0, 0, 0, 0, 0, 0, 0, b'l'];
+        assert_eq!(engine.get(Tree::Meta, &name).unwrap().unwrap()[..], [1]);
+    }
 
     #[test]
     fn a_witness_record_has_the_documented_bytes() {

@@ -26,6 +26,8 @@ pub(crate) struct Reshaping {
     pub(crate) retry_at: Option<Time>,
     /// The range of a snapshot that was rejected because it overlaps another local shard.
     pub(crate) wanted: Option<KeyRange>,
+    /// The children of splits up to this entry may have had records in a lost section of the log.
+    pub(crate) suspect_through: LogIndex,
 }
 
 impl Replica {

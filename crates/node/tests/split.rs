@@ -2,12 +2,15 @@
 
 mod lanes;
 
+use std::path::Path;
+
 use atoll_base::{Code, NodeId, Revision, ShardId};
 use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody, plan};
-use atoll_node::Maintenance;
+use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
-use bytes::Bytes;
+use atoll_storage::MemDisk;
+use bytes::{Buf, Bytes};
 
 use lanes::{Cluster, DATA, SECOND};
 
@@ -93,6 +96,169 @@ fn member_that_was_away_makes_the_child_from_its_log() {
     cluster.assert_equal(CHILD);
     let status = cluster.status(away, CHILD);
     assert_eq!((status.state, status.first_index.0), ("follower", 2), "it needed no snapshot");
+}
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+/// A cluster whose logs are cut early, with `z` in the half that is split off.
+fn with_short_logs() -> Cluster {
+    let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
+    let mut cluster = Cluster::new(3, maintenance);
+    cluster.put(DATA, "z", "z");
+    cluster.settle(DATA);
+    cluster
+}
+
+/// Finishes the split and cuts it out of the parent's log.
+fn compact_split(cluster: &mut Cluster) {
+    cluster.change(|c| plan::finish_split(c, CHILD));
+    cluster.put(DATA, "a", "a");
+    cluster.run(30 * SECOND);
+}
+
+/// Node 3 is down, and can get the child only by a snapshot.
+fn with_missed_split() -> Cluster {
+    let mut cluster = with_short_logs();
+    cluster.crash(NodeId(3));
+    split(&mut cluster);
+    cluster.put(CHILD, "n", "n");
+    compact_split(&mut cluster);
+    cluster
+}
+
+#[track_caller]
+fn assert_child_has_no_leader(cluster: &mut Cluster) {
+    cluster.run(10 * SECOND);
+    assert!(cluster.has_replica(NodeId(3), CHILD));
+    assert!(!cluster.nodes.values().any(|node| node.is_up && node.lane.leads(CHILD)));
+}
+
+#[test]
+fn voter_that_missed_the_split_forms_a_majority() {
+    for down in [1, 2].map(NodeId) {
+        let mut cluster = with_missed_split();
+        // It need not see the child's first descriptor.
+        cluster.change(|c| plan::members::prefer(c, CHILD, NodeId(2)));
+        cluster.settle(CHILD);
+        cluster.crash(down);
+        cluster.loses = Box::new(|_, _, message| message.shard == CHILD);
+        cluster.start(NodeId(3));
+        cluster.run(15 * SECOND);
+        assert_eq!(cluster.status(NodeId(3), CHILD).state, "joining");
+        cluster.crash(NodeId(3));
+        cluster.loses = Box::new(|_, _, _| false);
+        cluster.start(NodeId(3));
+        cluster.put(CHILD, "z", "new");
+        assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    }
+}
+
+#[test]
+fn child_survives_a_missed_split_and_a_damaged_log() {
+    let mut cluster = with_missed_split();
+    let leader = cluster.leader(CHILD);
+    let damage = Input::Damaged { shard: CHILD, reason: "injected".to_owned() };
+    cluster.nodes.get_mut(&leader).unwrap().inputs.push(damage);
+    cluster.run(SECOND);
+    cluster.start(NodeId(3));
+    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    cluster.assert_equal(CHILD);
+}
+
+#[test]
+fn member_that_was_added_again_does_not_vote_without_state() {
+    let mut cluster = with_missed_split();
+    // The catalog replaces node 3, whose id may now belong to a new disk; the group is behind.
+    cluster.loses = Box::new(|_, _, message| message.shard == CHILD);
+    cluster.run(5 * SECOND);
+    cluster.change(|c| plan::members::remove(c, CHILD, NodeId(3)));
+    cluster.change(|c| plan::members::add(c, CHILD, NodeId(3), Role::Learner));
+    cluster.crash(NodeId(1));
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.start(NodeId(3));
+    assert_child_has_no_leader(&mut cluster);
+}
+
+/// Only nodes 1 and 3 log the child's key `n`. Node 3 loses power before it persists the split.
+fn with_unpersisted_child() -> Cluster {
+    let mut cluster = with_short_logs();
+    cluster.run(30 * SECOND);
+    cluster.keeps_nothing = true;
+    cluster.loses = Box::new(|_, to, message| message.shard == CHILD && to == NodeId(2));
+    split(&mut cluster);
+    cluster.put(CHILD, "n", "n");
+    // Later records show that the logs of the other shards have no gap.
+    cluster.put(DATA, "a", "a");
+    cluster.join(4);
+    cluster.crash(NodeId(4));
+    NODES.into_iter().for_each(|node| cluster.crash(node));
+    cluster.keeps_nothing = false;
+    cluster.start(NodeId(1));
+    cluster.start(NodeId(2));
+    cluster.run(5 * SECOND);
+    cluster
+}
+
+/// Node 3 must not elect node 2, which lacks `n`. All three recover when node 1 returns.
+fn check_child_waits_for_node_1(cluster: &mut Cluster) {
+    cluster.crash(NodeId(1));
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.start(NodeId(3));
+    assert_child_has_no_leader(cluster);
+    cluster.start(NodeId(1));
+    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    cluster.assert_equal(CHILD);
+    assert_eq!(cluster.status(NodeId(3), CHILD).members.len(), 3);
+}
+
+/// Overwrites the child's log records, including the headers that name their shard.
+fn erase_child_records(disk: &MemDisk) {
+    let path = Path::new("log/0000000000000001.seg");
+    let bytes = disk.contents(path).expect("the log has one segment");
+    let mut at = 64;
+    while let len @ 1.. = (&bytes[at..]).get_u32_le().next_multiple_of(8) as usize {
+        if (&bytes[at + 24..]).get_u64_le() == CHILD.0 {
+            disk.overwrite(path, at as u64, &vec![0xee; len]).expect("it was just read");
+        }
+        at += len;
+    }
+}
+
+#[test]
+fn child_without_state_passes_on_its_log() {
+    let mut cluster = with_unpersisted_child();
+    compact_split(&mut cluster);
+    cluster.crash(NodeId(1));
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.start(NodeId(3));
+    cluster.run(10 * SECOND);
+    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+}
+
+#[test]
+fn child_without_state_or_configuration_refuses_a_shorter_log() {
+    let mut cluster = with_unpersisted_child();
+    compact_split(&mut cluster);
+    // Only the first descriptor has the initial configuration.
+    cluster.change(|c| merge::begin(c, "default", &M));
+    cluster.change(|c| Ok(merge::cancel(c, DATA)));
+    cluster.run(30 * SECOND);
+    check_child_waits_for_node_1(&mut cluster);
+}
+
+#[test]
+fn child_without_state_does_not_vote_after_a_lost_section() {
+    let mut cluster = with_unpersisted_child();
+    compact_split(&mut cluster);
+    erase_child_records(&cluster.nodes[&NodeId(3)].disk);
+    check_child_waits_for_node_1(&mut cluster);
+}
+
+#[test]
+fn replayed_child_does_not_vote_after_a_lost_section() {
+    let mut cluster = with_unpersisted_child();
+    erase_child_records(&cluster.nodes[&NodeId(3)].disk);
+    check_child_waits_for_node_1(&mut cluster);
 }
 
 /// Splits, and closes the child for a merge.

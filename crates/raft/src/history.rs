@@ -39,6 +39,14 @@ impl History {
         self.kept.iter().rev().find(|(i, _)| *i <= index).map(|(_, m)| m)
     }
 
+    /// Takes the base from a snapshot at `index`, if the core started without a configuration and
+    /// its log has none up to there.
+    pub(crate) fn initialize(&mut self, index: LogIndex, membership: Membership) {
+        if self.at(index).is_some_and(|known| known.members.is_empty()) {
+            self.kept[0].1 = membership;
+        }
+    }
+
     pub(crate) fn push(&mut self, index: LogIndex, membership: Membership) {
         assert!(index > self.index(), "configuration {index} follows {}", self.index());
         self.kept.push((index, membership));

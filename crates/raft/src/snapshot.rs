@@ -140,6 +140,7 @@ impl RaftCore {
             self.verified = index;
             self.acknowledged = index;
         } else {
+            self.history.initialize(index, membership);
             self.commit_to(index);
             self.verified = self.verified.max(index);
         }
