@@ -1,4 +1,4 @@
-//! Reads a shard out of a view.
+//! Produces a shard's snapshot from a read view.
 
 use std::ops::Bound;
 
@@ -13,7 +13,7 @@ use crate::keys::{self, Scope, Span, borrowed};
 use crate::state::State;
 use crate::state_machine::StateMachine;
 
-/// Gives a shard's state chunk by chunk; holds one view until dropped.
+/// Returns a shard's state chunk by chunk; holds one view until dropped.
 pub struct SnapshotReader {
     scope: Scope,
     view: Box<dyn ReadView>,
@@ -21,7 +21,7 @@ pub struct SnapshotReader {
     state_bytes: Bytes,
     chunk_bytes_max: usize,
     number: u64,
-    /// What is left of which parts, the current one last.
+    /// The remaining span of each part, the current one last.
     left: Vec<(Part, Tree, Span)>,
     pairs: u64,
     checksum: u32,
@@ -61,8 +61,7 @@ impl StateMachine {
 }
 
 impl Scope {
-    /// Everything of the shard that a snapshot carries but the counters, in the order in which it
-    /// goes.
+    /// The spans that a snapshot contains besides the state record, in send order.
     pub(super) fn parts(&self) -> [(Part, Tree, Span); 5] {
         let (start, end) = (&self.range.start, self.range_end());
         [
@@ -135,8 +134,7 @@ impl SnapshotReader {
                 pairs.push((*part, key, value));
             }
             if is_full {
-                // The next chunk continues behind the last pair of this one, if that was of this
-                // part.
+                // Resume after this chunk's last pair, if it belongs to this part.
                 if let Some((_, key, _)) = pairs.last().filter(|(last, _, _)| last == part) {
                     span.0 = Bound::Excluded(key.clone());
                 }

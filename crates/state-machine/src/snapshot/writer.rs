@@ -16,12 +16,12 @@ use crate::state::State;
 /// Keys that one step of clearing deletes.
 const CLEAR_STEP: usize = 1000;
 
-/// Installs the chunks of one snapshot, in order. Every batch that it gives must be written before
-/// the next one is asked for. An install that is given up is started again with a new writer.
+/// Installs the chunks of one snapshot, in order. Every returned batch must be written before the
+/// next call. An aborted install restarts with a new writer.
 pub struct SnapshotWriter {
     scope: Scope,
     has_begun: bool,
-    /// What is not cleared yet, the current part last.
+    /// The spans left to clear, the current one last.
     to_clear: Vec<(Tree, Span)>,
     head: Option<(SnapshotHead, State)>,
     next_chunk: u64,
@@ -50,8 +50,8 @@ impl SnapshotWriter {
         }
     }
 
-    /// The marker: from here to [`SnapshotWriter::finish`] the state machine does not open
-    /// (SNAP-1).
+    /// Returns the batch that writes the install marker. Until [`SnapshotWriter::finish`] the state
+    /// machine does not open (SNAP-1).
     #[must_use]
     pub fn begin(&mut self) -> WriteBatch {
         self.has_begun = true;
@@ -60,7 +60,7 @@ impl SnapshotWriter {
         batch
     }
 
-    /// The next step of clearing the old data; `None` when it is cleared.
+    /// Returns the next batch of deletes of old data; `None` when all is cleared.
     ///
     /// # Errors
     /// When the engine fails.
@@ -80,7 +80,7 @@ impl SnapshotWriter {
                 last = Some(key);
             }
             if batch.len() >= CLEAR_STEP {
-                // The next step starts behind, so that it need not go over what was just deleted.
+                // Resume after the last key, to avoid scanning the keys just deleted.
                 if let Some(last) = last {
                     span.0 = Bound::Excluded(last);
                 }
@@ -91,7 +91,7 @@ impl SnapshotWriter {
         Ok((!batch.is_empty()).then_some(batch))
     }
 
-    /// The keys that it installs: those of the snapshot, once chunk 0 is there.
+    /// The key range being installed; after chunk 0, that of the snapshot.
     #[must_use]
     pub fn range(&self) -> &KeyRange {
         &self.scope.range
@@ -103,22 +103,22 @@ impl SnapshotWriter {
         self.next_chunk
     }
 
-    /// Whether all chunks are there.
+    /// Whether all chunks are installed.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// The entry that the snapshot ends with, once chunk 0 is there.
+    /// The snapshot's last entry; `None` before chunk 0.
     #[must_use]
     pub fn applied(&self) -> Option<(LogIndex, Term)> {
         self.head.as_ref().map(|(_, state)| (state.applied, state.term))
     }
 
-    /// Takes the next chunk. One that was taken already changes nothing.
+    /// Installs the next chunk. Duplicates are ignored.
     ///
     /// # Errors
-    /// [`MachineError::Chunk`] for a chunk that does not belong here: fetch the snapshot again.
+    /// [`MachineError::Chunk`] for an invalid or unexpected chunk: fetch the snapshot again.
     ///
     /// # Panics
     /// Before everything is cleared.
@@ -196,7 +196,8 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// The counters, and the end of the marker, in one batch. Then open the state machine.
+    /// Returns the batch that writes the state record and deletes the marker. Once it is written,
+    /// the state machine can be opened.
     ///
     /// # Errors
     /// [`MachineError::SnapshotUnfinished`] when chunks are missing.
@@ -213,8 +214,7 @@ impl SnapshotWriter {
         Ok(batch)
     }
 
-    /// Ends with an empty shard in place of what was cleared: how a replica that the catalog
-    /// ordered away is removed.
+    /// Finishes without installing anything, which deletes a replica that the catalog removed.
     ///
     /// # Panics
     /// Before everything is cleared.
