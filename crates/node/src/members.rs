@@ -1,22 +1,19 @@
 //! Membership reconciliation: the leader changes its group until it matches the descriptor.
 //!
-//! The descriptor is a wish. The leader compares it with the configuration in force and makes
-//! the next step: it takes new members in as learners, waits until those that shall vote have
-//! caught up, hands leadership over where it is to leave itself, and then changes the members,
-//! through a joint configuration where votes move (Raft thesis 4.3). A new leader continues where
-//! its predecessor ended, because the next step follows from the two configurations alone.
+//! The descriptor is the desired state. The leader compares it with the current configuration and
+//! takes the next step: add new voters as learners, wait until they catch up, transfer leadership
+//! if it is itself removed, then change the voters through a joint configuration (Raft thesis 4.3).
+//! The step depends only on the two configurations, so a new leader resumes the change.
 //!
-//! * **MEMBER-1** One change at a time, each committed before the next is begun.
-//! * **MEMBER-2** Nobody votes before its log is nearly the leader's; a group never waits for a
-//!   new member.
-//! * **MEMBER-3** No change is begun that would leave a group whose majority does not answer:
-//!   removing a node during a partition must not stop the group (trap T16). Who has lost its data
-//!   and is being rebuilt does not answer either.
-//! * **MEMBER-4** The founding configuration stands in no log. It is written there before anybody
-//!   waits for the first change, so that a replica that restarts never has to guess it from a
-//!   descriptor that has moved on.
-//! * **MEMBER-5** A configuration names the epoch that asked for it. A leader whose descriptor is
-//!   older changes nothing: it would undo the work of its predecessor.
+//! * **MEMBER-1** One change at a time, each committed before the next starts.
+//! * **MEMBER-2** A learner is promoted only when it has nearly caught up, so commits never wait
+//!   for a new member.
+//! * **MEMBER-3** A change starts only if a majority of the new voters responds: a removal during a
+//!   partition must not stop the group (known failure T16). Rebuilding replicas don't count.
+//! * **MEMBER-4** The leader appends the initial configuration to the log before it reports the
+//!   members as settled, so a restarted replica never infers it from a newer descriptor.
+//! * **MEMBER-5** A configuration carries the epoch of its descriptor. A leader with an older
+//!   descriptor changes nothing: it would undo its predecessor's change.
 //!
 //! A primary-backup group takes the same steps, without joint configurations. Its core takes a
 //! member out of the in-sync set before it accepts the member's removal.
@@ -34,20 +31,20 @@ use crate::turn::TurnContext;
 /// A follower that is at most this many entries behind has caught up.
 const CATCH_UP_ENTRIES: u64 = 1000;
 
-/// A member that was not heard for so many of the shortest election timeouts doesn't answer.
+/// A member counts as unresponsive after this many minimum election timeouts of silence.
 const SILENT_TIMEOUTS: u32 = 2;
 
-/// How long a member may be silent before it counts as one that doesn't answer.
+/// How long a member may be silent before it counts as unresponsive.
 fn silent_after(turn: &TurnContext) -> Duration {
     turn.config.raft.election_timeout_min * SILENT_TIMEOUTS
 }
 
-/// What a replica knows about its group's way to the members that its descriptor names.
+/// The progress of membership reconciliation.
 #[derive(Default)]
 pub(crate) struct Members {
-    /// The members in force are those of the descriptor, for all that this leader knows.
+    /// The configuration matches the descriptor that this leader has.
     is_settled: bool,
-    /// What the next step waits for, for people.
+    /// What blocks the next step, as status text.
     waits_for: String,
     asks: Vec<PendingRequest>,
 }
@@ -55,23 +52,23 @@ pub(crate) struct Members {
 /// What a leader does next.
 #[derive(PartialEq, Eq, Debug)]
 enum Step {
-    /// Nothing: it is as described.
+    /// The configuration matches the descriptor.
     Settled,
-    /// Nothing yet.
+    /// Wait for the described condition.
     Wait(String),
     /// Propose these members.
     Change(Membership),
-    /// Let this one lead.
+    /// Transfer leadership to this node.
     HandOver(NodeId),
 }
 
 impl Members {
-    /// The descriptor or the leader changed: look again.
+    /// Restarts reconciliation after a change of descriptor, configuration or leader.
     pub(crate) fn unsettle(&mut self) {
         self.is_settled = false;
     }
 
-    /// Nothing more is done before this.
+    /// Records what blocks the next step.
     pub(crate) fn wait_for(&mut self, what: String) {
         self.waits_for = what;
     }
@@ -85,7 +82,7 @@ impl Members {
         !self.asks.is_empty()
     }
 
-    /// Refuses everybody who waits.
+    /// Fails all pending requests.
     pub(crate) fn refuse_all(&mut self, failure: &Failure, turn: &mut TurnContext) {
         for ask in self.asks.drain(..) {
             turn.refuse(ask, failure.clone());
@@ -94,8 +91,8 @@ impl Members {
 }
 
 impl Replica {
-    /// Answers when the members are as described; `expected` guards against a descriptor that is
-    /// newer or older than the asker's.
+    /// Responds once the configuration matches the descriptor. Rejects the request if `expected` is
+    /// not empty and differs from the descriptor.
     pub(crate) fn await_members(
         &mut self,
         ask: PendingRequest,
@@ -121,9 +118,9 @@ impl Replica {
         if self.members.is_settled || !self.leads() {
             return;
         }
-        // Who waits looks again with each heartbeat.
+        // Keep the group awake, so that every heartbeat retries a blocked step.
         self.step(Input::Wake, turn);
-        // Ranges before members.
+        // Splits and merges precede membership changes.
         if self.follow_range(turn) {
             return;
         }
@@ -171,7 +168,7 @@ impl Replica {
         }
     }
 
-    /// Leadership is elsewhere: the one who has it will know.
+    /// Redirects pending requests to the new leader.
     pub(crate) fn stop_awaiting_members(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
         self.members.unsettle();
         self.members.waits_for.clear();
@@ -189,7 +186,7 @@ impl Replica {
         }
     }
 
-    /// Why leadership can't go to that voter now.
+    /// The error, if leadership can't be transferred to `to` now.
     fn cannot_hand_over(&self, to: NodeId, turn: &TurnContext) -> Option<Failure> {
         let (core, shard) = (self.group.core(), self.shard());
         if let Some((_, other)) = &self.transfer {
@@ -202,7 +199,7 @@ impl Replica {
         }
         let (_, follower) = core.progress().iter().find(|(node, _)| *node == to)?;
         let silent = turn.now.since(follower.heard_at);
-        // Nobody talks in a group that rests.
+        // Silence is normal in a quiesced group.
         let is_expected = !core.is_quiesced() || !follower.alive;
         if is_expected && silent > silent_after(turn) {
             let text = format!(
@@ -214,7 +211,7 @@ impl Replica {
         None
     }
 
-    /// Tells whoever asked for a transfer how it went, once that can be said.
+    /// Responds to a pending transfer request once its outcome is known.
     pub(crate) fn follow_transfer(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
         let (leader, is_under_way) = (core.leader(), core.is_transferring());
@@ -234,7 +231,7 @@ impl Replica {
         }
     }
 
-    /// Hands leadership over.
+    /// Starts a leadership transfer.
     pub(crate) fn transfer(&mut self, ask: PendingRequest, to: NodeId, turn: &mut TurnContext) {
         let core = self.group.core();
         if core.leader() == Some(to) {
@@ -260,20 +257,20 @@ impl Replica {
     }
 }
 
-/// The configuration that a descriptor asks for.
+/// The target configuration of a descriptor.
 pub(crate) fn wished(descriptor: &Descriptor) -> Membership {
     let mut membership = Membership::default();
     for member in &descriptor.members {
         membership.members.insert(member.node, member.role);
     }
-    // The first member of a descriptor is who should lead, so that leaders spread over the nodes.
+    // The first voter is the preferred leader, which spreads leaders over the nodes.
     if let Some(first) = descriptor.members.iter().find(|m| m.role == Role::Voter) {
         membership.priorities.insert(first.node, 1);
     }
     membership
 }
 
-/// What the leader `core` does next; `heard` tells whether a time of hearing somebody is recent.
+/// Plans the leader's next step. `heard` returns whether a time of last contact is recent.
 fn next_step(
     core: &RaftCore,
     descriptor: &Descriptor,
@@ -299,7 +296,7 @@ fn next_step(
         if let Some(node) = core.returning_backup() {
             return Step::Wait(format!("node {node} to be in sync"));
         }
-        // MEMBER-4: what is in force may still be known from the descriptor only.
+        // MEMBER-4: the initial configuration may not be in the log yet.
         return if is_recorded { Step::Settled } else { Step::Change(wish) };
     }
     let newcomers = newcomers(current, &wish);
@@ -323,8 +320,8 @@ fn next_step(
     }
 }
 
-/// The descriptor without those who hold data and are to be witnesses, or the other way round: the
-/// group lets them go first, and their replicas begin again (`witness`, WITNESS-1).
+/// The descriptor without members that switch between witness and data replica. Those are removed
+/// first and then added again (`witness`, WITNESS-1).
 fn reachable(current: &Membership, descriptor: &Descriptor) -> Descriptor {
     let mut reachable = descriptor.clone();
     reachable.members.retain(|m| {
@@ -334,15 +331,15 @@ fn reachable(current: &Membership, descriptor: &Descriptor) -> Descriptor {
     reachable
 }
 
-/// Those who are to come, in the role in which they begin: nobody begins as a voter (MEMBER-2). A
-/// witness has nothing to catch up with; it comes when the votes change.
+/// The new voters, which start as learners (MEMBER-2). A witness has no data to catch up on and is
+/// added with the voter change.
 fn newcomers(current: &Membership, wish: &Membership) -> Vec<(NodeId, Role)> {
     let is_new = |node: &NodeId| !current.members.contains_key(node);
     let new = wish.members.iter().filter(|(node, role)| is_new(node) && **role == Role::Voter);
     new.map(|(node, _)| (*node, Role::Learner)).collect()
 }
 
-/// Which learner that is to vote is still behind.
+/// Describes a learner that is too far behind for its promotion, if any.
 fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
     let current = core.membership();
     let becomes_voter = |node: &NodeId| {
@@ -351,8 +348,8 @@ fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
     };
     let last = core.last_index();
     core.progress().iter().filter(|(node, _)| becomes_voter(node)).find_map(|(node, p)| {
-        // Who lost entries may have lost votes, too, and gives none before it has all it owes: as
-        // a voter that crashes before that it could keep the group without a leader for good.
+        // A replica that lost entries may have lost its vote too, and does not vote until it has
+        // recovered. If it were promoted and then crashed, the group might never elect a leader.
         let is_whole = p.owed.is_none();
         let is_near = p.state == SendState::Replicate && last.0 - p.matched.0 <= CATCH_UP_ENTRIES;
         let state = match p.state {
@@ -369,13 +366,13 @@ fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
 
 enum HandOver {
     NotNeeded,
-    /// First this.
+    /// Take this step first.
     Step(Step),
-    /// After these members, which keep the leader, are in force.
+    /// First change to this configuration, which keeps the leader as a voter.
     Later(Membership),
 }
 
-/// What a leader does that is not to vote any more: it makes somebody else lead, who removes it.
+/// Plans the transfer by a leader that is removed or demoted. Its successor makes the change.
 fn hand_over(core: &RaftCore, wish: &Membership) -> HandOver {
     let (me, current) = (core.id(), core.membership());
     if wish.members.get(&me) == Some(&Role::Voter) {
@@ -402,7 +399,7 @@ fn hand_over(core: &RaftCore, wish: &Membership) -> HandOver {
     };
     if current.priority(to) <= current.priority(me) && current.priority(me) > 0 {
         atoll_base::cov_mark!("a leader gave up being preferred before it left");
-        // Or the group would hand leadership back.
+        // Otherwise the successor would transfer leadership back.
         let mut target = current.clone();
         target.priorities = [(to, 1)].into();
         return HandOver::Step(Step::Change(target));
@@ -414,7 +411,7 @@ fn hand_over(core: &RaftCore, wish: &Membership) -> HandOver {
     HandOver::Step(Step::HandOver(to))
 }
 
-/// Who of the target does not answer, where that would leave it without a majority (MEMBER-3).
+/// Describes the unresponsive voters of `target`, if it has no majority without them (MEMBER-3).
 fn silent(
     core: &RaftCore,
     target: &Membership,
@@ -422,7 +419,7 @@ fn silent(
 ) -> Option<String> {
     let answers = |node: NodeId| {
         let known = core.progress().iter().find(|(n, _)| *n == node);
-        // Who is being rebuilt answers, and acknowledges nothing.
+        // A rebuilding replica responds, but can't acknowledge entries.
         let is_whole = |p: &Progress| p.state != SendState::Snapshot && p.owed.is_none();
         let counts = |p: &Progress| p.alive && heard(p.heard_at) && is_whole(p);
         node == core.id() || known.is_some_and(|(_, p)| counts(p))
@@ -454,7 +451,7 @@ mod tests {
     const LEADER: NodeId = NodeId(1);
     const LEARNER: NodeId = NodeId(2);
 
-    /// All that is asked for is in the core's memory.
+    /// The test's entries all stay in the core's memory.
     struct EmptyLog;
 
     impl LogReader for EmptyLog {
@@ -478,7 +475,7 @@ mod tests {
         }
     }
 
-    /// One input, and what is written and applied at once after it.
+    /// Steps the core, and completes the resulting writes and applies immediately.
     fn step(core: &mut RaftCore, now: Time, input: Input) {
         let (mut out, mut next) = (Output::default(), Some(input));
         while let Some(input) = next.take() {
@@ -513,7 +510,7 @@ mod tests {
         let acknowledges = |log_generation| Body::AppendReply { matched: last, log_generation };
         says(&mut core, now, acknowledges(0));
         assert_eq!(lagging(&core, &wish), None);
-        // It was damaged, and has all but the last entry again.
+        // The learner loses its log and recovers all but the last entry.
         says(
             &mut core,
             now,

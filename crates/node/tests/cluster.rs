@@ -1,5 +1,5 @@
-//! Three nodes' lanes in one thread, with a log and an engine in memory and a network that loses
-//! nothing: the whole path of a request, without faults. The simulator adds those.
+//! The whole request path through three lanes in one thread, with in-memory storage and a reliable
+//! network. The simulator covers network faults.
 
 mod lanes;
 
@@ -92,7 +92,7 @@ fn a_pause_persists_what_is_worth_it() {
     let value = "v".repeat(200 << 10);
     cluster.put(DATA, "a", &value);
     cluster.run(Duration::from_secs(1));
-    // That was the first for long, and begins an interval.
+    // The first write after the idle period was persisted, which starts a new interval.
     let before = persists(&cluster);
     cluster.put(DATA, "b", &value);
     cluster.run(Duration::from_secs(2));
@@ -119,7 +119,7 @@ fn burst_is_persisted_despite_trickling_writes() {
     };
     cluster.run(interval * 2);
     write(&mut cluster, 1, 200 << 10, Duration::from_secs(1));
-    // That was the first for long, and begins an interval.
+    // The first write after the idle period was persisted, which starts a new interval.
     let before = persists(&cluster);
     write(&mut cluster, 20, 200 << 10, Duration::from_millis(10));
     write(&mut cluster, 8, 10 << 10, Duration::from_millis(100));
@@ -199,7 +199,7 @@ fn replica_without_log_rebuilds_before_voting() {
     cluster.put(DATA, "again", "v");
 }
 
-/// The log could not be read with them, on no replica.
+/// No replica could decode a log entry with such an id.
 #[test]
 fn request_ids_outside_their_range_are_refused() {
     let mut cluster = Cluster::new(3, Maintenance::default());

@@ -1,4 +1,4 @@
-//! Groups that begin and groups that end, with power that fails meanwhile.
+//! Group bootstrap and deletion under power loss.
 
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
 
@@ -20,7 +20,7 @@ use lanes::{Cluster, DATA, SECOND};
 const FOUNDING: Epoch = Epoch(1);
 const SEGMENT: &str = "log/0000000000000001.seg";
 
-/// Makes a keyspace of one shard with a replica on each node; its shard.
+/// Creates a keyspace with one shard on all nodes, and returns the shard.
 fn create(cluster: &mut Cluster, name: &str) -> ShardId {
     let mut spec = KeyspaceSpec::new(name);
     spec.replicas = Some(3);
@@ -40,13 +40,13 @@ fn restart_all(cluster: &mut Cluster) {
     all.iter().for_each(|node| cluster.start(*node));
 }
 
-/// Initial members that hold no entry yet must know who votes when they wake after their
-/// descriptor has moved on: or all of them count as new members, and there is no leader for good.
+/// Initial members with empty logs must know the voters when they restart after a descriptor
+/// change. Otherwise all count as uninitialized and never elect a leader.
 #[test]
 fn initial_members_keep_their_first_configuration() {
     for persisted in [Duration::ZERO, 11 * SECOND] {
         let mut cluster = Cluster::new(3, Maintenance::default());
-        // No message of another shard than the catalog's arrives.
+        // Drop all messages of the new shard.
         cluster.loses = Box::new(|_, _, m| m.shard.0 > DATA.0);
         let shard = create(&mut cluster, "orders");
         cluster.join(4);
@@ -62,8 +62,7 @@ fn initial_members_keep_their_first_configuration() {
     }
 }
 
-/// A dropped keyspace's keys go last: wherever power fails, no replica stands over keys that are
-/// gone.
+/// A dropped keyspace's keys are deleted last, so no power loss leaves a replica without its keys.
 #[test]
 fn keyspace_drop_survives_power_loss() {
     let (mut stood, mut went) = (0, 0);
@@ -76,7 +75,7 @@ fn keyspace_drop_survives_power_loss() {
         let mut dropped = cluster.descriptor(shard);
         dropped.epoch = dropped.epoch.next();
         dropped.dropped = true;
-        // Its log works for some rounds, then what it writes is lost with the power.
+        // The log works for some rounds; later writes are lost in the crash.
         cluster.cut.insert(node);
         cluster.tell(node, vec![dropped.clone()]);
         let works = rounds / 2;
@@ -109,8 +108,7 @@ fn keyspace_drop_survives_power_loss() {
     assert!(stood > 0 && went > 0, "{stood} {went}: power failed on one side only");
 }
 
-/// Turns everything that the log of one segment holds up to the last record of `shard` to garbage.
-/// Nothing is left that says whose records they were.
+/// Overwrites the segment through the last record of `shard`, including the records' shard ids.
 fn lose_stretch(disk: &MemDisk, shard: ShardId) {
     let bytes = disk.contents(Path::new(SEGMENT)).unwrap();
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
@@ -126,14 +124,14 @@ fn lose_stretch(disk: &MemDisk, shard: ShardId) {
     disk.overwrite(Path::new(SEGMENT), 64, &vec![0xee; end - 64]).unwrap();
 }
 
-/// Trap T14: a hole in the log that may have held all of a replica takes its vote.
+/// Known failure T14: a replica does not vote if a gap in the log may have held all its records.
 #[test]
 fn replica_with_lost_log_does_not_vote() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     let leader = cluster.leader(DATA);
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|n| *n != leader).collect();
     let (hurt, behind) = (others[0], others[1]);
-    // Only the leader and the one that will be hurt hold the last write.
+    // Only the leader and the replica to be damaged get the last write.
     cluster.cut.insert(behind);
     cluster.put(DATA, "k", "v");
     cluster.run(Duration::from_millis(100));
@@ -145,7 +143,7 @@ fn replica_with_lost_log_does_not_vote() {
     lose_stretch(&cluster.nodes[&hurt].disk, DATA);
     cluster.cut.clear();
     for restarts in 0..3 {
-        // What the damaged one writes meanwhile must not make it whole.
+        // New writes of the damaged replica must not hide the loss.
         cluster.start(hurt);
         cluster.start(behind);
         cluster.run(5 * SECOND);

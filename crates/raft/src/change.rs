@@ -1,11 +1,12 @@
-//! Changing the members (thesis 4).
+//! Membership changes (thesis 4).
 //!
-//! A change of voters, of any size, is two entries: the joint configuration, and when that is
-//! committed the new one alone, which the leader appends by itself (a new leader finishes what its
-//! predecessor began). Learners and priorities don't decide anything, so a change of those alone is
-//! one entry. One change at a time; and none before the leader has committed an entry of its own
-//! term (trap R10). A leader that is no longer a voter leads until that is committed, then hands
-//! over.
+//! Any change of voters takes two entries: the joint configuration and, once that is committed, the
+//! new configuration alone. The leader appends the second entry itself, also if its predecessor
+//! appended the first. Learners and priorities don't affect quorums, so changing only those takes
+//! one entry.
+//!
+//! Only one change runs at a time, and none before the leader has committed an entry of its own
+//! term (known failure R10). A leader that removes itself leads until the change is committed.
 
 use atoll_base::{EntryKind, LogIndex, NodeId};
 
@@ -27,7 +28,7 @@ impl RaftCore {
         }
         let current = self.membership();
         let settled = self.commit >= self.history.index() && !current.is_joint();
-        // The members of a primary-backup group decide nothing, and it may need a new one to commit.
+        // In primary-backup mode the members define no quorum, and a commit may need a new member.
         let committed = self.commit >= self.term_start || self.config.primary_backup;
         let refused = !(settled || self.in_sync_shortage().is_some())
             || !(committed || injected_bug!(self.config, ChangeBeforeCommit))
@@ -55,8 +56,7 @@ impl RaftCore {
     fn append_membership(&mut self, t: &mut StepContext<'_>, membership: Membership) {
         let index = self.log.last().next();
         let payload = membership.encode();
-        // In force at once (RAFT-9): the entry itself is sent to, and counted among, the new
-        // members.
+        // It takes effect at once (RAFT-9): the new members receive and commit this very entry.
         let (kind, carried) = (EntryKind::Membership, vec![(index, membership)]);
         self.append_own(t, kind, vec![payload], carried);
         if self.role != CoreRole::Leader {
@@ -69,7 +69,7 @@ impl RaftCore {
         self.maybe_commit(t);
     }
 
-    /// What follows when the configuration in force is committed.
+    /// Completes a change once its latest configuration is committed.
     pub(crate) fn on_membership_commit(&mut self, t: &mut StepContext<'_>) {
         if self.history.index() > self.commit || self.commit < self.term_start {
             return;
@@ -83,8 +83,8 @@ impl RaftCore {
         self.resign_if_left_out(t);
     }
 
-    /// A leader that the committed configuration leaves out goes as soon as somebody can follow it:
-    /// without a voter that has the state, the group would have no leader for good.
+    /// Steps down after this leader's removal is committed, but only when a voter with state can
+    /// take over. Otherwise the group might never elect a leader again.
     pub(crate) fn resign_if_left_out(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
         let settled = self.history.index() <= self.commit && !membership.is_joint();
@@ -100,7 +100,7 @@ impl RaftCore {
         let furthest: Option<(LogIndex, NodeId)> = able.map(|(node, p)| (p.matched, *node)).max();
         let Some((_, node)) = furthest else { return };
         atoll_base::cov_mark!("a leader that is no voter any more resigned");
-        // They learn now that the change is done, not from the next leader.
+        // Send the commit index first, so that the followers know the change is complete.
         self.heartbeat(t);
         self.send(t, node, Body::TimeoutNow);
         self.become_follower(t, self.term, None);

@@ -24,27 +24,27 @@ use crate::snapshot::StateHeld;
 use crate::transfer::Transfer;
 use crate::writes::Writes;
 
-/// What a core is at the moment (thesis 3.3; pre-candidates 9.6).
+/// A core's role (thesis 3.3).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum CoreRole {
     /// Follows a leader, or waits for one (thesis 3.4).
     Follower,
-    /// Asks whether it would win an election (thesis 9.6).
+    /// Requests pre-votes (thesis 9.6).
     PreCandidate,
-    /// Asks for votes (thesis 3.4).
+    /// Requests votes (thesis 3.4).
     Candidate,
-    /// Leads (thesis 3.5).
+    /// Accepts proposals and replicates the log (thesis 3.5).
     Leader,
 }
 
-/// What one step works with, besides the core.
+/// The arguments of the current step.
 pub(crate) struct StepContext<'a> {
     pub(crate) now: Time,
     pub(crate) log: &'a dyn LogReader,
     pub(crate) out: &'a mut Output,
 }
 
-/// One replica's Raft core. See the crate's text for how its parts hang together.
+/// The Raft state of one replica. See the [crate overview](crate).
 #[derive(Debug)]
 pub struct RaftCore {
     pub(crate) config: Config,
@@ -52,48 +52,47 @@ pub struct RaftCore {
     pub(crate) role: CoreRole,
     pub(crate) term: Term,
     pub(crate) vote: Option<NodeId>,
-    /// What was last handed over to be written of [`RaftCore::promises`].
+    /// The last [`RaftCore::hard_state`] that was passed to the driver for writing.
     pub(crate) recorded: HardState,
     pub(crate) leader: Option<NodeId>,
 
     pub(crate) log: RaftLog,
     pub(crate) history: History,
     pub(crate) writes: Writes,
-    /// The group's commit index as known here.
+    /// The highest index known to be committed.
     pub(crate) commit: LogIndex,
-    /// What the owner was told to apply.
+    /// The last `Output::commit`: the driver may apply up to here.
     pub(crate) handed: LogIndex,
     pub(crate) applied: LogIndex,
-    /// How often entries were lost that may have been acknowledged.
+    /// See [`HardState::log_generation`].
     pub(crate) log_generation: u64,
     pub(crate) log_loss: LogLoss,
-    /// Nothing that the log holds can be relied on.
+    /// The log is unusable until a snapshot replaces it.
     pub(crate) log_is_lost: bool,
     pub(crate) recollection: RecoveryProgress,
     pub(crate) state: StateHeld,
     /// It may lead although its state is lost (`interim`).
     pub(crate) interim: bool,
 
-    /// When this term's leader, or an earlier one, was last heard; protects leaders from
-    /// candidates.
+    /// The last contact from any leader, for leader stickiness.
     pub(crate) heard_at: Option<Time>,
-    /// Votes are refused until then after a start, where leases are trusted.
+    /// With lease reads, votes are refused until this time after a start: a lease may be valid.
     pub(crate) protected_until: Time,
     pub(crate) election_deadline: Option<Time>,
-    /// The timeout drawn last.
+    /// The current randomized election timeout.
     pub(crate) timeout: Duration,
-    /// Follower: equal to the leader's log up to here, and acknowledged up to there.
+    /// Follower: the last index known to match the leader's log, and the last one acknowledged.
     pub(crate) verified: LogIndex,
     pub(crate) acknowledged: LogIndex,
     pub(crate) asks: Asks,
 
-    /// Candidate: the answers, and the write that makes its own vote durable.
+    /// Candidate: the votes received, and the write that makes its own vote durable.
     pub(crate) votes: BTreeMap<NodeId, VoteDecision>,
     pub(crate) vote_write: Option<u64>,
 
-    /// Leader: its view of every other member, ascending.
+    /// Leader: the progress of every other member, sorted by node.
     pub(crate) progress: Vec<(NodeId, Progress)>,
-    /// The first entry of its term (thesis 6.4).
+    /// Leader: the first entry of its term (thesis 6.4).
     pub(crate) term_start: LogIndex,
     /// Batches proposed and not committed: last index and bytes.
     pub(crate) proposed: VecDeque<(LogIndex, usize)>,
@@ -101,22 +100,22 @@ pub struct RaftCore {
     pub(crate) reads: Reads,
     pub(crate) heartbeat_deadline: Option<Time>,
     pub(crate) transfer: Option<Transfer>,
-    /// No takeover by priority before that.
+    /// The earliest time for a transfer to a voter of higher priority.
     pub(crate) takeover_after: Time,
-    /// Heartbeat intervals without anything to do.
+    /// Consecutive idle heartbeat intervals.
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
-    /// Nodes that the owner last told are gone.
+    /// Nodes that the driver has reported as down.
     pub(crate) down: BTreeSet<NodeId>,
     pub(crate) counters: Counters,
     pub(crate) primary_backup: PrimaryBackup,
 }
 
 impl RaftCore {
-    /// A core that continues where its log and hard state ended.
+    /// Creates a follower from its stored log and hard state.
     ///
-    /// `membership` is the one as of `log.first_index() - 1` (the snapshot's, or the founding one);
-    /// the log above is scanned for later ones. `applied` is what the owner has applied durably.
+    /// `membership` is the configuration at `log.first_index() - 1`: the snapshot's or the initial
+    /// one. The log is scanned for later ones. `applied` is the durably applied index.
     ///
     /// # Errors
     /// [`ReadError`] when the log can't be read or ends before `applied`.
@@ -143,7 +142,7 @@ impl RaftCore {
         }
         let (applied, term) = (applied.max(prev), hard_state.term.max(view.last_term()));
         let vote = hard_state.vote.filter(|_| term == hard_state.term);
-        // Mixes in what differs between lives even if the owner's seed should not.
+        // Mix in values that change between restarts, in case the driver reuses its seed.
         let seed = config.seed ^ now.0.rotate_left(32) ^ term.0.rotate_left(17) ^ last.0;
         let mut rng = Rng::new(seed ^ config.id.0.rotate_left(48));
         let protected_until =
@@ -196,15 +195,15 @@ impl RaftCore {
         Ok(core)
     }
 
-    /// Takes one input and adds what it asks for to `out`, whose `write` must have been taken.
+    /// Processes one input and adds the resulting actions to `out`.
     ///
     /// `now` is monotonic time, and may not fall below that of the step before. `log` must hold
     /// everything that earlier outputs handed over, durable or not. Cost: proportional to what the
     /// input carries and to the members.
     ///
     /// # Panics
-    /// Where the owner breaks the contract: the last write was not taken, an index is applied that
-    /// was not handed over, entries are cut that are not applied.
+    /// If the driver breaks its contract: it left the last write in `out`, applied beyond
+    /// `Output::commit`, or compacted unapplied entries.
     pub fn step(&mut self, now: Time, input: Input, log: &dyn LogReader, out: &mut Output) {
         assert!(out.write.is_none(), "the write of the step before was not taken");
         let before = (self.term, self.role, self.leader);
@@ -293,8 +292,8 @@ impl RaftCore {
         }
     }
 
-    /// Compares a message's term with this core's, and adopts a later one (paper, figure 2). True
-    /// when the message is to be looked at.
+    /// Compares a message's term with the current one and adopts a higher term (paper, figure 2).
+    /// Returns whether to process the message.
     fn meet_term(
         &mut self,
         t: &mut StepContext<'_>,
@@ -304,7 +303,7 @@ impl RaftCore {
     ) -> bool {
         if term > self.term {
             match body {
-                // A pre-vote names a term that nobody is in yet.
+                // A pre-vote carries a future term, which must not be adopted.
                 Body::PreVote { .. }
                 | Body::PreVoteReply {
                     ballot: VoteDecision::Granted | VoteDecision::GrantedTermOnly,
@@ -327,7 +326,8 @@ impl RaftCore {
         if term == self.term {
             return true;
         }
-        // A sender of an earlier term learns of this one, or it might wait forever (trap R7).
+        // Send the current term to a stale sender, which might otherwise wait forever (known
+        // failure R7).
         let ballot = VoteDecision::Refused;
         match body {
             Body::PreVote { .. } => self.send(t, from, Body::PreVoteReply { ballot }),
@@ -344,7 +344,7 @@ impl RaftCore {
         false
     }
 
-    /// What every step ends with: the hard state, the write's end, what may be applied, the timer.
+    /// Ends a step: emits the hard state and commit index, seals the write and updates the timer.
     fn finish(&mut self, t: &mut StepContext<'_>) {
         self.recollect(t);
         let promises = self.hard_state();
@@ -357,7 +357,7 @@ impl RaftCore {
             (write.term, write.index) = (self.log.last_term(), self.log.last());
             self.writes.seal(write.term, write.index);
         }
-        // This step's entries are shown by the owner's log from the next one on.
+        // This step's entries must stay cached: the driver's log does not have them yet.
         let new = t.out.write.as_ref().and_then(|w| w.entries.first()).map(|e| e.index.prev());
         let settled = self.progress.iter().map(|(_, progress)| progress.matched).min();
         self.log.trim(new.unwrap_or(self.log.last()), settled.unwrap_or(self.log.last()));
@@ -369,7 +369,7 @@ impl RaftCore {
         self.keep_election_timer(t.now);
     }
 
-    /// The hard state without its hint.
+    /// The current hard state, without the commit index.
     fn hard_state(&self) -> HardState {
         let (log_generation, log_loss) = (self.log_generation, self.log_loss);
         HardState {
@@ -385,17 +385,17 @@ impl RaftCore {
         self.commit.min(self.durable())
     }
 
-    /// This step's write, begun if need be.
+    /// Returns this step's write, creating it if necessary.
     pub(crate) fn open_write<'t>(&mut self, t: &'t mut StepContext<'_>) -> &'t mut Write {
         t.out.write.get_or_insert_with(|| Write { id: self.writes.open(), ..Write::default() })
     }
 
-    /// Sends at once.
+    /// Sends a message without waiting for the disk.
     pub(crate) fn send(&self, t: &mut StepContext<'_>, to: NodeId, body: Body) {
         t.out.messages.push(self.message(to, body));
     }
 
-    /// Sends when everything handed over so far, and this step's write, is durable (RAFT-8).
+    /// Sends a message once this step's write and all earlier ones are durable (RAFT-8).
     pub(crate) fn send_after(&mut self, t: &mut StepContext<'_>, to: NodeId, body: Body) {
         let message = self.message(to, body);
         if self.recorded != self.hard_state() || t.out.write.is_some() || !self.writes.is_empty() {
@@ -409,8 +409,8 @@ impl RaftCore {
         Message { from: self.config.id, to, term: self.term, body }
     }
 
-    /// Replaces the log from the first of `entries` on and hands them over to be written.
-    /// `memberships` are those that the entries carry.
+    /// Appends `entries`, replacing any conflicting suffix, and adds them to this step's write.
+    /// `memberships` are the decoded configurations among them.
     pub(crate) fn append(
         &mut self,
         t: &mut StepContext<'_>,
@@ -473,7 +473,7 @@ impl RaftCore {
         self.history.compact(prev);
     }
 
-    /// When to call `step` with [`Input::Tick`] at the latest; `None` when nothing is awaited.
+    /// When to call `step` with [`Input::Tick`]; `None` if no timer is running.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let timer = match self.role {
@@ -496,43 +496,43 @@ impl RaftCore {
         self.term
     }
 
-    /// Who got this term's vote (`votedFor`; paper, figure 2).
+    /// The vote in the current term (`votedFor`; paper, figure 2).
     #[must_use]
     pub fn vote(&self) -> Option<NodeId> {
         self.vote
     }
 
-    /// Who leads this term, if known (thesis 3.4, 6.2).
+    /// The leader of the current term, if known (thesis 3.4, 6.2).
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// What this core is.
+    /// The current role.
     #[must_use]
     pub fn role(&self) -> CoreRole {
         self.role
     }
 
-    /// True while it leads.
+    /// Whether this replica is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.role == CoreRole::Leader
     }
 
-    /// The group's commit index as known here (paper, figure 2); may lie beyond `durable()`.
+    /// The commit index (`commitIndex`; paper, figure 2). It may exceed `durable()`.
     #[must_use]
     pub fn commit(&self) -> LogIndex {
         self.commit
     }
 
-    /// What the owner has applied (`lastApplied`; paper, figure 2).
+    /// The applied index that the driver reported (`lastApplied`; paper, figure 2).
     #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// The first entry that the log keeps; one past the last when it keeps none.
+    /// The first index of the log; `last_index() + 1` if it is empty.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.log.first()
@@ -544,43 +544,43 @@ impl RaftCore {
         self.log.last()
     }
 
-    /// The term at `index`, known from the entry before the first on.
+    /// The term at `index`, for `first_index() - 1..=last_index()`.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term(index)
     }
 
-    /// The log's durable end on this replica (thesis 10.2.1).
+    /// The last index that is durable on this replica (thesis 10.2.1).
     #[must_use]
     pub fn durable(&self) -> LogIndex {
         self.writes.durable(self.log.last())
     }
 
-    /// The configuration in force: the last one in the log, committed or not (RAFT-9; thesis 4.1).
+    /// The current configuration: the last one in the log, committed or not (RAFT-9; thesis 4.1).
     #[must_use]
     pub fn membership(&self) -> &Membership {
         self.history.current()
     }
 
-    /// The entry that holds it; what lies before the log for the founding one.
+    /// The index of the current configuration; below `first_index()` if it is not in the log.
     #[must_use]
     pub fn membership_index(&self) -> LogIndex {
         self.history.index()
     }
 
-    /// The configuration as of `index`, for a snapshot (thesis 5); `None` for what is forgotten.
+    /// The configuration at `index`, for a snapshot (thesis 5); `None` if it was compacted.
     #[must_use]
     pub fn membership_at(&self, index: LogIndex) -> Option<&Membership> {
         self.history.at(index)
     }
 
-    /// What a leader knows about each follower (thesis 3.5), ascending by node; empty on others.
+    /// The progress of each follower, sorted by node (thesis 3.5). Empty except on the leader.
     #[must_use]
     pub fn progress(&self) -> &[(NodeId, Progress)] {
         &self.progress
     }
 
-    /// True once the log or state was found damaged and until it is rebuilt.
+    /// Whether the log or the state is lost and not yet replaced by a snapshot.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.log_is_lost || self.state == StateHeld::Lost

@@ -1,14 +1,14 @@
-//! Which configuration is in force, and which was at any entry that the log still knows.
+//! The configurations in the log, by index.
 //!
-//! Invariant RAFT-9: in force is the last configuration in the log, committed or not. It follows
-//! the log wherever that goes: appended with its entry, forgotten when the entry is cut off (trap
-//! R8), folded into the base when the entry is compacted, replaced by a snapshot's.
+//! RAFT-9: the current configuration is the last one in the log, committed or not. So this list
+//! mirrors the log: an append adds to it, a truncation rolls it back (known failure R8), a
+//! compaction advances its base, and a snapshot replaces it.
 
 use atoll_base::LogIndex;
 
 use crate::membership::Membership;
 
-/// See the module. Never empty; the first one is the base, of the entry before the log or earlier.
+/// Never empty: the first element is the configuration before the log's first entry.
 #[derive(Debug)]
 pub(crate) struct History {
     kept: Vec<(LogIndex, Membership)>,
@@ -19,17 +19,16 @@ impl History {
         Self { kept: vec![(base, membership)] }
     }
 
-    /// The configuration in force.
     pub(crate) fn current(&self) -> &Membership {
         &self.kept[self.kept.len() - 1].1
     }
 
-    /// The entry that holds it.
+    /// The index of the current configuration.
     pub(crate) fn index(&self) -> LogIndex {
         self.kept[self.kept.len() - 1].0
     }
 
-    /// The configuration before the one in force, where the log still knows it.
+    /// The configuration before the current one, unless it was compacted.
     pub(crate) fn previous(&self) -> Option<&Membership> {
         self.kept.iter().rev().nth(1).map(|(_, m)| m)
     }
@@ -52,14 +51,14 @@ impl History {
         self.kept.push((index, membership));
     }
 
-    /// The log was cut from `from` on.
+    /// Drops the configurations at `from` and later.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.kept.len() > 1 && self.index() >= from {
             self.kept.pop();
         }
     }
 
-    /// The log now begins after `prev`.
+    /// Makes the configuration at `prev` the base.
     pub(crate) fn compact(&mut self, prev: LogIndex) {
         let base = self.kept.iter().rposition(|(i, _)| *i <= prev).unwrap_or(0);
         self.kept.drain(..base);

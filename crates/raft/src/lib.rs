@@ -1,16 +1,17 @@
-//! A Raft core that decides and does nothing else: no clock, no disk, no network, no threads.
+//! Raft as a pure state machine, without clock, disk, network or threads.
 //!
 //! # Problem
-//! A few replicas must agree on one sequence of entries although machines stop, disks forget what
-//! was not fsynced, and messages are lost, doubled, delayed and reordered. Raft (Ongaro and
-//! Ousterhout 2014; Ongaro's thesis 2014, cited as "thesis") elects one leader a term and lets it
-//! alone order entries.
+//! Replicas must agree on one sequence of entries although nodes crash, disks lose unsynced writes,
+//! and messages are lost, duplicated, delayed and reordered. Raft elects one leader per term, which
+//! alone orders entries. Comments cite Ongaro and Ousterhout 2014 as "paper", Ongaro's 2014
+//! dissertation as "thesis", and the rows of `docs/known-failures.md` by number.
 //!
 //! # Idea
-//! [`RaftCore::step`] takes one [`Input`] and the time, and fills an [`Output`] whose lists keep
-//! apart what may happen at once and what must wait for a write. Everything else is the owner's: it
-//! keeps the log (and shows it through [`LogReader`]), sends, applies, sets one timer from
-//! [`RaftCore::next_deadline`].
+//! [`RaftCore::step`] takes the time and one [`Input`], and fills an [`Output`], much like `Ready`
+//! in etcd's raft. The caller, or *driver*, does all IO: it stores the log and exposes it as a
+//! [`LogReader`], sends messages, applies entries, and sets one timer from
+//! [`RaftCore::next_deadline`]. [`output`] gives the order of these actions, and
+//! `examples/three_cores.rs` is a complete driver.
 //!
 //! ```text
 //!            Propose, Read, Transfer, ChangeMembership
@@ -28,33 +29,34 @@
 //! ```
 //!
 //! # Invariants
-//! - RAFT-1 At most one leader a term.
-//! - RAFT-2 A leader never overwrites its log.
-//! - RAFT-3 The same (index, term) means the same entries up to there.
-//! - RAFT-4 A leader has every committed entry.
-//! - RAFT-5 applied <= handed over to apply <= committed <= last; the first two are durable here.
-//!   None of them falls, but where a replica whose log was lost starts over from a snapshot.
+//! - RAFT-1 Election safety: there is at most one leader per term.
+//! - RAFT-2 Leader append-only: a leader never overwrites its log.
+//! - RAFT-3 Log matching: logs with the same term at an index are equal up to that index.
+//! - RAFT-4 Leader completeness: a leader has every committed entry.
+//! - RAFT-5 applied <= [`Output::commit`] <= commit index <= last index, and the first two are
+//!   locally durable. The first three decrease only when a damaged replica restarts from a
+//!   snapshot.
 //! - RAFT-6 `matched < next` for every follower.
-//! - RAFT-7 Vote and term never go back.
-//! - RAFT-8 An acknowledgement never covers an entry, and a vote never leaves, before its write is
-//!   durable.
-//! - RAFT-9 The configuration in force is the last one in the log, committed or not.
+//! - RAFT-7 The term never decreases, and a vote never changes within a term.
+//! - RAFT-8 Acknowledgements and votes are sent only after their writes are durable.
+//! - RAFT-9 The current configuration is the last one in the log, committed or not.
 //!
 //! # Where it differs from the paper
-//! - A candidate's own vote counts when it is durable, and its requests leave then (`election`).
-//! - A follower may be told a commit index by a heartbeat, but only one that it holds.
-//! - Entries are handed over to apply only when they are durable here as well, so that a crash
-//!   never leaves an applied index beyond the log.
-//! - Terms of the whole log are known without reads (`raft_log`), so backing up never reads.
+//! - A candidate counts its own vote, and sends its requests, only once that vote is durable.
+//! - Heartbeats are separate messages. Their commit index is capped at the follower's match index.
+//! - Entries are applied only when they are also locally durable, so a crash never leaves the
+//!   applied index beyond the log.
+//! - The terms of all entries are in memory ([`raft_log`]), so resolving a conflict needs no IO.
 //!
 //! # Map
-//! `core` holds the state and dispatches; `election`, `replication` (the leader's side),
-//! `following` (the follower's), `reads`, `change`, `transfer`, `snapshot`, `log_loss`, `quiesce`
-//! are the protocol's parts, each an `impl` of the core with its own module docs; [`raft_log`],
-//! `writes`, `history`, [`progress`], [`quorum`], [`membership`] are plain data with their own
-//! tests; `invariants` asserts what one core shows, `group` what several do;
-//! `counters` counts. `primary_backup` is a second mode, in which an external record replaces
-//! elections and majorities.
+//! Start with `core`, which has the state and dispatches inputs, then `election`, `replication`
+//! (leader) and `following` (follower). These add further `impl` blocks, one per feature: `reads`,
+//! `change`, `transfer`, `snapshot`, `quiesce`, and for damaged replicas `log_loss`,
+//! `rebuild_check` and `interim`. `primary_backup` is a second mode, in which an external record
+//! replaces elections and majorities.
+//!
+//! [`raft_log`], `writes`, `history`, [`progress`], [`quorum`] and [`membership`] are the data
+//! structures. `invariants` checks one core and `group` several; `counters` feeds the metrics.
 
 mod change;
 pub mod config;

@@ -1,26 +1,25 @@
-//! Replicas that lost entries which they may have acknowledged (traps T14, T20).
+//! Recovery of replicas that lost entries they may have acknowledged (known failures T14, T20).
 //!
-//! Raft's safety rests on one promise: who acknowledged an entry still has it when it votes. A
-//! damaged disk breaks that promise, and a replica with *log loss* can't even tell what it
-//! promised. As long as its term and vote are whole it can do more than wait:
+//! Raft's safety assumes that a voter still has every entry it acknowledged. Disk corruption breaks
+//! this assumption, and a replica with *log loss* does not even know what it acknowledged. If its
+//! term and vote are intact, it still participates while it recovers:
 //!
-//! - *Acknowledgements name the life of the log.* Each loss begins another life, recorded before
-//!   anything is said in it. A leader that hears of a later life forgets what earlier ones
-//!   acknowledged, and an old acknowledgement that is still in progress counts no more. A replica
-//!   that lost the count of its lives as well is told which one its leader knows, and begins the
-//!   one after it.
-//! - *It is rebuilt while it takes part.* It asks its leader for a snapshot, of whatever the leader
-//!   has applied, and then follows like others; what it acknowledges in the new life counts. So a
-//!   group of two continues although nothing could commit without the one that forgot.
+//! - *Acknowledgements carry a log generation.* Each loss increments it, durably before its first
+//!   use. When a leader sees a newer generation, it discards the acknowledgements of older ones,
+//!   including those in flight. If the generation was lost too, the leader sends the one it knows,
+//!   and the replica continues with the next.
+//! - *New acknowledgements count.* The replica installs a snapshot of the leader's applied state
+//!   and then receives appends as usual. So a group of two, which can't commit without it, makes
+//!   progress.
 //! - *It votes for a term, not for a log.* Its ballot keeps a second leader out of the term, and
 //!   the candidate must be granted by so many others with a whole memory that one of them is in
 //!   every majority ([`quorum::tally`](crate::quorum::tally)).
-//! - *It is whole again* when its log is durable, and equal to that of its term's leader, up to
-//!   what that leader had when it learned of the loss. It says so by acknowledging that much, and
-//!   not before it would know it after a power loss: a leader that takes it for whole may make it a
-//!   voter, on which a group depends.
+//! - *Recovery ends* when its durable log matches the current leader's up to the *recovery target*:
+//!   that leader's last index when it learned of the loss. The replica signals this by
+//!   acknowledging the target, but only after persisting the end of its recovery, because the
+//!   leader may then promote it and depend on its vote.
 //!
-//! # Why that is safe
+//! # Safety argument
 //! Let `e` be an entry of term `t` that is committed, or will be by acknowledgements in progress,
 //! and `C` the winner of a later term. `e` is acknowledged by a majority `Q`; among the
 //! voters that granted `C` with a whole memory is a `V` of `Q`. If `V` acknowledged `e` in this
@@ -31,11 +30,12 @@
 //! either sent `e` itself, or was elected after `t` and has `e` by this same argument. So `V` has
 //! `e`. One leader a term (RAFT-1) needs only votes, and those are durable as before.
 //!
-//! Where the vote may be lost as well ([`LogLoss::Votes`]) the replica gives none before it is
-//! whole, and none in that term. `rebuild_check` makes sure that it gave none in a later one.
+//! If the vote may be lost as well ([`LogLoss::Votes`]), the replica does not vote during recovery,
+//! nor in the term in which it recovers. `rebuild_check` ensures that it did not vote in a later
+//! one.
 //!
-//! It can't be done with less: where no such `V` is left, all copies of a committed entry may be
-//! among those that were lost, and the group waits for a memory to come back.
+//! The rule can't be weakened: without such a `V`, none of the candidate's voters may have a
+//! committed entry. The group then waits for an intact replica to return.
 
 use atoll_base::{LogIndex, NodeId};
 
@@ -48,24 +48,24 @@ use crate::quorum::LogLoss;
 use crate::quorum::VoteDecision;
 use crate::snapshot::StateHeld;
 
-/// How far a replica with log loss has come in this term.
+/// The progress of a recovery in the current term.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryProgress {
-    /// What was lost ends here at most, as the leader says.
+    /// The recovery target that the leader sent.
     pub(crate) owed: Option<LogIndex>,
-    /// The end of a snapshot that was installed and of which the leader was not told yet.
+    /// The index of an installed snapshot that is not yet reported to the leader.
     pub(crate) installed: Option<LogIndex>,
 }
 
 impl RaftCore {
-    /// True from the loss of entries that may have been acknowledged until all of them are here
-    /// again: until then this replica doesn't lead, and its votes count for less.
+    /// Whether this replica may lack entries that it acknowledged. Until it has them again, it does
+    /// not lead, and its votes don't vouch for a candidate's log.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.log_loss != LogLoss::None
     }
 
-    /// What is missing, as [`RaftCore::is_recovering`].
+    /// What was lost, while [`RaftCore::is_recovering`].
     #[must_use]
     pub fn log_loss(&self) -> LogLoss {
         self.log_loss
@@ -77,9 +77,9 @@ impl RaftCore {
         self.log_generation
     }
 
-    /// True when this replica may campaign: a voter with data, with its memory whole and not in the
-    /// middle of a snapshot. One that an uncommitted configuration leaves out still may, because it
-    /// can be the only one with the longest log (thesis 4.2.2).
+    /// Whether this replica may campaign: a data voter that is neither recovering nor installing a
+    /// snapshot. A voter whose removal is uncommitted still may, because it can be the only one
+    /// with the longest log (thesis 4.2.2).
     #[must_use]
     pub fn can_lead(&self) -> bool {
         if self.config.primary_backup {
@@ -93,12 +93,12 @@ impl RaftCore {
                 || in_doubt && self.history.previous().is_some_and(|m| m.can_lead(id)))
     }
 
-    /// True when the state that the log leads to is here: not lost, not being replaced.
+    /// Whether the state machine is intact: neither lost nor being replaced.
     pub(crate) fn has_state(&self) -> bool {
         !self.log_is_lost && self.state == StateHeld::Whole
     }
 
-    /// True when this replica holds data to read: no witness, and its state is here.
+    /// Whether this replica can serve reads: it has its state and is not a witness.
     pub(crate) fn has_data(&self) -> bool {
         self.has_state() && self.membership().role(self.config.id) != Some(Role::Witness)
     }
@@ -112,7 +112,7 @@ impl RaftCore {
         }
     }
 
-    /// Damage is met: a new life begins, with nothing in it.
+    /// Marks the log as lost, starts a new log generation and steps down.
     pub(crate) fn become_damaged(&mut self, t: &mut StepContext<'_>, lost: LogLoss) {
         self.log_loss = self.log_loss.max(lost).max(LogLoss::Entries);
         if self.log_is_lost {
@@ -140,16 +140,16 @@ impl RaftCore {
         if to == LogIndex::ZERO {
             self.recount_lives(t, from, log_generation);
         } else if log_generation == self.log_generation && self.recollection.owed.is_none() {
-            // Each answer in this life is right; the first one asks for least.
+            // Every target for this generation is valid, and the first is the lowest.
             self.recollection.owed = Some(to);
             self.recollect(t);
             self.tell_what_was_kept_back(t);
         }
     }
 
-    /// The leader knows this replica in life `known` of its log. Where that is to come, or here
-    /// but has acknowledged something while nothing was acknowledged in it, the count of lives was
-    /// lost too.
+    /// Handles the leader's report that it knows generation `known`. If that is newer, or is
+    /// current but has acknowledged entries although the log is still lost, the counter was lost
+    /// too. The replica then continues after `known`.
     fn recount_lives(&mut self, t: &mut StepContext<'_>, leader: NodeId, known: u64) {
         if known > self.log_generation || known == self.log_generation && self.log_is_lost {
             atoll_base::cov_mark!("a replica lost the count of its lives");
@@ -161,7 +161,7 @@ impl RaftCore {
         }
     }
 
-    /// Ends the log loss if everything is here again.
+    /// Ends the recovery once the target is matched and durable.
     pub(crate) fn recollect(&mut self, t: &mut StepContext<'_>) {
         if !self.is_recovering() || self.log_is_lost {
             return;
@@ -191,8 +191,8 @@ impl RaftCore {
         self.acknowledge_written(t);
     }
 
-    /// Says what is missing here, if something is: with every heartbeat, as long as it takes. True
-    /// when that is so much that heartbeats can't be answered.
+    /// Reports a lost log or state to the leader; repeated with every heartbeat. Returns `true` if
+    /// the replica must not respond to the heartbeat itself.
     pub(crate) fn ask_for_rest(&mut self, t: &mut StepContext<'_>, leader: NodeId) -> bool {
         if self.log_is_lost || self.is_recovering() && self.recollection.owed.is_none() {
             let (log_generation, log_is_lost) = (self.log_generation, self.log_is_lost);
@@ -212,7 +212,7 @@ impl RaftCore {
         self.log_is_lost || self.state == StateHeld::Lost || is_unchecked
     }
 
-    /// With its log lost a replica votes and lets itself be rebuilt, and does nothing else.
+    /// Handles a message while the log is lost: only votes and the rebuild are processed.
     pub(crate) fn on_message_lost(&mut self, t: &mut StepContext<'_>, from: NodeId, body: Body) {
         match body {
             Body::Snapshot { index, term, membership } => {
@@ -231,15 +231,16 @@ impl RaftCore {
         }
     }
 
-    /// A follower speaks of a life of its log that is over, as far as is known here: perhaps late,
-    /// perhaps because it can't count its lives any more.
+    /// Sends the known generation to a follower that used an outdated one. Either its message was
+    /// delayed, or it lost the counter.
     pub(crate) fn tell_life(&mut self, t: &mut StepContext<'_>, to: NodeId, known: u64) {
         if !atoll_base::injected_bug!(LivesNotTold) {
             self.send(t, to, Body::RecoverTo { log_generation: known, to: LogIndex::ZERO });
         }
     }
 
-    /// A follower forgot what it acknowledged before `life`.
+    /// Handles a follower's report of log loss: sends the recovery target, then a snapshot or
+    /// appends.
     pub(crate) fn on_entries_lost(
         &mut self,
         t: &mut StepContext<'_>,
@@ -270,8 +271,7 @@ impl RaftCore {
             return self.send_appends(t, at);
         }
         progress.has_state_again();
-        // One that refused an offer says so at once, and again with each heartbeat: so it gets one
-        // offer a heartbeat.
+        // The follower repeats its report often: offer at most one snapshot per heartbeat.
         let waits = progress.state == SendState::Probe { waiting: true };
         if progress.state != SendState::Snapshot && (!waits || t.now >= progress.probe_at) {
             self.want_snapshot(t, at);

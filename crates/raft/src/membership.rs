@@ -18,14 +18,14 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Epoch, NodeId};
 use bytes::Bytes;
 
-/// Voters in one half of a configuration (thesis 4.3), at most.
+/// The maximum number of voters in each half of a configuration (thesis 4.3).
 pub const VOTERS_MAX: usize = 31;
 
 const VERSION: u8 = 1;
 const VERSION_WITH_EPOCH: u8 = 2;
 const QUORUM_MAJORITY: u8 = 0;
 
-/// What a member does.
+/// A member's role.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
     /// Votes and holds data.
@@ -49,50 +49,50 @@ impl Role {
 pub struct Member {
     /// The member's node.
     pub node: NodeId,
-    /// What it does.
+    /// Its role.
     pub role: Role,
 }
 
-/// A configuration: the members in force and, while a joint change is in progress, those it leaves.
+/// A configuration: the members and, during a joint change, the outgoing members.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Membership {
     /// The (new) members.
     pub members: BTreeMap<NodeId, Role>,
     /// The old members during a joint change (thesis 4.3): decisions need both quorums.
     pub outgoing: Option<BTreeMap<NodeId, Role>>,
-    /// Who should rather lead; 0 where none is named. A higher one is handed leadership when it has
-    /// caught up, and campaigns earlier.
+    /// Leader priorities, 0 by default. A voter with a higher priority campaigns earlier, and
+    /// receives leadership once it has caught up.
     pub priorities: BTreeMap<NodeId, u8>,
-    /// The epoch of the shard descriptor that asked for it; zero if unknown. The core only stores it.
+    /// The epoch of the descriptor that requested it, or zero. The core only stores it.
     pub epoch: Epoch,
 }
 
-/// Why a configuration can't be.
+/// Why a configuration is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Nobody could lead it.
+    /// No member could become leader.
     #[error("membership rejected: it has no voter that holds data")]
     NoVoter,
     /// Too many voters.
     #[error("membership rejected: it has {voters} voters, limit {VOTERS_MAX}")]
     TooManyVoters {
-        /// How many.
+        /// The number of voters.
         voters: usize,
     },
-    /// A node was named 0.
+    /// A member has the invalid id 0.
     #[error("membership rejected: node 0 is not a node")]
     NodeZero,
-    /// A joint configuration was asked for: the core makes those itself.
+    /// The target is joint. Only the core creates joint configurations.
     #[error("membership rejected: a joint configuration can't be asked for")]
     Joint,
-    /// A witness has no data to serve; it must leave and come back empty.
+    /// A member would change to or from a witness. It must be removed and added again.
     #[error("membership rejected: node {node} can't turn from {from:?} into {to:?}")]
     RoleChange {
         /// The node.
         node: NodeId,
-        /// What it is.
+        /// Its current role.
         from: Role,
-        /// What it would be.
+        /// The requested role.
         to: Role,
     },
 }
@@ -126,7 +126,7 @@ impl Membership {
         self.outgoing.is_some()
     }
 
-    /// What `node` does, in the new half if it is in both.
+    /// The role of `node`. The new half takes precedence.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Option<Role> {
         let old = || self.outgoing.as_ref().and_then(|o| o.get(&node));
@@ -170,10 +170,10 @@ impl Membership {
         self.priorities.get(&node).copied().unwrap_or(0)
     }
 
-    /// Checks that this configuration can work.
+    /// Validates this configuration.
     ///
     /// # Errors
-    /// [`MembershipError`] says what is wrong with it.
+    /// [`MembershipError`] if it is invalid.
     pub fn check(&self) -> Result<(), MembershipError> {
         check_half(&self.members)?;
         match &self.outgoing {
@@ -182,10 +182,10 @@ impl Membership {
         }
     }
 
-    /// Checks that this configuration can be asked for while `current` is in force.
+    /// Validates a change from `current` to this configuration.
     ///
     /// # Errors
-    /// [`MembershipError`] says why not.
+    /// [`MembershipError`] if the change is not allowed.
     pub fn check_target(&self, current: &Self) -> Result<(), MembershipError> {
         if self.is_joint() {
             return Err(MembershipError::Joint);
@@ -209,7 +209,7 @@ impl Membership {
         voters(self) == voters(other)
     }
 
-    /// The bytes that a configuration entry carries.
+    /// Encodes the payload of a configuration entry.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::with_capacity(8 + 3 * self.members.len());
@@ -234,10 +234,10 @@ impl Membership {
         Bytes::from(w.finish())
     }
 
-    /// Reads what [`Membership::encode`] wrote. What it means is not checked.
+    /// Decodes the output of [`Membership::encode`], without validating the configuration.
     ///
     /// # Errors
-    /// [`DecodeError`] for bytes that no version known here wrote.
+    /// [`DecodeError`] for malformed bytes or an unknown version.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes.clone());
         let version = r.u8("membership version")?;

@@ -1,13 +1,13 @@
 //! The outputs of a Raft core, grouped by when they may be acted on.
 //!
-//! Order in which the owner carries an output out:
-//! 1. `write.entries` become visible to the [`LogReader`](crate::LogReader) before the next step
-//!    (any entries at or above the first one's index are replaced).
-//! 2. `messages` may leave at once, also before the write is durable.
-//! 3. `write` goes to disk; when it is durable its `after` messages leave and
-//!    [`Input::Written`](crate::Input::Written) comes back with the write's id.
-//! 4. Everything up to `commit` may be applied, in order, once each.
-//! 5. `reads` may be served when their index is applied.
+//! The driver handles an output in this order:
+//! 1. Make `write.entries` visible to the [`LogReader`](crate::LogReader) before the next step.
+//!    They replace any entries at or above their first index.
+//! 2. Send `messages`, without waiting for the write.
+//! 3. Persist `write`. When it is durable, send its `after` messages and step
+//!    [`Input::Written`](crate::Input::Written).
+//! 4. Apply the entries up to `commit`, in order and once each.
+//! 5. Serve each of `reads` once its index is applied.
 
 use atoll_base::{Entry, LogIndex, NodeId, Term};
 
@@ -16,44 +16,43 @@ use crate::membership::Membership;
 use crate::message::Message;
 use crate::quorum::LogLoss;
 
-/// What must survive a restart besides entries (Raft paper, figure 2).
+/// The persistent state other than entries (paper, figure 2).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct HardState {
     /// The latest term seen.
     pub term: Term,
-    /// Who got this term's vote.
+    /// The vote in that term.
     pub vote: Option<NodeId>,
-    /// A commit index known at that time; a hint that speeds recovery up.
+    /// A lower bound of the commit index, which speeds up a restart.
     pub commit: LogIndex,
-    /// Grows by one whenever entries that this replica may have acknowledged were lost; named by
-    /// its acknowledgements, so that those of an earlier life are not taken for promises of now.
+    /// Incremented whenever this replica loses entries that it may have acknowledged.
+    /// Acknowledgements carry it, so that the leader can discard those from before a loss.
     pub log_generation: u64,
-    /// What is missing since such a loss, until all of it is here again.
+    /// What was lost, until recovery is complete.
     pub log_loss: LogLoss,
 }
 
-/// One write to the log. May be empty but for `after`: then those wait for the writes before it.
+/// One write to the log. It may hold only `after` messages, which then wait for earlier writes.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Write {
-    /// Its number in this core, growing by one; comes back in `Input::Written`.
+    /// Its sequence number in this core, for `Input::Written`.
     pub id: u64,
-    /// Term of the log's last entry once this is written; comes back in `Input::Written`.
+    /// The log's last term after this write, for `Input::Written`.
     pub term: Term,
-    /// Index of the log's last entry once this is written; comes back in `Input::Written`.
+    /// The log's last index after this write, for `Input::Written`.
     pub index: LogIndex,
     /// The hard state to record, if it changed.
     pub hard_state: Option<HardState>,
-    /// Entries to append; the first one's index may lie inside the log and then replaces its
-    /// suffix.
+    /// Entries to append. They replace any entries at or above their first index.
     pub entries: Vec<Entry>,
-    /// Messages that may leave only when this write is durable (votes, follower acknowledgements).
+    /// Votes and acknowledgements to send once this write is durable.
     pub after: Vec<Message>,
 }
 
-/// What became of a proposal batch.
+/// The immediate result of a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalOutcome {
-    /// Appended at `first..first + count` in `term`; committed or lost later.
+    /// Appended at `first..first + count` in `term`, but not yet committed.
     Appended {
         /// The leader's term.
         term: Term,
@@ -62,30 +61,31 @@ pub enum ProposalOutcome {
     },
     /// Not the leader.
     NotLeader {
-        /// Who is, if known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// Did not happen: too many uncommitted bytes, or leadership is being handed over. For a change
-    /// of members also: nothing is committed in this term yet (trap R10), another change is under
-    /// way, or [`Membership::check_target`](crate::Membership::check_target) refuses it.
+    /// Rejected without effect: too many bytes are uncommitted, or a leadership transfer is in
+    /// progress. A membership change is also rejected before the term's first commit (known failure
+    /// R10), during another change, or if it fails
+    /// [`Membership::check_target`](crate::Membership::check_target).
     Refused,
 }
 
-/// Everything that one step produced. Reused between steps: take what it holds, then `clear`.
+/// The actions that a step requires. Handle them, then `clear` the output to reuse it.
 #[derive(Default, Debug)]
 pub struct Output {
-    /// May leave at once.
+    /// Messages to send immediately.
     pub messages: Vec<Message>,
-    /// At most one write a step.
+    /// The step's log write. It must be taken before the next step.
     pub write: Option<Write>,
-    /// Everything up to here may be applied, if that moved: it is committed *and* durable on this
-    /// replica, so that an applied index never lies beyond the log after a crash.
+    /// The index to apply up to, if it advanced. It is committed *and* locally durable, so a crash
+    /// never leaves the applied index beyond the log.
     pub commit: Option<LogIndex>,
     /// The outcome of this step's `Propose` or `ChangeMembership`.
     pub proposal: Option<ProposalOutcome>,
     /// Reads that may be served once `LogIndex` is applied.
     pub reads: Vec<(ReadContext, LogIndex)>,
-    /// Reads that this core can't confirm: ask the leader, if one is named.
+    /// Reads that could not be confirmed, with the leader to retry at, if known.
     pub reads_failed: Vec<(ReadContext, Option<NodeId>)>,
     /// Followers that need a snapshot: take one at or below the applied index, send its chunks and
     /// the message of [`RaftCore::snapshot_message`](crate::RaftCore::snapshot_message), then
@@ -93,9 +93,9 @@ pub struct Output {
     pub snapshots_wanted: Vec<NodeId>,
     /// An incoming snapshot to fetch and install: `(from, index, term, membership)`.
     pub snapshot_offered: Option<(NodeId, LogIndex, Term, Membership)>,
-    /// Leadership, term or role changed: look at the getters.
+    /// The leader, term or role changed.
     pub role_changed: bool,
-    /// The configuration in force changed.
+    /// The current configuration, if it changed.
     pub membership: Option<Membership>,
     /// A record to write if the stored one still has this revision. May be lost or delayed.
     pub in_sync: Option<crate::InSyncRecord>,
@@ -117,7 +117,7 @@ impl Output {
         self.in_sync = None;
     }
 
-    /// True when nothing is asked for.
+    /// Whether there is nothing to do.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()

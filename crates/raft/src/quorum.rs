@@ -1,5 +1,5 @@
-//! The one place where quorums are counted, over the configuration in force (trap R4): both halves
-//! of a joint one must agree (thesis 4.3).
+//! All quorum computations (known failure R4). In a joint configuration both halves must agree
+//! (thesis 4.3).
 
 use std::collections::BTreeMap;
 
@@ -7,46 +7,46 @@ use atoll_base::{LogIndex, NodeId};
 
 use crate::membership::{Membership, Role, VOTERS_MAX};
 
-/// A voter's answer to a candidate (thesis 3.4).
+/// A voter's response to a candidate (thesis 3.4).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum VoteDecision {
-    /// No.
+    /// Not granted.
     Refused,
-    /// Yes, and the candidate's log is at least as current as all that this voter acknowledged.
+    /// Granted, and the candidate's log is at least as up-to-date as the voter's.
     Granted,
-    /// Yes, from a voter that has forgotten a part of what it acknowledged (`log_loss`): it keeps
-    /// others from winning the term, and says nothing about the candidate's log.
+    /// Granted by a voter with log loss (`log_loss`). It prevents other candidates from winning the
+    /// term, but does not vouch for the candidate's log.
     GrantedTermOnly,
 }
 
 impl VoteDecision {
-    /// True for both kinds of yes.
+    /// Whether the vote is `Granted` or `GrantedTermOnly`.
     #[must_use]
     pub fn is_yes(self) -> bool {
         self != Self::Refused
     }
 }
 
-/// What a replica may have forgotten of its promises.
+/// The durable state that a replica may have lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub enum LogLoss {
     /// Nothing.
     #[default]
     None,
-    /// Entries that it acknowledged. Its term and vote are what they were.
+    /// Acknowledged entries. Its term and vote are intact.
     Entries,
-    /// Entries, and whom it voted for.
+    /// Entries, and also its term and vote.
     Votes,
 }
 
-/// How an election stands.
+/// The result of counting votes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tally {
     /// Enough votes (thesis 3.4).
     Won,
-    /// Enough can't come any more.
+    /// A quorum is no longer possible.
     Lost,
-    /// Open.
+    /// Not decided yet.
     Pending,
 }
 
@@ -107,7 +107,7 @@ pub fn replicates(m: &Membership, of: impl Fn(NodeId) -> bool) -> bool {
     })
 }
 
-/// How an election stands, given each voter's ballot (`None` while it said nothing).
+/// Counts votes. `of` returns a voter's decision, or `None` if it has not responded.
 ///
 /// In each half a majority must grant its vote, and every majority must include a voter that
 /// granted it and lost no entries: more than `voters - majority` of those. Without log loss the

@@ -8,15 +8,15 @@
 //! only: a delayed one confirms nothing that came after it (trap R1). Before the first commit of
 //! the term reads wait (trap R2).
 //!
-//! A follower asks the leader for an index the same way, in batches, under numbers that start at
-//! random in each life. Its question says that it was in the leader's term after all its reads had
-//! begun, which is what an answer to a round says. Where it and the leader are a replication
-//! quorum, as with three voters, the leader answers at once: a leader of a later term that had
-//! committed anything before those reads would have had the vote of one of the two.
+//! A follower requests read indexes from the leader in batches, with ids that start at random after
+//! each restart. Like a heartbeat response, the request proves that the follower was in the
+//! leader's term after the reads began. If the two form a quorum, as with three voters, the leader
+//! responds without a round: a newer leader that committed before those reads would have needed a
+//! vote from one of them.
 //!
-//! With leases (thesis 6.4.1) a confirmed round answers reads for an election timeout less a
-//! margin; handing leadership over ends that for the rest of the term, because the successor's
-//! request overrides the protection that the lease rests on.
+//! With leases (thesis 6.4.1), a confirmed round also confirms reads for an election timeout minus
+//! a margin. A leadership transfer disables leases for the rest of the term, because its vote
+//! requests override the leader stickiness that leases rely on.
 
 use std::collections::VecDeque;
 
@@ -27,19 +27,19 @@ use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::input::ReadContext;
 use crate::message::Body;
 
-/// Rounds in progress at once.
+/// The maximum number of rounds with readers in flight.
 const ROUNDS_MAX: usize = 2;
-/// Reads that wait in one core; more are refused.
+/// The maximum number of waiting reads per core.
 const WAITING_MAX: usize = 1 << 16;
 
-/// Who waits for an index.
+/// A local or forwarded request for a read index.
 #[derive(Clone, Copy, Debug)]
 enum Reader {
     Here(ReadContext),
     There { node: NodeId, context: u64 },
 }
 
-/// A heartbeat round and who waits for it.
+/// A heartbeat round and the reads that wait for it.
 #[derive(Debug)]
 struct Round {
     number: u64,
@@ -60,7 +60,7 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    /// Rounds are numbered on and on; only what they confirm ends with a term.
+    /// Resets for a new term. Round numbers keep growing across terms.
     pub(crate) fn begin_term(&mut self) {
         self.round += 1;
         self.rounds.clear();
@@ -73,7 +73,7 @@ impl Reads {
         self.waiting.is_empty() && self.rounds.iter().all(|r| r.readers.is_empty())
     }
 
-    /// A round number that only heartbeats from now on carry.
+    /// Returns a round number that no earlier heartbeat carried.
     pub(crate) fn next_round(&mut self) -> u64 {
         self.round += 1;
         self.round
@@ -121,8 +121,8 @@ impl RaftCore {
         self.is_quorum(|node| node == self.config.id || node == voter)
     }
 
-    /// Serves reads: at once with a lease, or where a quorum is known to have been in this term
-    /// after they began (`is_confirmed`), and with a round otherwise.
+    /// Confirms reads with a round, or immediately under a lease or if `is_confirmed`: a quorum is
+    /// known to have been in this term after the reads began.
     fn read(
         &mut self,
         t: &mut StepContext<'_>,
@@ -156,7 +156,7 @@ impl RaftCore {
         }
     }
 
-    /// Begins a round for the reads that wait, unless enough rounds are in progress.
+    /// Starts a round for the waiting reads, unless too many are in flight.
     pub(crate) fn start_waiting_reads(&mut self, t: &mut StepContext<'_>) {
         let busy = self.reads.rounds.iter().filter(|r| !r.readers.is_empty()).count();
         if self.reads.waiting.is_empty() || busy >= ROUNDS_MAX {
@@ -179,7 +179,7 @@ impl RaftCore {
         self.confirm_reads(t);
     }
 
-    /// The number that a periodic heartbeat carries; with leases each begins a round of its own.
+    /// The round of a periodic heartbeat. With leases, each heartbeat starts a new one.
     pub(crate) fn round_for_heartbeat(&mut self, now: Time) -> u64 {
         if self.config.lease_reads {
             self.reads.round += 1;
@@ -251,7 +251,7 @@ impl RaftCore {
         }
     }
 
-    /// Leadership is over: nothing that waits can be confirmed.
+    /// Fails all pending reads when the leader steps down.
     pub(crate) fn fail_reads(&mut self, t: &mut StepContext<'_>, leader: Option<NodeId>) {
         let rounds = std::mem::take(&mut self.reads.rounds);
         let waiting = std::mem::take(&mut self.reads.waiting);
@@ -261,7 +261,7 @@ impl RaftCore {
     }
 }
 
-/// A follower's reads: one question at a time to the leader, for all that wait when it is asked.
+/// A follower's reads. One `ReadIndex` is in flight at a time, for all reads queued before it.
 #[derive(Debug)]
 pub(crate) struct Asks {
     next: u64,
@@ -277,8 +277,8 @@ struct Asked {
 }
 
 impl Asks {
-    /// `start` must differ between the lives of a replica, or a late answer could be taken for one
-    /// to a later question (trap R1).
+    /// `start` must differ between restarts, or a delayed response could match a later request
+    /// (known failure R1).
     pub(crate) fn new(start: u64) -> Self {
         Self { next: start, asked: None, waiting: Vec::new() }
     }
@@ -322,7 +322,7 @@ impl RaftCore {
         self.ask(t);
     }
 
-    /// An answer that takes an election timeout won't come.
+    /// Fails the forwarded reads after an election timeout without a response.
     pub(crate) fn fail_late_asks(&mut self, t: &mut StepContext<'_>) {
         if self.asks.deadline().is_some_and(|d| d <= t.now) {
             atoll_base::cov_mark!("a follower's question for a read index was not answered");
@@ -331,7 +331,7 @@ impl RaftCore {
         }
     }
 
-    /// The leader that was asked is gone.
+    /// Fails a follower's forwarded and queued reads.
     pub(crate) fn fail_asks(&mut self, t: &mut StepContext<'_>) {
         let leader = self.leader.filter(|l| *l != self.config.id);
         let asked = self.asks.asked.take().map(|a| a.readers).unwrap_or_default();

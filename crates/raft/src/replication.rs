@@ -42,7 +42,7 @@ impl RaftCore {
         ProposalOutcome::Appended { term: self.term, first }
     }
 
-    /// Appends entries of this leader's term, sends them on and counts them.
+    /// Appends entries in this leader's term and sends them to the followers.
     pub(crate) fn append_own(
         &mut self,
         t: &mut StepContext<'_>,
@@ -70,10 +70,10 @@ impl RaftCore {
         }
     }
 
-    /// Sends the follower at `at` what it lacks, as far as its window allows.
+    /// Sends missing entries to the follower at `at`, as far as its window allows.
     pub(crate) fn send_appends(&mut self, t: &mut StepContext<'_>, at: usize) {
         loop {
-            // A log that can't be read ends leadership, also between two followers.
+            // A failed log read makes the leader step down, which clears `progress`.
             let Some((_, progress)) = self.progress.get(at) else { return };
             match progress.state {
                 SendState::Snapshot | SendState::Probe { waiting: true } => return,
@@ -98,7 +98,7 @@ impl RaftCore {
         }
     }
 
-    /// Sends one append of at most `bytes_max` (nothing but the question at 0). False when the
+    /// Sends one append of at most `bytes_max`; 0 sends an empty one. Returns `false` if the
     /// follower needs a snapshot or the log can't be read.
     fn send_append(&mut self, t: &mut StepContext<'_>, at: usize, bytes_max: usize) -> bool {
         let (node, next) = (self.progress[at].0, self.progress[at].1.next);
@@ -146,8 +146,8 @@ impl RaftCore {
         true
     }
 
-    /// The last entry that `node` may be sent. A witness gets only what a voter with data holds
-    /// durably: if it held entries that no such voter has, nobody could be elected over it.
+    /// The last index that may be sent to `node`. A witness gets only entries that are durable on a
+    /// data voter. With a longer log it could refuse every candidate.
     fn sendable(&self, node: NodeId) -> LogIndex {
         if self.is_witness(node) {
             quorum::reached_with_data(self.membership(), |n| self.reached_by(n))
@@ -156,7 +156,7 @@ impl RaftCore {
         }
     }
 
-    /// What `node` is known to hold durably.
+    /// The last matching index known to be durable on `node`.
     pub(crate) fn reached_by(&self, node: NodeId) -> LogIndex {
         if node == self.config.id {
             return self.durable();
@@ -168,7 +168,7 @@ impl RaftCore {
         self.follower(node).is_some_and(|at| self.progress[at].1.is_witness)
     }
 
-    /// More of this leader's log is durable.
+    /// Handles the completion of the leader's own write.
     pub(crate) fn on_own_write(&mut self, t: &mut StepContext<'_>) {
         self.maybe_commit(t);
         self.send_to_witnesses(t);
@@ -176,7 +176,7 @@ impl RaftCore {
 
     fn send_to_witnesses(&mut self, t: &mut StepContext<'_>) {
         for at in 0..self.progress.len() {
-            // Committing may have ended this leadership.
+            // A commit may have made this leader step down.
             if self.progress.get(at).is_some_and(|(node, _)| self.is_witness(*node)) {
                 self.send_appends(t, at);
             }
@@ -221,7 +221,7 @@ impl RaftCore {
             self.maybe_commit(t);
             self.send_to_witnesses(t);
         }
-        // Committing may have ended this leadership.
+        // A commit may have made this leader step down.
         if let Some(at) = self.follower(from) {
             self.send_appends(t, at);
             self.notify_commit(t, from);
@@ -238,10 +238,10 @@ impl RaftCore {
     ///  follower   1  1  1  2  2  2  3
     /// ```
     ///
-    /// The follower names its last entry with a term of at most 5, that of the append: index 7,
-    /// term 3. At or before index 7, the leader's last entry with a term of at most 3 is index 3.
-    /// All between have other terms in the two logs, so the next append begins at index 4. One
-    /// response skips a whole term instead of a single entry.
+    /// The follower's hint is its last entry with a term of at most 5, the append's `prev_term`:
+    /// index 7, term 3. The leader's last entry up to index 7 with a term of at most 3 is index 3.
+    /// Indexes 4 to 7 can't match, since their terms are above 3 on the leader and at most 3 on the
+    /// follower. So the next append starts at index 4, after one round trip instead of five.
     pub(crate) fn on_append_reject(
         &mut self,
         t: &mut StepContext<'_>,
@@ -308,7 +308,7 @@ impl RaftCore {
         }
     }
 
-    /// Tells a follower to which nothing is in progress how far the group has committed.
+    /// Sends a new commit index to a follower that has no appends in flight.
     fn notify_commit(&mut self, t: &mut StepContext<'_>, node: NodeId) {
         let Some(at) = self.follower(node) else { return };
         let commit = self.commit_for(at);
@@ -321,7 +321,7 @@ impl RaftCore {
         self.send(t, node, Body::Heartbeat { commit, round: 0 });
     }
 
-    /// The commit index that the follower at `at` may be told outside of appends: it must hold it.
+    /// The commit index for a heartbeat to the follower at `at`, capped at its match index.
     pub(crate) fn commit_for(&self, at: usize) -> LogIndex {
         if injected_bug!(self.config, HeartbeatCommitsUnmatched) {
             return self.commit;
@@ -354,7 +354,7 @@ impl RaftCore {
         self.heartbeat(t);
     }
 
-    /// One heartbeat to every member.
+    /// Sends a heartbeat to every follower.
     pub(crate) fn heartbeat(&mut self, t: &mut StepContext<'_>) {
         let round = self.round_for_heartbeat(t.now);
         for at in 0..self.progress.len() {
@@ -405,7 +405,7 @@ impl RaftCore {
         if progress.is_stateless {
             progress.has_state_again();
         }
-        // Unanswered for a whole interval: the append, or its answer, was lost.
+        // No acknowledgement for a whole interval: assume the append or its response was lost.
         if t.now >= progress.probe_at {
             match progress.state {
                 SendState::Probe { .. } => {
@@ -427,12 +427,12 @@ impl RaftCore {
         }
     }
 
-    /// Where `node` stands among the followers.
+    /// The position of `node` in `progress`.
     pub(crate) fn follower(&self, node: NodeId) -> Option<usize> {
         self.progress.binary_search_by_key(&node, |(n, _)| *n).ok()
     }
 
-    /// Makes the list of followers that of the configuration in force.
+    /// Updates `progress` to match the current configuration.
     pub(crate) fn sync_progress(&mut self, now: Time) {
         let (id, last) = (self.config.id, self.log.last());
         let mut old = std::mem::take(&mut self.progress);
@@ -450,10 +450,10 @@ impl RaftCore {
     }
 }
 
-/// What an entry costs beside its payload; see [`Entry::cost`].
+/// The size of an entry without its payload; see [`Entry::cost`].
 const ENTRY_OVERHEAD: usize = 32;
 
-/// A witness gets the log's shape and its configurations, no data.
+/// Removes the command payloads from entries for a witness.
 fn strip(entries: &mut [Entry]) {
     for entry in entries {
         if entry.kind == EntryKind::Commands {

@@ -1,15 +1,13 @@
-//! Followers whose next entry is gone from the log (thesis 5), and replicas that must be rebuilt.
+//! Snapshots, for followers behind the compacted log (thesis 5) and for damaged replicas.
 //!
-//! The core decides who needs a snapshot and when one may be installed; taking, sending and
-//! fetching it is the owner's work. A follower in the *snapshot* state gets heartbeats but no
-//! appends until the owner reports, or the follower answers that it is within reach of the log
-//! again.
+//! The core decides when a snapshot is needed and whether it may be installed. The driver creates
+//! and transfers it. A follower in the *snapshot* state gets heartbeats but no appends, until the
+//! driver reports the outcome or the follower acknowledges an index within the log.
 //!
-//! While a snapshot is installed the old state is gone and the new one is not there: the replica
-//! follows and votes, since its log is whole, but can't lead. If the install is cut off it stays so
-//! and asks for another one; whatever that ends at, its log continues from there if it reaches so
-//! far, so nothing that it acknowledged is given up. What happens when entries are gone that it
-//! acknowledged is told in `amnesia`.
+//! During an installation the replica has no state machine. It still appends and votes, since its
+//! log is intact, but can't lead. If the installation is interrupted, it requests another snapshot.
+//! A log that contains the snapshot's last entry is kept, so no acknowledged entry is dropped. For
+//! replicas that lost entries, see `log_loss`.
 
 use atoll_base::{LogIndex, NodeId, Term};
 
@@ -19,14 +17,14 @@ use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::progress::SendState;
 
-/// What there is of the state that the log leads to.
+/// The condition of the driver's state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StateHeld {
-    /// All that was applied.
+    /// It reflects all applied entries.
     Whole,
-    /// The owner replaces it by a snapshot at the moment.
+    /// The driver is replacing it with a snapshot.
     Installing,
-    /// Nothing: an install was cut off.
+    /// An interrupted installation destroyed it.
     Lost,
 }
 
@@ -41,9 +39,8 @@ impl RaftCore {
         t.out.snapshots_wanted.push(self.progress[at].0);
     }
 
-    /// The leader's announcement of a snapshot that ends at `index` (at or below the applied index,
-    /// and not below the log's start), to send once its chunks can be fetched. `None` when this
-    /// core doesn't lead or doesn't know the index.
+    /// Builds the offer of a snapshot at `index`, to send once its chunks can be fetched. Returns
+    /// `None` unless this core is the leader and `index` is in `first_index() - 1..=applied()`.
     #[must_use]
     pub fn snapshot_message(&self, to: NodeId, index: LogIndex) -> Option<Message> {
         if self.role != CoreRole::Leader || self.interim || index > self.applied {
@@ -69,28 +66,27 @@ impl RaftCore {
             t.out.snapshot_offered = Some((from, index, term, membership));
             return;
         }
-        // All of it is here already: nothing to fetch.
+        // The log already covers the snapshot.
         atoll_base::cov_mark!("a snapshot was offered that is here already");
         self.commit_to(index);
         self.verified = self.verified.max(index);
         self.acknowledge(t, from);
     }
 
-    /// True when an offered snapshot is still worth installing; ask before replacing any state.
+    /// Whether an offered snapshot is still needed. Check this before replacing any state.
     #[must_use]
     pub fn accepts_snapshot(&self, index: LogIndex, term: Term) -> bool {
         match (self.log_is_lost, self.state) {
-            // What it ends before comes by appends, and until then there is log loss.
+            // Any snapshot will do: recovery continues until appends supply the rest.
             (true, _) => true,
-            // The whole log continues from the state, or ends before it.
+            // The intact log must contain the snapshot's last entry, or be superseded by it.
             (_, StateHeld::Lost) => self.holds(index, term) || index > self.commit,
             _ => index > self.commit && !self.holds(index, term),
         }
     }
 
-    /// True when installing this snapshot leaves nothing of the log; false when the log has the
-    /// snapshot's last entry and continues from there (paper, figure 13, step 6). Acknowledged
-    /// entries after it must stay.
+    /// Whether installing this snapshot discards the log. A log that contains the snapshot's last
+    /// entry is kept, because later entries may be acknowledged (paper, figure 13, step 6).
     #[must_use]
     pub fn snapshot_replaces_log(&self, index: LogIndex, term: Term) -> bool {
         let goes_on = !self.log_is_lost && self.holds(index, term);
@@ -101,7 +97,7 @@ impl RaftCore {
         self.log.term(index) == Some(term)
     }
 
-    /// The owner replaces its state: until that is done there is none to lead with.
+    /// Stops leading and serving reads while the driver replaces the state.
     pub(crate) fn begin_install(&mut self, t: &mut StepContext<'_>) {
         if !self.has_state() {
             return;
@@ -153,7 +149,7 @@ impl RaftCore {
         self.tell_installed(t);
     }
 
-    /// Tells the leader of the snapshot that was installed, once that may be said.
+    /// Reports an installed snapshot to the leader, unless recovery must withhold that index.
     pub(crate) fn tell_installed(&mut self, t: &mut StepContext<'_>) {
         let (Some(index), Some(leader)) = (self.recollection.installed, self.leader) else {
             return;
@@ -169,8 +165,8 @@ impl RaftCore {
         }
     }
 
-    /// While the snapshot was being installed the log went beyond it: the log stays, and what the
-    /// snapshot holds counts as applied. It was committed where it was taken, and the log has it.
+    /// Handles a snapshot that the log overtook during its installation. The log is kept, and the
+    /// snapshot's index counts as committed and applied.
     fn on_snapshot_overtaken(&mut self, t: &mut StepContext<'_>, index: LogIndex) {
         if self.is_damaged() {
             return;
@@ -195,12 +191,12 @@ impl RaftCore {
     ) {
         let Some(at) = self.follower(to) else { return };
         let progress = &mut self.progress[at].1;
-        // Should it still have no state, it asks again.
+        // If the follower still has no state, it repeats its request.
         progress.snapshot_asked = false;
         if progress.state != SendState::Snapshot {
             return;
         }
-        // Installing takes a while: what it reached is asked with the next heartbeat.
+        // The installation takes time, so probe only after the next heartbeat.
         if !ok {
             atoll_base::cov_mark!("a snapshot's sending was given up");
         }
@@ -225,8 +221,8 @@ impl RaftCore {
                 self.progress[at].1.has_state_again();
             }
             self.on_append_reply(t, from, index, log_generation);
-            // The log may have been cut beyond it meanwhile: then it takes another one. A late copy
-            // of the reply names an index that is not the newest, and changes nothing.
+            // If the log was compacted past the snapshot meanwhile, send another one. A delayed
+            // duplicate of the response has an older index and is ignored.
             if let Some(at) = self.follower(from)
                 && self.progress[at].1.state == SendState::Snapshot
                 && self.progress[at].1.matched == index
@@ -246,7 +242,8 @@ impl RaftCore {
         }
     }
 
-    /// A follower has no state. Its log is whole: what it acknowledged stands, and appends flow on.
+    /// Requests a snapshot for a follower that lost its state. Its log is intact, so its
+    /// acknowledgements stay valid and appends continue.
     fn on_state_lost(&mut self, t: &mut StepContext<'_>, from: NodeId) {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
@@ -258,8 +255,8 @@ impl RaftCore {
         }
     }
 
-    /// The state is gone and the log is whole: still a follower and a voter, or the crash of one
-    /// leader could leave a group without a quorum whose replicas were cut off in snapshots.
+    /// Marks the state as lost. The replica still appends and votes: otherwise a leader that
+    /// crashes while sending snapshots could leave the group without a quorum.
     pub(crate) fn lose_state(&mut self, t: &mut StepContext<'_>) {
         if self.state != StateHeld::Lost {
             self.state = StateHeld::Lost;

@@ -14,7 +14,7 @@ use atoll_raft::{LogReader, Membership, Role};
 use world::mem_log::MemLog;
 use world::n;
 
-/// A half of a configuration and all sets of its voters that decide, by definition.
+/// One half of a configuration, with brute-force enumeration of its quorums.
 struct Half {
     voters: Vec<NodeId>,
     data: Vec<NodeId>,
@@ -63,7 +63,7 @@ fn quorums_agree_with_brute_force() {
         let (m, halves) = random_membership(&mut rng);
         let index: Vec<_> = (0..8).map(|_| LogIndex(rng.below(5))).collect();
         let of = |node: NodeId| index[node.0 as usize];
-        // An index is reached when, in each half, some deciding set has reached it, and some data.
+        // An index is reached when, in each half, a quorum and a data voter have it.
         let is_reached = |i: LogIndex| {
             halves.iter().all(|h| {
                 let sets = h.majorities();
@@ -78,7 +78,7 @@ fn quorums_agree_with_brute_force() {
         let answers = [None, granted, granted, Some(VoteDecision::Refused), amnesic];
         let votes: Vec<_> = (0..8).map(|_| answers[rng.below(5) as usize]).collect();
         let vote = |node: NodeId| votes[node.0 as usize];
-        // Some electing set says yes, and no committing set is without one that remembers.
+        // A quorum grants the vote, and every commit quorum contains an intact voter that does.
         let could = |vote: &dyn Fn(NodeId) -> Option<VoteDecision>| {
             halves.iter().all(|h| {
                 let sets = h.majorities();
@@ -178,7 +178,7 @@ fn compare(view: &RaftLog, naive: &MemLog, rng: &mut Rng) {
     }
     let from = LogIndex(rng.range(first.0, last.0 + 1));
     let bytes_max = rng.below(200) as usize;
-    // What is in the buffer stays there and does not count.
+    // Existing entries in the buffer stay and don't count against the limit.
     let mut got = vec![entry(LogIndex(99), 1)];
     let cost = view.entries(from, bytes_max, naive, &mut got).unwrap();
     got.remove(0);

@@ -1,6 +1,5 @@
-//! Any number of nodes' lanes in one thread: logs and engines in memory, a network that loses
-//! nothing but what is cut, and each node's view of the catalog, from its own replica of shard 1
-//! or, where it has none, from outside.
+//! A test cluster of lanes in one thread, with in-memory storage and a network that is reliable
+//! except for injected faults. Each node gets the catalog from its replica of shard 1, or remotely.
 
 #![allow(dead_code, reason = "each test program uses its part of it")]
 #![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
@@ -49,12 +48,12 @@ pub type Loses = Box<dyn Fn(NodeId, NodeId, &atoll_replica::PeerMessage) -> bool
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub now: Time,
-    /// Nodes that hear nobody and nobody hears.
+    /// Nodes that are isolated in both directions.
     pub cut: BTreeSet<NodeId>,
-    /// Whose log writes never end.
+    /// Nodes whose log writes never complete.
     pub stalled: BTreeSet<NodeId>,
     pub loses: Loses,
-    /// Engines are not persisted, and lose what they were given with the power.
+    /// Ignores persist requests, so that a crash loses recent engine writes.
     pub keeps_nothing: bool,
     answers: Vec<ShardResponse>,
     next_call: u64,
@@ -65,7 +64,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A founded cluster of `count` nodes.
+    /// A bootstrapped cluster of `count` nodes.
     pub fn new(count: u64, maintenance: Maintenance) -> Self {
         let bootstrap_replicas: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let mut cluster = Self {
@@ -97,7 +96,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node, with what its disk and engine kept.
+    /// Starts a node from its stored state.
     pub fn start(&mut self, id: NodeId) {
         let old = self.nodes.remove(&id);
         let (disk, engine) = match old {
@@ -137,7 +136,7 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// Starts a node that joins: it writes its record down.
+    /// Starts a new node and registers it in the catalog.
     pub fn join(&mut self, id: u64) {
         self.start(NodeId(id));
         let record = NodeRecord {
@@ -152,12 +151,12 @@ impl Cluster {
         self.change(|catalog| plan::members::put_node(catalog, &record));
     }
 
-    /// The engine's background makes durable what it has.
+    /// Persists the engine, as a background flush would.
     pub fn persist(&mut self, id: NodeId) {
         self.nodes[&id].engine.persist().unwrap();
     }
 
-    /// Power fails: what was not synced is gone.
+    /// Simulates a power loss, which drops unsynced data.
     pub fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.is_up = false;
@@ -240,7 +239,7 @@ impl Cluster {
         busy
     }
 
-    /// Nodes that hear no leader of the catalog's own group follow it as clients do.
+    /// Supplies the catalog to nodes whose replica of it is missing or has no leader.
     fn tell_outsiders(&mut self) {
         let Some(system) = self.newest.shard(ShardId::SYSTEM) else { return };
         let members = system.record.descriptor.members.iter();
@@ -278,17 +277,17 @@ impl Cluster {
         id
     }
 
-    /// Hands many requests over at once; each keeps the number and origin that it has.
+    /// Submits a batch of requests with their own ids and callers.
     pub fn send(&mut self, node: NodeId, requests: Vec<ShardRequest>) {
         self.nodes.get_mut(&node).unwrap().inputs.push(Input::Requests(requests));
     }
 
-    /// Tells a node what the catalog says.
+    /// Passes descriptors to a node, as if from the catalog.
     pub fn tell(&mut self, node: NodeId, descriptors: Vec<Descriptor>) {
         self.nodes.get_mut(&node).unwrap().inputs.push(Input::Catalog(descriptors));
     }
 
-    /// Takes all answers that no caller waits for.
+    /// Takes all unclaimed responses.
     pub fn take_answers(&mut self) -> Vec<ShardResponse> {
         std::mem::take(&mut self.answers)
     }
@@ -313,7 +312,7 @@ impl Cluster {
         self.answer(id)
     }
 
-    /// Asks the leader, until it is done or refused for good.
+    /// Sends a request to the leader, retrying on routing errors.
     pub fn ask_leader(
         &mut self,
         shard: ShardId,
@@ -331,7 +330,7 @@ impl Cluster {
         panic!("no leader of {shard} takes {body:?}");
     }
 
-    /// Who leads; of several that say so, the one of the latest term.
+    /// Waits for a leader; of several, returns that of the highest term.
     pub fn leader(&mut self, shard: ShardId) -> NodeId {
         for _ in 0..200 {
             let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -391,7 +390,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out what is planned from the newest catalog.
+    /// Commits the transaction that `plan` derives from the newest catalog.
     pub fn change(&mut self, plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>) {
         for _ in 0..20 {
             self.run(Duration::from_millis(20));
@@ -411,7 +410,7 @@ impl Cluster {
         self.newest.shard(shard).unwrap().record.descriptor.clone()
     }
 
-    /// Waits until the group is as described.
+    /// Waits until the group matches its descriptor.
     pub fn settle(&mut self, shard: ShardId) -> (Epoch, atoll_base::LogIndex) {
         match self.ask_leader(shard, &RequestBody::Members(Vec::new())).unwrap() {
             ResponseBody::Members { epoch, index } => (epoch, index),
@@ -419,7 +418,7 @@ impl Cluster {
         }
     }
 
-    /// Why the group is not as described, once the leader gave up waiting.
+    /// Waits for a membership request to time out, and returns the reason.
     pub fn stuck(&mut self, shard: ShardId) -> String {
         match self.ask_leader(shard, &RequestBody::Members(Vec::new())) {
             Err(failure) => failure.message,

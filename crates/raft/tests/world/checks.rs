@@ -1,4 +1,4 @@
-//! What must hold over a whole group, checked after every step. Each check names its invariant.
+//! Group-wide invariants, checked after every step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,20 +18,20 @@ pub fn digest(state: u64, entry: &Entry) -> u64 {
     hash
 }
 
-/// A start of a replica, a life of its log, and whether that has begun: a rebuild starts over.
+/// A replica's start count, its log generation, and whether it awaits a rebuild.
 type Life = (u64, u64, bool);
 
-/// See [`Checks`].
+/// One replica's acknowledgements.
 #[derive(Default)]
 struct Acked {
     terms: BTreeMap<LogIndex, Term>,
-    /// Start, term and index of the last one.
+    /// Start count, term and index of the last acknowledgement.
     last: (u64, Term, LogIndex),
-    /// It has lost its log since it was last whole.
+    /// Whether it was recovering from log loss at its last step.
     is_recovering: bool,
 }
 
-/// What was seen so far, by any replica.
+/// The history of all replicas.
 #[derive(Default)]
 pub struct Checks {
     leaders: BTreeMap<Term, NodeId>,
@@ -42,16 +42,15 @@ pub struct Checks {
     committed: BTreeMap<LogIndex, Term>,
     /// Applied: index -> state.
     states: BTreeMap<LogIndex, u64>,
-    /// Votes that left: (voter, term) -> candidate.
+    /// Votes sent: (voter, term) -> candidate.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// Life, commit and term of each core at its last step.
+    /// Generation, commit index and term of each core at its last step.
     seen: BTreeMap<NodeId, (Life, LogIndex, Term)>,
     /// What each replica acknowledged: entries, and where the last acknowledgement ended.
     acked: BTreeMap<NodeId, Acked>,
-    /// Reads in progress: what was committed when they came.
+    /// Pending reads, with the commit index at their start.
     reads: BTreeMap<ReadContext, (NodeId, LogIndex)>,
     pub reads_served: u64,
-    /// They hold no data.
     pub witnesses: BTreeSet<NodeId>,
 }
 
@@ -127,8 +126,7 @@ impl Checks {
         }
     }
 
-    /// RAFT-9: the configuration in force is the last one in the log, whatever was cut off or put
-    /// before it; where the log holds none, the one as of its start.
+    /// RAFT-9: the current configuration is the last one in the log, or else the log's base.
     pub fn on_log(&self, replica: &Replica) {
         let Some(core) = &replica.core else { return };
         let node = core.id();
@@ -182,16 +180,14 @@ impl Checks {
         }
         let holds = |n: NodeId| {
             replicas.get(&n).is_some_and(|r| {
-                // An acknowledgement may be in progress when its log is lost; its votes count for
-                // less
-                // until it has the entry again, which `check_memory` and later RAFT-4 see to.
+                // An acknowledgement may be in flight when its sender loses its log. `check_memory`
+                // and RAFT-4 cover that case.
                 !r.remembers()
                     || r.disk.first_index() > index
                     || r.disk.term(index).ok() == Some(term)
             })
         };
-        // The configuration at that entry, or a later one already in force: either may have
-        // counted.
+        // Either the configuration at that entry or the current one may have been counted.
         let at = core.membership_at(index.max(core.commit())).unwrap_or(core.membership());
         let durable = quorum::replicates(core.membership(), holds) || quorum::replicates(at, holds);
         assert!(durable, "I8: {index} of term {term} commits on {} without a quorum", core.id());
@@ -237,7 +233,7 @@ impl Checks {
         assert_eq!(known, state, "node {node} applied something else at {}", entry.index);
     }
 
-    /// RAFT-7 and RAFT-8, on what leaves a replica.
+    /// RAFT-7 and RAFT-8 for outgoing messages.
     pub fn on_send(&mut self, replicas: &BTreeMap<NodeId, Replica>, message: &Message) {
         let Message { from, to, term, body } = message;
         let disk = &replicas[from].disk;
@@ -262,7 +258,7 @@ impl Checks {
         }
     }
 
-    /// A read came: nothing older may answer it.
+    /// Records the lowest index that a new read may return.
     pub fn on_read(
         &mut self,
         replicas: &BTreeMap<NodeId, Replica>,
@@ -274,7 +270,7 @@ impl Checks {
         self.reads.insert(context, (node, committed.max(self.committed())));
     }
 
-    /// Linearizable: the index covers all that was committed when the read came (R1, R2).
+    /// Linearizability: the read index covers all commits before the read started (R1, R2).
     pub fn on_read_served(&mut self, context: ReadContext, index: LogIndex) {
         if let Some((node, committed)) = self.reads.remove(&context) {
             assert!(

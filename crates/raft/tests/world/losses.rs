@@ -1,4 +1,4 @@
-//! What a group survives of lost logs: the bound that walks keep to, and what is left beyond it.
+//! How many lost logs a group tolerates. `careful` walks stay within this bound.
 //!
 //! In each half of the configurations that may be in force, or come into force by an append that is
 //! in progress, the voters with a whole memory must be
@@ -14,7 +14,7 @@ use atoll_raft::{Body, LogLoss, LogReader, Membership, Role};
 use super::{Health, Replica, World};
 
 impl Replica {
-    /// True unless entries are gone that it may have acknowledged.
+    /// Whether it still has all entries that it may have acknowledged.
     pub fn remembers(&self) -> bool {
         let forgot = self
             .core
@@ -23,13 +23,13 @@ impl Replica {
         self.health != Health::LogLost && !forgot
     }
 
-    /// True unless it may have forgotten whom it voted for.
+    /// Whether its vote is intact.
     fn knows_votes(&self) -> bool {
         let hard = self.disk_hard.log_loss != LogLoss::Votes;
         hard && self.core.as_ref().is_none_or(|c| c.log_loss() != LogLoss::Votes)
     }
 
-    /// The configurations that its log may put in force: the last one and the one before.
+    /// The last two configurations in its log; either may end up in effect.
     fn memberships(&self) -> Vec<Membership> {
         let log = if self.core.is_some() { &self.log } else { &self.disk };
         let mut found = vec![self.base.clone()];
@@ -48,8 +48,7 @@ impl Replica {
 }
 
 impl World {
-    /// True when the group can continue though `lost` forgets what it acknowledged, or though
-    /// `target` becomes its configuration.
+    /// Whether the group can continue if `lost` loses its log or `target` takes effect.
     pub fn survives(&self, lost: Option<NodeId>, target: Option<&Membership>) -> bool {
         let known = self.replicas.values().flat_map(Replica::memberships);
         let known = known.chain(self.memberships_under_way());
@@ -69,7 +68,7 @@ impl World {
         })
     }
 
-    /// The configurations in appends that may still arrive, though their sender forgets them.
+    /// The configurations in appends in flight, which arrive even if their sender loses them.
     fn memberships_under_way(&self) -> impl Iterator<Item = Membership> + '_ {
         let entries = self.net.iter().filter_map(|message| match &message.body {
             Body::Append { entries, .. } => Some(entries),
@@ -79,7 +78,7 @@ impl World {
         changes.map(|entry| Membership::decode(&entry.payload).expect("it was encoded"))
     }
 
-    /// True when some replica that runs would win an election among those that run.
+    /// Whether the running replicas could elect a leader.
     pub fn somebody_can_win(&self) -> bool {
         let up = self.up();
         up.iter().any(|candidate| {
@@ -114,8 +113,7 @@ impl World {
             replica.persisted = (replica.disk.first_index().prev(), 0);
         }
         replica.health = Health::LogLost;
-        // So much is gone that the votes may be among it. They aren't: then two could lead a term.
-        // The count of the log's lives is.
+        // Mark the vote as lost and reset the generation. The stored vote itself stays.
         if count > 100 {
             replica.disk_hard.log_loss = LogLoss::Votes;
             replica.disk_hard.log_generation = 0;

@@ -1,5 +1,5 @@
-//! A group of cores in one thread: their logs, disks that forget what was not written, a network
-//! that does what it is told, virtual time, and checkers that look at everything after every step.
+//! A simulated group in one thread: cores, logs, disks that lose unsynced writes, a scripted
+//! network, virtual time, and checkers that run after every step.
 //!
 //! Shared by the golden scripts, the random walk, the examples and the benchmarks.
 #![allow(dead_code, unreachable_pub, missing_docs, reason = "each user needs another part of it")]
@@ -29,7 +29,7 @@ use bytes::Bytes;
 use checks::Checks;
 use mem_log::MemLog;
 
-/// What a snapshot holds: the state is a digest of all that was applied.
+/// A snapshot. Its state is a digest of all applied entries.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub index: LogIndex,
@@ -38,11 +38,11 @@ pub struct Snapshot {
     pub state: u64,
 }
 
-/// One replica: its core, if it runs, and what surrounds it.
+/// One replica: its core, while it runs, and its simulated storage.
 pub struct Replica {
     pub config: Config,
     pub core: Option<RaftCore>,
-    /// The log as handed over.
+    /// The log, including pending writes.
     pub log: MemLog,
     /// The log and hard state as they would survive a crash.
     pub disk: MemLog,
@@ -50,33 +50,33 @@ pub struct Replica {
     /// The configuration as of the entry before the log.
     pub base: Membership,
     pub pending: VecDeque<Write>,
-    /// Completions not yet told to the core.
+    /// Write completions not yet reported to the core.
     pub notices: Vec<Input>,
     pub applied: LogIndex,
     pub state: u64,
-    /// What the engine would come back with.
+    /// The applied index and state that survive a crash.
     pub persisted: (LogIndex, u64),
-    /// What the disk holds beside the log; more than once found out after a start.
+    /// Damage on its disk, reported to the core at every start.
     pub health: Health,
     /// The snapshot that is being installed.
     pub install: Option<Snapshot>,
     pub lives: u64,
 }
 
-/// What a replica's disk is good for.
+/// The condition of a replica's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     Whole,
-    /// A snapshot was begun and not finished.
+    /// A snapshot installation is incomplete.
     NoState,
-    /// The end of the log is gone.
+    /// The end of the log is lost.
     LogLost,
 }
 
 /// When a write becomes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Disks {
-    /// At once, and the core is told in the next step.
+    /// Immediately; the next step reports it to the core.
     Sync,
     /// When `write_done` is called.
     Manual,
@@ -94,17 +94,17 @@ pub struct World {
     pub checking: bool,
     /// Logs are lost, and members change, only where the group survives it (see `losses`).
     pub careful: bool,
-    /// It can't recover by itself (see `recover`).
+    /// The group can't recover without an operator (see `recover`).
     pub is_over: bool,
-    /// How often something worth reaching was reached.
+    /// Coverage counts.
     pub reached: BTreeMap<&'static str, u64>,
-    /// What the last steps answered.
+    /// The results of recent steps.
     pub outcomes: Vec<(NodeId, ProposalOutcome)>,
     pub served: Vec<(NodeId, ReadContext, LogIndex)>,
     pub failed: Vec<(NodeId, ReadContext, Option<NodeId>)>,
     pub wanted: Vec<(NodeId, NodeId)>,
     pub offers: Vec<(NodeId, NodeId, Snapshot)>,
-    /// Snapshots taken, by their end; every replica's are equal.
+    /// Snapshots by index; they are equal on all replicas.
     pub snapshots: BTreeMap<LogIndex, Snapshot>,
     out: Output,
 }
@@ -113,7 +113,7 @@ pub fn n(id: u64) -> NodeId {
     NodeId(id)
 }
 
-/// Small limits, so that they are met.
+/// Small limits, so that tests reach them.
 pub fn config(id: NodeId, seed: u64) -> Config {
     Config {
         election_timeout_min: Duration::from_millis(100),
@@ -129,7 +129,7 @@ pub fn config(id: NodeId, seed: u64) -> Config {
 }
 
 impl World {
-    /// Replicas of `membership`, all with the same founding configuration and an empty log.
+    /// Replicas of `membership`, all with that initial configuration and an empty log.
     pub fn new(membership: &Membership, disks: Disks, config: impl Fn(NodeId) -> Config) -> Self {
         let mut world = Self {
             now: Time::from_millis(1),
@@ -221,7 +221,7 @@ impl World {
         }
     }
 
-    /// Stops a replica; writes in progress are lost, but for the `survive` oldest.
+    /// Stops a replica. Only the `survive` oldest pending writes reach its disk.
     pub fn crash(&mut self, node: NodeId, survive: usize) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         for write in replica.pending.drain(..).take(survive) {
@@ -234,7 +234,7 @@ impl World {
         self.checks.forget_reads(node);
     }
 
-    /// Gives one input to a core and carries out what it asks for.
+    /// Steps a core and handles its output.
     pub fn step(&mut self, node: NodeId, input: Input) {
         let mut out = std::mem::take(&mut self.out);
         let replica = self.replicas.get_mut(&node).expect("a replica");
@@ -356,7 +356,7 @@ impl World {
         self.step(node, Input::Applied(commit));
     }
 
-    /// The `count` oldest writes of a replica become durable; what waited for them leaves.
+    /// Makes a replica's `count` oldest writes durable and sends their deferred messages.
     pub fn write_done(&mut self, node: NodeId, count: usize) {
         for _ in 0..count {
             let replica = self.replicas.get_mut(&node).expect("a replica");
@@ -373,7 +373,7 @@ impl World {
         }
     }
 
-    /// Tells a core of its completed writes, in order, merged into the last one.
+    /// Reports all completed writes to a core, merged into the last one.
     pub fn tell_written(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let last = replica.notices.pop();
@@ -392,7 +392,7 @@ impl World {
         }
     }
 
-    /// Delivers everything, and what that causes, in order; disks and snapshots do their part.
+    /// Delivers messages and completes writes and snapshots until nothing is pending.
     pub fn settle(&mut self) {
         for _ in 0..100_000 {
             while !self.net.is_empty() {
@@ -412,7 +412,7 @@ impl World {
         panic!("the world does not settle");
     }
 
-    /// Lets time pass up to the next deadline of any core and ticks who is due; settles.
+    /// Advances to the next deadline, ticks the cores that are due, and settles.
     pub fn pass_deadline(&mut self) {
         let due = self.up().into_iter().filter_map(|n| self.core(n).next_deadline()).min();
         let Some(due) = due else { return };
@@ -463,7 +463,7 @@ impl World {
         self.step(node, Input::Read(context));
     }
 
-    /// Makes the engine durable and cuts the log, keeping `keep` applied entries.
+    /// Persists the state and compacts the log, keeping `keep` applied entries.
     pub fn compact(&mut self, node: NodeId, keep: u64) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let Some(core) = replica.core.as_ref() else { return };

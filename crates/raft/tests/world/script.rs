@@ -12,10 +12,10 @@
 //!   `lose-log NODE COUNT`, `compact NODE KEEP`, `transfer`, `change LEADER MEMBERS`, `cut FROM
 //!   TO`,
 //!   `heal`, `dead NODE OF`, `alive NODE OF`, `damaged NODE`, `recover`;
-//! - and shorter ways to say many of them: `add 4`, `elect 1`, `tick 1`, `pass MS`,
-//!   `propose 1 a b`, `deliver [FROM TO [N]]`, `drop FROM TO`, `dup FROM TO`, `write 1`, `told 1`,
-//!   `settle`, `snapshots`, `state-lost 1`, `beats N` (20 ms each, everything delivered); `hold`
-//!   shows the network, `print` every replica.
+//! - shorthands for several actions: `add 4`, `elect 1`, `tick 1`, `pass MS`, `propose 1 a b`,
+//!   `deliver [FROM TO [N]]`, `drop FROM TO`, `dup FROM TO`, `write 1`, `told 1`, `settle`,
+//!   `snapshots`, `state-lost 1`, `beats N` (20 ms each, everything delivered); `hold` shows the
+//!   network, `print` every replica.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -56,7 +56,7 @@ pub fn members(words: &[&str]) -> Membership {
     m
 }
 
-/// `members` backwards, each word with a space before it.
+/// The inverse of `members`, with a space before each word.
 pub fn words(m: &Membership) -> String {
     let mut text = String::new();
     for (node, role) in &m.members {
@@ -72,19 +72,19 @@ pub fn words(m: &Membership) -> String {
     text
 }
 
-/// What a world begins with.
+/// The initial state of a world.
 #[derive(Clone, Default, Debug)]
 pub struct Setup {
     pub membership: Membership,
     /// Replicas without a configuration.
     pub spares: BTreeSet<NodeId>,
-    /// All that hold no data, spares among them.
+    /// All witnesses, including spares.
     pub witnesses: BTreeSet<NodeId>,
     pub lease: bool,
     pub quiesce: bool,
     pub careful: bool,
     pub seed: u64,
-    /// A injected bug's name.
+    /// The name of a bug to inject.
     pub bug: Option<String>,
 }
 
@@ -115,7 +115,7 @@ impl Setup {
         setup
     }
 
-    /// The world.
+    /// Builds the world.
     pub fn world(&self) -> World {
         let make = |id: NodeId| {
             let mut c = config(id, self.seed);
@@ -165,7 +165,7 @@ fn plant(_config: &mut Config, bug: Option<&str>) {
     assert_eq!(bug, None, "mistakes are planted with --features injected-bugs");
 }
 
-/// Carries one command out and returns what happened.
+/// Runs one command and returns its output.
 pub fn play(player: &mut Option<World>, command: &str) -> Vec<String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     if words[0] == "nodes" {

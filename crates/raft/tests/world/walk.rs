@@ -1,8 +1,7 @@
-//! A random walk: everything that can happen to a group, in any order, from one seed.
+//! A seeded random walk over all events that can happen to a group.
 //!
-//! A walk is cut into phases. In each, faults come as they like and every checker looks after every
-//! step; each ends with [`Action::Recover`] (liveness). A walk is a list of actions, and a failing
-//! one is made short by `shrink`.
+//! Each phase injects random faults, runs the checkers after every step, and ends with the liveness
+//! check [`Action::Recover`]. `shrink` minimizes the actions of a failing walk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,14 +17,14 @@ use super::{World, n};
 /// Steps in one phase.
 const PHASE: u64 = 1_500;
 
-/// What walks did.
+/// Statistics of walks.
 #[derive(Clone, Default, Debug)]
 pub struct Walked {
     pub steps: u64,
     pub committed: u64,
     pub reads: u64,
     pub terms: u64,
-    /// How often what was reached.
+    /// Coverage counts.
     pub reached: BTreeMap<&'static str, u64>,
 }
 
@@ -41,7 +40,7 @@ impl Walked {
     }
 }
 
-/// How a walk ended early.
+/// A failed walk.
 #[derive(Debug)]
 pub struct Failure {
     pub seed: u64,
@@ -51,7 +50,7 @@ pub struct Failure {
     pub actions: Vec<Action>,
 }
 
-/// Walks `steps` steps from `seed`, with a mistake injected if one is named.
+/// Walks `steps` steps from `seed`, optionally with an injected bug.
 pub fn walk(seed: u64, steps: u64, bug: Option<&str>) -> Result<Walked, Box<Failure>> {
     let mut at = 0;
     let mut walker = Walker::new(seed, bug);
@@ -85,9 +84,9 @@ struct Walker {
     data_nodes: u64,
     payload: u64,
     context: u64,
-    /// They neither hear nor tick, but clients still reach them.
+    /// Nodes that get no messages or ticks, but still get client requests.
     paused: BTreeSet<NodeId>,
-    /// How likely rare things are, one in so many.
+    /// Divides the probability of rare faults.
     calm: u64,
 }
 
@@ -206,7 +205,7 @@ impl Walker {
         }
     }
 
-    /// A disk makes progress, or a core hears of it: late, and not always in order.
+    /// Completes writes, or reports a completion late or out of order.
     fn disk(&mut self) {
         let node = self.any();
         if self.rng.chance(1, 2) {
@@ -246,7 +245,7 @@ impl Walker {
 
     fn read(&mut self) {
         let mut node = if self.rng.chance(1, 2) { self.any() } else { self.leader_or_any() };
-        // One that was left behind is the likeliest to answer with the past.
+        // A paused node is the most likely to serve a stale read.
         if self.rng.chance(1, 2) {
             node = self.paused.first().copied().unwrap_or(node);
         }
@@ -322,7 +321,7 @@ impl Walker {
         }
     }
 
-    /// The node layer reports on peers: truly, or from a link that is down for itself.
+    /// Reports a peer's liveness, sometimes falsely as down.
     fn liveness(&mut self) {
         let (node, of) = (self.any(), self.leader_or_any());
         let alive = self.world.is_up(of) && self.rng.chance(2, 3);
@@ -362,7 +361,7 @@ impl Walker {
         }
     }
 
-    /// The others continue without the leader, which notices nothing and then is asked to read.
+    /// Lets the others continue without the leader, then reads from that stale leader.
     fn leave_behind(&mut self) {
         let Some(old) = self.world.leader() else { return };
         for _ in 0..20 {

@@ -1,22 +1,20 @@
-//! One replica of a shard whose copies agree by Raft: the core, its log, and their bookkeeping.
+//! A Raft replica: the core together with its log.
 //!
-//! # Who does what
+//! # Responsibilities
 //!
-//! The core decides. This module carries out the part of its [`Output`] that concerns the log and
-//! the wire: entries go to the in-memory [`ShardLog`] at once (so that the core reads what it
-//! wrote) and as records into the lane's [`Sink`]; messages go to the sink's "now" list, or to its
-//! "after the write" list when they promise durability. What concerns the state machine (commit
-//! index, confirmed reads, snapshots) stays in the output for the lane.
+//! This module handles the log writes and messages in the core's [`Output`]. Entries go to the
+//! in-memory [`ShardLog`] at once, so that the core can read them, and as records to the lane's
+//! [`Sink`]. Messages go to the sink's `messages`, or to `after` if they depend on the write. The
+//! lane handles the rest: commit index, confirmed reads and snapshots.
 //!
 //! # Invariants
 //!
 //! * **GROUP-1** A record is in the sink before any message that depends on it, and such a message
 //!   is only
 //!   ever in the sink's `after` list (Raft paper, figure 2: respond after updating stable storage).
-//! * **GROUP-2** Writes complete in the order in which they were issued (trap R5); the core learns
-//!   of each by
-//!   its number, term and index (trap R6).
-//! * **GROUP-3** The log is cut only below what the lane says is durable in the engine.
+//! * **GROUP-2** Writes complete in order (known failure R5). A completion carries the write's
+//!   number, term and index (R6).
+//! * **GROUP-3** The log is compacted only up to the index that the engine has persisted.
 
 mod log;
 
@@ -35,13 +33,13 @@ use crate::peer::{PeerBody, PeerMessage};
 use crate::sink::{CoreWrite, Sink};
 use log::LogView;
 
-/// What a group starts from: a shard's part of the recovered log, or nothing.
+/// The arguments of [`RaftGroup::new`].
 pub struct GroupStart {
     /// The shard.
     pub shard: ShardId,
     /// Its epoch.
     pub epoch: Epoch,
-    /// What the log held, with its hard state.
+    /// The recovered log and hard state; empty for a new replica.
     pub recovered: RecoveredShard,
     /// The configuration before the first entry kept.
     pub membership: Membership,
@@ -85,8 +83,8 @@ impl RaftGroup {
         })
     }
 
-    /// Gives the core one input. Messages and records go to `sink`; what concerns the state machine
-    /// is left in [`RaftGroup::output`] until the lane takes it.
+    /// Steps the core. Messages and log records go to `sink`; the rest stays in
+    /// [`RaftGroup::output`] for the lane.
     pub fn step(&mut self, now: Time, input: Input, sink: &mut Sink) {
         self.core.step(now, input, &LogView(&self.log), &mut self.output);
         self.log.settle(self.core.applied());
@@ -114,7 +112,7 @@ impl RaftGroup {
         }
     }
 
-    /// Tells the core that one of its writes is durable (GROUP-2).
+    /// Notifies the core that a write is durable (GROUP-2).
     pub fn written(&mut self, now: Time, done: CoreWrite, sink: &mut Sink) {
         let expected = self.writes_outstanding.pop_front();
         assert_eq!(expected, Some(done), "shard {} writes complete in order", self.shard);
@@ -122,7 +120,7 @@ impl RaftGroup {
         self.step(now, Input::Written { write, term, index }, sink);
     }
 
-    /// Notes where an entry stands on disk, so that its payload may leave memory.
+    /// Records an entry's disk location, so that its payload can be evicted.
     pub fn located(&mut self, entry: &WrittenEntry) {
         self.log.located(entry.index, entry.term, entry.location);
     }
@@ -142,7 +140,7 @@ impl RaftGroup {
         LogView(&self.log).entries(from, to.next(), bytes_max, out)
     }
 
-    /// Forgets entries below `first`; what they did is durable in the engine (GROUP-3).
+    /// Discards entries below `first`. Their effects must be durable in the engine (GROUP-3).
     pub fn compact(&mut self, now: Time, first: LogIndex, sink: &mut Sink) {
         if first <= self.log.first_index() || first > self.core.applied().next() {
             return;
@@ -163,8 +161,8 @@ impl RaftGroup {
         membership: Membership,
         sink: &mut Sink,
     ) {
-        // Appends may have overtaken the snapshot while it was fetched. What they acknowledged must
-        // stay: the core then keeps its log and only counts the snapshot as applied.
+        // Appends may have overtaken the snapshot during the fetch. Acknowledged entries must stay,
+        // so the core then keeps its log and only advances the applied index.
         if self.core.snapshot_replaces_log(index, term) {
             self.log.reset(index, term);
             let (shard, first, reason) = (self.shard, index.next(), StartReason::Snapshot);
@@ -173,7 +171,7 @@ impl RaftGroup {
         self.step(now, Input::SnapshotInstalled { index, term, membership }, sink);
     }
 
-    /// What the last steps left for the state machine. The lane takes fields out of it.
+    /// The core's unhandled output, which the lane drains.
     pub fn output(&mut self) -> &mut Output {
         &mut self.output
     }
@@ -214,7 +212,7 @@ impl RaftGroup {
         self.epoch
     }
 
-    /// The catalog has a newer description of the shard.
+    /// Adopts the epoch of a newer descriptor.
     pub fn advance_epoch(&mut self, epoch: Epoch) {
         assert!(epoch >= self.epoch, "epoch of shard {} goes back", self.shard);
         self.epoch = epoch;
