@@ -1,14 +1,12 @@
 //! Benchmarks of the Raft core: `cargo bench -p atoll-raft`.
 //!
-//! - `proposals/N`: 64-byte proposals through three cores in memory, N outstanding. A closed loop:
-//!   as many are proposed, in one batch, as were committed since. A disk is done at once, and its
-//!   completion is a step; so is every message. Entries are written to a log in memory.
+//! - `proposals/N`: 64-byte proposals through three cores with in-memory logs, in a closed loop
+//!   with N outstanding. Writes complete immediately. Every completion and every message is a step.
 //! - `step/N`: the same, by steps.
-//! - `quiet`: 10 thousand groups of three that went quiet. None of the 30 thousand cores asks for a
-//!   step ever again, which is asserted; what is measured is to look at all their deadlines.
+//! - `quiet`: scans the deadlines of 10,000 quiesced groups of three, and asserts that none has
+//!   one.
 //!
-//! Time is that of this thread on a processor. Nothing here waits, so on an idle machine it is the
-//! wall's; on a busy one the turns of others don't count, though what they do to caches does.
+//! The first two measure thread CPU time, so other processes affect them only through caches.
 #![allow(missing_docs, reason = "a benchmark")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it needs a clock")]
 
@@ -27,7 +25,7 @@ use rustix::time::{ClockId, clock_gettime};
 use world::mem_log::MemLog;
 use world::{Disks, World, n};
 
-/// A replica and its owner.
+/// A core with its log and output.
 struct Owner {
     core: RaftCore,
     log: MemLog,
@@ -77,7 +75,7 @@ impl Load {
         self.owners[0].core.commit().0
     }
 
-    /// One input, and the write and the applying that follow from it.
+    /// Steps a core, and completes the resulting writes and applies.
     fn step(&mut self, at: usize, input: Input) {
         let mut inputs = std::mem::take(&mut self.inputs);
         inputs.push_back(input);
@@ -107,7 +105,7 @@ impl Load {
         }
     }
 
-    /// Proposes what is free and carries out all that follows.
+    /// Refills the outstanding proposals and delivers all messages.
     fn turn(&mut self) {
         let free = (self.outstanding - (self.proposed - self.commit())) as usize;
         self.proposed += free as u64;
@@ -126,13 +124,13 @@ impl Load {
     }
 }
 
-/// For how long this thread had a processor.
+/// This thread's CPU time.
 fn worked() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 
-/// Runs turns until `done` says that enough was done; the time that `count` of it take.
+/// Runs turns until `done` has grown by `count`, and returns the time for that many.
 fn timed(load: &mut Load, count: u64, done: impl Fn(&Load) -> u64) -> Duration {
     let (start, first) = (worked(), done(load));
     while done(load) < first + count {

@@ -197,9 +197,8 @@ impl RaftCore {
 
     /// Processes one input and adds the resulting actions to `out`.
     ///
-    /// `now` is monotonic time, and may not fall below that of the step before. `log` must hold
-    /// everything that earlier outputs handed over, durable or not. Cost: proportional to what the
-    /// input carries and to the members.
+    /// `now` must be monotonic. `log` must contain the entries of all earlier outputs, durable or
+    /// not. The cost is linear in the size of the input and the number of members.
     ///
     /// # Panics
     /// If the driver breaks its contract: it left the last write in `out`, applied beyond

@@ -11,24 +11,22 @@
 //! - *New acknowledgements count.* The replica installs a snapshot of the leader's applied state
 //!   and then receives appends as usual. So a group of two, which can't commit without it, makes
 //!   progress.
-//! - *It votes for a term, not for a log.* Its ballot keeps a second leader out of the term, and
-//!   the candidate must be granted by so many others with a whole memory that one of them is in
-//!   every majority ([`quorum::tally`](crate::quorum::tally)).
+//! - *Its vote covers the term, but not the log.* The vote still prevents a second leader in the
+//!   term. But the candidate also needs enough intact voters to intersect every majority
+//!   ([`quorum::tally`](crate::quorum::tally)).
 //! - *Recovery ends* when its durable log matches the current leader's up to the *recovery target*:
 //!   that leader's last index when it learned of the loss. The replica signals this by
 //!   acknowledging the target, but only after persisting the end of its recovery, because the
 //!   leader may then promote it and depend on its vote.
 //!
 //! # Safety argument
-//! Let `e` be an entry of term `t` that is committed, or will be by acknowledgements in progress,
-//! and `C` the winner of a later term. `e` is acknowledged by a majority `Q`; among the
-//! voters that granted `C` with a whole memory is a `V` of `Q`. If `V` acknowledged `e` in this
-//! life of its log, it has `e` and compared logs: `C` has `e` too, as the paper shows. If in an
-//! earlier life, it became whole since, under a leader `L` of a term of at least `t` (terms survive
-//! the loss, and messages of earlier terms are ignored). `L` had `e` when it learned of the loss:
-//! it
-//! either sent `e` itself, or was elected after `t` and has `e` by this same argument. So `V` has
-//! `e`. One leader a term (RAFT-1) needs only votes, and those are durable as before.
+//! Let `e` be an entry of term `t` that is committed, or will be by acknowledgements in flight, and
+//! let `C` win a later term. A majority `Q` acknowledged `e`, and some intact voter `V` in `Q`
+//! voted for `C`. If `V` acknowledged `e` in its current generation, it has `e` and compared logs,
+//! so `C` has `e`, as in the paper. Otherwise `V` has since recovered under a leader `L` of term
+//! `t` or later (terms survive the loss, and messages of earlier terms are ignored). `L` had `e`
+//! when it learned of the loss: it either sent `e` itself, or was elected after `t` and has `e` by
+//! induction. So `V` has `e` in this case too. RAFT-1 depends only on votes, which are intact.
 //!
 //! If the vote may be lost as well ([`LogLoss::Votes`]), the replica does not vote during recovery,
 //! nor in the term in which it recovers. `rebuild_check` ensures that it did not vote in a later

@@ -1,8 +1,8 @@
 //! Group membership, as of the last configuration entry in the log.
 //!
-//! A configuration is in force as soon as it stands in the log, committed or not (thesis 4.1). A
-//! change of voters passes through a *joint* configuration that holds both the members that it
-//! leads to and the `outgoing` ones (thesis 4.3): every decision needs a majority of each half.
+//! A configuration takes effect as soon as it is appended, committed or not (thesis 4.1). A change
+//! of voters passes through a *joint* configuration with both the new and the `outgoing` members
+//! (thesis 4.3). Every decision then needs a majority of each half.
 //!
 //! # Encoding, version 1
 //! `version: u8`, then the members, then `joint: u8` and, if it is 1, the outgoing members, then

@@ -64,8 +64,8 @@ fn voters(half: &BTreeMap<NodeId, Role>) -> impl Iterator<Item = NodeId> {
     half.iter().filter(|(_, role)| role.votes()).map(|(node, _)| *node)
 }
 
-/// The largest index that a majority of each half has reached, one voter with data among
-/// it; `of` says who reached what (thesis 3.6.2, 4.3).
+/// The highest index on a majority of each half that includes a data voter (thesis 3.6.2, 4.3).
+/// `of` returns a node's match index.
 #[must_use]
 pub fn reached(m: &Membership, of: impl Fn(NodeId) -> LogIndex) -> LogIndex {
     // Witnesses can be a quorum by themselves where the leader is no longer a member.
@@ -94,7 +94,7 @@ pub fn reached_with_data(m: &Membership, of: impl Fn(NodeId) -> LogIndex) -> Log
     halves(m).map(furthest).min().unwrap_or_default()
 }
 
-/// True when a majority of each half does what `of` says (thesis 4.3).
+/// Whether `of` holds for a majority of each half (thesis 4.3).
 #[must_use]
 pub fn replicates(m: &Membership, of: impl Fn(NodeId) -> bool) -> bool {
     halves(m).all(|half| {

@@ -1,12 +1,11 @@
 //! Linearizable reads without a log entry (thesis 6.4).
 //!
-//! A leader that has committed in its term knows the group's commit index, but not whether it still
-//! leads. It notes the index, begins a *round* (one heartbeat with a number that is unique within
-//! its term) and serves the read when a majority has answered that round or a later one.
-//! All reads that wait when a round begins share it; few rounds are in progress at once, so under
-//! load each carries many. An answer counts for the rounds up to its own number and in its own term
-//! only: a delayed one confirms nothing that came after it (trap R1). Before the first commit of
-//! the term reads wait (trap R2).
+//! A leader that has committed in its term knows the commit index, but may have been deposed. So it
+//! records the index and starts a *round*: a heartbeat with a new number. The read is confirmed
+//! when a quorum acknowledges that round or a later one. Waiting reads share a round, and few
+//! rounds are in flight, so batches grow with the load. A response counts only in its term and for
+//! rounds up to its number, so a delayed one confirms no later read (known failure R1). Reads wait
+//! for the term's first commit (R2).
 //!
 //! A follower requests read indexes from the leader in batches, with ids that start at random after
 //! each restart. Like a heartbeat response, the request proves that the follower was in the
@@ -190,7 +189,7 @@ impl RaftCore {
         self.reads.round
     }
 
-    /// Serves the rounds that a majority has answered.
+    /// Completes the rounds that a quorum has acknowledged.
     pub(crate) fn confirm_reads(&mut self, t: &mut StepContext<'_>) {
         while let Some(number) = self.reads.rounds.front().map(|r| r.number) {
             let confirmed = self.is_quorum(|node| {

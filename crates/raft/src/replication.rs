@@ -1,10 +1,10 @@
 //! Log replication on the leader: proposals, appends and the commit index.
 //!
-//! Appends leave before the leader's own write is durable (thesis 10.2.1); the leader counts itself
-//! only up to its durable end. Appends are pipelined within a window per follower (thesis 10.2). An
-//! entry commits when a majority holds it durably and it is of the leader's own term
-//! (thesis 3.6.2). A follower with nothing in flight is told at once that the commit index moved;
-//! one to which appends flow learns it from the next.
+//! Appends are sent before the leader's own write is durable (thesis 10.2.1), so the leader counts
+//! itself only up to its durable index. They are pipelined within a window per follower (thesis
+//! 10.2). An entry of the leader's term commits when it is durable on a majority (thesis 3.6.2). An
+//! idle follower is notified of a new commit index at once; a busy one gets it with the next
+//! append.
 
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Term, Time};
 use bytes::Bytes;
@@ -268,7 +268,7 @@ impl RaftCore {
         self.send_appends(t, at);
     }
 
-    /// Advances the commit index to what a majority holds (thesis 3.6.2).
+    /// Advances the commit index to the highest index that is durable on a quorum (thesis 3.6.2).
     pub(crate) fn maybe_commit(&mut self, t: &mut StepContext<'_>) {
         let matched = |node: NodeId| {
             if injected_bug!(self.config, CountUnwritten) && node == self.config.id {
@@ -382,7 +382,7 @@ impl RaftCore {
         }
     }
 
-    /// True when a majority was heard within an election timeout (thesis 6.2).
+    /// Check-quorum: whether a majority responded within the election timeout (thesis 6.2).
     fn hears_quorum(&self, now: Time) -> bool {
         if self.config.primary_backup {
             return !self.is_isolated(now);

@@ -167,7 +167,7 @@ impl Checks {
         }
     }
 
-    /// What commits first is durable on a majority of the configuration (RAFT-8, R3, R4).
+    /// A newly committed entry is durable on a majority (RAFT-8, R3, R4).
     fn check_durable(
         &self,
         replicas: &BTreeMap<NodeId, Replica>,

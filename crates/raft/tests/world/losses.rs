@@ -1,10 +1,8 @@
 //! How many lost logs a group tolerates. `careful` walks stay within this bound.
 //!
-//! In each half of the configurations that may be in force, or come into force by an append that is
-//! in progress, the voters with a whole memory must be
-//! more than `voters - majority`: then one of them is in every majority. Fewer,
-//! and all copies of a committed entry may be gone. Where witnesses vote, one copy of the data is
-//! all that a commit needs, so no holder of data may be lost there.
+//! In each half of every configuration that is in a log or in flight, the intact voters must
+//! intersect every majority. Otherwise all copies of a committed entry may be lost. With witnesses
+//! a commit needs only one data copy, so no data voter may lose its log.
 
 use atoll_base::{EntryKind, LogIndex, NodeId};
 use atoll_raft::quorum::majority;
