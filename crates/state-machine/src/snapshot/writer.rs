@@ -73,8 +73,8 @@ impl SnapshotWriter {
         let mut batch = WriteBatch::new();
         while let Some((tree, span)) = self.to_clear.last_mut() {
             let mut last = None;
-            let room = CLEAR_STEP - batch.len();
-            for pair in view.scan(*tree, borrowed(span), Direction::Forward).take(room) {
+            let space = CLEAR_STEP - batch.len();
+            for pair in view.scan(*tree, borrowed(span), Direction::Forward).take(space) {
                 let (key, _) = pair.map_err(|e| self.scope.engine(e))?;
                 batch.delete(*tree, key.clone());
                 last = Some(key);
@@ -131,7 +131,7 @@ impl SnapshotWriter {
         let (shard, number) = (self.scope.shard, chunk.number);
         let refused = |what: String| Err(MachineError::Chunk { shard, number, what });
         if chunk.shard != shard {
-            return refused(format!("it is of shard {}", chunk.shard));
+            return refused(format!("it belongs to shard {}", chunk.shard));
         }
         if number < self.next_chunk {
             return Ok(WriteBatch::new());
@@ -147,7 +147,7 @@ impl SnapshotWriter {
                 if (*pairs, *checksum) != (self.pairs, self.checksum) {
                     let (got, sum) = (self.pairs, self.checksum);
                     return refused(format!(
-                        "it says {pairs} pairs with checksum {checksum}, {got} came with {sum}"
+                        "expected {pairs} pairs with checksum {checksum}, got {got} with {sum}"
                     ));
                 }
                 self.is_complete = true;
@@ -164,7 +164,7 @@ impl SnapshotWriter {
         // A snapshot may hold fewer keys, after a split that this replica has not seen.
         if head.keyspace != keyspace || !range.includes(&head.range) {
             let what = format!(
-                "it is of {:?} of keyspace {}, this is {range:?} of keyspace {keyspace}",
+                "it has {:?} of keyspace {}, expected {range:?} of keyspace {keyspace}",
                 head.range, head.keyspace
             );
             return Err(MachineError::Chunk { shard, number, what });
