@@ -36,7 +36,7 @@ pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
             tokio::time::sleep(PATIENCE).await;
             continue;
         };
-        tracing::info!("the catalog is followed from outside");
+        tracing::info!("following the catalog through other nodes");
         tokio::select! {
             () = feed(&client, &ctx) => {}
             heard = readiness.wait_for(hears) => {
@@ -72,7 +72,7 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
     match Client::builder().addresses(&addresses).tls(config.tls.clone()).as_node().start() {
         Ok(client) => Some(client),
         Err(failure) => {
-            tracing::error!(%failure, ?addresses, "the other nodes can't be asked");
+            tracing::error!(%failure, ?addresses, "can't connect to the other nodes");
             None
         }
     }
@@ -87,7 +87,7 @@ async fn feed(client: &Client, ctx: &NodeContext) {
             catalog = client.newer_catalog(known) => ctx.adopt(catalog),
             _ = look.tick() => {
                 if let Err(failure) = client.newest_catalog().await {
-                    tracing::debug!(%failure, "the catalog's leader can't be asked");
+                    tracing::debug!(%failure, "can't fetch the catalog from its leader");
                 }
             }
         }

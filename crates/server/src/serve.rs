@@ -73,7 +73,7 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
     }
     if config.insecure_listen {
         tracing::warn!(
-            "insecure_listen: whoever reaches this node's ports can read and change everything"
+            "insecure_listen: any client that reaches this node can read and write all data"
         );
     }
     let listeners = Listeners::bind(&config).await?;

@@ -46,7 +46,7 @@ impl FromStr for Bootstrap {
         members.sort_by_key(|m: &Member| m.node);
         for pair in members.windows(2) {
             if pair[0].node == pair[1].node {
-                return Err(format!("node {} is in it twice", pair[0].node));
+                return Err(format!("node {} is listed twice", pair[0].node));
             }
         }
         Ok(Self { members })
@@ -54,13 +54,13 @@ impl FromStr for Bootstrap {
 }
 
 fn member(entry: &str) -> Result<Member, String> {
-    let (id, addresses) = entry.split_once('=').ok_or("there is no '=' behind the node id")?;
+    let (id, addresses) = entry.split_once('=').ok_or("missing '=' after the node id")?;
     let node = value::number(id.trim(), 1, u64::MAX).map_err(|why| format!("node id: {why}"))?;
     let mut parts = addresses.split('/');
     let client = value::address(parts.next().unwrap_or_default())?;
     let host = client.rsplit_once(':').expect("an address has a port").0.to_owned();
     let at = |port: &str| value::address(&format!("{host}:{port}"));
-    let peer = at(parts.next().ok_or("there is no '/' and peer port behind the client port")?)?;
+    let peer = at(parts.next().ok_or("missing '/PEER_PORT' after the client port")?)?;
     let http = parts.next().map(at).transpose()?.unwrap_or_default();
     if parts.next().is_some() {
         return Err("there are more than three ports".to_owned());

@@ -61,7 +61,7 @@ pub(crate) fn matches_of(command: Command) -> Command {
         Arg::new("config")
             .long("config")
             .value_name("FILE")
-            .help("Reads settings from this file [default: atoll.toml where it exists]"),
+            .help("Path to the configuration file [default: atoll.toml, if it exists]"),
     );
     for setting in SETTINGS {
         let default = match setting.default {
@@ -75,6 +75,7 @@ pub(crate) fn matches_of(command: Command) -> Command {
             Kind::Value => arg.value_name("VALUE"),
             Kind::Switch => arg
                 .num_args(0..=1)
+                .value_name("BOOL")
                 .require_equals(true)
                 .default_missing_value("true")
                 .action(ArgAction::Set),
@@ -176,7 +177,7 @@ fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
             toml::Value::Boolean(b) => b.to_string(),
             other => {
                 let kind = other.type_str();
-                return Err(refuse(format!("{name} is a {kind}, not a text, number or boolean")));
+                return Err(refuse(format!("{name} is a {kind}, not a string, number or boolean")));
             }
         };
         values.insert(name, value);
@@ -204,14 +205,13 @@ fn together(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
     }
     if config.is_joining() && config.bootstrap.members.iter().any(|m| m.node != config.node_id) {
         return Err(ConfigError::Together(format!(
-            "join and bootstrap {} are both given: a node founds a cluster or joins one; with \
-             join, bootstrap may name only node {}, as the others reach it",
+            "join and bootstrap {} conflict: with join, bootstrap may list only node {}",
             config.bootstrap, config.node_id
         )));
     }
     if config.bootstrap.member(config.node_id).is_none() {
         return Err(ConfigError::Together(format!(
-            "node_id {} is not in bootstrap {}; the list names every first node, this one too",
+            "node_id {} is not in bootstrap {}; it must list all initial members",
             config.node_id, config.bootstrap
         )));
     }

@@ -10,7 +10,7 @@ use atoll_transport::Tls;
 use super::bootstrap::Bootstrap;
 use super::value::{self, Bad, within};
 
-/// A node's settings, checked. Field by field what [`SETTINGS`] says.
+/// A node's validated settings. [`SETTINGS`] documents each field.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeConfig {
     pub(crate) node_id: NodeId,
@@ -58,7 +58,7 @@ pub(crate) struct NodeConfig {
     pub(crate) job_memory: usize,
     pub(crate) job_programs: bool,
     pub(crate) job_slots: usize,
-    /// Settings given by a name of an earlier version, in words.
+    /// Warnings about deprecated settings in use.
     pub(crate) deprecated: Vec<String>,
 }
 
@@ -81,7 +81,7 @@ impl NodeConfig {
 /// How log lines are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum LogFormat {
-    /// For people.
+    /// Human-readable.
     #[default]
     Text,
     /// One JSON object a line.
@@ -92,15 +92,15 @@ pub(crate) enum LogFormat {
 pub(crate) struct Setting {
     /// Its name: the key of the file; the flag has `-` for `_`, the variable capitals.
     pub(crate) name: &'static str,
-    /// What it is without being set; `None`: it must be set.
+    /// `None` if the setting is required.
     pub(crate) default: Option<&'static str>,
-    /// What it may be.
+    /// The allowed values, for help and errors.
     pub(crate) allowed: &'static str,
-    /// What it does.
+    /// The help text.
     pub(crate) about: &'static str,
     /// Whether the flag may stand without a value (then `true`).
     pub(crate) kind: Kind,
-    /// Checks a value and puts it into place.
+    /// Validates and stores a value.
     pub(super) set: fn(&mut NodeConfig, &str) -> Result<(), Bad>,
 }
 
@@ -141,14 +141,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
     setting(
         "node_id",
         None,
-        "1 or more, unique in the cluster for ever",
-        "Who this node is.",
+        "1 or more, never reused",
+        "Unique id of this node in the cluster.",
         |c, v| {
             c.node_id = NodeId(value::number(v, 1, u64::MAX)?);
             Ok(())
         },
     ),
-    setting("data", None, "a folder", "Where everything is kept.", |c, v| {
+    setting("data", None, "a folder", "Path to the data folder.", |c, v| {
         c.data = PathBuf::from(v);
         if v.is_empty() { Err("it is empty".to_owned()) } else { Ok(()) }
     }),
@@ -156,7 +156,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "listen",
         Some("127.0.0.1:7400"),
         "host:port, or :port for loopback",
-        "Where clients connect (gRPC).",
+        "Address to listen on for client traffic (gRPC, including the etcd API).",
         |c, v| {
             c.listen = value::address(v)?;
             Ok(())
@@ -166,7 +166,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "peer_listen",
         Some("127.0.0.1:7401"),
         "host:port, or :port for loopback",
-        "Where the other nodes connect.",
+        "Address to listen on for peer traffic.",
         |c, v| {
             c.peer_listen = value::address(v)?;
             Ok(())
@@ -176,7 +176,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "http_listen",
         Some("127.0.0.1:7402"),
         "host:port, or :port for loopback",
-        "Where `/health`, `/ready`, `/metrics` and `/version` are.",
+        "Address to listen on for health checks, metrics and the web console.",
         |c, v| {
             c.http_listen = value::address(v)?;
             Ok(())
@@ -186,7 +186,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "nats_listen",
         Some(""),
         "host:port, or :port for loopback",
-        "Where clients of NATS connect to publish and subscribe. Empty: nowhere.",
+        "Address to listen on for NATS clients. Disabled if empty.",
         |c, v| {
             c.nats_listen = if v.is_empty() { String::new() } else { value::address(v)? };
             Ok(())
@@ -196,8 +196,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "bootstrap",
         Some(""),
         "ID=HOST:CLIENT_PORT/PEER_PORT[/HTTP_PORT], separated by commas",
-        "The nodes that the cluster begins with, as the others reach them; the same list on every \
-         node. Empty: this node alone.",
+        "Initial cluster members and their advertised addresses; must be the same on every node. \
+         If empty, starts a single-node cluster.",
         |c, v| {
             c.bootstrap = v.parse()?;
             Ok(())
@@ -206,10 +206,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
     setting(
         "join",
         Some(""),
-        "HOST:CLIENT_PORT of nodes that run, separated by commas",
-        "Joins a cluster that exists instead of founding one; then bootstrap may name only this \
-         node, as the others reach it. After the node has joined, the balancer gives it \
-         shards.",
+        "HOST:CLIENT_PORT, separated by commas",
+        "Client addresses of an existing cluster to join; the balancer then moves shards to this \
+         node. If set, bootstrap may list only this node, to advertise its addresses.",
         |c, v| {
             let addresses = v.split(',').map(str::trim).filter(|a| !a.is_empty());
             c.join = addresses.map(value::address).collect::<Result<_, _>>()?;
@@ -220,7 +219,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "zone",
         Some(""),
         "up to 64 of A-Z a-z 0-9 . _ -",
-        "The node's failure domain, such as a rack. Replicas of a shard go to different zones.",
+        "Failure domain of this node, such as a rack. Replicas are spread across zones.",
         |c, v| {
             if v.len() > 64 || !v.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)) {
                 return Err("it is not the name of a zone".to_owned());
@@ -233,7 +232,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "cluster_name",
         Some("atoll"),
         "any text",
-        "Keeps clusters apart: nodes whose name or list of nodes differ refuse each other.",
+        "Name of the cluster. Nodes bootstrapped with a different name or member list reject each \
+         other.",
         |c, v| {
             v.clone_into(&mut c.cluster_name);
             Ok(())
@@ -243,7 +243,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "tls_dir",
         Some(""),
         "a folder with tls.crt, tls.key and ca.crt",
-        "Encrypts all ports. The files are read again every 10 s; `atoll certs create` makes them.",
+        "Path to the TLS certificates (see `atoll certs create`). Enables TLS on all ports. The \
+         files are reloaded every 10 s.",
         |c, v| {
             c.tls_dir = value::folder(v)?;
             Ok(())
@@ -253,7 +254,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "peer_tls_dir",
         Some(""),
         "a folder like tls_dir",
-        "Certificates for connections between nodes; empty: those of tls_dir.",
+        "Path to the TLS certificates for peer traffic. Defaults to tls_dir.",
         |c, v| {
             c.peer_tls_dir = value::folder(v)?;
             Ok(())
@@ -263,7 +264,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "tls_node_name",
         Some(atoll_transport::tls::NODE_NAME),
         "a DNS name",
-        "A certificate that is valid for this name identifies a node and has all rights.",
+        "Name that identifies node certificates. A certificate valid for it has full access.",
         |c, v| {
             c.tls_node_name = value::dns_name(v)?;
             Ok(())
@@ -273,8 +274,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         name: "insecure_listen",
         default: Some("false"),
         allowed: "true or false",
-        about: "Allows to listen beyond loopback without TLS: any client that reaches the ports \
-                can then read and change everything. With tls_dir, plain connections work too.",
+        about: "Allow non-loopback addresses without TLS: any client that reaches the ports can \
+                read and write all data. With tls_dir, also accept plaintext connections.",
         kind: Kind::Switch,
         set: |c, v| {
             c.insecure_listen = value::switch(v)?;
@@ -285,7 +286,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "lanes",
         Some("0"),
         "0 to 256",
-        "Lanes, the threads that own shards; 0: one per core.",
+        "Number of lanes (threads that run shards). 0 means one per core.",
         |c, v| {
             c.lanes = value::number(v, 0, 256)? as u16;
             Ok(())
@@ -295,7 +296,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "worker_threads",
         Some("0"),
         "0 to 1024",
-        "Threads that serve connections; 0: one for two cores.",
+        "Number of network threads. 0 means one per two cores.",
         |c, v| {
             c.worker_threads = value::number(v, 0, 1024)? as usize;
             Ok(())
@@ -305,14 +306,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "log_level",
         Some("info"),
         "error, warn, info, debug, trace, or a filter such as atoll_node=debug,info",
-        "What is logged.",
+        "Log level or filter.",
         |c, v| {
             v.parse::<tracing_subscriber::filter::Targets>().map_err(|e| e.to_string())?;
             v.clone_into(&mut c.log_level);
             Ok(())
         },
     ),
-    setting("log_format", Some("text"), "text or json", "How log lines look.", |c, v| {
+    setting("log_format", Some("text"), "text or json", "Log output format.", |c, v| {
         c.log_format = match v {
             "text" => LogFormat::Text,
             "json" => LogFormat::Json,
@@ -324,7 +325,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "connections_max",
         Some("10000"),
         "16 to 1000000",
-        "Client connections; more are closed at once.",
+        "Maximum number of client connections. Further ones are closed.",
         |c, v| {
             c.connections_max = value::number(v, 16, 1_000_000)? as usize;
             Ok(())
@@ -334,7 +335,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "http_connections_max",
         Some("1024"),
         "16 to 1000000",
-        "Connections to the HTTP port; more are closed at once.",
+        "Maximum number of HTTP connections. Further ones are closed.",
         |c, v| {
             c.http_connections_max = value::number(v, 16, 1_000_000)? as usize;
             Ok(())
@@ -344,7 +345,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "requests_in_flight_max",
         Some("16384"),
         "1 to 1000000",
-        "Requests of one connection in progress; more are rejected as overloaded.",
+        "Maximum concurrent requests per connection. Further ones are rejected as overloaded.",
         |c, v| {
             c.requests_in_flight_max = value::number(v, 1, 1_000_000)? as usize;
             Ok(())
@@ -354,7 +355,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "message_bytes_max",
         Some("16MiB"),
         "64KiB to 1GiB",
-        "The largest message from or to a client.",
+        "Maximum size of a client request or response.",
         |c, v| {
             c.message_bytes_max = sized(v, 64 * KIB, GIB)? as usize;
             Ok(())
@@ -364,7 +365,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "key_bytes_max",
         Some("16KiB"),
         "1B to 16KiB",
-        "The longest key that clients may write through this node.",
+        "Maximum size of a key written through this node.",
         |c, v| {
             c.key_bytes_max = sized(v, 1, 16 * KIB)?;
             Ok(())
@@ -374,7 +375,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "value_bytes_max",
         Some("8MiB"),
         "1B to 8MiB",
-        "The largest value that clients may write through this node.",
+        "Maximum size of a value written through this node.",
         |c, v| {
             c.value_bytes_max = sized(v, 1, 8 * MIB)?;
             Ok(())
@@ -384,7 +385,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "txn_ops_max",
         Some("1024"),
         "1 to 1024",
-        "Comparisons and steps, nested ones included, of one transaction or batch.",
+        "Maximum number of comparisons and operations in a transaction or batch, including nested \
+         ones.",
         |c, v| {
             c.txn_ops_max = value::number(v, 1, 1024)?;
             Ok(())
@@ -394,7 +396,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "election_timeout",
         Some("500ms"),
         "50ms to 60s",
-        "How long followers wait for a silent leader before they elect another (up to twice that).",
+        "Time without a heartbeat before a follower starts an election; randomized up to twice \
+         this value.",
         |c, v| {
             c.election_timeout = timed(v, MS(50), MS(60_000))?;
             Ok(())
@@ -404,7 +407,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "heartbeat_interval",
         Some("100ms"),
         "5ms to 10s, at most a third of election_timeout",
-        "How often a leader speaks up.",
+        "Time between leader heartbeats.",
         |c, v| {
             c.heartbeat_interval = timed(v, MS(5), MS(10_000))?;
             Ok(())
@@ -414,7 +417,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "wal_segment_bytes",
         Some("64MiB"),
         "32MiB to 1GiB",
-        "Size of one file of the write-ahead log; a few are prepared ahead.",
+        "Size of a write-ahead log segment. A few segments are preallocated.",
         |c, v| {
             c.wal_segment_bytes = sized(v, 32 * MIB, GIB)?;
             Ok(())
@@ -424,7 +427,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "engine_cache_bytes",
         Some("256MiB"),
         "1MiB to 1TiB",
-        "Memory for blocks, rows and ranges read from disk.",
+        "Total size of the storage engine's block, row and range caches.",
         |c, v| {
             c.engine_cache_bytes = sized(v, MIB, 1024 * GIB)?;
             Ok(())
@@ -434,8 +437,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "engine_write_buffer_bytes",
         Some("32MiB"),
         "1MiB to 64GiB",
-        "Memory for recent writes before they become files; up to three times as much is held \
-         while files are written.",
+        "Memtable size that triggers a flush. Up to three times this much memory is used during \
+         flushes.",
         |c, v| {
             c.engine_write_buffer_bytes = sized(v, MIB, 64 * GIB)?;
             Ok(())
@@ -445,7 +448,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "persist_bytes",
         Some("64MiB"),
         "1MiB to 16GiB",
-        "Makes applied changes durable in the engine after so many bytes; the log is cut behind.",
+        "Bytes of applied changes after which the engine is persisted and the log compacted.",
         |c, v| {
             c.persist_bytes = sized(v, MIB, 16 * GIB)?;
             Ok(())
@@ -455,8 +458,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "persist_interval",
         Some("10s"),
         "100ms to 1h",
-        "Makes applied changes durable in the engine after so long, if there are any; a megabyte \
-         of them or more sooner, once half a second brought next to nothing more.",
+        "Maximum time before applied changes are persisted in the engine. 1 MiB or more is \
+         persisted earlier, after half a second with almost no writes.",
         |c, v| {
             c.persist_interval = timed(v, MS(100), MS(3_600_000))?;
             Ok(())
@@ -466,8 +469,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "log_keep_entries",
         Some("10000"),
         "0 or more",
-        "Entries kept in a shard's log behind what is durable in the engine, for followers that \
-         lag a little; one further behind gets a snapshot.",
+        "Number of log entries per shard retained after compaction for slow followers. A follower \
+         further behind receives a snapshot.",
         |c, v| {
             c.log_keep_entries = value::number(v, 0, u64::MAX)?;
             Ok(())
@@ -477,9 +480,9 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "disk_reserve_bytes",
         Some("256MiB"),
         "0 to 1TiB",
-        "Space kept in a file of the data folder. When the disk is nearly full the file is given \
-         up, so that what is under way can be finished, and new data is refused until there is \
-         room for the file again; reads and deletes go on.",
+        "Disk space reserved in the data folder. On a nearly full disk it is released to finish \
+         pending writes, and new data is rejected until it can be reserved again. Reads and \
+         deletes continue.",
         |c, v| {
             c.disk_reserve_bytes = sized(v, 0, 1024 * GIB)?;
             Ok(())
@@ -489,7 +492,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "history_revisions",
         Some("100000"),
         "1 or more",
-        "Revisions of history kept per shard where its keyspace does not say.",
+        "Number of revisions retained per shard, unless its keyspace overrides it.",
         |c, v| {
             c.history_revisions = value::number(v, 1, u64::MAX)?;
             Ok(())
@@ -498,9 +501,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
     setting(
         "etcd_keyspace",
         Some("etcd"),
-        "a keyspace's name",
-        "What clients of etcd read and write that name no other keyspace. It is made when it is \
-         first used, with one shard.",
+        "a keyspace name",
+        "Default keyspace of the etcd API. Created with one shard on first use.",
         |c, v| {
             atoll_cluster::plan::validate_name(v).map_err(|f| f.message)?;
             v.clone_into(&mut c.etcd_keyspace);
@@ -511,7 +513,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "etcd_request_bytes_max",
         Some("1536KiB"),
         "64KiB to 8MiB",
-        "The largest change that a client of etcd may ask for.",
+        "Maximum size of an etcd write request.",
         |c, v| {
             c.etcd_request_bytes_max = sized(v, 64 * KIB, 8 * MIB)? as usize;
             Ok(())
@@ -521,7 +523,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "etcd_txn_ops_max",
         Some("128"),
         "1 to 1024",
-        "Conditions, or operations of one side, that a transaction of a client of etcd may have.",
+        "Maximum number of comparisons, or operations per branch, in an etcd transaction.",
         |c, v| {
             c.etcd_txn_ops_max = value::number(v, 1, 1024)? as usize;
             Ok(())
@@ -531,8 +533,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "job_folders",
         Some(""),
         "absolute paths, separated by commas",
-        "Folders whose files MapReduce jobs may read and write on this node. Empty: it runs only \
-         jobs over keyspaces.",
+        "Folders that MapReduce jobs may read and write on this node. If empty, it runs only jobs \
+         over keyspaces.",
         |c, v| {
             c.job_folders = v.split(',').filter(|v| !v.is_empty()).map(PathBuf::from).collect();
             let relative = c.job_folders.iter().find(|folder| folder.is_relative());
@@ -543,7 +545,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "job_memory",
         Some("128MiB"),
         "16MiB to 16GiB",
-        "Memory of each task of a job for sorting, combining and merging.",
+        "Memory per job task for sorting, combining and merging.",
         |c, v| {
             c.job_memory = sized(v, 16 * MIB, 16 * GIB)? as usize;
             Ok(())
@@ -553,7 +555,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         name: "job_programs",
         default: Some("false"),
         allowed: "true or false",
-        about: "Lets jobs run commands on this node, as the user that it runs as.",
+        about: "Allow jobs to run external commands as this node's operating system user.",
         kind: Kind::Switch,
         set: |c, v| {
             c.job_programs = value::switch(v)?;
@@ -564,7 +566,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "job_slots",
         Some("0"),
         "0 to 1024",
-        "Tasks of jobs that run here at a time; 0: one per core.",
+        "Maximum number of concurrent job tasks. 0 means one per core.",
         |c, v| {
             c.job_slots = value::number(v, 0, 1024)? as usize;
             Ok(())
@@ -574,8 +576,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "shutdown_timeout",
         Some("10s"),
         "100ms to 10m",
-        "How long a stopping node waits at most for what is under way to be answered; idle \
-         connections do not keep it.",
+        "Maximum time to wait for requests in flight on shutdown. Idle connections do not delay \
+         it.",
         |c, v| {
             c.shutdown_timeout = timed(v, MS(100), MS(600_000))?;
             Ok(())

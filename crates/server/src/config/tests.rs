@@ -119,18 +119,18 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
 fn the_document_says_what_the_table_says() {
     let mut text = String::from(
         "# Configuration of a node\n\n\
-         Written from the table in `crates/server/src/config/table.rs`; change it there and run\n\
+         Generated from the table in `crates/server/src/config/table.rs`; change it there and run\n\
          `ATOLL_GOLDEN=write cargo test -p atoll-server config`.\n\n\
          A setting comes from, in this order: its flag (`--peer-listen`), its variable\n\
          (`ATOLL_PEER_LISTEN`), its key in `atoll.toml` or the file named by `--config` or\n\
          `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \
          times as\n\
          `200ms`, `10s`, `5m`.\n\n\
-         | setting | default | allowed | what it does |\n|---|---|---|---|\n",
+         | setting | default | allowed | description |\n|---|---|---|---|\n",
     );
     for s in SETTINGS {
         let default = match s.default {
-            None => "must be set".to_owned(),
+            None => "required".to_owned(),
             Some("") => "empty".to_owned(),
             Some(default) => format!("`{default}`"),
         };

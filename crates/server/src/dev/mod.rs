@@ -171,13 +171,13 @@ async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeCon
         let (Some(listen), Some(peer_listen), Some(http_listen)) =
             (address(0), address(1), address(2))
         else {
-            bail!("port {} leaves no room for {} nodes of three ports each", args.port, args.nodes);
+            bail!("port {} is too high for {} nodes of three ports each", args.port, args.nodes);
         };
         let nats_port = match args.nats_port {
             None => None,
             Some(0) => Some(0),
             Some(first) => Some(first.checked_add(i).with_context(|| {
-                format!("--nats-port {first} leaves no room for {} nodes", args.nodes)
+                format!("--nats-port {first} is too high for {} nodes", args.nodes)
             })?),
         };
         let mut config = defaults(&args.log_level())?;
@@ -188,7 +188,7 @@ async fn start_all(args: &DevArgs, folder: &Path) -> anyhow::Result<Vec<(NodeCon
             (listen, peer_listen, http_listen);
         let listeners = Listeners::bind(&config)
             .await
-            .map_err(|error| anyhow::anyhow!("{error}; --port takes others"))?;
+            .map_err(|error| anyhow::anyhow!("{error}; choose other ports with --port"))?;
         members.push(Member {
             node: config.node_id,
             client: listeners.client.local_addr()?.to_string(),
@@ -258,7 +258,7 @@ fn print_addresses(
     if let Some(address) = console {
         show!("console: http://{address}");
     }
-    let fate = if is_temporary { " (goes when this stops; --data DIR keeps it)" } else { "" };
+    let fate = if is_temporary { " (deleted on exit; --data DIR keeps it)" } else { "" };
     show!("data: {}{fate}", folder.display());
     if let Some((_, first)) = nodes.addresses().next() {
         let endpoint = match first.client {

@@ -44,7 +44,7 @@ async fn finish_interrupted(ctx: &NodeContext, client: &Client) {
             c.descriptors().any(|d| !d.dropped && (d.child.is_some() || d.merge.is_some()))
         });
         if has_split && let Err(failure) = client.finish_splits().await {
-            tracing::debug!(%failure, "splits are finished later");
+            tracing::debug!(%failure, "can't finish splits, will retry");
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -59,7 +59,7 @@ async fn publish_zone(zone: &str, ctx: &NodeContext, client: &Client) {
             is_writable && c.balance().node(ctx.node).zone != zone
         });
         if differs && let Err(failure) = client.set_zone(ctx.node, zone).await {
-            tracing::debug!(%failure, "the zone is published later");
+            tracing::debug!(%failure, "can't publish the zone, will retry");
             tokio::time::sleep(RETRY_PAUSE).await;
         } else if readiness.changed().await.is_err() {
             return;

@@ -33,7 +33,7 @@ pub(crate) async fn found(ctx: Arc<NodeContext>, nodes: Vec<BootstrapNode>) {
         let op = match bootstrap(ctx.cluster, &nodes) {
             Ok(op) => op,
             Err(failure) => {
-                tracing::error!(%failure, "the cluster can't be founded from this bootstrap list");
+                tracing::error!(%failure, "can't bootstrap the cluster from this member list");
                 return;
             }
         };
@@ -41,11 +41,11 @@ pub(crate) async fn found(ctx: Arc<NodeContext>, nodes: Vec<BootstrapNode>) {
         let body = RequestBody::Command(Command::anonymous(Op::Txn(op)));
         match caller.call(ShardId::SYSTEM, body, TIMEOUT).await.body {
             Ok(_) => {
-                tracing::info!(cluster = format!("{:016x}", ctx.cluster), "the cluster is founded");
+                tracing::info!(cluster = format!("{:016x}", ctx.cluster), "cluster bootstrapped");
                 return;
             }
             Err(failure) => {
-                tracing::debug!(%failure, "founding the cluster is tried again");
+                tracing::debug!(%failure, "bootstrap failed, will retry");
                 tokio::time::sleep(PAUSE).await;
             }
         }

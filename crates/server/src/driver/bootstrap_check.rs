@@ -46,8 +46,8 @@ pub(crate) enum LostData {
     )]
     Lost { node: NodeId, cluster: u64, join: String },
     #[error(
-        "node {node} is on the founding list of cluster {cluster:016x} and not in the cluster any \
-         more: join it with an id that was never used (atoll serve --node-id NEW --join {join})"
+        "node {node} is on the bootstrap list of cluster {cluster:016x} but is no longer a \
+         member: join with an id that was never used (atoll serve --node-id NEW --join {join})"
     )]
     Removed { node: NodeId, cluster: u64, join: String },
 }
@@ -119,7 +119,7 @@ async fn look(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Look 
         return Look::Nothing;
     }
     silent.sort();
-    Look::Unknown(format!("an answer of {}", silent.join(", ")))
+    Look::Unknown(format!("a response from {}", silent.join(", ")))
 }
 
 /// Fetches the latest catalog from the leader of shard 1.
@@ -140,7 +140,7 @@ async fn catalog(
     match newest.await {
         Ok(catalog) => Ok((asking, catalog?)),
         Err(_) => {
-            let text = format!("no leader told it within {ASK_TIMEOUT:?}");
+            let text = format!("no response from a leader within {ASK_TIMEOUT:?}");
             Err(Failure::new(Code::NoLeader, text))
         }
     }

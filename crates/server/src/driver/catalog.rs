@@ -115,7 +115,7 @@ impl CatalogView {
                 Ok(descriptors) => changed.extend(descriptors.into_iter().map(|d| (d.shard, d))),
                 Err(error) => {
                     tracing::error!(%error, revision = event.revision.0,
-                        "a catalog record can't be read and is left aside");
+                        "ignoring an unreadable catalog record");
                 }
             }
         }

@@ -77,35 +77,31 @@ impl RaftCounts {
 pub(crate) fn described(all: &Counters) -> [(&'static str, &'static str, u64); 21] {
     let c = all;
     [
-        ("raft_pre_campaigns", "Pre-votes asked for", c.pre_campaigns),
-        ("raft_campaigns", "Votes asked for, each in a new term", c.campaigns),
+        ("raft_pre_campaigns", "Pre-vote rounds started", c.pre_campaigns),
+        ("raft_campaigns", "Elections started", c.campaigns),
         ("raft_elections_won", "Elections won", c.elections_won),
         (
             "raft_check_quorum_failures",
-            "Leaderships given up without a quorum",
+            "Leader step-downs after losing the quorum",
             c.check_quorum_failures,
         ),
-        ("raft_transfers", "Hand-overs of leadership begun", c.transfers),
-        ("raft_transfers_timed_out", "Hand-overs that took too long", c.transfers_timed_out),
-        ("raft_proposals_refused", "Batches of proposals refused", c.proposals_refused),
+        ("raft_transfers", "Leadership transfers started", c.transfers),
+        ("raft_transfers_timed_out", "Leadership transfers timed out", c.transfers_timed_out),
+        ("raft_proposals_refused", "Proposal batches rejected", c.proposals_refused),
         ("raft_appends", "Appends sent, probes and empty ones included", c.appends),
-        ("raft_entries_sent", "Entries sent in them", c.entries_sent),
-        ("raft_appends_lost", "Appends or answers that a heartbeat found lost", c.appends_lost),
-        ("raft_conflicts", "Steps back to where a follower's log agrees", c.conflicts),
-        (
-            "raft_log_truncations",
-            "Ends of this node's logs that a leader replaced",
-            c.log_truncations,
-        ),
+        ("raft_entries_sent", "Entries sent in appends", c.entries_sent),
+        ("raft_appends_lost", "Lost appends or append responses", c.appends_lost),
+        ("raft_conflicts", "Appends rejected for a log mismatch", c.conflicts),
+        ("raft_log_truncations", "Log suffixes overwritten by a leader", c.log_truncations),
         ("raft_read_rounds", "Rounds of heartbeats that confirmed reads", c.read_rounds),
         ("raft_reads", "Reads confirmed, followers' included", c.reads),
         ("raft_reads_failed", "Reads that could not be confirmed", c.reads_failed),
-        ("raft_membership_changes", "Changes of members begun", c.membership_changes),
-        ("raft_snapshots_wanted", "Followers that the log no longer reached", c.snapshots_wanted),
+        ("raft_membership_changes", "Membership changes started", c.membership_changes),
+        ("raft_snapshots_wanted", "Followers that needed a snapshot", c.snapshots_wanted),
         ("raft_snapshots_installed", "Snapshots installed", c.snapshots_installed),
-        ("raft_quiesced", "Groups that went quiet, counted by their leader", c.quiesced),
-        ("raft_woken", "Replicas of quiet groups woken", c.woken),
-        ("raft_log_corruptions", "Logs found damaged", c.log_corruptions),
+        ("raft_quiesced", "Groups quiesced, counted by their leader", c.quiesced),
+        ("raft_woken", "Quiesced replicas woken", c.woken),
+        ("raft_log_corruptions", "Corrupt logs detected", c.log_corruptions),
     ]
 }
 
@@ -194,7 +190,7 @@ mod tests {
             while !counts.is_asked(LaneId(0)) {
                 tokio::task::yield_now().await;
             }
-            assert!(!counts.is_asked(LaneId(0)), "it is asked once");
+            assert!(!counts.is_asked(LaneId(0)), "the flag is cleared");
             counts.tell(LaneId(0), Counters { campaigns: 1, appends: 2, ..Counters::default() });
         };
         tokio::join!(counts.gather(&lanes), lane);

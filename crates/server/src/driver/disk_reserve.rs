@@ -140,7 +140,7 @@ impl DiskReserve {
 
     fn full(&self, free_bytes: u64) -> Failure {
         let text = format!(
-            "disk is nearly full: {free_bytes} bytes are free in {}, new data is taken again at {} \
+            "disk is nearly full: {free_bytes} bytes are free in {}, writes resume at {} \
              (disk_reserve_bytes is {})",
             self.folder.display(),
             self.enough(),

@@ -40,7 +40,7 @@ pub(super) async fn follow(ctx: Arc<NodeContext>, folder: Arc<DataFolder>) {
             return;
         }
         ctx.set_format(newer);
-        tracing::info!(format = newer.0, "the cluster's format");
+        tracing::info!(format = newer.0, "cluster format raised");
     }
 }
 

@@ -77,7 +77,7 @@ impl DataFolder {
     pub(crate) fn open(path: &Path) -> Result<Self, FolderError> {
         let failed =
             |during| move |source| FolderError::Io { path: path.to_owned(), during, source };
-        RealDisk.create_dir_all(path).map_err(failed("making it"))?;
+        RealDisk.create_dir_all(path).map_err(failed("creating it"))?;
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)

@@ -8,7 +8,7 @@ use crate::config::NodeConfig;
 /// Why a node can't join.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinError {
-    #[error("the cluster to join can't be asked at {join}: {source}")]
+    #[error("the cluster to join is unreachable at {join}: {source}")]
     Unreachable { join: String, source: Failure },
     #[error(
         "node {node} is in the cluster already, at {address}, and this data folder is new: give \

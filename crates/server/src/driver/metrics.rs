@@ -96,15 +96,15 @@ impl Metrics {
         };
         let mut r = Registry::with_prefix("atoll");
         let seconds = [
-            ("stage_queue", "Wait of a lane's oldest input", &this.queue),
+            ("stage_queue", "Queueing time of a lane's oldest input", &this.queue),
             ("stage_log_write", "Writing one group commit to the log's file", &this.log_write),
             ("stage_fsync", "Making one group commit durable", &this.fsync),
             ("stage_replicate", "From proposal to commit, per entry", &this.replicate),
-            ("stage_apply", "Applying what a turn found committed", &this.apply),
-            ("stage_reply", "Wait of the oldest answer for the network", &this.reply),
+            ("stage_apply", "Applying a turn's committed entries", &this.apply),
+            ("stage_reply", "Queueing time of a frame's oldest response", &this.reply),
             ("lane_turn", "One turn of a lane: step, apply, serve", &this.lane_turn),
-            ("lane_output", "Handing on what a turn left", &this.lane_output),
-            ("log_wait", "Wait of a lane's write for the log thread", &this.log_wait),
+            ("lane_output", "Processing a turn's outputs", &this.lane_output),
+            ("log_wait", "Queueing time of a write before the log thread", &this.log_wait),
             ("engine_persist", "Making the engine durable", &this.engine_persist),
         ];
         for (name, help, metric) in seconds {
@@ -122,7 +122,7 @@ impl Metrics {
             ("calls", "Requests accepted", &this.requests),
             ("calls_refused", "Requests rejected on arrival", &this.requests_rejected),
             ("answers", "Responses sent", &this.responses),
-            ("peer_dropped", "Messages of peers dropped at a full lane", &this.peer_dropped),
+            ("peer_dropped", "Peer messages dropped at a full lane queue", &this.peer_dropped),
         ];
         for (name, help, metric) in counters {
             r.register(name, help, metric.clone());

@@ -102,7 +102,7 @@ impl NodeContext {
                 self.pressure.set(Observer::Maintenance, Some(failure), &self.lanes);
             }
             Some(Change::Free) => {
-                tracing::info!(free_bytes = look.free_bytes, "there is room on the disk again");
+                tracing::info!(free_bytes = look.free_bytes, "disk space recovered");
                 self.pressure.set(Observer::Maintenance, None, &self.lanes);
             }
         }
@@ -249,7 +249,7 @@ impl Caller {
             Ok(answer) => answer,
             Err(_) => failed(Failure::new(
                 Code::DeadlineExceeded,
-                format!("shard {shard} gave no answer in {timeout:?}"),
+                format!("shard {shard} did not respond within {timeout:?}"),
             )),
         }
     }

@@ -104,7 +104,7 @@ impl ResponseRouter {
             tracing::warn!(
                 origin = origin.0,
                 limit = self.batches_max,
-                "a client does not read its answers, hanging up"
+                "disconnecting a client that does not read its responses"
             );
             self.detach(*origin);
         }

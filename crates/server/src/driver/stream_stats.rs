@@ -57,9 +57,9 @@ impl StreamStats {
         };
         type OfStream = fn(&StreamReport, u64) -> u64;
         let of_streams: [(_, _, OfStream); 3] = [
-            ("stream_messages", "Messages that a stream keeps", |s, _| s.info.next - s.info.first),
-            ("stream_bytes", "Bytes of them", |s, _| s.info.bytes),
-            ("stream_oldest_seconds", "Age of the first one", |s, now| {
+            ("stream_messages", "Retained messages", |s, _| s.info.next - s.info.first),
+            ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
+            ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
                 s.info.oldest.map_or(0, |at| now.saturating_sub(at.0) / 1000)
             }),
         ];
@@ -69,11 +69,11 @@ impl StreamStats {
         }
         type OfConsumer = fn(&ConsumerInfo) -> u64;
         let of_consumers: [(_, _, OfConsumer); 5] = [
-            ("stream_waiting", "Messages that no worker of a consumer has", |c| c.waiting),
-            ("stream_held", "Messages that workers of a consumer have", |c| c.held),
+            ("stream_waiting", "Messages waiting for delivery", |c| c.waiting),
+            ("stream_held", "Messages delivered and not yet acknowledged", |c| c.held),
             ("stream_workers", "Workers of a consumer", |c| c.workers),
-            ("stream_failures", "Deliveries that failed since it was created", |c| c.failures),
-            ("stream_lost", "Messages removed before it acknowledged them", |c| c.lost),
+            ("stream_failures", "Failed deliveries of a consumer", |c| c.failures),
+            ("stream_lost", "Messages removed before they were acknowledged", |c| c.lost),
         ];
         for (name, help, value) in of_consumers {
             let labels = &labels;

@@ -219,7 +219,10 @@ mod tests {
         };
         let mut keepalive = Keepalive::new(http.ping_pong().unwrap(), heard, &limits);
         std::future::poll_fn(|cx| {
-            assert!(!matches!(http.poll_accept(cx), Poll::Ready(Some(Ok(_)))), "nothing is asked");
+            assert!(
+                !matches!(http.poll_accept(cx), Poll::Ready(Some(Ok(_)))),
+                "no request is sent"
+            );
             keepalive.poll(cx)
         })
         .await;
@@ -249,7 +252,7 @@ mod tests {
                 }
             }
         };
-        tokio::time::timeout(LONG, answered).await.expect("three signs of life were asked for");
+        tokio::time::timeout(LONG, answered).await.expect("three pings are sent");
         assert!(!watched.is_finished());
         watched.abort();
     }
@@ -258,6 +261,6 @@ mod tests {
     async fn silent_peer_is_disconnected() {
         let (near, mut far) = tokio::io::duplex(1 << 16);
         greet(&mut far).await;
-        tokio::time::timeout(LONG, watched(near, SOON)).await.expect("it was given up");
+        tokio::time::timeout(LONG, watched(near, SOON)).await.expect("the keepalive times out");
     }
 }

@@ -154,7 +154,7 @@ pub(crate) fn why_not_ready(ctx: &NodeContext) -> Option<&'static str> {
     if ctx.is_stopping() {
         Some("this node is stopping")
     } else if !ready.is_founded {
-        Some("the cluster is not founded here yet: a majority of the bootstrap nodes must be up")
+        Some("the cluster is not bootstrapped yet: a majority of the initial members must be up")
     } else if !ready.is_ready() {
         Some("shard 1 has no leader that this node knows of")
     } else {

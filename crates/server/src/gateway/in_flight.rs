@@ -102,7 +102,7 @@ mod tests {
         let (first, second) = (flight.begin(), flight.begin());
         drop(first);
         let over = tokio::time::timeout(Duration::from_millis(5), flight.is_over()).await;
-        assert!(over.is_err(), "one is still under way");
+        assert!(over.is_err(), "one is still in flight");
         let waiter = tokio::spawn({
             let flight = flight.clone();
             async move { flight.is_over().await }

@@ -41,7 +41,7 @@ pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: 
             Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
             Ok(true) => {
                 let at = &member.client;
-                tracing::info!(client = %at, peer = %member.peer, "the catalog has this node");
+                tracing::info!(client = %at, peer = %member.peer, "registered in the catalog");
                 return;
             }
             Err(failure) => {
@@ -66,7 +66,7 @@ async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
-                tracing::info!("the catalog has this node; the balancer gives it replicas");
+                tracing::info!("joined the cluster; the balancer will assign replicas");
                 return;
             }
             Err(failure) => {

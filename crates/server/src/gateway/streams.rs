@@ -43,7 +43,7 @@ fn refused(failure: Failure) -> Status {
 }
 
 fn stopping() -> Status {
-    let text = "this node is stopping, ask another one";
+    let text = "this node is stopping, retry on another one";
     refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
 }
 
@@ -143,7 +143,7 @@ impl streams_server::Streams for Streams {
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|first| first.request);
         let Some(IncomingCall::Join(join)) = first else {
-            let text = "the first request of a worker says for which consumer it takes messages";
+            let text = "the first request of a worker must join a consumer";
             return Err(refused(Failure::new(Code::InvalidArgument, text)));
         };
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
@@ -291,7 +291,7 @@ async fn settle(
             (nak.delivery.unwrap_or_default().token, Some(nak.pause_ms))
         }
         Some(IncomingCall::Join(_)) => return malformed("a call joins one consumer only"),
-        None => return malformed("the request has nothing in it that this node knows"),
+        None => return malformed("the request is empty or of an unknown type"),
     };
     let Some(delivery) = held.remove(&token) else {
         let text = format!("no message is held with token {token}");

@@ -96,7 +96,7 @@ impl<'a> Worker<'a> {
             if self.keyspace.client().catalog().keyspace(KEYSPACE).is_none() {
                 return;
             }
-            tracing::debug!(%failure, "jobs can't be followed");
+            tracing::debug!(%failure, "can't watch jobs");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
@@ -283,7 +283,7 @@ impl<'a> Worker<'a> {
                 // The view was stale.
                 Ok(false) => {}
                 Err(failure) => {
-                    tracing::debug!(%failure, job = id.0, "the end of an attempt can't be written");
+                    tracing::debug!(%failure, job = id.0, "can't record an attempt's result");
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -329,7 +329,7 @@ impl<'a> Worker<'a> {
             && let Err(failure) = self.feed.reach(done.revision).await
         {
             // The transaction committed anyway; the next turn reloads the view.
-            tracing::debug!(%failure, "jobs can't be followed");
+            tracing::debug!(%failure, "can't watch jobs");
         }
         Ok(done.succeeded)
     }

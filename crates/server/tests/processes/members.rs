@@ -179,7 +179,7 @@ async fn joining_wrongly_is_refused_with_what_to_do() {
     let join = format!("--join={}", cluster.client_address(1));
     let cases = [
         ("--node-id=1", join.as_str(), "node 1 is in the cluster already"),
-        ("--node-id=2", "--join=127.0.0.1:1", "the cluster to join can't be asked at 127.0.0.1:1"),
+        ("--node-id=2", "--join=127.0.0.1:1", "the cluster to join is unreachable at 127.0.0.1:1"),
         ("--node-id=2", "--join=nowhere", "setting join refused"),
     ];
     for (id, join, words) in cases {

@@ -97,7 +97,7 @@ impl FromPeer {
     fn take_message(&mut self, message: &pb::SubjectMessage) {
         let text = |bytes| std::str::from_utf8(bytes);
         let (Ok(subject), Ok(reply)) = (text(&message.subject), text(&message.reply)) else {
-            tracing::warn!(peer = %self.peer, "a message whose subject is no text is ignored");
+            tracing::warn!(peer = %self.peer, "ignoring a message whose subject is not UTF-8");
             return;
         };
         let (headers, payload) = (&message.headers[..], &message.payload[..]);

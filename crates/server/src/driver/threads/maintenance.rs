@@ -29,7 +29,7 @@ struct Maintenance {
 
 impl Maintenance {
     fn run(self) {
-        let _guard = AbortOnPanic("the upkeep thread");
+        let _guard = AbortOnPanic("the maintenance thread");
         let ctx = self.ctx.clone();
         let mut jobs = Vec::new();
         let mut looked: Option<Instant> = None;

@@ -93,7 +93,7 @@ impl cluster_server::Cluster for Etcd {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let Some(node) = call.node_at(&peer_ur_ls) else {
             let text = format!(
-                "etcdserver: no node of this cluster is reached at {}: start it with atoll serve \
+                "etcdserver: no node of this cluster has the URL {}: start it with atoll serve \
                  --join first",
                 peer_ur_ls.join(", ")
             );
@@ -138,7 +138,7 @@ impl cluster_server::Cluster for Etcd {
             return Err(refusal::member_not_found());
         }
         if call.node_at(&peer_ur_ls) != Some(NodeId(id)) {
-            let text = "etcdserver: a node says itself where it is reached: start it with its new \
+            let text = "etcdserver: a node registers its own addresses: restart it with its new \
                         addresses";
             return Err(Status::failed_precondition(text));
         }

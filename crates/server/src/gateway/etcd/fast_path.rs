@@ -418,7 +418,7 @@ impl Whole {
         let mut bytes = BytesMut::with_capacity(PREFIX + length);
         bytes.put_u8(0);
         bytes.put_u32(u32::try_from(length).expect("answers are bounded far below 4 GiB"));
-        message.encode(&mut bytes).expect("there is room for the length that it said");
+        message.encode(&mut bytes).expect("the buffer has the encoded length");
         Self { message: Some(bytes.freeze()), is_over: false }
     }
 

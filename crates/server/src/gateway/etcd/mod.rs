@@ -182,7 +182,7 @@ impl Etcd {
         let name = match metadata.get(KEYSPACE_METADATA) {
             None => &self.shared.keyspace,
             Some(name) => name.to_str().map_err(|_| {
-                Status::invalid_argument(format!("{KEYSPACE_METADATA} is no keyspace's name"))
+                Status::invalid_argument(format!("{KEYSPACE_METADATA} is not a keyspace name"))
             })?,
         };
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));

@@ -146,9 +146,8 @@ impl Plan {
             let (_, page) = ask(call, query, Consistency::Linearizable).await?;
             bytes += page.kvs.iter().map(KeyValue::cost).sum::<u64>();
             if bytes > ANSWER_BYTES_MAX {
-                let text = format!(
-                    "the range holds over {ANSWER_BYTES_MAX} bytes, read it in parts by limit"
-                );
+                let text =
+                    format!("the range holds over {ANSWER_BYTES_MAX} bytes, paginate with a limit");
                 return Err(Failure::new(Code::Overloaded, text));
             }
             if self.query.limit.is_none() {
@@ -190,7 +189,7 @@ impl Plan {
         match call.ask(RequestBody::Get { key, at: None, consistency }).await? {
             ResponseBody::Get { kv, revision, .. } => Ok((revision, kv.into())),
             other => {
-                let text = format!("a get was answered with {other:?}");
+                let text = format!("unexpected response to a get: {other:?}");
                 Err(Failure::new(Code::Internal, text))
             }
         }
@@ -248,7 +247,7 @@ async fn ask(
     match call.ask(RequestBody::Range { query, consistency }).await? {
         ResponseBody::Range { page, newest, .. } => Ok((newest, page)),
         other => {
-            let text = format!("a range was answered with {other:?}");
+            let text = format!("unexpected response to a range: {other:?}");
             Err(Failure::new(Code::Internal, text))
         }
     }

@@ -114,5 +114,5 @@ fn about_users(message: &str) -> Option<Status> {
 
 /// The error for a response of the wrong type.
 pub(super) fn unexpected(asked: &str) -> Status {
-    Status::internal(format!("etcdserver: {asked} was answered with something else"))
+    Status::internal(format!("etcdserver: unexpected response to {asked}"))
 }

@@ -179,6 +179,6 @@ fn encode_side(
 
 /// The transaction was applied, but a range result is too large to return.
 fn too_much() -> Status {
-    let text = "etcdserver: txn is done, but a range in it holds more than one page, give a limit";
+    let text = "etcdserver: txn was applied, but a range in it exceeds one page: set a limit";
     Status::new(Code::ResourceExhausted, text)
 }

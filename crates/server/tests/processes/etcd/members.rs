@@ -57,9 +57,9 @@ async fn members_are_added_promoted_updated_and_removed() {
     assert_eq!((member.id, member.is_learner, &member.peer_ur_ls[0]), (fourth, true, &url));
 
     let update = |id, url: &str| pb::MemberUpdateRequest { id, peer_ur_ls: vec![url.to_owned()] };
-    members.member_update(update(fourth, &url)).await.expect("it says so itself");
+    members.member_update(update(fourth, &url)).await.expect("the address is unchanged");
     let refused = members.member_update(update(fourth, "http://127.0.0.1:1")).await;
-    assert!(refused.expect_err("it does not").message().contains("says itself"));
+    assert!(refused.expect_err("it does not").message().contains("registers its own"));
     let refused = members.member_update(update(99, &url)).await.expect_err("there is none");
     assert_eq!(text(&refused), "NotFound: etcdserver: member not found");
 
