@@ -10,10 +10,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// milliseconds free memory is kept for reuse.
 const PURGE_DELAY: c_int = 15;
 /// The allocator's default delay.
-const USUAL_MS: c_long = 1_000;
+const DEFAULT_DELAY_MS: c_long = 1_000;
 /// A flush frees tens of MiB at once, so this delay saves an eighth of the memory during a
 /// read-only period. Without any delay, range reads need 50% more CPU.
-pub(crate) const SOON_MS: c_long = 200;
+pub(crate) const SHORT_DELAY_MS: c_long = 200;
 
 /// Sets the purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it. Must be called before other
 /// threads start.
@@ -22,7 +22,7 @@ pub(crate) fn set_purge_delay(delay_ms: c_long) {
     // SAFETY: both functions take only integers, and no other thread exists yet. The comparison
     // with the default guards against a version that numbers its options differently.
     unsafe {
-        if libmimalloc_sys::mi_option_get(PURGE_DELAY) == USUAL_MS {
+        if libmimalloc_sys::mi_option_get(PURGE_DELAY) == DEFAULT_DELAY_MS {
             libmimalloc_sys::mi_option_set(PURGE_DELAY, delay_ms);
         }
     }
@@ -35,10 +35,10 @@ mod tests {
     #[test]
     #[allow(unsafe_code, reason = "reads an option of the allocator")]
     fn the_option_is_the_one_that_is_meant() {
-        set_purge_delay(SOON_MS);
+        set_purge_delay(SHORT_DELAY_MS);
         // SAFETY: it takes a number only.
         let delay = unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
         let is_given = std::env::var_os("MIMALLOC_PURGE_DELAY").is_some();
-        assert!(is_given || delay == SOON_MS, "{delay} ms");
+        assert!(is_given || delay == SHORT_DELAY_MS, "{delay} ms");
     }
 }

@@ -103,8 +103,8 @@ impl Instance {
     }
 
     /// Waits for an error that requires stopping the node, and returns it.
-    pub(crate) async fn is_doomed(&self) -> String {
-        self.node.ctx().is_doomed().await
+    pub(crate) async fn wait_fatal_error(&self) -> String {
+        self.node.ctx().wait_fatal_error().await
     }
 
     /// Stops the node, in the order given in the driver's module docs.

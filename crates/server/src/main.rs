@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     // A job's next task allocates its sort buffer before a delayed purge would free the last one.
     let is_job = matches!(cli, Cli::Client(atoll_cli::Command::Job(_)));
-    allocator::set_purge_delay(if is_job { 0 } else { allocator::SOON_MS });
+    allocator::set_purge_delay(if is_job { 0 } else { allocator::SHORT_DELAY_MS });
     let done = match cli {
         Cli::Serve(args) => serve::run(&args),
         Cli::Dev(args) => dev::run(&args),
@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     match done {
         Ok(code) => code,
         Err(error) => {
-            note!("atoll: {}", told(&error));
+            note!("atoll: {}", error_chain(&error));
             // Exit code 2 means invalid usage, as in the client commands.
             if error.is::<config::ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
         }
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
 }
 
 /// Formats an error with its causes, skipping those that its text already contains.
-fn told(error: &anyhow::Error) -> String {
+fn error_chain(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
         if !text.contains(&cause) {

@@ -12,34 +12,34 @@ use crate::config::NodeConfig;
 use crate::driver::{NodeContext, Readiness};
 
 /// How long the local replica of shard 1 may lack a leader before other nodes are used.
-const PATIENCE: Duration = Duration::from_secs(2);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the catalog is fetched from shard 1's leader, since the watched node may be stale.
-const LOOK: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is aborted.
 pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
     // The catalog would create replicas, which must not vote before the bootstrap check passes.
-    ctx.may_take_part().await;
+    ctx.bootstrap_check_passed().await;
     let mut readiness = ctx.catalog.readiness();
     loop {
-        if readiness.wait_for(|r| !hears(r)).await.is_err() {
+        if readiness.wait_for(|r| !has_current_replica(r)).await.is_err() {
             return;
         }
-        let knows_nothing = !readiness.borrow().is_founded && config.is_joining();
-        if !knows_nothing {
-            let hears_again = readiness.wait_for(hears);
-            if tokio::time::timeout(PATIENCE, hears_again).await.is_ok() {
+        let has_no_catalog = !readiness.borrow().is_bootstrapped && config.is_joining();
+        if !has_no_catalog {
+            let recovered = readiness.wait_for(has_current_replica);
+            if tokio::time::timeout(NO_LEADER_TIMEOUT, recovered).await.is_ok() {
                 continue;
             }
         }
         let Some(client) = others(&config, &ctx) else {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(NO_LEADER_TIMEOUT).await;
             continue;
         };
         tracing::info!("following the catalog through other nodes");
         tokio::select! {
             () = feed(&client, &ctx) => {}
-            heard = readiness.wait_for(hears) => {
+            heard = readiness.wait_for(has_current_replica) => {
                 if heard.is_err() {
                     return;
                 }
@@ -50,15 +50,15 @@ pub(crate) async fn follow(config: NodeConfig, ctx: Arc<NodeContext>) {
 }
 
 /// Whether a local replica of shard 1 supplies the catalog and would detect losing its leader.
-fn hears(readiness: &Readiness) -> bool {
+fn has_current_replica(readiness: &Readiness) -> bool {
     readiness.has_leader && readiness.is_member
 }
 
 /// A client of the other nodes, if any are known.
 fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
     let own = config.bootstrap.member(config.node_id);
-    let founders = config.bootstrap.members.iter().map(|m| m.client.clone());
-    let mut addresses: Vec<String> = config.join.iter().cloned().chain(founders).collect();
+    let initial_members = config.bootstrap.members.iter().map(|m| m.client.clone());
+    let mut addresses: Vec<String> = config.join.iter().cloned().chain(initial_members).collect();
     addresses.extend(ctx.catalog.with(|c| {
         let others = c.reachable_nodes().filter(|n| n.id != config.node_id);
         others.map(|n| n.client_address.clone()).collect::<Vec<_>>()
@@ -80,12 +80,12 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
 
 /// Applies each newer catalog to the node's view.
 async fn feed(client: &Client, ctx: &NodeContext) {
-    let mut look = tokio::time::interval(LOOK);
+    let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
     loop {
         let known = ctx.catalog.with(|c| c.revision());
         tokio::select! {
             catalog = client.newer_catalog(known) => ctx.adopt(catalog),
-            _ = look.tick() => {
+            _ = refresh.tick() => {
                 if let Err(failure) = client.newest_catalog().await {
                     tracing::debug!(%failure, "can't fetch the catalog from its leader");
                 }

@@ -49,17 +49,17 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     runtime(config.network_threads())?.block_on(async {
         let (node, mut signals) = start(config).await?;
         let systemd = Notifier::from_environment();
-        let doom = tokio::select! {
+        let fatal_error = tokio::select! {
             signal = signals.first() => {
                 tracing::info!(signal, "stopping");
                 None
             }
-            why = node.is_doomed() => Some(why),
+            why = node.wait_fatal_error() => Some(why),
             never = systemd.report_status(node.ctx()) => match never {},
         };
         systemd.report_stopping();
         node.stop().await;
-        match doom {
+        match fatal_error {
             Some(why) => anyhow::bail!(why),
             None => tracing::info!("stopped"),
         }

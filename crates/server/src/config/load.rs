@@ -44,7 +44,7 @@ pub(crate) enum ConfigError {
     #[error("file {path} refused: {why}")]
     File { path: PathBuf, why: String },
     #[error("settings refused: {0}")]
-    Together(String),
+    Conflict(String),
 }
 
 fn flag(name: &str) -> String {
@@ -151,7 +151,7 @@ fn gather(
             allowed,
         })?;
     }
-    together(config)
+    check_combination(config)
 }
 
 /// Loads settings from flags and defaults only, ignoring the environment and files.
@@ -186,9 +186,9 @@ fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
 }
 
 /// Checks constraints between settings and fills in derived values.
-fn together(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
+fn check_combination(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
     if config.heartbeat_interval * 3 > config.election_timeout {
-        return Err(ConfigError::Together(format!(
+        return Err(ConfigError::Conflict(format!(
             "heartbeat_interval {:?} is more than a third of election_timeout {:?}",
             config.heartbeat_interval, config.election_timeout
         )));
@@ -204,18 +204,18 @@ fn together(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
         };
     }
     if config.is_joining() && config.bootstrap.members.iter().any(|m| m.node != config.node_id) {
-        return Err(ConfigError::Together(format!(
+        return Err(ConfigError::Conflict(format!(
             "join and bootstrap {} conflict: with join, bootstrap may list only node {}",
             config.bootstrap, config.node_id
         )));
     }
     if config.bootstrap.member(config.node_id).is_none() {
-        return Err(ConfigError::Together(format!(
+        return Err(ConfigError::Conflict(format!(
             "node_id {} is not in bootstrap {}; it must list all initial members",
             config.node_id, config.bootstrap
         )));
     }
-    config.tls = certificates(&config).map_err(ConfigError::Together)?;
+    config.tls = certificates(&config).map_err(ConfigError::Conflict)?;
     let listens = [
         ("listen", &config.listen),
         ("peer_listen", &config.peer_listen),
@@ -224,7 +224,7 @@ fn together(mut config: NodeConfig) -> Result<NodeConfig, ConfigError> {
     ];
     for (name, address) in listens.into_iter().filter(|(_, address)| !address.is_empty()) {
         if !config.insecure_listen && config.tls.is_none() && !is_loopback(address) {
-            return Err(ConfigError::Together(format!(
+            return Err(ConfigError::Conflict(format!(
                 "{name} {address} is reachable from other machines without encryption; give \
                 --tls-dir with certificates (atoll certs create makes them), --insecure-listen if \
                 the network is trusted, or listen on 127.0.0.1"

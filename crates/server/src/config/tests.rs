@@ -116,7 +116,7 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
 
 /// `ATOLL_GOLDEN=write` regenerates `docs/configuration.md`.
 #[test]
-fn the_document_says_what_the_table_says() {
+fn documentation_matches_the_table() {
     let mut text = String::from(
         "# Configuration of a node\n\n\
          Generated from the table in `crates/server/src/config/table.rs`; change it there and run\n\

@@ -216,8 +216,8 @@ async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
     for (_, node) in nodes {
         let mut readiness = node.ctx().catalog.readiness();
         tokio::select! {
-            _ = readiness.wait_for(|r| r.is_founded && r.has_leader) => {}
-            why = node.is_doomed() => return Some(why),
+            _ = readiness.wait_for(|r| r.is_bootstrapped && r.has_leader) => {}
+            why = node.wait_fatal_error() => return Some(why),
         }
     }
     None

@@ -108,14 +108,14 @@ impl Supervisor {
         let Some(instance) = &running.instance else { return };
         let (supervisor, ctx) = (self.clone(), instance.ctx().clone());
         let watcher = tokio::spawn(async move {
-            let why = ctx.is_doomed().await;
+            let why = ctx.wait_fatal_error().await;
             drop(ctx);
-            supervisor.on_doomed(id, why).await;
+            supervisor.on_fatal_error(id, why).await;
         });
         running.watcher = Some(watcher.abort_handle());
     }
 
-    async fn on_doomed(&self, id: NodeId, why: String) {
+    async fn on_fatal_error(&self, id: NodeId, why: String) {
         let Some(node) = self.nodes.iter().find(|node| node.config.node_id == id) else { return };
         if self.nodes.len() == 1 {
             self.failure.send_replace(Some(why));
@@ -182,7 +182,7 @@ impl Supervisor {
         let mut stopping = tokio::task::JoinSet::new();
         for node in &self.nodes {
             let mut running = node.running.lock().await;
-            running.let_go_on();
+            running.clear_faults();
             running.end_watcher();
             if let Some(instance) = running.instance.take() {
                 stopping.spawn(instance.stop());
@@ -201,7 +201,7 @@ impl DevNode {
 
 impl Running {
     async fn stop_at_once(&mut self) {
-        self.let_go_on();
+        self.clear_faults();
         self.end_watcher();
         if let Some(instance) = self.instance.take() {
             instance.stop_without_transfer().await;
@@ -229,13 +229,13 @@ impl Running {
                 NodeState::Isolated
             }
             _ => {
-                self.let_go_on();
+                self.clear_faults();
                 NodeState::Running
             }
         }
     }
 
-    fn let_go_on(&self) {
+    fn clear_faults(&self) {
         if let Some(instance) = &self.instance {
             instance.ctx().pause.end();
             instance.ctx().links.rejoin();

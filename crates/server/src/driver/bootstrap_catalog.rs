@@ -17,17 +17,17 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes the initial records if this node leads shard 1 before the cluster is bootstrapped. The
 /// write requires that no cluster record exists, so concurrent attempts are safe.
-pub(crate) async fn found(ctx: Arc<NodeContext>, nodes: Vec<BootstrapNode>) {
+pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<BootstrapNode>) {
     if nodes.is_empty() {
         return;
     }
     let mut readiness = ctx.catalog.readiness();
     loop {
-        let ready = match readiness.wait_for(|r| r.is_founded || r.leads_system).await {
+        let ready = match readiness.wait_for(|r| r.is_bootstrapped || r.leads_system).await {
             Ok(ready) => *ready,
             Err(_) => return,
         };
-        if ready.is_founded || ctx.is_stopping() {
+        if ready.is_bootstrapped || ctx.is_stopping() {
             return;
         }
         let op = match bootstrap(ctx.cluster, &nodes) {

@@ -29,11 +29,11 @@ use super::node_context::{Caller, NodeContext};
 use crate::config::{Member, NodeConfig};
 
 /// Timeout for probing one peer or fetching the catalog.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between rounds of probes.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Inconclusive rounds between two log lines.
-const TELL_EVERY: u32 = 25;
+const LOG_EVERY: u32 = 25;
 
 /// Why this node must not vote.
 #[derive(Debug, thiserror::Error)]
@@ -53,11 +53,11 @@ pub(crate) enum LostData {
 }
 
 /// The result of probing the other initial members.
-enum Look {
+enum Probe {
     /// BOOT-1
-    Nothing,
+    AllEmpty,
     /// A peer has data (BOOT-2).
-    Something,
+    HasData,
     /// Too few peers responded (BOOT-3).
     Unknown(String),
 }
@@ -66,17 +66,20 @@ enum Look {
 ///
 /// # Errors
 /// [`LostData`]: the node must never vote under this id.
-pub(super) async fn prove(config: &NodeConfig, ctx: &NodeContext) -> Result<(), LostData> {
+pub(super) async fn check_bootstrap(
+    config: &NodeConfig,
+    ctx: &NodeContext,
+) -> Result<(), LostData> {
     let me = config.node_id;
     let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
     let mut client: Option<Client> = None;
-    let mut looks = 0_u32;
+    let mut rounds = 0_u32;
     loop {
-        let waits_for = match look(ctx, config.tls.as_ref(), &others).await {
-            Look::Nothing => return Ok(()),
-            Look::Unknown(why) => why,
-            Look::Something => match catalog(&mut client, config, &others).await {
-                Ok((client, catalog)) => match judge(config, ctx.cluster, &catalog)? {
+        let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
+            Probe::AllEmpty => return Ok(()),
+            Probe::Unknown(why) => why,
+            Probe::HasData => match catalog(&mut client, config, &others).await {
+                Ok((client, catalog)) => match check_record(config, ctx.cluster, &catalog)? {
                     None => return Ok(()),
                     Some(record) => match client.put_node(&record).await {
                         Ok(()) => return Ok(()),
@@ -86,40 +89,40 @@ pub(super) async fn prove(config: &NodeConfig, ctx: &NodeContext) -> Result<(), 
                 Err(failure) => format!("the cluster's catalog: {failure}"),
             },
         };
-        if looks.is_multiple_of(TELL_EVERY) {
+        if rounds.is_multiple_of(LOG_EVERY) {
             tracing::info!(
                 "this data folder is new; before node {me} votes it waits for {waits_for}"
             );
         }
-        looks = looks.wrapping_add(1);
+        rounds = rounds.wrapping_add(1);
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 /// Probes all other initial members concurrently.
-async fn look(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Look {
+async fn probe_peers(ctx: &NodeContext, tls: Option<&Tls>, others: &[&Member]) -> Probe {
     let identity = link::Identity { cluster: ctx.cluster, node: ctx.node };
-    let mut asks = JoinSet::new();
+    let mut probes = JoinSet::new();
     for member in others {
         let (node, address, tls) = (member.node, member.peer.clone(), tls.cloned());
-        asks.spawn(async move {
-            (node, ask_founding(&address, identity, tls.as_ref(), ASK_TIMEOUT).await)
+        probes.spawn(async move {
+            (node, ask_founding(&address, identity, tls.as_ref(), PROBE_TIMEOUT).await)
         });
     }
     let (mut new, mut silent) = (1, Vec::new());
-    while let Some(answer) = asks.join_next().await {
+    while let Some(answer) = probes.join_next().await {
         match answer {
             Ok((_, Ok(true))) => new += 1,
-            Ok((_, Ok(false))) => return Look::Something,
+            Ok((_, Ok(false))) => return Probe::HasData,
             Ok((node, Err(status))) => silent.push(format!("node {node} ({})", status.message())),
             Err(_) => {}
         }
     }
     if new > others.len().div_ceil(2) {
-        return Look::Nothing;
+        return Probe::AllEmpty;
     }
     silent.sort();
-    Look::Unknown(format!("a response from {}", silent.join(", ")))
+    Probe::Unknown(format!("a response from {}", silent.join(", ")))
 }
 
 /// Fetches the latest catalog from the leader of shard 1.
@@ -136,11 +139,11 @@ async fn catalog(
             client.insert(builder.start()?).clone()
         }
     };
-    let newest = tokio::time::timeout(ASK_TIMEOUT, asking.newest_catalog());
+    let newest = tokio::time::timeout(PROBE_TIMEOUT, asking.newest_catalog());
     match newest.await {
         Ok(catalog) => Ok((asking, catalog?)),
         Err(_) => {
-            let text = format!("no response from a leader within {ASK_TIMEOUT:?}");
+            let text = format!("no response from a leader within {PROBE_TIMEOUT:?}");
             Err(Failure::new(Code::NoLeader, text))
         }
     }
@@ -148,7 +151,7 @@ async fn catalog(
 
 /// Checks this node's catalog record (BOOT-2). Returns the marked record, or `None` if the cluster
 /// is not bootstrapped yet.
-fn judge(
+fn check_record(
     config: &NodeConfig,
     cluster: u64,
     catalog: &Catalog,
@@ -185,11 +188,11 @@ pub(super) fn is_new(ctx: &Arc<NodeContext>) -> IsNew {
         let ctx = ctx.upgrade();
         Box::pin(async move {
             let Some(ctx) = ctx else { return false };
-            if ctx.is_on_probation() {
+            if ctx.is_bootstrap_check_pending() {
                 return true;
             }
             let answer =
-                Caller::new(ctx).call(ShardId::SYSTEM, RequestBody::Status, ASK_TIMEOUT).await;
+                Caller::new(ctx).call(ShardId::SYSTEM, RequestBody::Status, PROBE_TIMEOUT).await;
             matches!(&answer.body, Ok(ResponseBody::Status(s)) if s.last_index.0 == 0)
         })
     })

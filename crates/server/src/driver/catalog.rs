@@ -18,7 +18,7 @@ use super::lanes::Lanes;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Readiness {
     /// This node has the cluster's initial records.
-    pub(crate) is_founded: bool,
+    pub(crate) is_bootstrapped: bool,
     /// This node leads shard 1.
     pub(crate) leads_system: bool,
     /// The local replica of shard 1 knows a leader.
@@ -36,7 +36,7 @@ pub(crate) struct Readiness {
 impl Readiness {
     /// Whether the node can serve clients: it has the catalog and receives updates.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_founded && (self.has_leader || self.is_followed)
+        self.is_bootstrapped && (self.has_leader || self.is_followed)
     }
 }
 
@@ -64,7 +64,7 @@ struct State {
 impl CatalogView {
     pub(crate) fn new(node: NodeId) -> Self {
         let readiness = Readiness {
-            is_founded: false,
+            is_bootstrapped: false,
             leads_system: false,
             has_leader: false,
             is_member: true,
@@ -100,8 +100,8 @@ impl CatalogView {
     }
 
     /// Reads the catalog under its lock. The closure must be fast, since it blocks the lanes.
-    pub(crate) fn with<R>(&self, look: impl FnOnce(&Catalog) -> R) -> R {
-        look(&self.lock().catalog)
+    pub(crate) fn with<R>(&self, read: impl FnOnce(&Catalog) -> R) -> R {
+        read(&self.lock().catalog)
     }
 
     /// Applies events of the local replica, notifies all lanes, and connects to new nodes.
@@ -119,21 +119,21 @@ impl CatalogView {
                 }
             }
         }
-        self.tell(state, changed, links, lanes);
+        self.notify_lanes(state, changed, links, lanes);
     }
 
     /// Replaces the view with a catalog fetched from other nodes, if that is newer.
     pub(super) fn adopt(&self, catalog: Catalog, links: &Links, lanes: &Lanes) {
         let mut state = self.lock();
         if catalog.revision() > state.catalog.revision() {
-            let is_news = |d: &&Descriptor| {
+            let is_changed = |d: &&Descriptor| {
                 let known = state.catalog.shard(d.shard);
                 known.is_none_or(|known| known.record.descriptor != **d)
             };
-            let changed = catalog.descriptors().filter(is_news).map(|d| (d.shard, d.clone()));
+            let changed = catalog.descriptors().filter(is_changed).map(|d| (d.shard, d.clone()));
             let changed = changed.collect();
             state.catalog = catalog;
-            self.tell(state, changed, links, lanes);
+            self.notify_lanes(state, changed, links, lanes);
         }
         self.readiness.send_if_modified(|r| !std::mem::replace(&mut r.is_followed, true));
     }
@@ -143,7 +143,7 @@ impl CatalogView {
         self.readiness.send_if_modified(|r| std::mem::replace(&mut r.is_followed, false));
     }
 
-    fn tell(
+    fn notify_lanes(
         &self,
         mut state: MutexGuard<'_, State>,
         changed: BTreeMap<ShardId, Descriptor>,
@@ -155,15 +155,15 @@ impl CatalogView {
             .nodes()
             .map(|n| Peer { node: n.id, address: n.peer_address.clone() })
             .collect();
-        let is_founded = state.catalog.cluster().is_some();
+        let is_bootstrapped = state.catalog.cluster().is_some();
         let format = state.catalog.format();
-        let auth = is_founded.then(|| state.catalog.auth().clone());
+        let auth = is_bootstrapped.then(|| state.catalog.auth().clone());
         if *self.auth.borrow() != auth {
             self.auth.send_replace(auth);
         }
         let is_listed = state.catalog.node(self.node).is_some();
         state.was_listed |= is_listed;
-        let is_removed = is_founded && state.was_listed && !is_listed;
+        let is_removed = is_bootstrapped && state.was_listed && !is_listed;
         let system = state.catalog.shard(ShardId::SYSTEM).map(|s| &s.record.descriptor);
         // Only voters count: a learner notices neither its removal nor a missing leader, and a
         // witness has no catalog.
@@ -184,7 +184,7 @@ impl CatalogView {
         }
         // Always notifies, since tasks also wait here for other catalog changes.
         self.readiness.send_modify(|r| {
-            r.is_founded = is_founded;
+            r.is_bootstrapped = is_bootstrapped;
             r.is_member = is_member;
             r.format = format;
             r.is_removed = is_removed;

@@ -23,39 +23,40 @@ pub(crate) struct RaftCounts {
 
 #[derive(Debug)]
 struct LaneCounts {
-    is_asked: AtomicBool,
-    told: watch::Sender<Counters>,
+    is_requested: AtomicBool,
+    reported: watch::Sender<Counters>,
 }
 
 impl RaftCounts {
     pub(super) fn new(lanes: u16) -> Self {
         let lane = |_| LaneCounts {
-            is_asked: AtomicBool::new(false),
-            told: watch::Sender::new(Counters::default()),
+            is_requested: AtomicBool::new(false),
+            reported: watch::Sender::new(Counters::default()),
         };
         Self { lanes: (0..lanes.max(1)).map(lane).collect() }
     }
 
     /// Returns and clears the lane's request flag.
-    pub(super) fn is_asked(&self, lane: LaneId) -> bool {
-        let is_asked = &self.lanes[usize::from(lane.0)].is_asked;
-        is_asked.load(Ordering::Relaxed) && is_asked.swap(false, Ordering::AcqRel)
+    pub(super) fn is_requested(&self, lane: LaneId) -> bool {
+        let is_requested = &self.lanes[usize::from(lane.0)].is_requested;
+        is_requested.load(Ordering::Relaxed) && is_requested.swap(false, Ordering::AcqRel)
     }
 
     /// Stores a lane's counters.
-    pub(super) fn tell(&self, lane: LaneId, counters: Counters) {
-        self.lanes[usize::from(lane.0)].told.send_replace(counters);
+    pub(super) fn report(&self, lane: LaneId, counters: Counters) {
+        self.lanes[usize::from(lane.0)].reported.send_replace(counters);
     }
 
     /// Requests a report from every lane and waits up to `WAIT_MAX`.
     pub(crate) async fn gather(&self, lanes: &Lanes) {
-        let mut told: Vec<_> = self.lanes.iter().map(|lane| lane.told.subscribe()).collect();
+        let mut reported: Vec<_> =
+            self.lanes.iter().map(|lane| lane.reported.subscribe()).collect();
         for lane in &self.lanes {
-            lane.is_asked.store(true, Ordering::Release);
+            lane.is_requested.store(true, Ordering::Release);
         }
         lanes.nudge();
         let all = async {
-            for lane in &mut told {
+            for lane in &mut reported {
                 // Cannot fail: `self` owns the sender.
                 let _ = lane.changed().await;
             }
@@ -67,7 +68,7 @@ impl RaftCounts {
     pub(crate) fn sum(&self) -> Counters {
         let mut sum = Counters::default();
         for lane in &self.lanes {
-            sum += *lane.told.borrow();
+            sum += *lane.reported.borrow();
         }
         sum
     }
@@ -175,23 +176,23 @@ mod tests {
         let named: BTreeSet<_> =
             text.split('`').filter(|word| word.starts_with("atoll_raft_")).collect();
         let counters = Counters::default();
-        let told = described(&counters).into_iter().chain(deprecated(&counters));
-        let told: Vec<_> = told.map(|(name, ..)| format!("atoll_{name}_total")).collect();
-        assert_eq!(named, told.iter().map(String::as_str).collect());
+        let reported = described(&counters).into_iter().chain(deprecated(&counters));
+        let reported: Vec<_> = reported.map(|(name, ..)| format!("atoll_{name}_total")).collect();
+        assert_eq!(named, reported.iter().map(String::as_str).collect());
     }
 
     #[tokio::test]
     async fn counters_use_last_value_of_silent_lanes() {
         let (counts, lanes) = (RaftCounts::new(2), Lanes::new(2, 10));
-        assert!(!counts.is_asked(LaneId(0)));
-        counts.tell(LaneId(1), Counters { campaigns: 4, ..Counters::default() });
+        assert!(!counts.is_requested(LaneId(0)));
+        counts.report(LaneId(1), Counters { campaigns: 4, ..Counters::default() });
         // Lane 1 does not report.
         let lane = async {
-            while !counts.is_asked(LaneId(0)) {
+            while !counts.is_requested(LaneId(0)) {
                 tokio::task::yield_now().await;
             }
-            assert!(!counts.is_asked(LaneId(0)), "the flag is cleared");
-            counts.tell(LaneId(0), Counters { campaigns: 1, appends: 2, ..Counters::default() });
+            assert!(!counts.is_requested(LaneId(0)), "the flag is cleared");
+            counts.report(LaneId(0), Counters { campaigns: 1, appends: 2, ..Counters::default() });
         };
         tokio::join!(counts.gather(&lanes), lane);
         assert_eq!(counts.sum(), Counters { campaigns: 5, appends: 2, ..Counters::default() });

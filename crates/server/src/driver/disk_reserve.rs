@@ -36,7 +36,7 @@ enum Kept {
 
 /// The result of a free-space check.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Look {
+pub(crate) struct SpaceCheck {
     pub(crate) free_bytes: u64,
     pub(crate) change: Option<Change>,
 }
@@ -64,7 +64,7 @@ impl DiskReserve {
         let mut kept = this.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let free = this.free();
         if held && free < this.low() {
-            this.give_up();
+            this.release();
             *kept = Kept::Nothing;
         } else if !held && reserve_bytes > 0 {
             *kept = if free < this.enough() { Kept::Nothing } else { this.keep() };
@@ -80,7 +80,7 @@ impl DiskReserve {
     }
 
     /// Checks free space, and deletes or recreates the reserve file.
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn check(&self) -> SpaceCheck {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let free_bytes = self.free();
         let is_low = match *kept {
@@ -90,7 +90,7 @@ impl DiskReserve {
         };
         let change = match (*kept, is_low) {
             (Kept::File | Kept::Count, true) => {
-                self.give_up();
+                self.release();
                 *kept = Kept::Nothing;
                 Some(Change::Full(self.full(free_bytes)))
             }
@@ -100,7 +100,7 @@ impl DiskReserve {
             }
             _ => None,
         };
-        Look { free_bytes, change }
+        SpaceCheck { free_bytes, change }
     }
 
     /// The file is deleted below this much free space.
@@ -118,7 +118,7 @@ impl DiskReserve {
         RealDisk.free_bytes(&self.folder).unwrap_or(u64::MAX)
     }
 
-    fn give_up(&self) {
+    fn release(&self) {
         let _ = std::fs::remove_file(self.folder.join(RESERVE));
     }
 
@@ -174,22 +174,22 @@ mod tests {
     fn reserve_file_survives_restarts() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            let room = DiskReserve::open(dir.path(), 1 << 20);
-            assert_eq!(room.refusal(), None);
-            assert_eq!(room.look().change, None);
+            let reserve = DiskReserve::open(dir.path(), 1 << 20);
+            assert_eq!(reserve.refusal(), None);
+            assert_eq!(reserve.check().change, None);
             assert_eq!(dir.path().join(RESERVE).metadata().unwrap().len(), 1 << 20);
         }
-        let room = DiskReserve::open(dir.path(), 0);
-        assert_eq!((room.refusal(), room.look().change), (None, None));
+        let reserve = DiskReserve::open(dir.path(), 0);
+        assert_eq!((reserve.refusal(), reserve.check().change), (None, None));
         assert!(!dir.path().join(RESERVE).exists());
     }
 
     #[test]
     fn oversized_reserve_refuses_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let room = DiskReserve::open(dir.path(), 1 << 60);
-        assert_eq!(room.refusal().unwrap().code, Code::DiskFull);
-        assert_eq!(room.look().change, None);
+        let reserve = DiskReserve::open(dir.path(), 1 << 60);
+        assert_eq!(reserve.refusal().unwrap().code, Code::DiskFull);
+        assert_eq!(reserve.check().change, None);
         assert!(!dir.path().join(RESERVE).exists());
     }
 }

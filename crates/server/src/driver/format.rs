@@ -36,7 +36,7 @@ pub(super) async fn follow(ctx: Arc<NodeContext>, folder: Arc<DataFolder>) {
             return;
         };
         if let Err(why) = raise(newer, &folder).await {
-            ctx.verdict.send_replace(Some(why));
+            ctx.fatal_error.send_replace(Some(why));
             return;
         }
         ctx.set_format(newer);

@@ -26,7 +26,7 @@ pub(crate) struct Identity {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Origin {
     /// An initial member.
-    Founded,
+    Bootstrapped,
     /// Joined an existing cluster.
     Joined,
 }
@@ -153,7 +153,7 @@ impl DataFolder {
 
     fn write(&self, identity: Identity) -> io::Result<()> {
         let origin = match identity.origin {
-            Origin::Founded => "founded",
+            Origin::Bootstrapped => "founded",
             Origin::Joined => "joined",
         };
         let text = format!(
@@ -185,7 +185,7 @@ impl DataFolder {
             node: NodeId(number("node", 10).ok_or_else(|| unreadable("it has no node"))?),
             cluster: number("cluster", 16).ok_or_else(|| unreadable("it has no cluster"))?,
             origin: match field("origin").map(str::trim) {
-                None | Some("founded") => Origin::Founded,
+                None | Some("founded") => Origin::Bootstrapped,
                 Some("joined") => Origin::Joined,
                 Some(_) => return Err(unreadable("its origin is neither founded nor joined")),
             },
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(folder.claim(identity).unwrap(), identity);
         drop(folder);
         let folder = DataFolder::open(dir.path()).unwrap();
-        let other = Identity { cluster: 7, origin: Origin::Founded, ..identity };
+        let other = Identity { cluster: 7, origin: Origin::Bootstrapped, ..identity };
         assert_eq!(folder.claim(other).unwrap(), identity, "the first cluster id stays");
         let error = folder.claim(Identity { node: NodeId(3), ..other }).unwrap_err();
         assert!(error.to_string().contains("belongs to node 2, this is node 3"), "{error}");

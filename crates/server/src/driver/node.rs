@@ -17,8 +17,8 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use super::bootstrap_catalog::found;
-use super::bootstrap_check::{is_new, prove};
+use super::bootstrap_catalog::bootstrap_catalog;
+use super::bootstrap_check::{check_bootstrap, is_new};
 use super::catalog::CatalogView;
 use super::clock::Clock;
 use super::counts::RaftCounts;
@@ -41,7 +41,7 @@ use super::work::{LogQueue, MaintenanceQueue};
 use crate::config::NodeConfig;
 
 /// How long a stopping node waits for its leadership transfers.
-const HANDOVER: Duration = Duration::from_millis(300);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Queue capacity of a lane. Beyond it, requests are rejected and peer messages, which are resent,
 /// are dropped.
@@ -98,28 +98,30 @@ impl Node {
         peers: TcpListener,
     ) -> Result<(Self, Registry), StartError> {
         let folder = Arc::new(DataFolder::open(&config.data)?);
-        let Identified { identity, is_proven } = identity(config, &folder).await?;
-        let room = DiskReserve::open(folder.path(), config.disk_reserve_bytes);
+        let Identified { identity, is_verified } = identity(config, &folder).await?;
+        let reserve = DiskReserve::open(folder.path(), config.disk_reserve_bytes);
         let opened = open(folder.path(), config)?;
         for warning in &opened.recovered.warnings {
             tracing::warn!("log: {warning}");
         }
         let (metrics, registry) = Metrics::new();
-        let ctx = ctx(config, identity.cluster, opened.engine.clone(), metrics, room);
-        if let Some(failure) = ctx.room.refusal() {
+        let ctx = ctx(config, identity.cluster, opened.engine.clone(), metrics, reserve);
+        if let Some(failure) = ctx.reserve.refusal() {
             tracing::error!("new data is refused: {}", failure.message);
-            ctx.pressure.set(Observer::Maintenance, Some(failure), &ctx.lanes);
+            ctx.disk_full.set(Observer::Maintenance, Some(failure), &ctx.lanes);
         }
         ctx.set_format(identity.format);
-        let founders = match identity.origin {
-            Origin::Founded => founders(config),
+        let initial_members = match identity.origin {
+            Origin::Bootstrapped => initial_members(config),
             Origin::Joined => Vec::new(),
         };
-        if is_proven && founders.iter().any(|founder| founder.id == config.node_id) {
+        if is_verified
+            && initial_members.iter().any(|initial_member| initial_member.id == config.node_id)
+        {
             ctx.catalog.expect_listed();
         }
-        ctx.probation.send_replace(!is_proven);
-        let first = if is_proven { &founders[..] } else { &[] };
+        ctx.bootstrap_check_pending.send_replace(!is_verified);
+        let first = if is_verified { &initial_members[..] } else { &[] };
         let lanes = open_lanes(config, &ctx, &opened.writer, opened.recovered, first)?;
         let log = threads::log::start(opened.writer, ctx.clone()).map_err(StartError::Thread)?;
         let maintenance = threads::maintenance::start(ctx.clone()).map_err(StartError::Thread)?;
@@ -133,7 +135,8 @@ impl Node {
             .collect::<Result<Vec<_>, _>>()
             .map_err(StartError::Thread)?;
         let peer_server = serve_peers(&ctx, peers);
-        let founding = begin(config.clone(), ctx.clone(), folder.clone(), identity, founders);
+        let founding =
+            begin(config.clone(), ctx.clone(), folder.clone(), identity, initial_members);
         let founding = tokio::spawn(founding);
         let format = tokio::spawn(format::follow(ctx.clone(), folder.clone()));
         let node = Self { ctx, folder, lanes, log, maintenance, peer_server, founding, format };
@@ -146,7 +149,7 @@ impl Node {
 
     /// Step 1 of stopping: transfers the leaderships that this node has.
     pub(crate) async fn transfer_leaderships(&self) {
-        hand_over(&self.ctx).await;
+        transfer_leaderships(&self.ctx).await;
     }
 
     /// Step 2 of stopping: rejects new requests.
@@ -161,7 +164,7 @@ impl Node {
         let _ = founding.await;
         format.abort();
         let _ = format.await;
-        ctx.origins.hang_up();
+        ctx.origins.disconnect_all();
         ctx.links.stop().await;
         peer_server.abort();
         ctx.lanes.close();
@@ -186,7 +189,7 @@ fn serve_peers(ctx: &Arc<NodeContext>, listener: TcpListener) -> tokio::task::Jo
 struct Identified {
     identity: Identity,
     /// No bootstrap check is needed. Otherwise the identity is stored after the check passes.
-    is_proven: bool,
+    is_verified: bool,
 }
 
 /// Reads the identity from the folder. For a new folder, derives it from the settings or from the
@@ -195,12 +198,12 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
     let node = config.node_id;
     if let Some(identity) = folder.identity_of(node)? {
         let named = config.bootstrap.cluster_id(&config.cluster_name);
-        if identity.origin == Origin::Founded && identity.cluster != named {
+        if identity.origin == Origin::Bootstrapped && identity.cluster != named {
             tracing::info!(
-                "bootstrap differs from the one that the cluster began with; the catalog counts"
+                "bootstrap differs from the initial member list; the catalog takes precedence"
             );
         }
-        return Ok(Identified { identity, is_proven: true });
+        return Ok(Identified { identity, is_verified: true });
     }
     if config.is_joining() {
         let cluster = cluster_to_join(config).await?;
@@ -210,14 +213,14 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
             origin: Origin::Joined,
             format: ClusterFormat::V1,
         })?;
-        return Ok(Identified { identity, is_proven: true });
+        return Ok(Identified { identity, is_verified: true });
     }
     let cluster = config.bootstrap.cluster_id(&config.cluster_name);
-    let new = Identity { node, cluster, origin: Origin::Founded, format: ClusterFormat::V1 };
+    let new = Identity { node, cluster, origin: Origin::Bootstrapped, format: ClusterFormat::V1 };
     if config.bootstrap.members.len() > 1 {
-        return Ok(Identified { identity: new, is_proven: false });
+        return Ok(Identified { identity: new, is_verified: false });
     }
-    Ok(Identified { identity: folder.claim(new)?, is_proven: true })
+    Ok(Identified { identity: folder.claim(new)?, is_verified: true })
 }
 
 /// On an initial member: runs the bootstrap check, stores the identity and starts voting.
@@ -226,20 +229,20 @@ async fn begin(
     ctx: Arc<NodeContext>,
     folder: Arc<DataFolder>,
     identity: Identity,
-    founders: Vec<BootstrapNode>,
+    initial_members: Vec<BootstrapNode>,
 ) {
-    if ctx.is_on_probation() {
-        let proven = prove(&config, &ctx).await.map_err(|e| e.to_string());
-        let claimed = proven.and_then(|()| folder.claim(identity).map_err(|e| e.to_string()));
+    if ctx.is_bootstrap_check_pending() {
+        let verified = check_bootstrap(&config, &ctx).await.map_err(|e| e.to_string());
+        let claimed = verified.and_then(|()| folder.claim(identity).map_err(|e| e.to_string()));
         if let Err(why) = claimed {
-            ctx.verdict.send_replace(Some(why));
+            ctx.fatal_error.send_replace(Some(why));
             return;
         }
-        let nodes: Vec<NodeId> = founders.iter().map(|n| n.id).collect();
+        let nodes: Vec<NodeId> = initial_members.iter().map(|n| n.id).collect();
         ctx.lanes.describe(&[Catalog::system_descriptor(&nodes)]);
-        ctx.probation.send_replace(false);
+        ctx.bootstrap_check_pending.send_replace(false);
     }
-    found(ctx.clone(), founders).await;
+    bootstrap_catalog(ctx.clone(), initial_members).await;
     leave(&ctx, &folder).await;
 }
 
@@ -252,7 +255,7 @@ async fn leave(ctx: &NodeContext, folder: &DataFolder) {
         Ok(removed) => removed.to_string(),
         Err(error) => format!("node {} was removed from its cluster; {error}", ctx.node),
     };
-    ctx.verdict.send_replace(Some(why));
+    ctx.fatal_error.send_replace(Some(why));
 }
 
 fn open(path: &Path, config: &NodeConfig) -> Result<Opened, StartError> {
@@ -283,7 +286,7 @@ pub(super) fn ctx(
     cluster: u64,
     engine: Arc<dyn Engine>,
     metrics: Metrics,
-    room: DiskReserve,
+    reserve: DiskReserve,
 ) -> Arc<NodeContext> {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let count = if config.lanes == 0 { cores.min(256) as u16 } else { config.lanes };
@@ -305,7 +308,7 @@ pub(super) fn ctx(
     Arc::new(NodeContext {
         node: config.node_id,
         cluster,
-        room,
+        reserve,
         node_token: atoll_client::password::random_secret(),
         clock: Clock::new(),
         lanes,
@@ -320,7 +323,7 @@ pub(super) fn ctx(
         engine,
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
         catalog: CatalogView::new(config.node_id),
-        pressure: DiskFullState::default(),
+        disk_full: DiskFullState::default(),
         metrics,
         raft_counts: RaftCounts::new(count),
         replica_stats: Default::default(),
@@ -328,8 +331,8 @@ pub(super) fn ctx(
         pause: Pause::default(),
         stream_stats: StreamStats::new(count),
         stopping: AtomicBool::new(false),
-        probation: watch::Sender::new(false),
-        verdict: watch::Sender::new(None),
+        bootstrap_check_pending: watch::Sender::new(false),
+        fatal_error: watch::Sender::new(None),
     })
 }
 
@@ -338,9 +341,9 @@ fn open_lanes(
     ctx: &NodeContext,
     writer: &LogWriter,
     recovered: Recovered,
-    founders: &[BootstrapNode],
+    initial_members: &[BootstrapNode],
 ) -> Result<Vec<(LaneId, Lane)>, StartError> {
-    let nodes: Vec<NodeId> = founders.iter().map(|n| n.id).collect();
+    let nodes: Vec<NodeId> = initial_members.iter().map(|n| n.id).collect();
     let founding = match nodes.is_empty() {
         true => Vec::new(),
         false => vec![Catalog::system_descriptor(&nodes)],
@@ -394,28 +397,28 @@ fn lane_config(config: &NodeConfig, ctx: &NodeContext, lane: LaneId) -> LaneConf
     }
 }
 
-fn founders(config: &NodeConfig) -> Vec<BootstrapNode> {
-    let founder = |m: &crate::config::Member| BootstrapNode {
+fn initial_members(config: &NodeConfig) -> Vec<BootstrapNode> {
+    let initial_member = |m: &crate::config::Member| BootstrapNode {
         id: m.node,
         client_address: m.client.clone(),
         peer_address: m.peer.clone(),
         http_address: m.http.clone(),
     };
-    config.bootstrap.members.iter().map(founder).collect()
+    config.bootstrap.members.iter().map(initial_member).collect()
 }
 
 /// Transfers this node's leaderships. The timeout is short, since followers elect a leader anyway.
-async fn hand_over(ctx: &Arc<NodeContext>) {
+async fn transfer_leaderships(ctx: &Arc<NodeContext>) {
     let led = ctx.catalog.led_by(ctx.node);
     let mut caller = Caller::new(ctx.clone());
     let work = async {
         for shard in led {
             if let Some(to) = successor(ctx, shard) {
-                let _ = caller.call(shard, RequestBody::Transfer(to), HANDOVER).await;
+                let _ = caller.call(shard, RequestBody::Transfer(to), TRANSFER_TIMEOUT).await;
             }
         }
     };
-    let _ = tokio::time::timeout(HANDOVER, work).await;
+    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, work).await;
 }
 
 /// Another voter of the shard.

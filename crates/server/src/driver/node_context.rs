@@ -33,7 +33,7 @@ pub(crate) struct NodeContext {
     pub(crate) cluster: u64,
     /// Identifies other nodes on the client port where there is no TLS.
     pub(crate) node_token: atoll_client::Secret,
-    pub(crate) room: DiskReserve,
+    pub(crate) reserve: DiskReserve,
     pub(crate) clock: Clock,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) links: Arc<Links>,
@@ -46,7 +46,7 @@ pub(crate) struct NodeContext {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) origins: ResponseRouter,
     pub(crate) catalog: CatalogView,
-    pub(crate) pressure: DiskFullState,
+    pub(crate) disk_full: DiskFullState,
     pub(crate) metrics: Metrics,
     pub(crate) raft_counts: RaftCounts,
     pub(crate) replica_stats: ReplicaStats,
@@ -55,9 +55,9 @@ pub(crate) struct NodeContext {
     pub(crate) stream_stats: StreamStats,
     pub(super) stopping: AtomicBool,
     /// The bootstrap check has not passed yet.
-    pub(super) probation: tokio::sync::watch::Sender<bool>,
+    pub(super) bootstrap_check_pending: tokio::sync::watch::Sender<bool>,
     /// The error that stops this node.
-    pub(super) verdict: tokio::sync::watch::Sender<Option<String>>,
+    pub(super) fatal_error: tokio::sync::watch::Sender<Option<String>>,
 }
 
 impl NodeContext {
@@ -65,24 +65,24 @@ impl NodeContext {
         self.stopping.load(Relaxed)
     }
 
-    pub(super) fn is_on_probation(&self) -> bool {
-        *self.probation.borrow()
+    pub(super) fn is_bootstrap_check_pending(&self) -> bool {
+        *self.bootstrap_check_pending.borrow()
     }
 
     /// Waits until the bootstrap check has passed.
-    pub(crate) async fn may_take_part(&self) {
+    pub(crate) async fn bootstrap_check_passed(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.probation.subscribe().wait_for(|on| !on).await;
+        let _ = self.bootstrap_check_pending.subscribe().wait_for(|on| !on).await;
     }
 
     /// Waits for an error that requires stopping the node, and returns it.
-    pub(crate) async fn is_doomed(&self) -> String {
-        let mut verdict = self.verdict.subscribe();
+    pub(crate) async fn wait_fatal_error(&self) -> String {
+        let mut fatal_error = self.fatal_error.subscribe();
         loop {
-            if let Some(why) = verdict.borrow_and_update().clone() {
+            if let Some(why) = fatal_error.borrow_and_update().clone() {
                 return why;
             }
-            let _ = verdict.changed().await;
+            let _ = fatal_error.changed().await;
         }
     }
 
@@ -93,17 +93,17 @@ impl NodeContext {
 
     /// Checks free disk space and notifies all lanes if the disk-full state changes.
     pub(super) fn check_disk_space(&self) {
-        let look = self.room.look();
-        self.metrics.disk_free.set(look.free_bytes);
-        match look.change {
+        let check = self.reserve.check();
+        self.metrics.disk_free.set(check.free_bytes);
+        match check.change {
             None => {}
             Some(Change::Full(failure)) => {
                 tracing::error!("new data is refused: {}", failure.message);
-                self.pressure.set(Observer::Maintenance, Some(failure), &self.lanes);
+                self.disk_full.set(Observer::Maintenance, Some(failure), &self.lanes);
             }
             Some(Change::Free) => {
-                tracing::info!(free_bytes = look.free_bytes, "disk space recovered");
-                self.pressure.set(Observer::Maintenance, None, &self.lanes);
+                tracing::info!(free_bytes = check.free_bytes, "disk space recovered");
+                self.disk_full.set(Observer::Maintenance, None, &self.lanes);
             }
         }
     }

@@ -69,7 +69,7 @@ impl ResponseRouter {
     }
 
     /// Unregisters all callers, which closes their connections.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn disconnect_all(&self) {
         self.queues.write().unwrap_or_else(PoisonError::into_inner).clear();
     }
 

@@ -34,7 +34,7 @@ impl StreamStats {
     }
 
     /// Stores a lane's report.
-    pub(super) fn tell(&self, lane: LaneId, streams: Vec<StreamReport>) {
+    pub(super) fn report(&self, lane: LaneId, streams: Vec<StreamReport>) {
         *self.lane(usize::from(lane.0)) = streams;
     }
 

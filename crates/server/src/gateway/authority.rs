@@ -31,47 +31,47 @@ const AUTHORITY: usize = 1;
 pub(super) struct Authorities<T> {
     stream: T,
     /// Bytes read but not yet returned.
-    held: BytesMut,
+    buffer: BytesMut,
     /// How many of them are scanned.
     ready: usize,
     /// Offset of the next frame; `None` once scanning has stopped.
     frame: Option<usize>,
     /// This client sends URLs.
-    is_wrong: bool,
+    sends_urls: bool,
 }
 
 impl<T> Authorities<T> {
     pub(super) fn new(stream: T) -> Self {
         let frame = Some(PREFACE_BYTES);
-        Self { stream, held: BytesMut::new(), ready: 0, frame, is_wrong: false }
+        Self { stream, buffer: BytesMut::new(), ready: 0, frame, sends_urls: false }
     }
 
     /// Scans the buffer up to the first incomplete HEADERS frame.
-    fn look(&mut self) {
+    fn scan(&mut self) {
         while let Some(start) = self.frame {
-            self.ready = start.min(self.held.len());
-            let Some(head) = self.held.get(start..start + HEAD_BYTES) else { return };
+            self.ready = start.min(self.buffer.len());
+            let Some(head) = self.buffer.get(start..start + HEAD_BYTES) else { return };
             let length = [0, head[0], head[1], head[2]];
             let length = u32::from_be_bytes(length) as usize;
             let (kind, flags, body) = (head[3], head[4], start + HEAD_BYTES);
             if kind == HEADERS && length <= FRAME_BYTES_MAX {
-                let Some(block) = self.held.get_mut(body..body + length) else { return };
-                self.is_wrong |= correct_block(block, flags).unwrap_or(false);
-                if !self.is_wrong {
+                let Some(block) = self.buffer.get_mut(body..body + length) else { return };
+                self.sends_urls |= correct_block(block, flags).unwrap_or(false);
+                if !self.sends_urls {
                     self.frame = None;
                     break;
                 }
             }
             self.frame = Some(body + length);
         }
-        self.ready = self.held.len();
+        self.ready = self.buffer.len();
     }
 
     /// Copies scanned bytes to the reader.
-    fn give(&mut self, buf: &mut ReadBuf<'_>) {
+    fn copy_scanned(&mut self, buf: &mut ReadBuf<'_>) {
         let count = self.ready.min(buf.remaining());
-        buf.put_slice(&self.held[..count]);
-        self.held.advance(count);
+        buf.put_slice(&self.buffer[..count]);
+        self.buffer.advance(count);
         self.ready -= count;
         self.frame = self.frame.map(|start| start - count);
     }
@@ -94,14 +94,14 @@ impl<T: AsyncRead + Unpin> AsyncRead for Authorities<T> {
             if read.filled().is_empty() {
                 // End of stream, possibly within a frame.
                 this.frame = None;
-                if this.held.is_empty() {
+                if this.buffer.is_empty() {
                     return Poll::Ready(Ok(()));
                 }
             }
-            this.held.extend_from_slice(read.filled());
-            this.look();
+            this.buffer.extend_from_slice(read.filled());
+            this.scan();
         }
-        this.give(buf);
+        this.copy_scanned(buf);
         Poll::Ready(Ok(()))
     }
 }

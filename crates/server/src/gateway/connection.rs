@@ -42,8 +42,8 @@ pub(super) async fn serve(
     limits: &WireLimits,
     stop: watch::Receiver<bool>,
 ) {
-    let heard = Arc::new(AtomicBool::new(true));
-    let io = Authorities::new(ActivityTracker { stream: accepted, heard: heard.clone() });
+    let received = Arc::new(AtomicBool::new(true));
+    let io = Authorities::new(ActivityTracker { stream: accepted, received: received.clone() });
     let mut builder = h2::server::Builder::new();
     builder
         .initial_window_size(limits.window_bytes)
@@ -56,7 +56,7 @@ pub(super) async fn serve(
     // The acceptor has already seen the first bytes.
     let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };
     let Some(ping) = http.ping_pong() else { return };
-    let keepalive = Keepalive::new(ping, heard, limits);
+    let keepalive = Keepalive::new(ping, received, limits);
     let waiting = WaitingCalls::new(limits.streams_max);
     let mut connection =
         Connection { http, keepalive, reads: Reads::new(&service), service, waiting };
@@ -92,9 +92,9 @@ impl Connection {
                 match self.http.poll_accept(cx) {
                     Poll::Ready(Some(Ok((request, respond)))) => {
                         let (head, body) = request.into_parts();
-                        let asked = stream::IncomingCall { head, body: body.into(), respond };
-                        if let Some(asked) = self.reads.begin(asked, cx) {
-                            self.waiting.spawn(&self.service, asked);
+                        let call = stream::IncomingCall { head, body: body.into(), respond };
+                        if let Some(call) = self.reads.begin(call, cx) {
+                            self.waiting.spawn(&self.service, call);
                         }
                     }
                     // Protocol errors and disconnects are routine and not logged.
@@ -112,37 +112,37 @@ impl Connection {
 /// Detects a dead peer with pings.
 struct Keepalive {
     ping: PingPong,
-    heard: Arc<AtomicBool>,
+    received: Arc<AtomicBool>,
     next: Pin<Box<Sleep>>,
     interval: Duration,
     timeout: Duration,
     /// Nothing was received since the last ping.
-    is_asked: bool,
+    is_ping_pending: bool,
 }
 
 impl Keepalive {
-    fn new(ping: PingPong, heard: Arc<AtomicBool>, limits: &WireLimits) -> Self {
+    fn new(ping: PingPong, received: Arc<AtomicBool>, limits: &WireLimits) -> Self {
         let (interval, timeout) = (limits.keepalive_interval, limits.keepalive_timeout);
         let next = Box::pin(tokio::time::sleep(interval));
-        Self { ping, heard, next, interval, timeout, is_asked: false }
+        Self { ping, received, next, interval, timeout, is_ping_pending: false }
     }
 
     /// Returns `Ready` when the peer has timed out.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_asked && self.heard.swap(false, Relaxed) {
-            self.is_asked = false;
+        if self.is_ping_pending && self.received.swap(false, Relaxed) {
+            self.is_ping_pending = false;
             self.next.as_mut().reset(Instant::now() + self.interval);
         }
         while self.next.as_mut().poll(cx).is_ready() {
-            let pause = if self.heard.swap(false, Relaxed) {
+            let pause = if self.received.swap(false, Relaxed) {
                 self.interval
-            } else if self.is_asked {
+            } else if self.is_ping_pending {
                 return Poll::Ready(());
             } else {
                 // Only one ping can be outstanding. Without a pong, the previous one remains.
                 let _ = self.ping.poll_pong(cx);
                 let _ = self.ping.send_ping(Ping::opaque());
-                self.is_asked = true;
+                self.is_ping_pending = true;
                 self.timeout
             };
             self.next.as_mut().reset(Instant::now() + pause);
@@ -154,7 +154,7 @@ impl Keepalive {
 /// A stream wrapper that sets a flag when bytes arrive.
 struct ActivityTracker<T> {
     stream: T,
-    heard: Arc<AtomicBool>,
+    received: Arc<AtomicBool>,
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for ActivityTracker<T> {
@@ -166,7 +166,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityTracker<T> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if buf.filled().len() > before {
-            self.heard.store(true, Relaxed);
+            self.received.store(true, Relaxed);
         }
         read
     }
@@ -209,15 +209,15 @@ mod tests {
 
     /// Runs the server side of a connection until its keepalive times out.
     async fn watched(near: DuplexStream, timeout: Duration) {
-        let heard = Arc::new(AtomicBool::new(false));
-        let io = ActivityTracker { stream: near, heard: heard.clone() };
+        let received = Arc::new(AtomicBool::new(false));
+        let io = ActivityTracker { stream: near, received: received.clone() };
         let mut http = h2::server::handshake(io).await.unwrap();
         let limits = WireLimits {
             keepalive_interval: SOON,
             keepalive_timeout: timeout,
             ..WireLimits::default()
         };
-        let mut keepalive = Keepalive::new(http.ping_pong().unwrap(), heard, &limits);
+        let mut keepalive = Keepalive::new(http.ping_pong().unwrap(), received, &limits);
         std::future::poll_fn(|cx| {
             assert!(
                 !matches!(http.poll_accept(cx), Poll::Ready(Some(Ok(_)))),

@@ -102,17 +102,19 @@ async fn begin(
         {
             tls
         }
-        _ => return converse(stream, permit, router(TlsIdentity::Plain), stop).await,
+        _ => return serve_connection(stream, permit, router(TlsIdentity::Plain), stop).await,
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, tls.accept(stream, Callers::Http)).await {
-        Ok(Ok((stream, identity))) => converse(stream, permit, router(identity), stop).await,
+        Ok(Ok((stream, identity))) => {
+            serve_connection(stream, permit, router(identity), stop).await
+        }
         Ok(Err(error)) => tracing::debug!(%error, "an http connection was refused"),
         Err(_) => {}
     }
 }
 
 /// Serves a connection until it closes, reaches its maximum age, or the node stops.
-async fn converse(
+async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     _permit: OwnedSemaphorePermit,
     router: Router,
@@ -153,7 +155,7 @@ pub(crate) fn why_not_ready(ctx: &NodeContext) -> Option<&'static str> {
     let ready = *ctx.catalog.readiness().borrow();
     if ctx.is_stopping() {
         Some("this node is stopping")
-    } else if !ready.is_founded {
+    } else if !ready.is_bootstrapped {
         Some("the cluster is not bootstrapped yet: a majority of the initial members must be up")
     } else if !ready.is_ready() {
         Some("shard 1 has no leader that this node knows of")

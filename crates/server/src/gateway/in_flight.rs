@@ -22,7 +22,7 @@ pub(crate) struct InFlight {
 #[derive(Debug, Default)]
 struct Shared {
     count: AtomicUsize,
-    landed: Notify,
+    idle: Notify,
 }
 
 /// One call or session that is in progress until this is dropped.
@@ -46,7 +46,7 @@ impl InFlight {
     /// Waits until the count is zero. Supports one waiter at a time. Cancel safe: yes.
     pub(crate) async fn is_over(&self) {
         while self.shared.count.load(Ordering::SeqCst) > 0 {
-            self.shared.landed.notified().await;
+            self.shared.idle.notified().await;
         }
     }
 }
@@ -70,11 +70,11 @@ impl Service<http::Request<Body>> for Counted {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let flying = self.flight.begin();
+        let flight_guard = self.flight.begin();
         let answer = self.routes.call(request);
         Box::pin(async move {
             let answer = answer.await;
-            drop(flying);
+            drop(flight_guard);
             answer
         })
     }
@@ -84,7 +84,7 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         if self.shared.count.fetch_sub(1, Ordering::SeqCst) == 1 {
             // `notify_one` stores a permit if no task is waiting yet.
-            self.shared.landed.notify_one();
+            self.shared.idle.notify_one();
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: 
         return join(config.node_id, member, &ctx, &client).await;
     }
     let mut readiness = ctx.catalog.readiness();
-    if readiness.wait_for(|r| r.is_founded).await.is_err() {
+    if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
         return;
     }
     while !ctx.is_stopping() {

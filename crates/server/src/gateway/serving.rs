@@ -38,7 +38,7 @@ pub(super) async fn serve(
             (service.for_connection(&accepted), limits.clone(), stop.clone());
         connections.spawn(async move {
             match accepted.protocol() {
-                Protocol::Get => answer_gets(accepted, service, stop).await,
+                Protocol::Get => serve_http1(accepted, service, stop).await,
                 _ => connection::serve(accepted, service, &limits, stop).await,
             }
         });
@@ -47,7 +47,7 @@ pub(super) async fn serve(
 }
 
 /// Serves an HTTP/1 connection.
-async fn answer_gets(accepted: Accepted, service: FastPath, stop: watch::Receiver<bool>) {
+async fn serve_http1(accepted: Accepted, service: FastPath, stop: watch::Receiver<bool>) {
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new());
     let connection = builder.serve_connection(TokioIo::new(accepted), service);

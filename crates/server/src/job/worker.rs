@@ -23,7 +23,7 @@ use super::slot::{Slot, remove_file};
 /// How long the claims of a node outlive it.
 const LEASE_TTL: Duration = Duration::from_secs(3);
 /// How often a node with a free slot checks for stragglers, while there are jobs.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a node rechecks the files of a blocked job.
 const BLOCKED_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff before a node retries a task that failed on it.
@@ -126,7 +126,7 @@ impl<'a> Worker<'a> {
                 })?;
                 self.on_ended(attempt, result).await;
             }
-            () = tokio::time::sleep(if is_active { LOOK_INTERVAL } else { SWEEP_INTERVAL }) => {}
+            () = tokio::time::sleep(if is_active { POLL_INTERVAL } else { SWEEP_INTERVAL }) => {}
         }
         Ok(())
     }

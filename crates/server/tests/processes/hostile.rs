@@ -73,7 +73,7 @@ fn lines(rng: &mut Rng) -> Vec<Vec<u8>> {
 }
 
 /// Sends `line`, then reads until the server disconnects or goes silent.
-async fn intrude(address: &str, line: &[u8]) {
+async fn send_raw(address: &str, line: &[u8]) {
     let Ok(mut stream) = TcpStream::connect(address).await else { return };
     // The server may disconnect during the write.
     let _ = stream.write_all(line).await;
@@ -127,7 +127,7 @@ async fn garbage_on_every_port_is_harmless() {
     let mut rng = Rng::new(4);
     let mut resident = Vec::new();
     for round in 0..sized(3, 40) {
-        let mut strangers = tokio::task::JoinSet::new();
+        let mut senders = tokio::task::JoinSet::new();
         for node in cluster.all() {
             let ports = [
                 cluster.client_address(node),
@@ -137,12 +137,12 @@ async fn garbage_on_every_port_is_harmless() {
             for address in ports {
                 for line in lines(&mut rng) {
                     let address = address.clone();
-                    strangers.spawn(async move { intrude(&address, &line).await });
+                    senders.spawn(async move { send_raw(&address, &line).await });
                 }
             }
         }
         served(&keyspace, round).await;
-        within("the strangers are through", LONG, strangers.join_all()).await;
+        within("the strangers are through", LONG, senders.join_all()).await;
         served(&keyspace, round).await;
         if round == 0 {
             // The first round may allocate buffers and arenas; later rounds must not add memory.
@@ -249,7 +249,7 @@ async fn idle_connections_are_cheap() {
 }
 
 /// Reads until the server disconnects and returns the bytes.
-async fn until_hung_up(stream: &mut TcpStream) -> Vec<u8> {
+async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
     // A reset counts as a disconnect.
     let _ = within("the other side hangs up", LONG, stream.read_to_end(&mut said)).await;
@@ -274,10 +274,10 @@ async fn http_port_limits_connections_and_slow_clients() {
     // One more is closed immediately. Capacity returns when the slow ones time out.
     let mut refused = TcpStream::connect(&address).await.expect("the system takes it");
     let _ = refused.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    assert_eq!(until_hung_up(&mut refused).await, b"", "there was no place for it");
+    assert_eq!(read_until_closed(&mut refused).await, b"", "there was no place for it");
     let began = std::time::Instant::now();
     for stream in &mut slow {
-        until_hung_up(stream).await;
+        read_until_closed(stream).await;
     }
     println!("the slow ones were hung up on within {:?}", began.elapsed());
     eventually("places are free again", LONG, async || match http_get(&address, "/health")? {
@@ -295,7 +295,7 @@ async fn http_port_limits_connections_and_slow_clients() {
             break;
         }
     }
-    until_hung_up(&mut endless).await;
+    read_until_closed(&mut endless).await;
     let grown = cluster.node(1).resident_bytes().saturating_sub(before);
     assert!(grown < 4 << 20, "an endless head took {grown} bytes");
     cluster.check_sound();

@@ -20,7 +20,7 @@ enum Moment {
     /// After the catalog records a change.
     Recorded,
     /// After the command has printed this many steps.
-    Told(usize),
+    Printed(usize),
 }
 
 /// A cluster under load, one of whose shards changes its members.
@@ -30,9 +30,9 @@ struct Scene {
     load: Load,
     shard: ShardId,
     /// The initial voters.
-    founders: Vec<u64>,
+    initial_members: Vec<u64>,
     /// The node that is added and removed.
-    newcomer: usize,
+    new_member: usize,
     /// Commands run so far.
     commands: usize,
     /// Kills that interrupted a running command.
@@ -46,11 +46,21 @@ impl Scene {
         let mut cluster = Cluster::start(nodes, &[HISTORY]).await;
         let client = cluster.client(Duration::from_secs(20)).await;
         let load = Load::start(&cluster, CLIENTS).await;
-        let newcomer = cluster.join_node(&client).await;
+        let new_member = cluster.join_node(&client).await;
         let shard = load.shards()[0];
-        let founders = members(&client, shard).await.into_keys().collect();
+        let initial_members = members(&client, shard).await.into_keys().collect();
         let (commands, cut_off) = (0, 0);
-        Self { cluster, client, load, shard, founders, newcomer, commands, cut_off, _turn: turn }
+        Self {
+            cluster,
+            client,
+            load,
+            shard,
+            initial_members,
+            new_member,
+            commands,
+            cut_off,
+            _turn: turn,
+        }
     }
 
     /// Starts `cluster ARGS` for the shard.
@@ -81,7 +91,7 @@ impl Scene {
                     let catalog = self.client.newest_catalog().await;
                     catalog.map_err(|f| f.to_string())?.revision() > before
                 }
-                Moment::Told(steps) => first.said().lines().count() >= steps,
+                Moment::Printed(steps) => first.said().lines().count() >= steps,
             };
             if is_there { Ok(()) } else { Err(first.said()) }
         })
@@ -114,12 +124,12 @@ impl Scene {
         panic!("{args:?} does not succeed: {said}");
     }
 
-    /// Checks that the catalog and the leader both list the initial members and `newcomer`.
-    async fn has_members(&self, newcomer: Option<Role>) {
+    /// Checks that the catalog and the leader both list the initial members and `new_member`.
+    async fn has_members(&self, new_member: Option<Role>) {
         let mut wanted: BTreeMap<u64, Role> =
-            self.founders.iter().map(|node| (*node, Role::Voter)).collect();
-        if let Some(role) = newcomer {
-            wanted.insert(self.newcomer as u64, role);
+            self.initial_members.iter().map(|node| (*node, Role::Voter)).collect();
+        if let Some(role) = new_member {
+            wanted.insert(self.new_member as u64, role);
         }
         assert_eq!(members(&self.client, self.shard).await, wanted);
         eventually("the members are those of the catalog", LONG, async || {
@@ -140,21 +150,21 @@ impl Scene {
     /// Adds, promotes, transfers leadership to and removes the new member, with a kill in each
     /// step.
     async fn round(&mut self, moments: [Moment; 4]) {
-        let node = self.newcomer.to_string();
+        let node = self.new_member.to_string();
         self.interrupt(&["add", &node, "--learner"], moments[0]).await;
         self.has_members(Some(Role::Learner)).await;
         self.interrupt(&["promote", &node], moments[1]).await;
         self.has_members(Some(Role::Voter)).await;
         // The killed leader must be an initial member, since the transfer target has to be up.
-        let founder = *self.founders.first().expect("a cluster has founders");
-        self.cluster.lead(&self.client, founder as usize, self.shard).await;
+        let initial_member = *self.initial_members.first().expect("a cluster has founders");
+        self.cluster.lead(&self.client, initial_member as usize, self.shard).await;
         let to = format!("--to={node}");
         self.interrupt(&["transfer-leader", &to], moments[2]).await;
         // No node was killed after the last transfer.
-        let newcomer = self.newcomer;
+        let new_member = self.new_member;
         eventually("the newcomer leads", LONG, async || {
             let leads = leader(&self.client, self.shard).await;
-            if leads == newcomer { Ok(()) } else { Err(format!("node {leads} does")) }
+            if leads == new_member { Ok(()) } else { Err(format!("node {leads} does")) }
         })
         .await;
         // This kills the node that is being removed.
@@ -184,10 +194,10 @@ async fn members(client: &Client, shard: ShardId) -> BTreeMap<u64, Role> {
 }
 
 const ROUNDS: [[Moment; 4]; 4] = [
-    [Moment::Told(1), Moment::Recorded, Moment::Recorded, Moment::Told(1)],
+    [Moment::Printed(1), Moment::Recorded, Moment::Recorded, Moment::Printed(1)],
     [Moment::Started, Moment::Started, Moment::Started, Moment::Started],
-    [Moment::Recorded, Moment::Told(1), Moment::Recorded, Moment::Recorded],
-    [Moment::Told(2), Moment::Told(2), Moment::Started, Moment::Told(2)],
+    [Moment::Recorded, Moment::Printed(1), Moment::Recorded, Moment::Recorded],
+    [Moment::Printed(2), Moment::Printed(2), Moment::Started, Moment::Printed(2)],
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, Signal, Turn, eventually, http_get, leader, sized}
 const LONG: Duration = Duration::from_secs(90);
 const DEFAULT: ShardId = ShardId(2);
 /// Shards of a new cluster: the catalog's and that of the keyspace `default`.
-const FOUNDED: u64 = 2;
+const INITIAL_SHARDS: u64 = 2;
 
 /// The sum of a metric over some nodes.
 fn sum(cluster: &Cluster, nodes: &[usize], metric: &str) -> Result<u64, String> {
@@ -30,7 +30,7 @@ fn sum(cluster: &Cluster, nodes: &[usize], metric: &str) -> Result<u64, String> 
 
 /// Waits until a second passes in which the nodes send each other fewer than `messages` messages
 /// and their lanes take fewer than `turns` turns.
-async fn rests(cluster: &Cluster, nodes: &[usize], (messages, turns): (f64, f64)) {
+async fn wait_quiesced(cluster: &Cluster, nodes: &[usize], (messages, turns): (f64, f64)) {
     let count = || -> Result<(u64, u64), String> {
         let messages = sum(cluster, nodes, "atoll_link_messages_sent_total")?;
         Ok((messages, sum(cluster, nodes, "atoll_turns_total")?))
@@ -73,7 +73,7 @@ async fn many_shards(cluster: &Cluster, client: &Client, count: u32) {
     let mut spec = KeyspaceSpec::new("many");
     spec.shards = Some(count);
     client.create_keyspace(&spec).await.expect("the keyspace is made");
-    lead(cluster, &[1, 2, 3], u64::from(count) + FOUNDED).await;
+    lead(cluster, &[1, 2, 3], u64::from(count) + INITIAL_SHARDS).await;
 }
 
 /// A cluster in which `k` is `v` and all shards have leaders.
@@ -81,7 +81,7 @@ async fn with_a_key() -> (Cluster, Client) {
     let cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(Duration::from_secs(30)).await;
     client.keyspace("default").put("k", "v").await.expect("a put");
-    lead(&cluster, &[1, 2, 3], FOUNDED).await;
+    lead(&cluster, &[1, 2, 3], INITIAL_SHARDS).await;
     (cluster, client)
 }
 
@@ -94,14 +94,14 @@ async fn idle_shards_quiesce_and_wake_on_write() {
     many_shards(&cluster, &client, shards).await;
     // Awake, each of them sends about 60 messages a second, and takes as many turns.
     let limit = f64::from(shards);
-    rests(&cluster, &[1, 2, 3], (limit, limit)).await;
+    wait_quiesced(&cluster, &[1, 2, 3], (limit, limit)).await;
     let many = client.keyspace("many");
     let before = sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics");
     for key in 0..20_u8 {
         many.put(vec![key * 12], "v").await.expect("a shard that rests takes a write");
     }
     // They quiesce again with the same leaders.
-    rests(&cluster, &[1, 2, 3], (limit, limit)).await;
+    wait_quiesced(&cluster, &[1, 2, 3], (limit, limit)).await;
     assert_eq!(sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics"), before);
     for key in 0..20_u8 {
         let value = many.get(vec![key * 12]).await.expect("a get");
@@ -118,22 +118,22 @@ async fn killed_leader_of_quiesced_shards_is_replaced() {
     for round in 0..sized(1, 10) {
         let gone = leader(&client, DEFAULT).await;
         let before = term(&cluster, &client, gone).await;
-        rests(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
+        wait_quiesced(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
         cluster.kill_node(gone);
         let killed = Instant::now();
         let others: Vec<usize> = cluster.all().filter(|n| *n != gone).collect();
-        lead(&cluster, &others, FOUNDED).await;
+        lead(&cluster, &others, INITIAL_SHARDS).await;
         println!("a killed leader of shards that rest was missed for {:?}", killed.elapsed());
         let value = data.get("k").await.expect("a get");
         assert_eq!(value.expect("it is there").value, if round == 0 { "v" } else { "w" });
         data.put("k", "w").await.expect("a put");
         // A node that is down does not prevent quiescing.
-        rests(&cluster, &others, (10.0, 20.0)).await;
+        wait_quiesced(&cluster, &others, (10.0, 20.0)).await;
         cluster.start_node(gone);
         cluster.node_ready(gone).await;
         follows(&cluster, &client, gone, before).await;
     }
-    rests(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
+    wait_quiesced(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
     cluster.check_sound();
 }
 
@@ -144,11 +144,11 @@ async fn paused_leader_of_quiesced_shards_is_replaced() {
     let data = client.keyspace("default");
     let gone = leader(&client, DEFAULT).await;
     let before = term(&cluster, &client, gone).await;
-    rests(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
+    wait_quiesced(&cluster, &[1, 2, 3], (10.0, 20.0)).await;
     // Its connections stay open.
     cluster.send(gone, Signal::Stop);
     let others: Vec<usize> = cluster.all().filter(|n| *n != gone).collect();
-    lead(&cluster, &others, FOUNDED).await;
+    lead(&cluster, &others, INITIAL_SHARDS).await;
     data.put("k", "w").await.expect("a put");
     cluster.send(gone, Signal::Continue);
     cluster.node_ready(gone).await;

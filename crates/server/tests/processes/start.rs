@@ -24,77 +24,89 @@ async fn refused(folder: &Path, args: &[&str], variables: &[(&str, &str)]) -> (i
 }
 
 /// An invalid configuration, and the words that its error must contain.
-struct Mistake {
+struct InvalidConfig {
     args: &'static [&'static str],
     variables: &'static [(&'static str, &'static str)],
     file: &'static str,
     words: &'static [&'static str],
 }
 
-const NONE: Mistake = Mistake { args: &[], variables: &[], file: "", words: &[] };
+const NONE: InvalidConfig = InvalidConfig { args: &[], variables: &[], file: "", words: &[] };
 
-const MISTAKES: &[Mistake] = &[
-    Mistake { args: &["--nonsense"], words: &["--nonsense"], ..NONE },
-    Mistake { args: &["--node-id=0"], words: &["node_id", "\"0\"", "1 or more"], ..NONE },
-    Mistake { args: &["--node-id=one"], words: &["node_id", "\"one\"", "command line"], ..NONE },
-    Mistake { args: &["--lanes=300"], words: &["lanes", "\"300\"", "0 to 256"], ..NONE },
-    Mistake {
+const INVALID_CONFIGS: &[InvalidConfig] = &[
+    InvalidConfig { args: &["--nonsense"], words: &["--nonsense"], ..NONE },
+    InvalidConfig { args: &["--node-id=0"], words: &["node_id", "\"0\"", "1 or more"], ..NONE },
+    InvalidConfig {
+        args: &["--node-id=one"],
+        words: &["node_id", "\"one\"", "command line"],
+        ..NONE
+    },
+    InvalidConfig { args: &["--lanes=300"], words: &["lanes", "\"300\"", "0 to 256"], ..NONE },
+    InvalidConfig {
         args: &["--persist-bytes=3 MB"],
         words: &["persist_bytes", "3 MB", "MiB", "command line"],
         ..NONE
     },
-    Mistake {
+    InvalidConfig {
         variables: &[("ATOLL_ELECTION_TIMEOUT", "soon")],
         words: &["election_timeout", "soon", "environment", "50ms to 60s"],
         ..NONE
     },
-    Mistake {
+    InvalidConfig {
         args: &["--election-timeout=100ms", "--heartbeat-interval=90ms"],
         words: &["heartbeat_interval", "90ms", "third", "100ms"],
         ..NONE
     },
-    Mistake {
+    InvalidConfig {
         args: &["--listen=0.0.0.0:0"],
         words: &["listen", "0.0.0.0", "--tls-dir", "--insecure-listen"],
         ..NONE
     },
-    Mistake { args: &["--listen=nowhere"], words: &["listen", "nowhere", "no port"], ..NONE },
-    Mistake {
+    InvalidConfig { args: &["--listen=nowhere"], words: &["listen", "nowhere", "no port"], ..NONE },
+    InvalidConfig {
         args: &["--bootstrap=2=127.0.0.1:1/2"],
         words: &["node_id 1", "not in bootstrap"],
         ..NONE
     },
-    Mistake { args: &["--bootstrap=1=h"], words: &["bootstrap", "1=h", "port"], ..NONE },
-    Mistake { args: &["--bootstrap=1=a:1/2,1=b:1/2"], words: &["bootstrap", "twice"], ..NONE },
-    Mistake { args: &["--config=missing.toml"], words: &["missing.toml", "No such file"], ..NONE },
-    Mistake { file: "lanes = 'many'", words: &["lanes", "many", "atoll.toml"], ..NONE },
-    Mistake { file: "lames = 3", words: &["atoll.toml", "lames"], ..NONE },
-    Mistake { file: "lanes = [3]", words: &["atoll.toml", "lanes", "array"], ..NONE },
-    Mistake { file: "lanes 3", words: &["atoll.toml", "lanes 3"], ..NONE },
+    InvalidConfig { args: &["--bootstrap=1=h"], words: &["bootstrap", "1=h", "port"], ..NONE },
+    InvalidConfig {
+        args: &["--bootstrap=1=a:1/2,1=b:1/2"],
+        words: &["bootstrap", "twice"],
+        ..NONE
+    },
+    InvalidConfig {
+        args: &["--config=missing.toml"],
+        words: &["missing.toml", "No such file"],
+        ..NONE
+    },
+    InvalidConfig { file: "lanes = 'many'", words: &["lanes", "many", "atoll.toml"], ..NONE },
+    InvalidConfig { file: "lames = 3", words: &["atoll.toml", "lames"], ..NONE },
+    InvalidConfig { file: "lanes = [3]", words: &["atoll.toml", "lanes", "array"], ..NONE },
+    InvalidConfig { file: "lanes 3", words: &["atoll.toml", "lanes 3"], ..NONE },
 ];
 
 #[tokio::test]
 async fn invalid_settings_name_source_and_range() {
     let _turn = Turn::among_others();
-    for mistake in MISTAKES {
+    for case in INVALID_CONFIGS {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        if !mistake.file.is_empty() {
-            std::fs::write(folder.path().join("atoll.toml"), mistake.file).expect("a file");
+        if !case.file.is_empty() {
+            std::fs::write(folder.path().join("atoll.toml"), case.file).expect("a file");
         }
         let mut args = vec!["serve", "--data=d", "--listen=:0", "--peer-listen=:0"];
         args.push("--http-listen=:0");
         let named = |flag: &str| {
             let flag = flag.split('=').next().unwrap_or_default();
-            mistake.args.iter().any(|a| a.starts_with(flag))
+            case.args.iter().any(|a| a.starts_with(flag))
         };
         args.retain(|a| *a == "serve" || !named(a));
         if !named("--node-id") {
             args.push("--node-id=1");
         }
-        args.extend(mistake.args);
-        let (code, said) = refused(folder.path(), &args, mistake.variables).await;
+        args.extend(case.args);
+        let (code, said) = refused(folder.path(), &args, case.variables).await;
         assert_eq!(code, 2, "a mistake in the call has exit code 2: {args:?}: {said}");
-        for word in mistake.words {
+        for word in case.words {
             assert!(said.contains(word), "{args:?}: {word:?} is missing in: {said}");
         }
         assert!(!folder.path().join("d").exists(), "{args:?} left a folder behind");

@@ -20,7 +20,7 @@ use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 
 /// Size of a connection's match cache, in subjects.
-const REMEMBERED: usize = 512;
+const MATCH_CACHE_SIZE: usize = 512;
 /// How long a connection is not read when a subscriber's buffer is three quarters full, or full.
 const PAUSE_HIGH: Duration = Duration::from_millis(2);
 const PAUSE_FULL: Duration = Duration::from_millis(10);
@@ -188,10 +188,10 @@ impl SubjectConnection {
     fn matches(&mut self, subject: &str) -> Option<Arc<Targets>> {
         let version = self.refresh_peers();
         if self.found.places.is_empty() {
-            self.found.places.resize_with(REMEMBERED, || None);
+            self.found.places.resize_with(MATCH_CACHE_SIZE, || None);
         }
         let hash = self.found.hasher.hash_one(subject);
-        let place = &mut self.found.places[hash as usize % REMEMBERED];
+        let place = &mut self.found.places[hash as usize % MATCH_CACHE_SIZE];
         if let Some(known) = place
             && known.version == version
             && *known.subject == *subject

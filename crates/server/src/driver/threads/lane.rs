@@ -16,8 +16,8 @@ use crate::driver::node_context::NodeContext;
 /// Starts a thread that runs `lane` until its queue is closed and empty.
 pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("lane-{}-{id}", ctx.node);
-    let turner = LaneRunner { lane, id, ctx, inputs: Vec::new(), output: Output::default() };
-    Running::start(name, move || turner.run())
+    let runner = LaneRunner { lane, id, ctx, inputs: Vec::new(), output: Output::default() };
+    Running::start(name, move || runner.run())
 }
 
 struct LaneRunner {
@@ -31,7 +31,7 @@ struct LaneRunner {
 impl LaneRunner {
     fn run(mut self) {
         loop {
-            let timeout = self.patience();
+            let timeout = self.time_to_deadline();
             let mailbox = self.ctx.lanes.mailbox(self.id);
             let taken = mailbox.take(&mut self.inputs, timeout);
             self.ctx.pause.wait();
@@ -42,7 +42,7 @@ impl LaneRunner {
     }
 
     /// The time until the lane's next deadline.
-    fn patience(&self) -> Option<Duration> {
+    fn time_to_deadline(&self) -> Option<Duration> {
         self.lane.next_deadline().map(|at| self.ctx.clock.until(at))
     }
 
@@ -50,11 +50,11 @@ impl LaneRunner {
     fn turn(&mut self, taken: Taken) -> Then {
         let _guard = AbortOnPanic("a lane");
         let Self { lane, id, ctx, inputs, output } = self;
-        if ctx.raft_counts.is_asked(*id) {
+        if ctx.raft_counts.is_requested(*id) {
             // The Raft counters go last, because they wake the waiting scrape.
-            ctx.stream_stats.tell(*id, lane.streams());
+            ctx.stream_stats.report(*id, lane.streams());
             ctx.replica_stats.report(*id, &lane.statuses());
-            ctx.raft_counts.tell(*id, lane.counters());
+            ctx.raft_counts.report(*id, lane.counters());
         }
         match taken {
             Taken::Items(waited) => observe(&ctx.metrics.queue, waited),
@@ -72,7 +72,7 @@ impl LaneRunner {
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
-        carry_out(output, *id, ctx);
+        process_output(output, *id, ctx);
         observe(&ctx.metrics.lane_output, turned.elapsed());
         Then::GoOn
     }
@@ -86,7 +86,7 @@ enum Then {
 
 /// Processes a turn's outputs in the order that `Output` requires. Responses go first: sending to
 /// peers is slower, and a turn with responses rarely sends more than a commit index.
-fn carry_out(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
+fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
     if !output.answers.is_empty() {
         ctx.metrics.responses.inc_by(output.answers.len() as u64);
         for slow in ctx.origins.route(&mut output.answers) {

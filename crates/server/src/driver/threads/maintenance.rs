@@ -14,7 +14,7 @@ use crate::driver::node_context::NodeContext;
 use crate::driver::work::MaintenanceJob;
 
 /// Interval of the free-space check.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the thread; it persists a last time when its queue is closed.
 pub(crate) fn start(ctx: Arc<NodeContext>) -> std::io::Result<Running> {
@@ -32,13 +32,13 @@ impl Maintenance {
         let _guard = AbortOnPanic("the maintenance thread");
         let ctx = self.ctx.clone();
         let mut jobs = Vec::new();
-        let mut looked: Option<Instant> = None;
+        let mut checked: Option<Instant> = None;
         loop {
-            if looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
-                looked = Some(Instant::now());
+            if checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL) {
+                checked = Some(Instant::now());
                 ctx.check_disk_space();
             }
-            match ctx.maintenance.mailbox.take(&mut jobs, Some(LOOK_EVERY)) {
+            match ctx.maintenance.mailbox.take(&mut jobs, Some(DISK_CHECK_INTERVAL)) {
                 Taken::Items(_) => self.work(&mut jobs),
                 Taken::TimedOut | Taken::Nudged => {}
                 Taken::Closed => break,
@@ -72,7 +72,7 @@ impl Maintenance {
 
     /// Persists the engine, with retries. Returns false if the node stops first.
     fn persist(&self) -> bool {
-        let mut told = false;
+        let mut reported = false;
         loop {
             let began = Instant::now();
             match self.ctx.engine.persist() {
@@ -81,15 +81,15 @@ impl Maintenance {
                     return true;
                 }
                 Err(error @ EngineError::DiskFull { .. }) => {
-                    if !told {
+                    if !reported {
                         tracing::error!(%error, "the engine can't be persisted, the log stays \
                         uncut");
                     }
-                    told = true;
+                    reported = true;
                     if self.ctx.is_stopping() {
                         return false;
                     }
-                    std::thread::sleep(LOOK_EVERY);
+                    std::thread::sleep(DISK_CHECK_INTERVAL);
                 }
                 Err(error) => abort(&format!(
                     "the engine can't be persisted: {error}; start the node again, the log has \

@@ -229,7 +229,7 @@ impl Etcd {
     fn auth_header(&self) -> Option<pb::ResponseHeader> {
         let (cluster_id, member_id) = (self.shared.ctx.cluster, self.shared.ctx.node.0);
         let empty = pb::ResponseHeader { cluster_id, member_id, revision: 1, raft_term: 1 };
-        Some(self.usual_space().map_or(empty, |store| store.header(store.newest())))
+        Some(self.default_store().map_or(empty, |store| store.header(store.newest())))
     }
 
     /// Returns the name of the keyspace that a call is for.

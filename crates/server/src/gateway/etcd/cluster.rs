@@ -18,8 +18,8 @@ use super::{Call, Etcd};
 /// How long a call waits for a membership change, which continues after a timeout.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
 /// Timeout and poll interval for a membership change to reach this node's catalog.
-const NEWS_WAIT: Duration = Duration::from_secs(1);
-const NEWS_LOOK: Duration = Duration::from_millis(5);
+const CATALOG_WAIT: Duration = Duration::from_secs(1);
+const CATALOG_POLL: Duration = Duration::from_millis(5);
 
 fn url(address: &str) -> String {
     format!("http://{address}")
@@ -42,8 +42,8 @@ fn member(node: &NodeRecord, role: Role) -> pb::Member {
 impl Call {
     /// The store's replicas, as this node knows them.
     pub(super) fn replicas(&self) -> Vec<ReplicaMember> {
-        let shard = self.space.shard;
-        self.space.ctx.catalog.with(|catalog| {
+        let shard = self.store.shard;
+        self.store.ctx.catalog.with(|catalog| {
             catalog.shard(shard).map(|s| s.record.descriptor.members.clone()).unwrap_or_default()
         })
     }
@@ -51,7 +51,7 @@ impl Call {
     fn members(&self) -> Vec<pb::Member> {
         let mut replicas = self.replicas();
         replicas.sort_by_key(|replica| replica.node);
-        self.space.ctx.catalog.with(|catalog| {
+        self.store.ctx.catalog.with(|catalog| {
             let of = |r: &ReplicaMember| Some(member(catalog.node(r.node)?, r.role));
             replicas.iter().filter_map(of).collect()
         })
@@ -64,19 +64,19 @@ impl Call {
     /// Waits briefly for the wanted role and returns the current one. A caller that changed the
     /// members through another node must not see the earlier state.
     async fn role_once(&self, node: u64, is_wanted: impl Fn(Option<Role>) -> bool) -> Option<Role> {
-        let until = Instant::now() + NEWS_WAIT;
+        let until = Instant::now() + CATALOG_WAIT;
         loop {
             let role = self.role_of(node);
             if is_wanted(role) || Instant::now() >= until {
                 return role;
             }
-            tokio::time::sleep(NEWS_LOOK).await;
+            tokio::time::sleep(CATALOG_POLL).await;
         }
     }
 
     /// The node with one of these peer URLs.
     fn node_at(&self, urls: &[String]) -> Option<NodeId> {
-        self.space.ctx.catalog.with(|catalog| {
+        self.store.ctx.catalog.with(|catalog| {
             let is_it = |n: &&NodeRecord| urls.iter().any(|u| address(u) == n.peer_address);
             catalog.nodes().find(is_it).map(|n| n.id)
         })
@@ -103,7 +103,7 @@ impl cluster_server::Cluster for Etcd {
             return Err(refusal::peer_urls_exist());
         }
         let joining = if is_learner { Role::Learner } else { Role::Voter };
-        let change = self.shared.client.change_members(node).shard(call.space.shard);
+        let change = self.shared.client.change_members(node).shard(call.store.shard);
         change.wait(CHANGE_WAIT).add(joining).await.map_err(|f| refused(&f))?;
         call.role_once(node.0, |role| role.is_some()).await;
         let members = call.members();
@@ -121,7 +121,7 @@ impl cluster_server::Cluster for Etcd {
         if call.role_once(id, |role| role.is_some()).await.is_none() {
             return Err(refusal::member_not_found());
         }
-        let change = self.shared.client.change_members(NodeId(id)).shard(call.space.shard);
+        let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).remove().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role.is_none()).await;
         let (header, members) = (call.header_now(), call.members());
@@ -166,7 +166,7 @@ impl cluster_server::Cluster for Etcd {
             Some(Role::Learner) => {}
             Some(_) => return Err(refusal::not_learner()),
         }
-        let change = self.shared.client.change_members(NodeId(id)).shard(call.space.shard);
+        let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).promote().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role != Some(Role::Learner)).await;
         let (header, members) = (call.header_now(), call.members());

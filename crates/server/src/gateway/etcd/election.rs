@@ -17,7 +17,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::queue::{Place, created_at, prefix};
+use super::queue::{QueueEntry, created_at, prefix};
 use super::refusal::{self, refused, unexpected};
 use super::{Call, Etcd, translate};
 
@@ -73,7 +73,7 @@ impl election_server::Election for Etcd {
         let Some(lease) = translate::lease(lease_id) else {
             return Err(refusal::lease_not_found());
         };
-        let (place, held) = Place::take(call.clone(), &name, lease, value.clone()).await?;
+        let (place, held) = QueueEntry::take(call.clone(), &name, lease, value.clone()).await?;
         let leader = pb::LeaderKey {
             name: name.clone(),
             key: place.key.clone(),
@@ -157,13 +157,14 @@ async fn observe(
     let mut watch = watch.start().await.map_err(|f| refused(&f))?;
     let mut queue: BTreeMap<Bytes, KeyValue> =
         queue.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-    let mut told: Option<(Bytes, Revision)> = None;
+    let mut last_sent: Option<(Bytes, Revision)> = None;
     let mut through = revision;
     loop {
         let leader = first(queue.values().cloned());
-        let news = leader.filter(|kv| told.as_ref() != Some(&(kv.key.clone(), kv.mod_revision)));
+        let news =
+            leader.filter(|kv| last_sent.as_ref() != Some(&(kv.key.clone(), kv.mod_revision)));
         if let Some(kv) = news {
-            told = Some((kv.key.clone(), kv.mod_revision));
+            last_sent = Some((kv.key.clone(), kv.mod_revision));
             let kv = Some(translate::key_value(kv));
             let answer = pb::LeaderResponse { header: call.header(through), kv };
             if sender.send(Ok(answer)).await.is_err() {

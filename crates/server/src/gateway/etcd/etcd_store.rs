@@ -17,15 +17,15 @@ use super::Call;
 use crate::driver::{Caller, NodeContext};
 
 /// How often the leader and term are refreshed.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for the local replica's status.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a local read before it falls back to the leader.
-pub(super) const NEAR_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long reads go to the leader after the local replica rejected one.
-const AFTER_REFUSAL: Duration = Duration::from_secs(1);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 /// The same after a timeout, which means that the replica lags.
-const AFTER_SILENCE: Duration = Duration::from_secs(10);
+const TIMEOUT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// One store.
 pub(super) struct EtcdStore {
@@ -38,15 +38,15 @@ pub(super) struct EtcdStore {
     leader: AtomicU64,
     is_followed: AtomicBool,
     /// Until then, on the node's clock, reads go to the leader.
-    elsewhere_until: AtomicU64,
+    use_leader_until: AtomicU64,
 }
 
 impl EtcdStore {
     pub(super) fn new(ctx: Arc<NodeContext>, shard: ShardId) -> Self {
         let number = AtomicU64::default;
         let (newest, term, leader) = (AtomicU64::new(1), number(), number());
-        let (is_followed, elsewhere_until) = (AtomicBool::new(false), number());
-        Self { ctx, shard, newest, term, leader, is_followed, elsewhere_until }
+        let (is_followed, use_leader_until) = (AtomicBool::new(false), number());
+        Self { ctx, shard, newest, term, leader, is_followed, use_leader_until }
     }
 
     /// Whether its keyspace was dropped, or replaced by a restore.
@@ -57,22 +57,22 @@ impl EtcdStore {
     }
 
     /// Whether reads try the local replica first.
-    pub(super) fn answers_here(&self) -> bool {
-        self.ctx.now() >= Time(self.elsewhere_until.load(Relaxed))
+    pub(super) fn reads_locally(&self) -> bool {
+        self.ctx.now() >= Time(self.use_leader_until.load(Relaxed))
     }
 
     /// Backs off from the local replica after a failed read, unless the request itself was invalid.
-    pub(super) fn refused_here(&self, failure: &Failure) {
+    pub(super) fn on_local_failure(&self, failure: &Failure) {
         let pause = match failure.code {
             Code::InvalidArgument
             | Code::TooLarge
             | Code::Compacted
             | Code::FutureRevision
             | Code::Unsupported => return,
-            Code::DeadlineExceeded => AFTER_SILENCE,
-            _ => AFTER_REFUSAL,
+            Code::DeadlineExceeded => TIMEOUT_BACKOFF,
+            _ => REJECTION_BACKOFF,
         };
-        self.elsewhere_until.store(self.ctx.now().after(pause).0, Relaxed);
+        self.use_leader_until.store(self.ctx.now().after(pause).0, Relaxed);
     }
 
     /// A response header, with the term of the last refresh.
@@ -86,7 +86,7 @@ impl EtcdStore {
     }
 
     /// Records the revision of a response.
-    pub(super) fn saw(&self, revision: Revision) {
+    pub(super) fn observe_revision(&self, revision: Revision) {
         self.newest.fetch_max(revision.0, Relaxed);
     }
 
@@ -101,9 +101,9 @@ impl EtcdStore {
     }
 
     /// Refreshes leader, term and revision from the local replica, if there is one.
-    pub(super) async fn look(&self) -> Option<ReplicaStatus> {
+    pub(super) async fn refresh_status(&self) -> Option<ReplicaStatus> {
         let mut caller = Caller::new(self.ctx.clone());
-        let answer = caller.call(self.shard, RequestBody::Status, LOOK_TIMEOUT).await;
+        let answer = caller.call(self.shard, RequestBody::Status, STATUS_TIMEOUT).await;
         let status = match answer.body {
             Ok(ResponseBody::Status(status)) if status.state != "witness" => status,
             // A node without data forwards its requests, so it assumes that there is a leader.
@@ -112,7 +112,7 @@ impl EtcdStore {
                 return None;
             }
         };
-        self.saw(status.revision);
+        self.observe_revision(status.revision);
         self.term.fetch_max(status.term.0, Relaxed);
         self.leader.store(status.leader.unwrap_or_default().0, Relaxed);
         Some(status)
@@ -120,7 +120,7 @@ impl EtcdStore {
 }
 
 /// Converts a linearizable read to one that a follower can serve; `None` for other requests.
-pub(super) fn near(body: &RequestBody) -> Option<RequestBody> {
+pub(super) fn as_follower_read(body: &RequestBody) -> Option<RequestBody> {
     let consistency = Consistency::Stale { max: Some(Duration::ZERO) };
     match body {
         RequestBody::Get { key, at, consistency: Consistency::Linearizable } => {
@@ -136,14 +136,14 @@ pub(super) fn near(body: &RequestBody) -> Option<RequestBody> {
 impl Call {
     /// Sends a read-only request. Cancel safe: yes.
     pub(super) async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
-        if let Some(body) = near(&body)
-            && self.space.answers_here()
+        if let Some(body) = as_follower_read(&body)
+            && self.store.reads_locally()
         {
-            let (node, shard) = (self.space.ctx.node, self.space.shard);
-            let timeout = self.timeout.min(NEAR_TIMEOUT);
+            let (node, shard) = (self.store.ctx.node, self.store.shard);
+            let timeout = self.timeout.min(LOCAL_READ_TIMEOUT);
             match self.client.ask_node(node, shard, body, timeout).await {
                 Ok(answer) => return Ok(answer),
-                Err(failure) => self.space.refused_here(&failure),
+                Err(failure) => self.store.on_local_failure(&failure),
             }
         }
         self.keyspace.ask(body).await
@@ -151,19 +151,19 @@ impl Call {
 }
 
 /// Keeps term and leader up to date for as long as the store is known.
-pub(super) fn follow(space: &Arc<EtcdStore>) {
-    if space.is_followed.swap(true, Relaxed) {
+pub(super) fn follow(store: &Arc<EtcdStore>) {
+    if store.is_followed.swap(true, Relaxed) {
         return;
     }
-    let space: Weak<EtcdStore> = Arc::downgrade(space);
+    let store: Weak<EtcdStore> = Arc::downgrade(store);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            let Some(space) = space.upgrade() else { return };
-            if space.ctx.is_stopping() {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            let Some(store) = store.upgrade() else { return };
+            if store.ctx.is_stopping() {
                 return;
             }
-            space.look().await;
+            store.refresh_status().await;
         }
     });
 }

@@ -35,7 +35,7 @@ const PREFIX: usize = 5;
 /// Larger messages are not read in advance.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-type Answered = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
 
 /// All gRPC services, with the fast path in front.
 #[derive(Clone)]
@@ -72,7 +72,7 @@ impl FastPath {
     }
 
     /// Responds to any request, after checking the caller's permissions.
-    pub(in crate::gateway) fn answer<B>(&self, request: http::Request<B>) -> Answered
+    pub(in crate::gateway) fn answer<B>(&self, request: http::Request<B>) -> ResponseFuture
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
@@ -87,7 +87,7 @@ impl FastPath {
         })
     }
 
-    fn dispatch<B>(&self, request: http::Request<B>) -> Answered
+    fn dispatch<B>(&self, request: http::Request<B>) -> ResponseFuture
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
     {
@@ -98,15 +98,15 @@ impl FastPath {
         let method = method.filter(|method| *method != Method::Lock || !is_bounded);
         let rest = self.rest.clone();
         let Some(method) = method else {
-            return Box::pin(go(rest, http::Request::from_parts(head, Body::new(body))));
+            return Box::pin(general_path(rest, http::Request::from_parts(head, Body::new(body))));
         };
         let etcd = self.etcd.clone();
-        let flying = self.flight.begin();
+        let flight_guard = self.flight.begin();
         Box::pin(async move {
-            let _flying = flying;
+            let _flight_guard = flight_guard;
             match answer(&etcd, method, head, body).await {
                 Ok(response) => response,
-                Err(request) => go(rest, *request).await,
+                Err(request) => general_path(rest, *request).await,
             }
         })
     }
@@ -125,7 +125,10 @@ impl Service<http::Request<Incoming>> for FastPath {
 }
 
 /// Serves a call on the general path, within the caller's deadline.
-async fn go(mut rest: Counted, request: http::Request<Body>) -> http::Response<OutgoingBody> {
+async fn general_path(
+    mut rest: Counted,
+    request: http::Request<Body>,
+) -> http::Response<OutgoingBody> {
     let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
     let is_etcd = !request.uri().path().starts_with("/atoll.");
     // Routes are always ready.

@@ -39,7 +39,7 @@ async fn version() -> Json<serde_json::Value> {
 async fn health(State(ctx): State<Arc<NodeContext>>, uri: Uri) -> Response {
     let has = |option| uri.query().is_some_and(|query| query.split('&').any(|one| one == option));
     let is_ready = has("serializable=true") || ctx.catalog.readiness().borrow().is_ready();
-    let is_full = ctx.pressure.is_full() && !has("exclude=NOSPACE");
+    let is_full = ctx.disk_full.is_full() && !has("exclude=NOSPACE");
     let reason = match (ctx.is_stopping(), is_ready, is_full) {
         (true, ..) => "STOPPING",
         (_, false, _) => "RAFT NO LEADER",

@@ -31,7 +31,7 @@ fn seconds(d: Duration) -> i64 {
 impl Call {
     /// A header with the newest known revision, for responses that have none of their own.
     pub(super) fn header_now(&self) -> Option<pb::ResponseHeader> {
-        Some(self.space.header(self.space.newest()))
+        Some(self.store.header(self.store.newest()))
     }
 
     async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {

@@ -8,7 +8,7 @@ use atoll_wire::etcd::v3lockpb as pb;
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::queue::Place;
+use super::queue::QueueEntry;
 use super::refusal::{self, unexpected};
 use super::{Etcd, translate};
 
@@ -21,7 +21,7 @@ impl lock_server::Lock for Etcd {
         let call = Arc::new(self.open(&request).await?);
         let pb::LockRequest { name, lease } = request.into_inner();
         let Some(lease) = translate::lease(lease) else { return Err(refusal::lease_not_found()) };
-        let (place, _) = Place::take(call.clone(), &name, lease, Bytes::new()).await?;
+        let (place, _) = QueueEntry::take(call.clone(), &name, lease, Bytes::new()).await?;
         let revision = self.or_stopped(place.wait(&name)).await?;
         let (key, _) = place.keep();
         Ok(Response::new(pb::LockResponse { header: call.header(revision), key }))

@@ -34,36 +34,36 @@ const LINGER: Duration = Duration::from_secs(10);
 
 /// The result of waiting in a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Verdict {
+pub(super) enum WaitResult {
     /// The key was the oldest in the queue at this revision.
     First(Revision),
     /// The key was deleted.
     Gone,
 }
 
-type Waiter = oneshot::Sender<Result<Verdict, Status>>;
+type Waiter = oneshot::Sender<Result<WaitResult, Status>>;
 /// A key's position: its create revision, then the key to order those of one transaction.
-type Standing = (Revision, Bytes);
+type Position = (Revision, Bytes);
 
 /// One queue.
 #[derive(Default)]
-struct Line {
+struct LockQueue {
     through: Revision,
     keys: BTreeMap<Bytes, Revision>,
-    order: BTreeSet<Standing>,
-    waiters: BTreeMap<Standing, Vec<Waiter>>,
+    order: BTreeSet<Position>,
+    waiters: BTreeMap<Position, Vec<Waiter>>,
     /// A waiter arrived since the last `is_unused`.
     is_used: bool,
 }
 
-impl Line {
-    fn wait(&mut self, standing: Standing, waiter: Waiter) {
+impl LockQueue {
+    fn wait(&mut self, position: Position, waiter: Waiter) {
         self.is_used = true;
-        if standing.0 <= self.through && !self.order.contains(&standing) {
-            let _ = waiter.send(Ok(Verdict::Gone));
+        if position.0 <= self.through && !self.order.contains(&position) {
+            let _ = waiter.send(Ok(WaitResult::Gone));
             return;
         }
-        self.waiters.entry(standing).or_default().push(waiter);
+        self.waiters.entry(position).or_default().push(waiter);
         self.settle();
     }
 
@@ -74,7 +74,7 @@ impl Line {
         self.keys = queue.into_iter().map(|kv| (kv.key, kv.create_revision)).collect();
         let order = &self.order;
         let gone = self.waiters.extract_if(.., |s, _| s.0 <= revision && !order.contains(s));
-        gone.for_each(|(_, waiters)| tell(Some(waiters), Verdict::Gone));
+        gone.for_each(|(_, waiters)| notify(Some(waiters), WaitResult::Gone));
         self.settle();
     }
 
@@ -90,9 +90,9 @@ impl Line {
                 None => self.keys.remove(&key),
             };
             if let Some(created) = before.filter(|_| before != now) {
-                let standing = (created, key.clone());
-                self.order.remove(&standing);
-                tell(self.waiters.remove(&standing), Verdict::Gone);
+                let position = (created, key.clone());
+                self.order.remove(&position);
+                notify(self.waiters.remove(&position), WaitResult::Gone);
             }
             if let Some(created) = now {
                 self.order.insert((created, key));
@@ -105,8 +105,8 @@ impl Line {
     /// Notifies the waiters with the oldest keys (QUEUE-2).
     fn settle(&mut self) {
         let Some((first, _)) = self.order.first() else { return };
-        for standing in self.order.iter().take_while(|(created, _)| created == first) {
-            tell(self.waiters.remove(standing), Verdict::First(self.through));
+        for position in self.order.iter().take_while(|(created, _)| created == first) {
+            notify(self.waiters.remove(position), WaitResult::First(self.through));
         }
     }
 
@@ -117,19 +117,19 @@ impl Line {
     }
 }
 
-fn tell(waiters: Option<Vec<Waiter>>, verdict: Verdict) {
+fn notify(waiters: Option<Vec<Waiter>>, wait_result: WaitResult) {
     // A cancelled waiter deletes its own key.
-    waiters.into_iter().flatten().for_each(|w| drop(w.send(Ok(verdict))));
+    waiters.into_iter().flatten().for_each(|w| drop(w.send(Ok(wait_result))));
 }
 
 /// The queues of a store that this node follows, by their names.
 #[derive(Default)]
 pub(super) struct LockQueues {
-    all: Mutex<BTreeMap<Bytes, Line>>,
+    all: Mutex<BTreeMap<Bytes, LockQueue>>,
 }
 
 impl LockQueues {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, Line>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, LockQueue>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -138,47 +138,47 @@ impl LockQueues {
         self.lock().contains_key(name)
     }
 
-    fn with<T>(&self, name: &[u8], change: impl FnOnce(&mut Line) -> T) -> Option<T> {
+    fn with<T>(&self, name: &[u8], change: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
         self.lock().get_mut(name).map(change)
     }
 }
 
 /// Waits until the key is the oldest in the queue `name`, or deleted.
-pub(super) async fn verdict(
+pub(super) async fn wait_result(
     call: &Call,
     name: &Bytes,
-    standing: Standing,
-) -> Result<Verdict, Status> {
-    let (waiter, told) = oneshot::channel();
+    position: Position,
+) -> Result<WaitResult, Status> {
+    let (waiter, receiver) = oneshot::channel();
     {
-        let mut all = call.lines.lock();
-        let line = all.entry(name.clone()).or_insert_with(|| {
-            tokio::spawn(follow(call.patient(), name.clone()));
-            Line::default()
+        let mut all = call.lock_queues.lock();
+        let state = all.entry(name.clone()).or_insert_with(|| {
+            tokio::spawn(follow(call.with_default_timeout(), name.clone()));
+            LockQueue::default()
         });
-        line.wait(standing, waiter);
+        state.wait(position, waiter);
     }
-    told.await.unwrap_or_else(|_| Err(stopped()))
+    receiver.await.unwrap_or_else(|_| Err(stopped()))
 }
 
 /// Watches a queue while it has local waiters.
 async fn follow(call: Call, name: Bytes) {
-    let ended = pass_on(&call, &name).await;
+    let ended = watch_queue(&call, &name).await;
     let Err(status) = ended else { return };
-    let line = call.lines.lock().remove(&name);
-    let waiters = line.into_iter().flat_map(|line| line.waiters.into_values()).flatten();
+    let state = call.lock_queues.lock().remove(&name);
+    let waiters = state.into_iter().flat_map(|state| state.waiters.into_values()).flatten();
     waiters.for_each(|w| drop(w.send(Err(status.clone()))));
 }
 
-async fn pass_on(call: &Call, name: &Bytes) -> Result<(), Status> {
+async fn watch_queue(call: &Call, name: &Bytes) -> Result<(), Status> {
     loop {
         let (revision, queue) = call.queue(name).await?;
-        if call.lines.with(name, |line| line.begin(revision, queue)).is_none() {
+        if call.lock_queues.with(name, |state| state.begin(revision, queue)).is_none() {
             return Ok(());
         }
         let watch = call.keyspace.watch(Keys::prefix(prefix(name))).from(revision.next());
         let ended = match watch.start().await {
-            Ok(watch) => tell_of(call, name, watch).await,
+            Ok(watch) => apply_events(call, name, watch).await,
             Err(failure) => Err(failure),
         };
         match ended {
@@ -191,13 +191,13 @@ async fn pass_on(call: &Call, name: &Bytes) -> Result<(), Status> {
 }
 
 /// Applies the watch's events until the queue is unused.
-async fn tell_of(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
-    let mut look_at = Instant::now() + LINGER;
+async fn apply_events(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Failure> {
+    let mut check_at = Instant::now() + LINGER;
     loop {
-        let Ok(next) = timeout_at(look_at, watch.next()).await else {
-            look_at = Instant::now() + LINGER;
-            let mut all = call.lines.lock();
-            if all.get_mut(name).is_none_or(Line::is_unused) {
+        let Ok(next) = timeout_at(check_at, watch.next()).await else {
+            check_at = Instant::now() + LINGER;
+            let mut all = call.lock_queues.lock();
+            if all.get_mut(name).is_none_or(LockQueue::is_unused) {
                 all.remove(name);
                 return Ok(());
             }
@@ -205,18 +205,18 @@ async fn tell_of(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(), Fail
         };
         let ended = || Failure::new(Code::Internal, "the watch of a queue ended");
         let changes = next.ok_or_else(ended)??;
-        call.space.saw(changes.through);
-        call.lines.with(name, |line| line.take(changes.events, changes.through));
+        call.store.observe_revision(changes.through);
+        call.lock_queues.with(name, |state| state.take(changes.events, changes.through));
     }
 }
 
 impl Call {
     /// A copy with the default timeout instead of this call's deadline.
-    fn patient(&self) -> Self {
+    fn with_default_timeout(&self) -> Self {
         Self {
-            space: self.space.clone(),
+            store: self.store.clone(),
             feed: self.feed.clone(),
-            lines: self.lines.clone(),
+            lock_queues: self.lock_queues.clone(),
             client: self.client.clone(),
             keyspace: self.keyspace.clone().with_timeout(TIMEOUT),
             timeout: TIMEOUT,
@@ -230,15 +230,15 @@ mod tests {
 
     use super::*;
 
-    fn standing(created: u64, key: &'static str) -> Standing {
+    fn position(created: u64, key: &'static str) -> Position {
         (Revision(created), Bytes::from(key))
     }
 
-    fn pair((created, key): Standing) -> KeyValue {
+    fn pair((created, key): Position) -> KeyValue {
         KeyValue { key, create_revision: created, mod_revision: created, ..KeyValue::default() }
     }
 
-    fn put((created, key): Standing, revision: u64) -> Event {
+    fn put((created, key): Position, revision: u64) -> Event {
         let revision = Revision(revision);
         let record = Record {
             mod_revision: revision,
@@ -255,90 +255,90 @@ mod tests {
         Event { revision, key: key.into(), kind: EventKind::Delete, previous: None }
     }
 
-    type Told = oneshot::Receiver<Result<Verdict, Status>>;
+    type ResultReceiver = oneshot::Receiver<Result<WaitResult, Status>>;
 
-    fn wait(line: &mut Line, standing: Standing) -> Told {
-        let (waiter, told) = oneshot::channel();
-        line.wait(standing, waiter);
-        told
+    fn wait(state: &mut LockQueue, position: Position) -> ResultReceiver {
+        let (waiter, receiver) = oneshot::channel();
+        state.wait(position, waiter);
+        receiver
     }
 
     /// The waiter's result, if it has one.
-    fn heard(told: &mut Told) -> Option<Verdict> {
-        told.try_recv().ok().map(|verdict| verdict.expect("no failure"))
+    fn received(receiver: &mut ResultReceiver) -> Option<WaitResult> {
+        receiver.try_recv().ok().map(|wait_result| wait_result.expect("no failure"))
     }
 
     #[test]
     fn oldest_key_is_granted_next() {
-        let mut line = Line::default();
-        let mut second = wait(&mut line, standing(7, "a"));
-        line.begin(Revision(6), vec![pair(standing(5, "b"))]);
-        assert_eq!(heard(&mut second), None, "it is not yet known to be in the queue");
-        line.take(vec![put(standing(7, "a"), 7)], Revision(7));
+        let mut state = LockQueue::default();
+        let mut second = wait(&mut state, position(7, "a"));
+        state.begin(Revision(6), vec![pair(position(5, "b"))]);
+        assert_eq!(received(&mut second), None, "it is not yet known to be in the queue");
+        state.take(vec![put(position(7, "a"), 7)], Revision(7));
         // The holder changes its value and keeps its position.
-        line.take(vec![put(standing(5, "b"), 8)], Revision(8));
-        let mut first = wait(&mut line, standing(5, "b"));
-        assert_eq!(heard(&mut first), Some(Verdict::First(Revision(8))));
-        assert_eq!(heard(&mut second), None);
-        line.take(vec![delete("b", 9)], Revision(9));
-        assert_eq!(heard(&mut second), Some(Verdict::First(Revision(9))));
+        state.take(vec![put(position(5, "b"), 8)], Revision(8));
+        let mut first = wait(&mut state, position(5, "b"));
+        assert_eq!(received(&mut first), Some(WaitResult::First(Revision(8))));
+        assert_eq!(received(&mut second), None);
+        state.take(vec![delete("b", 9)], Revision(9));
+        assert_eq!(received(&mut second), Some(WaitResult::First(Revision(9))));
         // A retry gets the same result.
         assert_eq!(
-            heard(&mut wait(&mut line, standing(7, "a"))),
-            Some(Verdict::First(Revision(9)))
+            received(&mut wait(&mut state, position(7, "a"))),
+            Some(WaitResult::First(Revision(9)))
         );
     }
 
     #[test]
-    fn a_key_that_went_is_never_served() {
-        let mut line = Line::default();
-        let mut lost = wait(&mut line, standing(4, "lost"));
-        line.begin(Revision(6), vec![pair(standing(5, "b"))]);
-        assert_eq!(heard(&mut lost), Some(Verdict::Gone));
-        assert_eq!(heard(&mut wait(&mut line, standing(6, "c"))), Some(Verdict::Gone));
-        let mut waiter = wait(&mut line, standing(8, "d"));
+    fn deleted_key_is_never_granted() {
+        let mut state = LockQueue::default();
+        let mut lost = wait(&mut state, position(4, "lost"));
+        state.begin(Revision(6), vec![pair(position(5, "b"))]);
+        assert_eq!(received(&mut lost), Some(WaitResult::Gone));
+        assert_eq!(received(&mut wait(&mut state, position(6, "c"))), Some(WaitResult::Gone));
+        let mut waiter = wait(&mut state, position(8, "d"));
         // Both keys expire in one revision, and the waiter's is recreated immediately.
-        let news = vec![put(standing(8, "d"), 8), delete("b", 9), delete("d", 9)];
-        line.take(news, Revision(9));
-        line.take(vec![put(standing(10, "d"), 10)], Revision(10));
-        assert_eq!(heard(&mut waiter), Some(Verdict::Gone));
+        let events = vec![put(position(8, "d"), 8), delete("b", 9), delete("d", 9)];
+        state.take(events, Revision(9));
+        state.take(vec![put(position(10, "d"), 10)], Revision(10));
+        assert_eq!(received(&mut waiter), Some(WaitResult::Gone));
         assert_eq!(
-            heard(&mut wait(&mut line, standing(10, "d"))),
-            Some(Verdict::First(Revision(10)))
+            received(&mut wait(&mut state, position(10, "d"))),
+            Some(WaitResult::First(Revision(10)))
         );
     }
 
     #[test]
     fn reloaded_queue_reports_missed_changes() {
-        let mut line = Line::default();
-        line.begin(Revision(9), [5, 6, 7].map(|n| pair(standing(n, KEYS[n as usize]))).to_vec());
-        let mut waiting = [6, 7].map(|n| wait(&mut line, standing(n, KEYS[n as usize])));
-        line.begin(Revision(20), vec![pair(standing(7, KEYS[7]))]);
+        let mut state = LockQueue::default();
+        state.begin(Revision(9), [5, 6, 7].map(|n| pair(position(n, KEYS[n as usize]))).to_vec());
+        let mut waiting = [6, 7].map(|n| wait(&mut state, position(n, KEYS[n as usize])));
+        state.begin(Revision(20), vec![pair(position(7, KEYS[7]))]);
         let [sixth, seventh] = &mut waiting;
-        assert_eq!(heard(sixth), Some(Verdict::Gone));
-        assert_eq!(heard(seventh), Some(Verdict::First(Revision(20))));
+        assert_eq!(received(sixth), Some(WaitResult::Gone));
+        assert_eq!(received(seventh), Some(WaitResult::First(Revision(20))));
     }
 
     const KEYS: [&str; 8] = ["0", "1", "2", "3", "4", "5", "6", "7"];
 
     #[test]
     fn keys_of_one_transaction_are_first_together() {
-        let mut line = Line::default();
-        line.begin(Revision(5), vec![pair(standing(5, "a")), pair(standing(5, "b"))]);
+        let mut state = LockQueue::default();
+        state.begin(Revision(5), vec![pair(position(5, "a")), pair(position(5, "b"))]);
         for key in ["a", "b"] {
-            let told = heard(&mut wait(&mut line, standing(5, key)));
-            assert_eq!(told, Some(Verdict::First(Revision(5))));
+            let receiver = received(&mut wait(&mut state, position(5, key)));
+            assert_eq!(receiver, Some(WaitResult::First(Revision(5))));
         }
     }
 
     #[test]
     fn queue_without_recent_waiters_is_unused() {
-        let mut line = Line::default();
-        line.begin(Revision(5), vec![pair(standing(5, "a"))]);
-        let waiter = wait(&mut line, standing(6, "b"));
-        assert!(!line.is_unused());
-        assert!(!line.is_unused(), "somebody still waits");
+        let mut state = LockQueue::default();
+        state.begin(Revision(5), vec![pair(position(5, "a"))]);
+        let waiter = wait(&mut state, position(6, "b"));
+        assert!(!state.is_unused());
+        assert!(!state.is_unused(), "somebody still waits");
         drop(waiter);
-        assert!(line.is_unused());
+        assert!(state.is_unused());
     }
 }

@@ -21,14 +21,14 @@ use super::refusal::{self, refused};
 use super::{Call, Etcd, VERSION, translate};
 
 /// Timeout of one request to a replica.
-const ASK_TIMEOUT: Duration = Duration::from_secs(7);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
 /// Buffered responses per call.
 const STREAM_QUEUE: usize = 4;
 
 impl Call {
     /// The status of the local replica, or of the leader if there is none.
     pub(super) async fn status(&self) -> Result<ReplicaStatus, Status> {
-        if let Some(status) = self.space.look().await {
+        if let Some(status) = self.store.refresh_status().await {
             return Ok(status);
         }
         match self.ask_replica(RequestBody::Status).await.map_err(|f| refused(&f))? {
@@ -46,10 +46,10 @@ impl Call {
 
     /// Sends a request to the local replica, or to another one if there is none.
     async fn ask_replica(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
-        let (node, shard) = (self.space.ctx.node, self.space.shard);
+        let (node, shard) = (self.store.ctx.node, self.store.shard);
         let is_here = self.replicas().iter().any(|r| r.node == node && r.role != Role::Witness);
         match is_here {
-            true => self.client.ask_node(node, shard, body, ASK_TIMEOUT).await,
+            true => self.client.ask_node(node, shard, body, REPLICA_TIMEOUT).await,
             false => self.keyspace.ask(body).await,
         }
     }
@@ -110,7 +110,7 @@ impl maintenance_server::Maintenance for Etcd {
         let is_asked = (asked.member_id == 0 || asked.member_id == own)
             && matches!(asked.alarm(), pb::AlarmType::None | pb::AlarmType::Nospace);
         let alarm = pb::AlarmType::Nospace as i32;
-        let alarms = match is_asked && self.shared.ctx.pressure.is_full() {
+        let alarms = match is_asked && self.shared.ctx.disk_full.is_full() {
             true => vec![pb::AlarmMember { member_id: own, alarm }],
             false => Vec::new(),
         };
@@ -130,7 +130,7 @@ impl maintenance_server::Maintenance for Etcd {
         if status.leader.is_none() {
             errors.push(refusal::no_leader().message().to_owned());
         }
-        if ctx.pressure.is_full() {
+        if ctx.disk_full.is_full() {
             errors.push(format!("memberID:{} alarm:NOSPACE ", ctx.node));
         }
         Ok(Response::new(pb::StatusResponse {
@@ -209,14 +209,14 @@ impl maintenance_server::Maintenance for Etcd {
             Some(Role::Voter) => {}
             _ => return Err(refusal::bad_transferee()),
         }
-        let moved = self.shared.client.transfer_leader(call.space.shard, target).await;
+        let moved = self.shared.client.transfer_leader(call.store.shard, target).await;
         match moved {
             Err(failure) if failure.code == Code::PreconditionFailed => {
                 Err(refusal::bad_transferee())
             }
             Err(failure) => Err(refused(&failure)),
             Ok(()) => {
-                call.space.look().await;
+                call.store.refresh_status().await;
                 Ok(Response::new(pb::MoveLeaderResponse { header: call.header_now() }))
             }
         }

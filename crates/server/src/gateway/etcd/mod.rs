@@ -71,8 +71,8 @@ const LEADER_METADATA: &str = "hasleader";
 /// The request timeout, as in etcd.
 const TIMEOUT: Duration = Duration::from_secs(7);
 /// Polls for a store's leader before reporting none; together they cover an election.
-const LEADER_LOOKS_MAX: usize = 150;
-const LEADER_LOOK_PAUSE: Duration = Duration::from_millis(20);
+const LEADER_POLLS_MAX: usize = 150;
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Allowance for gRPC overhead above the request size limit.
 const OVERHEAD_BYTES: usize = 512 << 10;
 /// History is kept until a caller compacts it, as with etcd. A shard adds a quarter to this number.
@@ -92,23 +92,23 @@ struct Shared {
     data: std::path::PathBuf,
     limits: check::Limits,
     stop: signal::Receiver<bool>,
-    spaces: Mutex<BTreeMap<String, Known>>,
+    stores: Mutex<BTreeMap<String, OpenStore>>,
 }
 
 /// An open store with its shared watch feed and lock queues.
 #[derive(Clone)]
-struct Known {
-    space: Arc<EtcdStore>,
+struct OpenStore {
+    store: Arc<EtcdStore>,
     feed: Arc<Feed>,
-    lines: Arc<LockQueues>,
+    lock_queues: Arc<LockQueues>,
     keyspace: Keyspace,
 }
 
 /// The context of one call: its store and its timeout.
 struct Call {
-    space: Arc<EtcdStore>,
+    store: Arc<EtcdStore>,
     feed: Arc<Feed>,
-    lines: Arc<LockQueues>,
+    lock_queues: Arc<LockQueues>,
     client: Client,
     keyspace: Keyspace,
     timeout: Duration,
@@ -126,7 +126,7 @@ impl Etcd {
             request_bytes_max: config.etcd_request_bytes_max,
         };
         let keyspace = config.etcd_keyspace.clone();
-        let spaces = Mutex::default();
+        let stores = Mutex::default();
         Self {
             shared: Arc::new(Shared {
                 ctx,
@@ -135,7 +135,7 @@ impl Etcd {
                 data: config.data.clone(),
                 limits,
                 stop,
-                spaces,
+                stores,
             }),
         }
     }
@@ -167,13 +167,13 @@ impl Etcd {
         }
     }
 
-    fn spaces(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
-        self.shared.spaces.lock().unwrap_or_else(PoisonError::into_inner)
+    fn stores(&self) -> MutexGuard<'_, BTreeMap<String, OpenStore>> {
+        self.shared.stores.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The default store, if it is open.
-    fn usual_space(&self) -> Option<Arc<EtcdStore>> {
-        self.spaces().get(&self.shared.keyspace).map(|known| known.space.clone())
+    fn default_store(&self) -> Option<Arc<EtcdStore>> {
+        self.stores().get(&self.shared.keyspace).map(|known| known.store.clone())
     }
 
     /// The store that a request is for.
@@ -186,22 +186,22 @@ impl Etcd {
             })?,
         };
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));
-        let known = self.spaces().get(name).cloned();
-        let Known { space, feed, lines, keyspace } = match known {
-            Some(known) if !known.space.is_dropped() => known,
+        let known = self.stores().get(name).cloned();
+        let OpenStore { store, feed, lock_queues, keyspace } = match known {
+            Some(known) if !known.store.is_dropped() => known,
             _ => self.find(name).await.map_err(|f| refusal::while_starting(&f))?,
         };
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
-        if wants_leader && !space.has_leader() && !finds_leader(&space).await {
+        if wants_leader && !store.has_leader() && !finds_leader(&store).await {
             return Err(refusal::no_leader());
         }
         let keyspace = keyspace.with_timeout(timeout);
         let client = self.shared.client.clone();
-        Ok(Call { space, feed, lines, client, keyspace, timeout })
+        Ok(Call { store, feed, lock_queues, client, keyspace, timeout })
     }
 
     /// Opens a keyspace as a store. Creates the default one if it does not exist.
-    async fn find(&self, name: &str) -> Result<Known, Failure> {
+    async fn find(&self, name: &str) -> Result<OpenStore, Failure> {
         let client = &self.shared.client;
         let info = match client.describe_keyspace(name).await {
             Err(failure) if failure.code == Code::NotFound && name == self.shared.keyspace => {
@@ -227,25 +227,25 @@ impl Etcd {
         let consistency = Consistency::Linearizable;
         let any_key = RequestBody::Get { key: Bytes::from_static(&[0]), at: None, consistency };
         client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
-        let space = Arc::new(EtcdStore::new(self.shared.ctx.clone(), shard.shard));
-        finds_leader(&space).await;
-        let (feed, lines) = (Arc::new(Feed::new()), Arc::default());
-        let known = Known { space, feed, lines, keyspace: client.keyspace(name) };
-        self.spaces().retain(|_, known| !known.space.is_dropped());
-        let known = self.spaces().entry(name.to_owned()).or_insert(known).clone();
-        etcd_store::follow(&known.space);
+        let store = Arc::new(EtcdStore::new(self.shared.ctx.clone(), shard.shard));
+        finds_leader(&store).await;
+        let (feed, lock_queues) = (Arc::new(Feed::new()), Arc::default());
+        let known = OpenStore { store, feed, lock_queues, keyspace: client.keyspace(name) };
+        self.stores().retain(|_, known| !known.store.is_dropped());
+        let known = self.stores().entry(name.to_owned()).or_insert(known).clone();
+        etcd_store::follow(&known.store);
         Ok(known)
     }
 }
 
 /// Waits briefly until this node knows the store's leader.
-async fn finds_leader(space: &EtcdStore) -> bool {
-    for _ in 0..LEADER_LOOKS_MAX {
-        space.look().await;
-        if space.has_leader() {
+async fn finds_leader(store: &EtcdStore) -> bool {
+    for _ in 0..LEADER_POLLS_MAX {
+        store.refresh_status().await;
+        if store.has_leader() {
             return true;
         }
-        tokio::time::sleep(LEADER_LOOK_PAUSE).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
     false
 }
@@ -253,7 +253,7 @@ async fn finds_leader(space: &EtcdStore) -> bool {
 impl Call {
     /// Records `revision` and returns a response header for it.
     fn header(&self, revision: atoll_base::Revision) -> Option<pb::ResponseHeader> {
-        self.space.saw(revision);
-        Some(self.space.header(revision))
+        self.store.observe_revision(revision);
+        Some(self.store.header(revision))
     }
 }

@@ -17,11 +17,11 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::Call;
-use super::lock_queues::{self, Verdict};
+use super::lock_queues::{self, WaitResult};
 use super::refusal::{refused, unexpected};
 
 /// An entry in a queue. Dropping it without `keep` deletes its key.
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     call: std::sync::Arc<Call>,
     pub(super) key: Bytes,
     /// The revision that created the key.
@@ -79,7 +79,7 @@ impl Call {
     }
 }
 
-impl Place {
+impl QueueEntry {
     /// Joins the queue `name`, or finds the lease's existing entry. Also returns the key's value.
     pub(super) async fn take(
         call: std::sync::Arc<Call>,
@@ -96,7 +96,7 @@ impl Place {
         };
         let own = RangeQuery::new(key.clone(), KeyEnd::Single);
         let (mut then, mut otherwise) = (vec![TxnStep::Put(put)], vec![TxnStep::Range(own)]);
-        if !call.lines.is_followed(name) {
+        if !call.lock_queues.is_followed(name) {
             let start = prefix(name);
             let end = KeyEnd::of_prefix(&start);
             let all = RangeQuery { limit: Some(2), keys_only: true, ..RangeQuery::new(start, end) };
@@ -128,9 +128,9 @@ impl Place {
         if let Some(revision) = self.alone_at {
             return Ok(revision);
         }
-        match lock_queues::verdict(&self.call, name, (self.created, self.key.clone())).await? {
-            Verdict::First(revision) => Ok(revision.max(self.created)),
-            Verdict::Gone => Err(Status::unknown("etcdserver: session is expired")),
+        match lock_queues::wait_result(&self.call, name, (self.created, self.key.clone())).await? {
+            WaitResult::First(revision) => Ok(revision.max(self.created)),
+            WaitResult::Gone => Err(Status::unknown("etcdserver: session is expired")),
         }
     }
 
@@ -141,7 +141,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
         if self.is_kept {
             return;

@@ -16,7 +16,7 @@ use super::Call;
 use super::translate::{key_value, range_end, revision};
 
 /// Size limit of a response. Larger ranges must be paginated.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// A read restarts if history is compacted between its pages.
 const ATTEMPTS_MAX: u32 = 3;
 
@@ -42,7 +42,7 @@ struct Filters {
 }
 
 impl Filters {
-    fn let_pass(&self, kv: &KeyValue) -> bool {
+    fn matches(&self, kv: &KeyValue) -> bool {
         let within = |revision: Revision, min: i64, max: i64| {
             let revision = revision.0 as i64;
             (min == 0 || revision >= min) && (max == 0 || revision <= max)
@@ -145,9 +145,10 @@ impl Plan {
             let query = RangeQuery { limit: left, ..from(key) };
             let (_, page) = ask(call, query, Consistency::Linearizable).await?;
             bytes += page.kvs.iter().map(KeyValue::cost).sum::<u64>();
-            if bytes > ANSWER_BYTES_MAX {
-                let text =
-                    format!("the range holds over {ANSWER_BYTES_MAX} bytes, paginate with a limit");
+            if bytes > RESPONSE_BYTES_MAX {
+                let text = format!(
+                    "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit"
+                );
                 return Err(Failure::new(Code::Overloaded, text));
             }
             if self.query.limit.is_none() {
@@ -174,7 +175,7 @@ impl Plan {
 
     /// The request, if one response is likely to be enough: for a single key, or a range without a
     /// limit. Limited ranges need a separate count.
-    pub(super) fn in_one(&self) -> Option<RequestBody> {
+    pub(super) fn single_request(&self) -> Option<RequestBody> {
         let consistency = self.consistency;
         if self.is_one_key() {
             let key = self.query.start.clone();
@@ -208,7 +209,7 @@ impl Plan {
     pub(super) fn finish(&self, found: Found) -> pb::RangeResponse {
         let Found { mut kvs, count } = found;
         let mut more = self.query.limit.is_some_and(|limit| count > limit && !kvs.is_empty());
-        kvs.retain(|kv| self.filters.let_pass(kv));
+        kvs.retain(|kv| self.filters.matches(kv));
         if let Some((target, direction)) = self.sort {
             kvs.sort_by(|a, b| {
                 let order = match target {

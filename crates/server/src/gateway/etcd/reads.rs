@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tonic::codegen::http;
 
-use super::etcd_store::{EtcdStore, NEAR_TIMEOUT, near};
+use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT, as_follower_read};
 use super::fast_path::{FastPath, Method, Whole, grpc_head, is_plain, one_message};
 use super::range::Plan;
 use super::stream::{self, IncomingCall};
@@ -39,23 +39,23 @@ pub(in crate::gateway) struct Reads {
     etcd: Etcd,
     remote: Arc<Remote>,
     /// The default store, once it is open.
-    space: Option<Arc<EtcdStore>>,
-    desk: Option<Desk>,
+    store: Option<Arc<EtcdStore>>,
+    queue: Option<ResponseQueue>,
     /// Reads not yet submitted.
     batch: Vec<ShardRequest>,
     waiting: Slots<Waiting>,
     /// Pending reads of all connections.
     count: Arc<AtomicUsize>,
-    flying: Option<InFlightGuard>,
+    flight_guard: Option<InFlightGuard>,
 }
 
 /// The response queue of a connection.
-struct Desk {
+struct ResponseQueue {
     origin: CallerId,
     answers: mpsc::Receiver<Batch>,
 }
 
-impl Desk {
+impl ResponseQueue {
     fn open(ctx: &NodeContext) -> Self {
         // Only the node holds the sender, so that the queue closes when it disconnects.
         let Attached { origin, answers, sender: _ } = ctx.attach();
@@ -65,7 +65,7 @@ impl Desk {
 
 /// A pending read.
 struct Waiting {
-    asked: IncomingCall,
+    call: IncomingCall,
     plan: Plan,
 }
 
@@ -111,51 +111,51 @@ impl Reads {
         Self {
             etcd: service.etcd.clone(),
             remote: service.remote.clone(),
-            space: None,
-            desk: None,
+            store: None,
+            queue: None,
             batch: Vec::new(),
             waiting: Slots::default(),
             count: service.reads.clone(),
-            flying: None,
+            flight_guard: None,
         }
     }
 
     /// Starts a batched read, or returns the call if it is not eligible.
     pub(in crate::gateway) fn begin(
         &mut self,
-        mut asked: IncomingCall,
+        mut call: IncomingCall,
         cx: &mut Context<'_>,
     ) -> Option<IncomingCall> {
-        if Method::named(asked.head.uri.path()) != Some(Method::Range) || !is_plain(&asked.head) {
-            return Some(asked);
+        if Method::named(call.head.uri.path()) != Some(Method::Range) || !is_plain(&call.head) {
+            return Some(call);
         }
-        let Poll::Ready(Some(Ok(piece))) = asked.body.rest.poll_data(cx) else {
-            return Some(asked);
+        let Poll::Ready(Some(Ok(piece))) = call.body.rest.poll_data(cx) else {
+            return Some(call);
         };
-        let _ = asked.body.rest.flow_control().release_capacity(piece.len());
-        let is_whole = asked.body.rest.is_end_stream();
+        let _ = call.body.rest.flow_control().release_capacity(piece.len());
+        let is_whole = call.body.rest.is_end_stream();
         let message = if is_whole { one_message(&piece) } else { None };
-        asked.body.first = Some(piece);
-        let Some((space, plan, body)) = message.and_then(|m| self.plan(&asked.head, m)) else {
-            return Some(asked);
+        call.body.first = Some(piece);
+        let Some((store, plan, body)) = message.and_then(|m| self.plan(&call.head, m)) else {
+            return Some(call);
         };
         if self.count.fetch_add(1, Relaxed) >= READS_MAX {
             self.count.fetch_sub(1, Relaxed);
-            return Some(asked);
+            return Some(call);
         }
-        let ctx = &space.ctx;
-        let origin = self.desk.get_or_insert_with(|| Desk::open(ctx)).origin;
-        let timeout = asked.head.headers.get(GRPC_TIMEOUT);
+        let ctx = &store.ctx;
+        let origin = self.queue.get_or_insert_with(|| ResponseQueue::open(ctx)).origin;
+        let timeout = call.head.headers.get(GRPC_TIMEOUT);
         let timeout = timeout.and_then(|t| timeout_in(t.as_bytes())).unwrap_or(Duration::MAX);
         self.batch.push(ShardRequest {
             origin,
             id: self.waiting.next(),
-            shard: space.shard,
+            shard: store.shard,
             epoch: Epoch::ZERO,
-            deadline: ctx.now().after(timeout.min(NEAR_TIMEOUT)),
+            deadline: ctx.now().after(timeout.min(LOCAL_READ_TIMEOUT)),
             body,
         });
-        self.waiting.add(Waiting { asked, plan });
+        self.waiting.add(Waiting { call, plan });
         None
     }
 
@@ -176,13 +176,13 @@ impl Reads {
         if !self.remote.may_read(&head.headers, &wire.key, &end) {
             return None;
         }
-        if self.space.is_none() {
-            self.space = self.etcd.usual_space();
+        if self.store.is_none() {
+            self.store = self.etcd.default_store();
         }
-        let space = self.space.clone().filter(|space| space.answers_here())?;
+        let store = self.store.clone().filter(|store| store.reads_locally())?;
         let plan = Plan::new(wire);
-        let body = near(&plan.in_one()?)?;
-        Some((space, plan, body))
+        let body = as_follower_read(&plan.single_request()?)?;
+        Some((store, plan, body))
     }
 
     /// Submits new reads and sends finished ones. Returns `Ready` if any finished.
@@ -192,16 +192,16 @@ impl Reads {
         cx: &mut Context<'_>,
     ) -> Poll<()> {
         if !self.batch.is_empty() {
-            self.flying.get_or_insert_with(|| service.flight.begin());
-            self.hand_over(service);
+            self.flight_guard.get_or_insert_with(|| service.flight.begin());
+            self.submit(service);
         }
         let mut answered = Poll::Pending;
-        while let Some(desk) = &mut self.desk {
-            match desk.answers.poll_recv(cx) {
+        while let Some(queue) = &mut self.queue {
+            match queue.answers.poll_recv(cx) {
                 Poll::Pending => break,
                 Poll::Ready(Some(batch)) => {
-                    if let Some(space) = &self.space {
-                        observe(&space.ctx.metrics.reply, batch.left_at.elapsed());
+                    if let Some(store) = &self.store {
+                        observe(&store.ctx.metrics.reply, batch.left_at.elapsed());
                     }
                     batch.answers.into_iter().for_each(|answer| self.finish(answer, service));
                 }
@@ -209,23 +209,23 @@ impl Reads {
                 Poll::Ready(None) => {
                     self.detach();
                     let all = 0..self.waiting.all.len() as u64;
-                    all.for_each(|number| self.give_up(number, service));
+                    all.for_each(|number| self.fall_back(number, service));
                 }
             }
             answered = Poll::Ready(());
         }
         if self.waiting.len() == 0 {
-            self.flying = None;
+            self.flight_guard = None;
         }
         answered
     }
 
-    fn hand_over(&mut self, service: &FastPath) {
-        let Some(space) = &self.space else { return };
+    fn submit(&mut self, service: &FastPath) {
+        let Some(store) = &self.store else { return };
         let batch = std::mem::take(&mut self.batch);
         let numbers: Vec<u64> = batch.iter().map(|request| request.id).collect();
-        if space.ctx.submit(batch).is_err() {
-            numbers.into_iter().for_each(|number| self.give_up(number, service));
+        if store.ctx.submit(batch).is_err() {
+            numbers.into_iter().for_each(|number| self.fall_back(number, service));
         }
     }
 
@@ -236,27 +236,27 @@ impl Reads {
     }
 
     /// Falls back to the general path.
-    fn give_up(&mut self, number: u64, service: &FastPath) {
+    fn fall_back(&mut self, number: u64, service: &FastPath) {
         if let Some(waiting) = self.take(number) {
-            stream::spawn(service, waiting.asked);
+            stream::spawn(service, waiting.call);
         }
     }
 
     fn finish(&mut self, answer: ShardResponse, service: &FastPath) {
-        let Some(Waiting { asked, plan }) = self.take(answer.id) else { return };
-        let Some(space) = &self.space else { return };
-        match response(space, &plan, answer.body) {
+        let Some(Waiting { call, plan }) = self.take(answer.id) else { return };
+        let Some(store) = &self.store else { return };
+        match response(store, &plan, answer.body) {
             Some(response) => {
                 // Fails only if the client has cancelled the call.
-                let _ = Whole::new(&response).send(grpc_head(), asked.respond);
+                let _ = Whole::new(&response).send(grpc_head(), call.respond);
             }
-            None => stream::spawn(service, asked),
+            None => stream::spawn(service, call),
         }
     }
 
     fn detach(&mut self) {
-        if let (Some(desk), Some(space)) = (self.desk.take(), &self.space) {
-            space.ctx.detach(desk.origin);
+        if let (Some(queue), Some(store)) = (self.queue.take(), &self.store) {
+            store.ctx.detach(queue.origin);
         }
     }
 }
@@ -270,7 +270,7 @@ impl Drop for Reads {
 
 /// Builds the response, if the read succeeded and is complete.
 fn response(
-    space: &EtcdStore,
+    store: &EtcdStore,
     plan: &Plan,
     answer: Result<ResponseBody, Failure>,
 ) -> Option<pb::RangeResponse> {
@@ -279,12 +279,12 @@ fn response(
         Ok(ResponseBody::Range { page, newest, .. }) => (newest, plan.whole(page)?),
         Ok(_) => return None,
         Err(failure) => {
-            space.refused_here(&failure);
+            store.on_local_failure(&failure);
             return None;
         }
     };
-    space.saw(revision);
-    Some(pb::RangeResponse { header: Some(space.header(revision)), ..plan.finish(found) })
+    store.observe_revision(revision);
+    Some(pb::RangeResponse { header: Some(store.header(revision)), ..plan.finish(found) })
 }
 
 #[cfg(test)]

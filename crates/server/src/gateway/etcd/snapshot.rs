@@ -64,7 +64,7 @@ impl Call {
         for id in lease_ids {
             leases.push(self.stored_lease(id).await?);
         }
-        let header = self.space.header(revision);
+        let header = self.store.header(revision);
         blocking(move || send(spool.into_database(&folder, revision, &leases)?, header, &sender))
             .await
     }

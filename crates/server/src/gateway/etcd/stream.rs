@@ -23,17 +23,17 @@ pub(in crate::gateway) struct IncomingCall {
 }
 
 /// Serves a call in a new task.
-pub(in crate::gateway) fn spawn(service: &FastPath, asked: IncomingCall) {
-    spawn_with_permit(service, asked, None);
+pub(in crate::gateway) fn spawn(service: &FastPath, incoming: IncomingCall) {
+    spawn_with_permit(service, incoming, None);
 }
 
 /// Like `spawn`, holding a permit until the call ends.
 pub(in crate::gateway) fn spawn_with_permit(
     service: &FastPath,
-    asked: IncomingCall,
+    incoming: IncomingCall,
     permit: Option<OwnedSemaphorePermit>,
 ) {
-    let IncomingCall { head, body, respond } = asked;
+    let IncomingCall { head, body, respond } = incoming;
     let call = service.answer(http::Request::from_parts(head, body));
     tokio::spawn(async move {
         // Fails only if the client has cancelled or disconnected.
@@ -61,7 +61,7 @@ async fn answer(
         OutgoingBody::Other(body) if body.is_end_stream() => {
             respond.send_response(head, true).map(drop)
         }
-        OutgoingBody::Other(body) => pass_on(body, respond.send_response(head, false)?).await,
+        OutgoingBody::Other(body) => send_body(body, respond.send_response(head, false)?).await,
     }
 }
 
@@ -70,7 +70,7 @@ fn gone(reset: Result<Reason, h2::Error>) -> h2::Error {
 }
 
 /// Streams a body under flow control.
-async fn pass_on(
+async fn send_body(
     mut body: tonic::body::Body,
     mut stream: SendStream<Bytes>,
 ) -> Result<(), h2::Error> {
@@ -88,7 +88,7 @@ async fn pass_on(
             Ok(data) => {
                 let is_last = body.is_end_stream();
                 if !data.is_empty() {
-                    room(&mut stream).await?;
+                    send_capacity(&mut stream).await?;
                 }
                 stream.send_data(data, is_last)?;
                 if is_last {
@@ -106,7 +106,7 @@ async fn pass_on(
 }
 
 /// Waits for send capacity. Reserves only one byte, so that streams share the connection's window.
-async fn room(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+async fn send_capacity(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
     stream.reserve_capacity(1);
     poll_fn(|cx| {
         while stream.capacity() == 0 {
@@ -211,7 +211,9 @@ pub(super) mod tests {
     }
 
     /// A client, and the first request of it as a server sees it.
-    async fn asked(body: &'static [&'static [u8]]) -> (h2::client::ResponseFuture, IncomingCall) {
+    async fn incoming(
+        body: &'static [&'static [u8]],
+    ) -> (h2::client::ResponseFuture, IncomingCall) {
         let (near, far) = tokio::io::duplex(1 << 12);
         let server = tokio::spawn(async move {
             let mut http = h2::server::handshake::<_>(near).await.unwrap();
@@ -233,28 +235,29 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn partly_read_body_is_replayed_whole() {
-        let (_response, mut asked) = asked(&[b"one", b"", b"two"]).await;
-        asked.body.first = Some(Bytes::from_static(b"zero "));
+        let (_response, mut incoming) = incoming(&[b"one", b"", b"two"]).await;
+        incoming.body.first = Some(Bytes::from_static(b"zero "));
         let mut all = Vec::new();
         let read = async {
-            while let Some(frame) = poll_fn(|cx| Pin::new(&mut asked.body).poll_frame(cx)).await {
+            while let Some(frame) = poll_fn(|cx| Pin::new(&mut incoming.body).poll_frame(cx)).await
+            {
                 all.extend(frame.unwrap().into_data().unwrap());
             }
         };
         tokio::time::timeout(LONG, read).await.unwrap();
         assert_eq!(all, b"zero onetwo");
-        assert!(asked.body.is_end_stream());
+        assert!(incoming.body.is_end_stream());
     }
 
     #[tokio::test]
     async fn large_response_respects_flow_control() {
         const PIECE: usize = 50_000;
-        let (response, asked) = asked(&[]).await;
+        let (response, incoming) = incoming(&[]).await;
         let mut trailers = http::HeaderMap::new();
         trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
         let pieces = (0..20).map(|n| Ok(Frame::data(Bytes::from(vec![n; PIECE]))));
         let said = frames(pieces.chain([Ok(Frame::trailers(trailers))]));
-        let answering = tokio::spawn(answer(ready(http::Response::new(said)), asked.respond));
+        let answering = tokio::spawn(answer(ready(http::Response::new(said)), incoming.respond));
         let mut body = response.await.unwrap().into_body();
         let mut all = Vec::new();
         while let Some(data) = tokio::time::timeout(LONG, body.data()).await.unwrap() {
@@ -276,14 +279,14 @@ pub(super) mod tests {
                 let _ = self.0.take().map(|gone| gone.send(()));
             }
         }
-        let (response, asked) = asked(&[]).await;
+        let (response, incoming) = incoming(&[]).await;
         let (gone, is_gone) = oneshot::channel();
         let under = Under(Some(gone));
         let call = async move {
             let _under = under;
             pending().await
         };
-        let answering = tokio::spawn(answer(call, asked.respond));
+        let answering = tokio::spawn(answer(call, incoming.respond));
         drop(response);
         tokio::time::timeout(LONG, is_gone).await.expect("the call was dropped").unwrap();
         assert!(answering.await.unwrap().is_err());
@@ -291,9 +294,9 @@ pub(super) mod tests {
 
     #[tokio::test]
     async fn failed_body_resets_the_stream() {
-        let (response, asked) = asked(&[]).await;
+        let (response, incoming) = incoming(&[]).await;
         let said = frames([Ok(Frame::data(Bytes::from_static(b"a"))), Err(Status::internal("b"))]);
-        answer(ready(http::Response::new(said)), asked.respond).await.unwrap();
+        answer(ready(http::Response::new(said)), incoming.respond).await.unwrap();
         // The reset may discard unsent frames.
         let Ok(response) = tokio::time::timeout(LONG, response).await.unwrap() else { return };
         let mut body = response.into_body();

@@ -30,7 +30,7 @@ async fn grant(store: &Store, ttl: i64) -> i64 {
 
 /// All nodes serve one history, each with its own member id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_speaks_for_the_same_store() {
+async fn all_nodes_serve_the_same_store() {
     let _turn = Turn::among_others();
     let (mut cluster, stores) = stores(3).await;
     let mut clusters = Vec::new();
@@ -150,7 +150,7 @@ async fn watches_share_a_stream() {
     watches.create(create.clone()).await;
     watches.create(pb::WatchCreateRequest { watch_id: 9, ..create.clone() }).await;
     watches.create(pb::WatchCreateRequest { watch_id: 9, ..create.clone() }).await;
-    let created = [watches.hear().await, watches.hear().await, watches.hear().await];
+    let created = [watches.receive().await, watches.receive().await, watches.receive().await];
     assert_eq!(created.each_ref().map(|c| c.watch_id), [0, 9, -1]);
     assert_eq!(
         created.each_ref().map(|c| (c.created, c.canceled)),
@@ -164,7 +164,7 @@ async fn watches_share_a_stream() {
     let txn = pb::TxnRequest { success: vec![put_op("k1"), put_op("k2")], ..Default::default() };
     store.kv().txn(txn).await.expect("a txn");
     for _ in 0..2 {
-        let told = watches.hear().await;
+        let told = watches.receive().await;
         assert_eq!(told.events.len(), 2, "both changes of the revision: {told:?}");
         let revisions: Vec<i64> =
             events(&told).iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).collect();
@@ -173,25 +173,25 @@ async fn watches_share_a_stream() {
 
     let cancel = pb::WatchCancelRequest { watch_id: 9 };
     watches.say(RequestUnion::CancelRequest(cancel)).await;
-    let cancelled = watches.hear().await;
+    let cancelled = watches.receive().await;
     assert_eq!((cancelled.watch_id, cancelled.canceled), (9, true));
 
     let last = store.kv().put(put("k1", "w")).await.expect("a put").into_inner();
     let last = last.header.expect("a header").revision;
     watches.say(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-    let told = watches.hear().await;
+    let told = watches.receive().await;
     assert_eq!((told.watch_id, told.events.len()), (0, 1), "events come before progress");
     assert_eq!(events(&told)[0].prev_kv.as_ref().map(|kv| kv.version), Some(1));
-    let progress = watches.hear().await;
+    let progress = watches.receive().await;
     let header = progress.header.expect("a header");
     assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
     assert!(header.revision >= last, "{header:?}");
 
     store.kv().compact(pb::CompactionRequest { revision: last, physical: true }).await.expect("ok");
     watches.create(pb::WatchCreateRequest { start_revision: 1, ..create }).await;
-    let created = watches.hear().await;
+    let created = watches.receive().await;
     assert!(created.created && !created.canceled, "{created:?}");
-    let ended = watches.hear().await;
+    let ended = watches.receive().await;
     assert_eq!((ended.canceled, ended.compact_revision), (true, last), "{ended:?}");
 }
 
@@ -220,9 +220,9 @@ async fn leases_live_by_keep_alives() {
             ..Default::default()
         })
         .await;
-    assert!(watches.hear().await.created);
+    assert!(watches.receive().await.created);
     // Without keepalives the lease expires.
-    let gone = watches.hear().await;
+    let gone = watches.receive().await;
     assert_eq!(gone.events.len(), 2, "both keys in one revision: {gone:?}");
     sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("it stands");
     let answer = within("answered", SOON, kept.message()).await.expect("no end").expect("one");
@@ -234,7 +234,7 @@ async fn leases_live_by_keep_alives() {
 
 /// Locks are granted in order, and a waiter whose lease ends gets an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_are_handed_on_in_order() {
+async fn locks_are_granted_in_order() {
     let _turn = Turn::among_others();
     let (_cluster, stores) = stores(3).await;
     let mut leases = Vec::new();

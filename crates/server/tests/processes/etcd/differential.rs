@@ -7,7 +7,7 @@ use atoll_wire::etcd::{etcdserverpb as pb, mvccpb};
 use tonic::{Response, Status};
 
 use super::peer::{Peer, program};
-use super::random::{Ask, Asks};
+use super::random::{AnyRequest, RequestGenerator};
 use super::store::{Store, Watches, prefix, text};
 use super::ties::{untie, untie_all};
 use crate::harness::{Cluster, Turn, sized};
@@ -19,28 +19,30 @@ const DUPLICATE_KEY: &str = "duplicate key given in txn request";
 const REQUESTS: u64 = 25;
 
 /// Sends a request and formats the response without the server's identity.
-async fn ask(store: &Store, ask: Ask) -> String {
+async fn ask(store: &Store, ask: AnyRequest) -> String {
     match ask {
-        Ask::Range(r) => said(store.kv().range(r.clone()).await, |a| {
+        AnyRequest::Range(r) => said(store.kv().range(r.clone()).await, |a| {
             blank(&mut a.header);
             untie(&r, a);
         }),
-        Ask::Put(r) => said(store.kv().put(r).await, |a| blank(&mut a.header)),
-        Ask::Delete(r) => said(store.kv().delete_range(r).await, |a| blank(&mut a.header)),
-        Ask::Txn(r) => said(store.kv().txn(r.clone()).await, |a| {
+        AnyRequest::Put(r) => said(store.kv().put(r).await, |a| blank(&mut a.header)),
+        AnyRequest::Delete(r) => said(store.kv().delete_range(r).await, |a| blank(&mut a.header)),
+        AnyRequest::Txn(r) => said(store.kv().txn(r.clone()).await, |a| {
             blank(&mut a.header);
             untie_all(&r, a);
         }),
-        Ask::Compact(r) => said(store.kv().compact(r).await, |a| blank(&mut a.header)),
-        Ask::Grant(r) => said(store.lease().lease_grant(r).await, |a| blank(&mut a.header)),
-        Ask::Revoke(r) => said(store.lease().lease_revoke(r).await, |a| blank(&mut a.header)),
-        Ask::TimeToLive(r) => said(store.lease().lease_time_to_live(r).await, |a| {
+        AnyRequest::Compact(r) => said(store.kv().compact(r).await, |a| blank(&mut a.header)),
+        AnyRequest::Grant(r) => said(store.lease().lease_grant(r).await, |a| blank(&mut a.header)),
+        AnyRequest::Revoke(r) => {
+            said(store.lease().lease_revoke(r).await, |a| blank(&mut a.header))
+        }
+        AnyRequest::TimeToLive(r) => said(store.lease().lease_time_to_live(r).await, |a| {
             blank(&mut a.header);
             a.keys.sort();
             // Both have just been granted for hours.
             a.ttl = a.ttl.min(1);
         }),
-        Ask::Leases(r) => said(store.lease().lease_leases(r).await, |a| {
+        AnyRequest::Leases(r) => said(store.lease().lease_leases(r).await, |a| {
             blank(&mut a.header);
             a.leases.sort_by_key(|l| l.id);
         }),
@@ -75,7 +77,7 @@ async fn revision(store: &Store) -> i64 {
 async fn events(watches: &mut Watches, last: i64) -> (Vec<mvccpb::Event>, Option<(i64, i64)>) {
     let mut all = Vec::new();
     loop {
-        let answer = watches.hear().await;
+        let answer = watches.receive().await;
         assert!(!answer.created, "one watch was asked for");
         if answer.canceled {
             return (all, Some((answer.compact_revision, answer.watch_id)));
@@ -90,7 +92,7 @@ async fn events(watches: &mut Watches, last: i64) -> (Vec<mvccpb::Event>, Option
 
 /// At the oldest retained revision, Atoll reports previous values and deletions that etcd has
 /// dropped. Removes those from Atoll's events, unless etcd reported them too.
-fn forget_what_etcd_forgot(etcd: &[mvccpb::Event], atoll: &mut Vec<mvccpb::Event>) {
+fn remove_compacted_events(etcd: &[mvccpb::Event], atoll: &mut Vec<mvccpb::Event>) {
     let at = |e: &mvccpb::Event| e.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     let oldest = atoll.first().map_or(0, at);
     if etcd.first().is_some_and(|first| at(first) > oldest) {
@@ -111,32 +113,32 @@ async fn start(stores: &[Store; 2], request: &pb::WatchCreateRequest) -> Vec<Wat
     for store in stores {
         let mut watches = store.watches();
         watches.create(request.clone()).await;
-        let created = watches.hear().await;
+        let created = watches.receive().await;
         assert!(created.created && !created.canceled, "{created:?}");
         both.push(watches);
     }
     both
 }
 
-fn watch_request(asks: &mut Asks, start_revision: i64) -> pb::WatchCreateRequest {
-    let (mut key, mut range_end) = asks.keys();
+fn watch_request(generator: &mut RequestGenerator, start_revision: i64) -> pb::WatchCreateRequest {
+    let (mut key, mut range_end) = generator.keys();
     let is_empty = !range_end.is_empty() && range_end != [0][..] && range_end <= key;
     if key.is_empty() || is_empty {
         (key, range_end) = (vec![0].into(), vec![0].into());
     }
-    let filters = match asks.rng.below(4) {
+    let filters = match generator.rng.below(4) {
         0 => vec![pb::watch_create_request::FilterType::Noput as i32],
         1 => vec![pb::watch_create_request::FilterType::Nodelete as i32],
         _ => Vec::new(),
     };
-    let prev_kv = asks.rng.chance(1, 2);
+    let prev_kv = generator.rng.chance(1, 2);
     pb::WatchCreateRequest {
         key,
         range_end,
         start_revision,
         filters,
         prev_kv,
-        fragment: asks.rng.chance(1, 4),
+        fragment: generator.rng.chance(1, 4),
         ..Default::default()
     }
 }
@@ -159,14 +161,15 @@ async fn close(stores: &[Store; 2], request: &pb::WatchCreateRequest) -> i64 {
 
 async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
     let revision_now = revision(&stores[0]).await;
-    let mut asks = Asks { rng: Rng::new(seed), revision: revision_now, compacted: 2 };
+    let mut generator =
+        RequestGenerator { rng: Rng::new(seed), revision: revision_now, compacted: 2 };
     // The compacted revision is unknown here; both stores reject older ones alike.
-    asks.compacted = (revision_now - 30).max(2);
-    let live = watch_request(&mut asks, 0);
+    generator.compacted = (revision_now - 30).max(2);
+    let live = watch_request(&mut generator, 0);
     let mut live_watches = start(stores, &live).await;
     let (mut compared, mut duplicates) = (0, 0);
     for step in 0..REQUESTS {
-        let one = asks.next();
+        let one = generator.next();
         let atoll = ask(&stores[1], one.clone()).await;
         if atoll.ends_with(DUPLICATE_KEY) {
             // Atoll rejected it. etcd misses some duplicates (see docs/etcd.md) and would apply
@@ -179,24 +182,24 @@ async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
             etcd, atoll,
             "seed {seed}, request {step}: {one:#?}\nleft is etcd's answer, right is Atoll's"
         );
-        asks.revision = revision(&stores[0]).await;
+        generator.revision = revision(&stores[0]).await;
         compared += 1;
     }
     let last = close(stores, &live).await;
     let mut told =
         [events(&mut live_watches[0], last).await, events(&mut live_watches[1], last).await];
     let [etcd, atoll] = &mut told;
-    forget_what_etcd_forgot(&etcd.0, &mut atoll.0);
+    remove_compacted_events(&etcd.0, &mut atoll.0);
     assert_eq!(told[0], told[1], "seed {seed}: live watch {live:#?}");
 
-    let from = asks.past().max(1);
-    let past = watch_request(&mut asks, from);
+    let from = generator.past().max(1);
+    let past = watch_request(&mut generator, from);
     let last = close(stores, &past).await;
     let mut past_watches = start(stores, &past).await;
     let mut told =
         [events(&mut past_watches[0], last).await, events(&mut past_watches[1], last).await];
     let [etcd, atoll] = &mut told;
-    forget_what_etcd_forgot(&etcd.0, &mut atoll.0);
+    remove_compacted_events(&etcd.0, &mut atoll.0);
     assert_eq!(told[0], told[1], "seed {seed}: watch of the past {past:#?}");
     assert!(duplicates < REQUESTS, "seed {seed}: there was nothing else to compare");
     compared + 2

@@ -246,7 +246,7 @@ async fn members_and_endpoints_are_listed() {
 
 /// `etcdctl check perf` completes. Its result depends on the host and is ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_check_of_performance_runs() {
+async fn check_perf_completes() {
     let _turn = Turn::alone();
     if !sized(false, true) {
         // It takes a minute, so the quick form only checks that it writes.

@@ -20,7 +20,7 @@ pub(super) async fn stores(cluster: &Cluster) -> Vec<Store> {
 }
 
 /// Retries until the request succeeds, since nodes may be down.
-async fn persist<T>(what: &str, ask: impl AsyncFnMut() -> Result<T, tonic::Status>) -> T {
+async fn retry<T>(what: &str, ask: impl AsyncFnMut() -> Result<T, tonic::Status>) -> T {
     let mut ask = ask;
     eventually(what, LONG, async || {
         let asked = tokio::time::timeout(Duration::from_secs(10), ask()).await;
@@ -31,7 +31,7 @@ async fn persist<T>(what: &str, ask: impl AsyncFnMut() -> Result<T, tonic::Statu
 
 async fn grant(store: &Store, ttl: i64) -> i64 {
     let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-    persist("a grant", async || Ok(store.lease().lease_grant(grant).await?.into_inner().id)).await
+    retry("a grant", async || Ok(store.lease().lease_grant(grant).await?.into_inner().id)).await
 }
 
 /// The store's current leader.
@@ -100,16 +100,16 @@ async fn paused_holder_and_leader_are_fenced() {
     cluster.send(leads, Signal::Continue);
     let next = next.expect("it is had").into_inner();
     assert_eq!(next.key, place);
-    let done = persist("an answer", async || stores[one].kv().txn(write.clone()).await).await;
+    let done = retry("an answer", async || stores[one].kv().txn(write.clone()).await).await;
     assert!(!done.into_inner().succeeded, "it slept past its lease");
-    let next_created = persist("the key", async || {
+    let next_created = retry("the key", async || {
         let read = pb::RangeRequest { key: next.key.clone(), ..Default::default() };
         Ok(stores[two].kv().range(read).await?.into_inner().kvs[0].create_revision)
     })
     .await;
     assert!(next_created > created, "tokens never go back");
     let write = fenced(&next.key, next_created, put("guarded", "by the second"));
-    let done = persist("an answer", async || stores[two].kv().txn(write.clone()).await).await;
+    let done = retry("an answer", async || stores[two].kv().txn(write.clone()).await).await;
     assert!(done.into_inner().succeeded);
     // The old holder's unlock must not release the new holder's lock.
     let unlock = v3lockpb::UnlockRequest { key: held.key };
@@ -152,8 +152,8 @@ async fn acknowledged_write_is_visible_on_every_node() {
     // Pause the leader until its successor acknowledges a write, then read from it as it resumes.
     cluster.send(leads, Signal::Stop);
     let awake = &stores[leads % 3];
-    persist("a put", async || awake.kv().put(put("news", "of the next leader")).await).await;
-    let asked = persist("a read", async || value_at(&stores[leads - 1], "news").await);
+    retry("a put", async || awake.kv().put(put("news", "of the next leader")).await).await;
+    let asked = retry("a read", async || value_at(&stores[leads - 1], "news").await);
     let wake = async { cluster.send(leads, Signal::Continue) };
     let (told, ()) = tokio::join!(asked, wake);
     assert_eq!(told.as_deref(), Some("of the next leader"));
@@ -198,7 +198,7 @@ async fn lock(store: Store, lease: i64) -> Result<bytes::Bytes, tonic::Status> {
 }
 
 /// Retries on errors, without a timeout: cancelling a waiting call would lose its position.
-async fn lock_in_the_end(store: Store, lease: i64) -> bytes::Bytes {
+async fn lock_with_retries(store: Store, lease: i64) -> bytes::Bytes {
     let begin = Instant::now();
     loop {
         match lock(store.clone(), lease).await {
@@ -241,11 +241,11 @@ async fn waiters_keep_their_place_when_they_come_back() {
     // They reconnect in reverse order.
     let mut waiting = BTreeMap::new();
     for lease in leases[1..].iter().rev() {
-        waiting.insert(*lease, tokio::spawn(lock_in_the_end(stores[other].clone(), *lease)));
+        waiting.insert(*lease, tokio::spawn(lock_with_retries(stores[other].clone(), *lease)));
     }
     for lease in &leases[1..] {
         let unlock = v3lockpb::UnlockRequest { key: held.clone() };
-        persist("unlocked", async || stores[other].lock().unlock(unlock.clone()).await).await;
+        retry("unlocked", async || stores[other].lock().unlock(unlock.clone()).await).await;
         let next = waiting.remove(lease).expect("it waits");
         held = within("it is its turn", LONG, next).await.expect("no panic");
         assert_eq!(held, format!("door/{lease:x}"), "in the order in which they came first");
@@ -258,13 +258,13 @@ async fn waiters_keep_their_place_when_they_come_back() {
 
 /// The events that one watcher received, in order.
 #[derive(Default)]
-struct Heard {
+struct Received {
     events: Vec<mvccpb::Event>,
     /// The last revision that is complete.
     through: i64,
 }
 
-impl Heard {
+impl Received {
     /// Checks that events are ordered, unique and atomic per revision.
     fn take(&mut self, told: &pb::WatchResponse, keys_per_txn: usize) {
         let events = told.decoded_events().expect("events");
@@ -291,26 +291,26 @@ impl Heard {
 }
 
 /// Watches up to a revision, resuming after the last event whenever the stream ends.
-async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option<i64>) -> Heard {
-    let mut heard = Heard::default();
+async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option<i64>) -> Received {
+    let mut received = Received::default();
     let mut turn = first;
     loop {
         let create = pb::WatchCreateRequest {
             key: "w/".into(),
             range_end: "w0".into(),
-            start_revision: heard.through + 1,
+            start_revision: received.through + 1,
             progress_notify: true,
             ..Default::default()
         };
         let mut watches = stores[turn % stores.len()].watches();
         watches.create(create).await;
         while let Ok(Ok(Some(told))) =
-            tokio::time::timeout(Duration::from_secs(8), watches.try_hear()).await
+            tokio::time::timeout(Duration::from_secs(8), watches.try_receive()).await
         {
             assert!(!told.canceled, "{told:?}");
-            heard.take(&told, 3);
-            if last().is_some_and(|last| heard.through >= last) {
-                return heard;
+            received.take(&told, 3);
+            if last().is_some_and(|last| received.through >= last) {
+                return received;
             }
         }
         turn += 1;
@@ -319,7 +319,7 @@ async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option
 
 /// Watches stay ordered, unique, complete, atomic, resumable and bookmarkable across failovers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_keep_their_word_while_leaders_die() {
+async fn watch_guarantees_hold_across_failovers() {
     let _turn = Turn::among_others();
     let mut cluster = Cluster::start(3, &[]).await;
     let stores = stores(&cluster).await;
@@ -360,7 +360,7 @@ async fn watches_keep_their_word_while_leaders_die() {
         cluster.start_node(leads);
         cluster.node_ready(leads).await;
     }
-    let end = persist("the last write", async || {
+    let end = retry("the last write", async || {
         let keys = ["w/a", "w/b", "w/c"].iter();
         let op = |key: &&str| pb::RequestOp {
             request: Some(pb::request_op::Request::RequestPut(put(key, "end"))),
@@ -372,29 +372,33 @@ async fn watches_keep_their_word_while_leaders_die() {
     written.push(end);
     last.store(end, std::sync::atomic::Ordering::SeqCst);
     let mut all = Vec::new();
-    while let Some(heard) =
+    while let Some(received) =
         within("all watchers come to the end", LONG * 2, watchers.join_next()).await
     {
-        all.push(heard.expect("a watcher's word holds"));
+        all.push(received.expect("a watcher's word holds"));
     }
     assert!(written.len() > rounds * per_round / 2, "{} writes were answered", written.len());
-    all_were_told(&all, &written);
+    assert_all_received(&all, &written);
     cluster.check_sound();
 }
 
 /// Checks that all watchers received the same events, including every acknowledged write.
-fn all_were_told(all: &[Heard], written: &[i64]) {
+fn assert_all_received(all: &[Received], written: &[i64]) {
     let end = written.last().copied().expect("there is one");
-    for heard in all {
-        let told: Vec<i64> =
-            heard.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).collect();
+    for received in all {
+        let told: Vec<i64> = received
+            .events
+            .iter()
+            .filter_map(|e| e.kv.as_ref())
+            .map(|kv| kv.mod_revision)
+            .collect();
         let is_told = |revision: &i64| told.binary_search(revision).is_ok();
         assert!(written.iter().all(is_told), "every acknowledged write is told");
-        let upto = |heard: &Heard| -> Vec<mvccpb::Event> {
+        let upto = |received: &Received| -> Vec<mvccpb::Event> {
             let is_before =
                 |e: &&mvccpb::Event| e.kv.as_ref().is_some_and(|kv| kv.mod_revision <= end);
-            heard.events.iter().filter(is_before).cloned().collect()
+            received.events.iter().filter(is_before).cloned().collect()
         };
-        assert_eq!(upto(heard), upto(&all[0]), "all were told the same");
+        assert_eq!(upto(received), upto(&all[0]), "all were told the same");
     }
 }

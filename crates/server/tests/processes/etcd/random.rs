@@ -14,7 +14,7 @@ const DEPTH_MAX: u32 = 2;
 
 /// A request of any kind.
 #[derive(Clone, Debug)]
-pub(super) enum Ask {
+pub(super) enum AnyRequest {
     Range(pb::RangeRequest),
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
@@ -27,13 +27,13 @@ pub(super) enum Ask {
 }
 
 /// Generates requests near the store's current revision.
-pub(super) struct Asks {
+pub(super) struct RequestGenerator {
     pub(super) rng: Rng,
     pub(super) revision: i64,
     pub(super) compacted: i64,
 }
 
-impl Asks {
+impl RequestGenerator {
     fn any<'a>(&mut self, of: &[&'a str]) -> &'a str {
         self.rng.pick(of).copied().expect("there is one")
     }
@@ -165,29 +165,29 @@ impl Asks {
         }
     }
 
-    pub(super) fn next(&mut self) -> Ask {
+    pub(super) fn next(&mut self) -> AnyRequest {
         match self.rng.below(40) {
-            0..=10 => Ask::Put(self.put()),
-            11..=14 => Ask::Delete(self.delete()),
-            15..=24 => Ask::Range(self.range()),
-            25..=33 => Ask::Txn(self.txn(0)),
-            34 => Ask::Compact(pb::CompactionRequest {
+            0..=10 => AnyRequest::Put(self.put()),
+            11..=14 => AnyRequest::Delete(self.delete()),
+            15..=24 => AnyRequest::Range(self.range()),
+            25..=33 => AnyRequest::Txn(self.txn(0)),
+            34 => AnyRequest::Compact(pb::CompactionRequest {
                 // Compaction at revision 1 is a documented difference.
                 revision: self.past().max(2),
                 physical: self.rng.chance(1, 2),
             }),
-            35 | 36 => Ask::Grant(pb::LeaseGrantRequest {
+            35 | 36 => AnyRequest::Grant(pb::LeaseGrantRequest {
                 id: self.rng.pick(&LEASES).copied().expect("there is one"),
                 ttl: if self.rng.chance(1, 10) { 9_000_000_001 } else { 5000 },
             }),
-            37 => Ask::Revoke(pb::LeaseRevokeRequest {
+            37 => AnyRequest::Revoke(pb::LeaseRevokeRequest {
                 id: self.rng.pick(&LEASES).copied().expect("there is one"),
             }),
-            38 => Ask::TimeToLive(pb::LeaseTimeToLiveRequest {
+            38 => AnyRequest::TimeToLive(pb::LeaseTimeToLiveRequest {
                 id: self.rng.pick(&LEASES).copied().expect("there is one"),
                 keys: self.rng.chance(1, 2),
             }),
-            _ => Ask::Leases(pb::LeaseLeasesRequest {}),
+            _ => AnyRequest::Leases(pb::LeaseLeasesRequest {}),
         }
     }
 }

@@ -23,17 +23,17 @@ async fn watching(store: &Store, count: usize) -> Watches {
     let mut watches = store.watches();
     for _ in 0..count {
         watches.create(watch_all("w/")).await;
-        let created = watches.hear().await;
+        let created = watches.receive().await;
         assert!(created.created && !created.canceled, "{created:?}");
     }
     watches
 }
 
 /// Reads until each of `count` watches has received `first..=last` in order.
-async fn hears_all(mut watches: Watches, count: usize, first: i64, last: i64) {
+async fn receives_all(mut watches: Watches, count: usize, first: i64, last: i64) {
     let mut next = vec![first; count];
     while next.iter().any(|next| *next <= last) {
-        let told = watches.hear().await;
+        let told = watches.receive().await;
         let next = &mut next[usize::try_from(told.watch_id).expect("an id")];
         for event in told.decoded_events().expect("events") {
             let revision = event.kv.expect("a pair").mod_revision;
@@ -81,22 +81,22 @@ async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
         store.kv().put(put("w/small", &n.to_string())).await.expect("a put");
     }
     let last = first + small - 1;
-    let mut hearing = JoinSet::new();
+    let mut receiving = JoinSet::new();
     for watches in streams {
-        hearing.spawn(hears_all(watches, PER_STREAM, first, last));
+        receiving.spawn(receives_all(watches, PER_STREAM, first, last));
     }
-    while let Some(heard) = within("all are told", LONG, hearing.join_next()).await {
-        heard.expect("all was told");
+    while let Some(received) = within("all are told", LONG, receiving.join_next()).await {
+        received.expect("all was told");
     }
     let quick = watching(&Store::connect(&cluster.client_address(1)).await, 1).await;
-    let quick = tokio::spawn(hears_all(quick, 1, last + 1, last + writes));
+    let quick = tokio::spawn(receives_all(quick, 1, last + 1, last + writes));
     for n in 0..writes {
         store.kv().put(put(&format!("w/{n}"), &value)).await.expect("a put");
     }
     within("the quick one is not held up", LONG, quick).await.expect("all was told");
     let grown = cluster.node(1).resident_bytes().saturating_sub(before);
     eprintln!("{watchers} watchers; the node grew by {} MiB", grown >> 20);
-    within("the slow one has all", LONG, hears_all(slow, 1, first, last + writes)).await;
+    within("the slow one has all", LONG, receives_all(slow, 1, first, last + writes)).await;
     cluster.check_sound();
 }
 
@@ -107,20 +107,20 @@ async fn a_prefix_of_very_many_keys_is_watched() {
     let mut cluster = Cluster::start(1, &[]).await;
     let store = Store::connect(&cluster.client_address(1)).await;
     let watches = watching(&store, 1).await;
-    let hearing = tokio::spawn(counts(watches, keys));
+    let receiving = tokio::spawn(counts(watches, keys));
     let op = |n: usize| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestPut(put(&format!("w/{n:08}"), "v"))),
     };
     put_all(&store, keys, op).await;
-    within("all is told", LONG * 4, hearing).await.expect("each once, in order");
+    within("all is told", LONG * 4, receiving).await.expect("each once, in order");
     // A watch from now gets only new events; one from the past gets all.
     let now = watching(&store, 1).await;
     let last = store.kv().put(put("w/last", "v")).await.expect("a put").into_inner();
     let last = last.header.expect("a header").revision;
-    within("it is told", LONG, hears_all(now, 1, last, last)).await;
+    within("it is told", LONG, receives_all(now, 1, last, last)).await;
     let mut past = store.watches();
     past.create(pb::WatchCreateRequest { start_revision: 2, ..watch_all("w/") }).await;
-    assert!(past.hear().await.created);
+    assert!(past.receive().await.created);
     within("history is told", LONG * 4, counts(past, keys)).await;
     cluster.check_sound();
 }
@@ -130,7 +130,7 @@ async fn counts(mut watches: Watches, keys: usize) {
     let mut count = 0;
     while count < keys {
         // The response may also contain later events.
-        let events = watches.hear().await.decoded_events().expect("events");
+        let events = watches.receive().await.decoded_events().expect("events");
         for event in events.into_iter().take(keys - count) {
             let key = event.kv.expect("a pair").key;
             assert_eq!(key, format!("w/{count:08}"));
@@ -159,11 +159,11 @@ async fn a_lease_with_very_many_keys_is_revoked_at_once() {
     }
     let mut watches = store.watches();
     watches.create(watch_all("l/")).await;
-    assert!(watches.hear().await.created);
+    assert!(watches.receive().await.created);
     let revoke = pb::LeaseRevokeRequest { id: lease };
     let revoked = store.lease().lease_revoke(revoke).await.expect("revoked").into_inner();
     let revision = revoked.header.expect("a header").revision;
-    let told = watches.hear().await;
+    let told = watches.receive().await;
     assert!(!told.canceled, "{}", told.cancel_reason);
     let events = told.decoded_events().expect("events");
     assert_eq!(events.len(), keys, "all in one piece");

@@ -93,7 +93,7 @@ impl Watches {
     }
 
     /// The next response.
-    pub(super) async fn hear(&mut self) -> pb::WatchResponse {
+    pub(super) async fn receive(&mut self) -> pb::WatchResponse {
         if let Some(opening) = self.opening.take() {
             let opened = within("a stream of watches opens", SOON, opening).await;
             self.answers = Some(opened.expect("no panic").expect("a stream"));
@@ -104,7 +104,7 @@ impl Watches {
     }
 
     /// The next response, or how the stream ended.
-    pub(super) async fn try_hear(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
+    pub(super) async fn try_receive(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         if let Some(opening) = &mut self.opening {
             let opened = opening.await.expect("no panic");
             self.opening = None;

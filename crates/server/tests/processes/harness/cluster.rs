@@ -22,14 +22,14 @@ const SETTINGS: &[&str] = &[
 ];
 
 /// Timeout for cluster state changes, generous for a busy host.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Nodes 1 to n, each with a folder and three ports of its own that it keeps over restarts.
 pub(crate) struct Cluster {
     nodes: Vec<Option<Process>>,
     addresses: Vec<Addresses>,
     /// The number of initial members.
-    founders: usize,
+    initial_members: usize,
     settings: Vec<String>,
     folder: TempDir,
     ports: Ports,
@@ -41,7 +41,7 @@ struct Addresses {
     peer: u16,
     http: u16,
     /// The advertised peer port, if it differs from the listen port.
-    told_peer: Option<u16>,
+    advertised_peer: Option<u16>,
     /// Environment variables.
     variables: Vec<(String, String)>,
 }
@@ -49,7 +49,7 @@ struct Addresses {
 impl Addresses {
     fn reserve(ports: &mut Ports) -> Self {
         let (client, peer, http) = (ports.reserve(), ports.reserve(), ports.reserve());
-        Self { client, peer, http, told_peer: None, variables: Vec::new() }
+        Self { client, peer, http, advertised_peer: None, variables: Vec::new() }
     }
 }
 
@@ -75,7 +75,7 @@ impl Cluster {
             addresses,
             settings,
             folder: tempfile::tempdir().expect("a temporary folder"),
-            founders: nodes,
+            initial_members: nodes,
             ports,
         }
     }
@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Advertises a proxy's port as the peer port of `node`. Call it before starting any node.
     pub(crate) fn tell_peer_port(&mut self, node: usize, port: u16) {
-        self.addresses[node - 1].told_peer = Some(port);
+        self.addresses[node - 1].advertised_peer = Some(port);
     }
 
     /// Sets the environment for later starts of `node`.
@@ -126,9 +126,9 @@ impl Cluster {
     /// The flags that `node` is started with.
     pub(crate) fn args(&self, node: usize) -> Vec<String> {
         let list: Vec<String> = (1..)
-            .zip(&self.addresses[..self.founders])
+            .zip(&self.addresses[..self.initial_members])
             .map(|(id, at)| {
-                let peer = at.told_peer.unwrap_or(at.peer);
+                let peer = at.advertised_peer.unwrap_or(at.peer);
                 format!("{id}=127.0.0.1:{}/{peer}/{}", at.client, at.http)
             })
             .collect();
@@ -140,7 +140,7 @@ impl Cluster {
             format!("--peer-listen={}", self.peer_address(node)),
             format!("--http-listen={}", self.http_address(node)),
         ];
-        args.push(match node <= self.founders {
+        args.push(match node <= self.initial_members {
             true => format!("--bootstrap={}", list.join(",")),
             false => format!("--join={}", self.endpoints()),
         });
@@ -155,7 +155,7 @@ impl Cluster {
         let node = self.nodes.len();
         self.start_node(node);
         self.node_ready(node).await;
-        eventually(&format!("node {node} is known"), PATIENCE, async || {
+        eventually(&format!("node {node} is known"), WAIT_TIMEOUT, async || {
             let catalog = client.newest_catalog().await.map_err(|f| f.to_string())?;
             let known = catalog.node(atoll_client::NodeId(node as u64));
             known.map(|_| ()).ok_or_else(|| "it is not in the catalog".to_owned())
@@ -178,7 +178,7 @@ impl Cluster {
         let mut all: Vec<String> = args.iter().map(|&a| a.to_owned()).collect();
         all.push(format!("--endpoints={}", self.endpoints()));
         let mut process = Process::start(self.folder(), &name, &all);
-        let code = process.exit_code(PATIENCE * 2).await;
+        let code = process.exit_code(WAIT_TIMEOUT * 2).await;
         (code, process.said())
     }
 
@@ -235,7 +235,7 @@ impl Cluster {
     /// Waits until a node's `/ready` succeeds.
     pub(crate) async fn node_ready(&mut self, node: usize) {
         let address = self.http_address(node);
-        eventually(&format!("node {node} is ready"), PATIENCE, async || {
+        eventually(&format!("node {node} is ready"), WAIT_TIMEOUT, async || {
             if let Some(status) = self.node(node).ended() {
                 panic!("node {node} ended with {status}");
             }
@@ -286,7 +286,7 @@ pub(crate) async fn replicas(client: &Client, shard: ShardId) -> Vec<ReplicaStat
 
 /// The node that leads a shard; waits until there is one.
 pub(crate) async fn leader(client: &Client, shard: ShardId) -> usize {
-    eventually(&format!("shard {shard} has a leader"), PATIENCE, async || {
+    eventually(&format!("shard {shard} has a leader"), WAIT_TIMEOUT, async || {
         let replicas = replicas(client, shard).await;
         let leads = replicas.iter().filter(|r| r.state == "leader").max_by_key(|r| r.term);
         let found = leads.map(|r| r.node.0 as usize);
@@ -308,7 +308,7 @@ impl Cluster {
 
     /// Makes `node` the leader of a shard.
     pub(crate) async fn lead(&self, client: &Client, node: usize, shard: ShardId) {
-        eventually(&format!("node {node} leads shard {shard}"), PATIENCE, async || {
+        eventually(&format!("node {node} leads shard {shard}"), WAIT_TIMEOUT, async || {
             if leader(client, shard).await == node {
                 return Ok(());
             }

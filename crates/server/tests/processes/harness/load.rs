@@ -115,7 +115,7 @@ impl Load {
     /// Waits until so many more writes are acknowledged.
     pub(crate) async fn advances(&self, by: u64) {
         let goal = self.acknowledged() + by;
-        eventually(&format!("{by} more writes are acknowledged"), PATIENCE, async || {
+        eventually(&format!("{by} more writes are acknowledged"), WAIT_TIMEOUT, async || {
             let now = self.acknowledged();
             if now >= goal { Ok(()) } else { Err(format!("{} are missing", goal - now)) }
         })
@@ -126,7 +126,7 @@ impl Load {
     /// linearizable, with no lost or duplicated writes.
     pub(crate) async fn finish(mut self, client: &Client) {
         self.shared.stop.store(true, Ordering::SeqCst);
-        within("the clients end", PATIENCE, async {
+        within("the clients end", WAIT_TIMEOUT, async {
             while let Some(done) = self.tasks.join_next().await {
                 done.expect("a client does not panic");
             }
@@ -141,7 +141,7 @@ impl Load {
             operations.map(|op| Operation { shard: is_in(op), ..op.clone() }).collect();
         let operations = &operations[..];
         let keyspace = client.keyspace("load");
-        let (after, versions) = aftermath(&keyspace, &info).await;
+        let (after, versions) = final_state(&keyspace, &info).await;
         let report = linear::check(&settled(operations, &after), STEPS_MAX);
         assert!(report.violations.is_empty(), "{:#?}", report.violations);
         assert_eq!(report.undecided, 0, "keys whose history is too long to decide");
@@ -165,7 +165,7 @@ impl Load {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Marks indeterminate operations that are in no shard's history as having no effect, since each
 /// doubles the checker's search space. A read of such a value then fails the check.
@@ -318,7 +318,7 @@ fn decode_value(value: &Bytes) -> u64 {
 type Versions = BTreeMap<(ShardId, KeyNumber), u64>;
 
 /// Reads each shard's full history and the latest version of every key.
-async fn aftermath(
+async fn final_state(
     keyspace: &Keyspace,
     info: &KeyspaceInfo,
 ) -> (BTreeMap<ShardId, FinalState>, Versions) {
@@ -331,26 +331,26 @@ async fn aftermath(
     let mut scan = keyspace.scan(Keys::all());
     while let Some(page) = scan.next_page().await.expect("the scan goes on") {
         ends.insert(page.shard, page.revision);
-        let aftermath = after.get_mut(&page.shard).expect("a known shard");
+        let final_state = after.get_mut(&page.shard).expect("a known shard");
         for kv in page.kvs {
             let key = decode_key(&kv.key);
-            aftermath.newest.insert(key, (decode_value(&kv.value), kv.mod_revision));
+            final_state.newest.insert(key, (decode_value(&kv.value), kv.mod_revision));
             versions.insert((page.shard, key), kv.version);
         }
     }
     let watch = keyspace.watch(Keys::all()).from(Revision(1)).start().await;
     let mut watch = watch.expect("the whole history is kept");
     while !ends.is_empty() {
-        let next = within("the history comes", PATIENCE, watch.next()).await;
+        let next = within("the history comes", WAIT_TIMEOUT, watch.next()).await;
         let changes = next.expect("the watch goes on").expect("nothing was compacted");
-        let aftermath = after.get_mut(&changes.shard).expect("a known shard");
+        let final_state = after.get_mut(&changes.shard).expect("a known shard");
         for event in changes.events {
             let value = match event.kind {
                 EventKind::Put(record) => Some(decode_value(&record.value)),
                 EventKind::Delete => None,
             };
             let effect = Effect { revision: event.revision, key: decode_key(&event.key), value };
-            aftermath.effects.push(effect);
+            final_state.effects.push(effect);
         }
         let end = ends.get(&changes.shard).copied();
         if end.is_some_and(|end| changes.through >= end) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// The poll interval.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Polls until `probe` succeeds. Panics with its last error after `deadline`.
 pub(crate) async fn eventually<T>(
@@ -14,7 +14,7 @@ pub(crate) async fn eventually<T>(
     mut probe: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
     let end = Instant::now() + deadline;
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

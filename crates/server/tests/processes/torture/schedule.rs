@@ -51,8 +51,8 @@ pub(super) fn round(rng: &mut Rng, nodes: usize, length: Duration) -> Vec<Step> 
     let mut now = plan.rng.range(200, 800);
     while now < plan.length {
         match plan.rng.below(10) {
-            0..5 => plan.strike_process(now, &mut free_from),
-            5..9 => plan.strike_links(now),
+            0..5 => plan.add_process_fault(now, &mut free_from),
+            5..9 => plan.add_link_fault(now),
             _ => {
                 let node = plan.node();
                 plan.push(now, Fault::Lead(node));
@@ -81,7 +81,7 @@ impl Plan<'_> {
         self.rng.range(1, self.nodes as u64 + 1) as usize
     }
 
-    fn strike_process(&mut self, now: u64, free_from: &mut BTreeMap<usize, u64>) {
+    fn add_process_fault(&mut self, now: u64, free_from: &mut BTreeMap<usize, u64>) {
         let node = self.node();
         let is_free = |node: &usize| free_from.get(node).is_none_or(|from| *from <= now);
         let free: Vec<usize> = (1..=self.nodes).filter(is_free).collect();
@@ -114,7 +114,7 @@ impl Plan<'_> {
         free_from.insert(node, end + 1);
     }
 
-    fn strike_links(&mut self, now: u64) {
+    fn add_link_fault(&mut self, now: u64) {
         let end = now + self.rng.range(200, 5_000);
         let pairs = self.pairs();
         match self.rng.below(5) {

@@ -26,7 +26,7 @@ const LONG: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct Faults {
     /// The number of writes that will fail with a full disk.
-    writes_without_room: AtomicU64,
+    failing_writes: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -74,8 +74,8 @@ impl DiskFile for FaultyFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let room = &self.1.writes_without_room;
-        if room.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        let reserve = &self.1.failing_writes;
+        if reserve.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.0.write_at(offset, bytes)
@@ -124,8 +124,8 @@ fn ctx_in(folder: &Path) -> Arc<NodeContext> {
     let data = format!("--data={}", folder.display());
     let flags = command.try_get_matches_from(["--node-id=1", &data, "--lanes=1"]).unwrap();
     let config = config::load_flags(&flags).unwrap();
-    let room = DiskReserve::open(folder, 0);
-    ctx(&config, 1, Arc::new(MemEngine::new()), Metrics::new().0, room)
+    let reserve = DiskReserve::open(folder, 0);
+    ctx(&config, 1, Arc::new(MemEngine::new()), Metrics::new().0, reserve)
 }
 
 impl Log {
@@ -155,16 +155,16 @@ impl Log {
     /// Waits until the last write is durable, and checks that writes are reported in order.
     fn written(&mut self) {
         let mailbox = self.ctx.lanes.mailbox(LANE);
-        let (mut told, until) = (0, Instant::now() + LONG);
-        while told < self.last {
-            assert!(Instant::now() < until, "{told} of {} are written", self.last);
+        let (mut reported, until) = (0, Instant::now() + LONG);
+        while reported < self.last {
+            assert!(Instant::now() < until, "{reported} of {} are written", self.last);
             mailbox.take(&mut self.inbox, Some(Duration::from_secs(1)));
             for input in self.inbox.drain(..) {
                 let Input::Written { ticket, entries } = input else { continue };
-                assert!(told == 0 || ticket.0 == told + 1, "{} after {told}", ticket.0);
+                assert!(reported == 0 || ticket.0 == reported + 1, "{} after {reported}", ticket.0);
                 let [WrittenEntry { index, .. }] = entries[..] else { panic!("{entries:?}") };
                 assert_eq!(index.0, ticket.0);
-                told = ticket.0;
+                reported = ticket.0;
             }
         }
     }
@@ -175,16 +175,16 @@ async fn write_retries_until_disk_has_space() {
     let mut log = Log::start();
     log.push(100);
     log.written();
-    log.faults.writes_without_room.store(3, SeqCst);
+    log.faults.failing_writes.store(3, SeqCst);
     log.push(100);
     let until = Instant::now() + LONG;
-    while !log.ctx.pressure.is_full() {
+    while !log.ctx.disk_full.is_full() {
         assert!(Instant::now() < until, "the full disk is reported");
         std::thread::yield_now();
     }
     log.push(100);
     log.written();
-    assert!(!log.ctx.pressure.is_full());
+    assert!(!log.ctx.disk_full.is_full());
     log.ctx.log.close();
     log.running.ended().await;
     assert_eq!(open(FaultyDisk(log.disk, Arc::default())).1, log.last, "it holds every write");

@@ -124,7 +124,7 @@ impl Worker {
         for (to, messages) in std::mem::take(&mut group.after) {
             self.ctx.links.send(to, messages);
         }
-        self.tell(group, written.entries);
+        self.notify_lanes(group, written.entries);
         let pins = self.writer.take_pins();
         if !pins.is_empty() {
             self.ctx.lanes.broadcast(|| Input::LogPinned(pins.clone()));
@@ -138,16 +138,16 @@ impl Worker {
         }
         self.is_full = error.is_some();
         if let Some(error) = error {
-            tracing::error!(%error, "the disk is full: new data is refused until there is room");
+            tracing::error!(%error, "the disk is full: rejecting new data until space is freed");
         } else {
-            tracing::info!("there is room on the disk again");
+            tracing::info!("disk space recovered");
         }
         let failure = error.map(|e| Failure::new(Code::DiskFull, e.to_string()));
-        self.ctx.pressure.set(Observer::Log, failure, &self.ctx.lanes);
+        self.ctx.disk_full.set(Observer::Log, failure, &self.ctx.lanes);
     }
 
     /// Reports each completed write to its lane, with the locations of its entries.
-    fn tell(&self, group: Group, entries: Vec<WrittenEntry>) {
+    fn notify_lanes(&self, group: Group, entries: Vec<WrittenEntry>) {
         let mut entries = entries.into_iter();
         for ((lane, ticket), batch) in group.lanes.into_iter().zip(group.tickets).zip(group.batches)
         {
@@ -163,7 +163,7 @@ impl Worker {
         match self.writer.maintain() {
             Ok(()) => {}
             Err(error @ LogError::DiskFull { .. }) => {
-                tracing::warn!(%error, "the log found no room to prepare a segment");
+                tracing::warn!(%error, "no disk space to preallocate a log segment");
             }
             Err(error) => abort(&format!("the log can't be maintained: {error}")),
         }

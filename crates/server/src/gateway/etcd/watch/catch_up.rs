@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::super::refusal::refused;
 use super::super::{Call, translate};
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
-use super::outbox::Gone;
+use super::outbox::StreamClosed;
 
 /// Builds the underlying watch, from a revision or from now.
 pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>) -> WatchBuilder {
@@ -58,9 +58,9 @@ pub(super) async fn ended(call: &Call, watch_id: i64, failure: &Failure) -> pb::
 /// The state of a watch after a batch.
 enum CatchUpOutcome {
     /// Still catching up.
-    On,
+    Behind,
     /// Joined the feed.
-    Over,
+    Joined,
 }
 
 /// A watch outside the feed.
@@ -69,7 +69,7 @@ pub(super) struct CatchUpWatch {
     pub(super) params: WatchParams,
     /// Responses are fragmented to this size, which the feed does not support.
     pub(super) fragment_bytes_max: Option<usize>,
-    pub(super) told_at: Instant,
+    pub(super) sent_at: Instant,
 }
 
 impl CatchUpWatch {
@@ -84,54 +84,57 @@ impl CatchUpWatch {
     pub(super) async fn run(mut self, mut watch: Watch) {
         while let Some(next) = watch.next().await {
             match next {
-                Ok(changes) => match self.tell(changes).await {
-                    Ok(CatchUpOutcome::On) => {}
-                    Ok(CatchUpOutcome::Over) => return,
-                    Err(Gone) => break,
+                Ok(changes) => match self.send_events(changes).await {
+                    Ok(CatchUpOutcome::Behind) => {}
+                    Ok(CatchUpOutcome::Joined) => return,
+                    Err(StreamClosed) => break,
                 },
                 Err(failure) => return self.end(&failure).await,
             }
         }
-        self.params.standing.over();
+        self.params.position.over();
     }
 
     async fn end(self, failure: &Failure) {
         let end = ended(&self.call, self.params.watch, failure).await;
-        let _ = self.params.outbox.say(Ok(end)).await;
-        self.params.standing.over();
+        let _ = self.params.outbox.send(Ok(end)).await;
+        self.params.position.over();
     }
 
-    async fn tell(&mut self, changes: WatchResponse) -> Result<CatchUpOutcome, Gone> {
+    async fn send_events(
+        &mut self,
+        changes: WatchResponse,
+    ) -> Result<CatchUpOutcome, StreamClosed> {
         let WatchResponse { events, through, .. } = changes;
-        let space = &self.call.space;
-        let is_newest = through >= space.newest();
-        space.saw(through);
-        let header = Some(space.header(through));
+        let store = &self.call.store;
+        let is_newest = through >= store.newest();
+        store.observe_revision(through);
+        let header = Some(store.header(through));
         let blank = pb::WatchResponse { watch_id: self.params.watch, ..Default::default() };
         if !events.is_empty() {
-            self.told_at = Instant::now();
+            self.sent_at = Instant::now();
             let events: Vec<mvccpb::Event> = events.into_iter().map(event).collect();
             let mut parts = fragments(&events, self.fragment_bytes_max).into_iter().peekable();
             while let Some(events) = parts.next() {
                 let fragment = parts.peek().is_some();
                 let told = pb::WatchResponse { header, fragment, events, ..blank.clone() };
-                self.params.outbox.say(Ok(told)).await?;
+                self.params.outbox.send(Ok(told)).await?;
             }
-        } else if self.params.filter.progress && self.told_at.elapsed() >= PROGRESS_INTERVAL {
-            self.told_at = Instant::now();
-            self.params.outbox.say(Ok(pb::WatchResponse { header, ..blank })).await?;
+        } else if self.params.filter.progress && self.sent_at.elapsed() >= PROGRESS_INTERVAL {
+            self.sent_at = Instant::now();
+            self.params.outbox.send(Ok(pb::WatchResponse { header, ..blank })).await?;
         }
-        self.params.standing.told(through);
+        self.params.position.advance(through);
         self.call.feed.nudge();
         if self.fragment_bytes_max.is_some() {
-            return Ok(CatchUpOutcome::On);
+            return Ok(CatchUpOutcome::Behind);
         }
         if is_newest {
             // If the feed cannot start, this watch continues without it.
             let _ = Feed::ensure(&self.call).await;
         }
         let is_over = self.call.feed.join(&self.params, through.next());
-        Ok(if is_over { CatchUpOutcome::Over } else { CatchUpOutcome::On })
+        Ok(if is_over { CatchUpOutcome::Joined } else { CatchUpOutcome::Behind })
     }
 }
 

@@ -34,7 +34,7 @@ use tokio::time::{Instant, interval};
 
 use super::super::etcd_store::EtcdStore;
 use super::super::{Call, translate};
-use super::outbox::{Outbox, Piece, Refused};
+use super::outbox::{Outbox, QueuedEvent, Refused};
 
 /// Bytes of recent events kept for joining watches.
 const RING_BYTES_MAX: usize = 1 << 20;
@@ -43,11 +43,11 @@ const EVENT_COST: usize = size_of::<EncodedEvent>();
 /// Interval of progress notifications for idle watches that request them.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How often due progress notifications are checked.
-const PROGRESS_LOOK: Duration = Duration::from_secs(1);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an unused feed keeps running.
 const LINGER: Duration = Duration::from_secs(10);
 /// The id of a watch that is not in the feed.
-const NOWHERE: u64 = 0;
+const NOT_IN_FEED: u64 = 0;
 
 /// An event and its encodings. The one with the previous value is built on first use.
 struct EncodedEvent {
@@ -111,7 +111,7 @@ pub(super) struct WatchProgress {
 
 impl WatchProgress {
     /// Records the progress of a watch that is catching up.
-    pub(super) fn told(&self, through: Revision) {
+    pub(super) fn advance(&self, through: Revision) {
         self.through.store(through.0, Ordering::Release);
     }
 
@@ -121,7 +121,7 @@ impl WatchProgress {
     }
 
     fn is_shared(&self) -> bool {
-        self.place.load(Ordering::Acquire) != NOWHERE
+        self.place.load(Ordering::Acquire) != NOT_IN_FEED
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) struct WatchParams {
     pub(super) end: KeyEnd,
     pub(super) filter: Filter,
     pub(super) outbox: Arc<Outbox>,
-    pub(super) standing: Arc<WatchProgress>,
+    pub(super) position: Arc<WatchProgress>,
 }
 
 /// The options of a watch.
@@ -149,18 +149,18 @@ struct Subscriber {
     params: WatchParams,
     /// The first revision to deliver.
     from: Revision,
-    told_at: Instant,
+    sent_at: Instant,
 }
 
 impl Subscriber {
-    fn piece(&self, told: &EncodedEvent) -> Option<Piece> {
+    fn piece(&self, encoded: &EncodedEvent) -> Option<QueuedEvent> {
         let WatchParams { watch, filter, .. } = &self.params;
-        let is_left_out = if told.is_put { filter.no_put } else { filter.no_delete };
-        if is_left_out || told.revision < self.from {
+        let is_left_out = if encoded.is_put { filter.no_put } else { filter.no_delete };
+        if is_left_out || encoded.revision < self.from {
             return None;
         }
-        let event = told.bytes(filter.previous);
-        Some(Piece { watch: *watch, revision: told.revision, event })
+        let event = encoded.bytes(filter.previous);
+        Some(QueuedEvent { watch: *watch, revision: encoded.revision, event })
     }
 }
 
@@ -194,7 +194,7 @@ impl Feed {
             through: Revision::ZERO,
             index: WatchIndex::default(),
             subscribers: BTreeMap::new(),
-            last_id: NOWHERE,
+            last_id: NOT_IN_FEED,
             ring: VecDeque::new(),
             ring_first: Revision::ZERO,
             ring_bytes: 0,
@@ -238,7 +238,7 @@ impl Feed {
             (state.ring_first, state.ring_bytes) = (from, 0);
             state.ring.clear();
         }
-        tokio::spawn(run(feed.clone(), call.space.clone(), watch));
+        tokio::spawn(run(feed.clone(), call.store.clone(), watch));
         Ok(())
     }
 
@@ -255,7 +255,7 @@ impl Feed {
         if !state.is_running || from.is_some_and(|from| from <= now) {
             return false;
         }
-        params.outbox.say_now(created);
+        params.outbox.send_now(created);
         state.add(params.clone(), from.unwrap_or(now.next()));
         true
     }
@@ -266,10 +266,11 @@ impl Feed {
         if !state.is_running || (next <= state.through && next < state.ring_first) {
             return false;
         }
-        let told_at = Instant::now();
-        let subscriber = Subscriber { params: params.clone(), from: next, told_at };
-        let missed = state.ring.iter().filter(|told| params.end.contains(&params.start, &told.key));
-        let mut missed = missed.filter_map(|told| subscriber.piece(told)).peekable();
+        let sent_at = Instant::now();
+        let subscriber = Subscriber { params: params.clone(), from: next, sent_at };
+        let missed =
+            state.ring.iter().filter(|encoded| params.end.contains(&params.start, &encoded.key));
+        let mut missed = missed.filter_map(|encoded| subscriber.piece(encoded)).peekable();
         if missed.peek().is_some() && params.outbox.deliver(&mut missed).is_err() {
             return false;
         }
@@ -280,36 +281,36 @@ impl Feed {
     }
 
     /// Removes a watch.
-    pub(super) fn leave(&self, standing: &WatchProgress) {
+    pub(super) fn leave(&self, position: &WatchProgress) {
         let mut state = self.lock();
-        let place = standing.place.load(Ordering::Acquire);
+        let place = position.place.load(Ordering::Acquire);
         state.remove(WatchId(place));
     }
 
     /// Whether a watch is in the feed.
-    pub(super) fn has_place(&self, standing: &WatchProgress) -> bool {
+    pub(super) fn contains(&self, position: &WatchProgress) -> bool {
         let _state = self.lock();
-        standing.is_shared()
+        position.is_shared()
     }
 
     /// Whether all of a watch's events up to `wanted` are in its outbox.
-    pub(super) fn has_told(&self, standing: &WatchProgress, wanted: Revision) -> bool {
+    pub(super) fn has_delivered(&self, position: &WatchProgress, wanted: Revision) -> bool {
         let state = self.lock();
-        match standing.is_shared() {
+        match position.is_shared() {
             true => state.through >= wanted,
-            false => standing.through.load(Ordering::Acquire) >= wanted.0,
+            false => position.through.load(Ordering::Acquire) >= wanted.0,
         }
     }
 
     /// Distributes events to the outboxes. Returns false when the feed is no longer needed.
     fn take(&self, changes: WatchResponse) -> bool {
         let WatchResponse { events, through, .. } = changes;
-        let told: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
+        let encoded: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
         let mut state = self.lock();
         let mut reached: Vec<(usize, WatchId, usize)> = Vec::new();
-        for (n, told) in told.iter().enumerate() {
+        for (n, encoded) in encoded.iter().enumerate() {
             let subscribers = &state.subscribers;
-            state.index.matching(&told.key, |id| {
+            state.index.matching(&encoded.key, |id| {
                 let outbox = &subscribers[&id].params.outbox;
                 reached.push((Arc::as_ptr(outbox) as usize, id, n));
             });
@@ -318,10 +319,10 @@ impl Feed {
         reached.sort_unstable();
         let now = Instant::now();
         for group in reached.chunk_by(|a, b| a.0 == b.0) {
-            state.deliver(group, &told, now);
+            state.deliver(group, &encoded, now);
         }
         state.through = state.through.max(through);
-        state.remember(told);
+        state.remember(encoded);
         let is_needed = state.is_needed(now);
         state.is_running = is_needed;
         drop(state);
@@ -330,7 +331,7 @@ impl Feed {
     }
 
     /// Evicts all subscribers after the source failed.
-    fn fall(&self) {
+    fn evict_all(&self) {
         let mut state = self.lock();
         state.is_running = false;
         let (next, all) = (state.through.next(), std::mem::take(&mut state.subscribers));
@@ -343,43 +344,46 @@ impl Feed {
     }
 
     /// Sends progress notifications to idle watches.
-    fn tell_progress(&self, space: &EtcdStore) {
+    fn send_progress(&self, store: &EtcdStore) {
         let mut state = self.lock();
         let through = state.through;
         let now = Instant::now();
         for subscriber in state.subscribers.values_mut() {
-            let is_idle = now.duration_since(subscriber.told_at) >= PROGRESS_INTERVAL;
-            if subscriber.params.filter.progress && is_idle && subscriber.params.outbox.has_room() {
-                subscriber.told_at = now;
-                let header = Some(space.header(through));
+            let is_idle = now.duration_since(subscriber.sent_at) >= PROGRESS_INTERVAL;
+            if subscriber.params.filter.progress
+                && is_idle
+                && subscriber.params.outbox.has_capacity()
+            {
+                subscriber.sent_at = now;
+                let header = Some(store.header(through));
                 let watch_id = subscriber.params.watch;
-                let told = pb::WatchResponse { header, watch_id, ..Default::default() };
-                subscriber.params.outbox.say_now(told);
+                let response = pb::WatchResponse { header, watch_id, ..Default::default() };
+                subscriber.params.outbox.send_now(response);
             }
         }
     }
 }
 
 /// Runs until the source fails or the feed is unused.
-async fn run(feed: Arc<Feed>, space: Arc<EtcdStore>, mut watch: Watch) {
-    let mut look = interval(PROGRESS_LOOK);
+async fn run(feed: Arc<Feed>, store: Arc<EtcdStore>, mut watch: Watch) {
+    let mut check = interval(PROGRESS_CHECK_INTERVAL);
     loop {
         let next = tokio::select! {
             next = watch.next() => next,
-            _ = look.tick() => {
-                feed.tell_progress(&space);
+            _ = check.tick() => {
+                feed.send_progress(&store);
                 continue;
             }
         };
         match next {
             Some(Ok(changes)) => {
-                space.saw(changes.through);
+                store.observe_revision(changes.through);
                 if !feed.take(changes) {
                     return;
                 }
             }
             Some(Err(_)) | None => {
-                feed.fall();
+                feed.evict_all();
                 return;
             }
         }
@@ -388,9 +392,9 @@ async fn run(feed: Arc<Feed>, space: Arc<EtcdStore>, mut watch: Watch) {
 
 impl Subscriber {
     fn fall_behind(&self, next: Revision) {
-        let WatchParams { watch, outbox, standing, .. } = &self.params;
-        standing.told(next.prev());
-        standing.place.store(NOWHERE, Ordering::Release);
+        let WatchParams { watch, outbox, position, .. } = &self.params;
+        position.advance(next.prev());
+        position.place.store(NOT_IN_FEED, Ordering::Release);
         outbox.note_behind(*watch, next);
     }
 }
@@ -409,27 +413,32 @@ impl State {
         self.last_id += 1;
         let id = WatchId(self.last_id);
         self.index.insert(id, &params.start, &params.end);
-        params.standing.place.store(id.0, Ordering::Release);
-        self.subscribers.insert(id, Subscriber { params, from, told_at: Instant::now() });
+        params.position.place.store(id.0, Ordering::Release);
+        self.subscribers.insert(id, Subscriber { params, from, sent_at: Instant::now() });
     }
 
     fn remove(&mut self, id: WatchId) -> Option<Subscriber> {
         let subscriber = self.subscribers.remove(&id)?;
-        let WatchParams { start, end, standing, .. } = &subscriber.params;
+        let WatchParams { start, end, position, .. } = &subscriber.params;
         self.index.remove(id, start, end);
-        standing.place.store(NOWHERE, Ordering::Release);
+        position.place.store(NOT_IN_FEED, Ordering::Release);
         Some(subscriber)
     }
 
     /// Puts the changes of one batch into one outbox, for all of its watches.
-    fn deliver(&mut self, group: &[(usize, WatchId, usize)], told: &[EncodedEvent], now: Instant) {
+    fn deliver(
+        &mut self,
+        group: &[(usize, WatchId, usize)],
+        encoded: &[EncodedEvent],
+        now: Instant,
+    ) {
         let Some((_, first, _)) = group.first() else { return };
         let outbox = self.subscribers[first].params.outbox.clone();
         let subscribers = &mut self.subscribers;
         let mut pieces = group.iter().filter_map(|(_, id, n)| {
             let subscriber = subscribers.get_mut(id)?;
-            subscriber.told_at = now;
-            subscriber.piece(&told[*n])
+            subscriber.sent_at = now;
+            subscriber.piece(&encoded[*n])
         });
         let Err(refused) = outbox.deliver(&mut pieces) else { return };
         drop(pieces);
@@ -443,10 +452,10 @@ impl State {
         }
     }
 
-    fn remember(&mut self, told: Vec<EncodedEvent>) {
-        for told in told {
-            self.ring_bytes += told.cost();
-            self.ring.push_back(told);
+    fn remember(&mut self, encoded: Vec<EncodedEvent>) {
+        for encoded in encoded {
+            self.ring_bytes += encoded.cost();
+            self.ring.push_back(encoded);
         }
         while self.ring_bytes > RING_BYTES_MAX {
             let Some(oldest) = self.ring.pop_front() else { return };

@@ -31,7 +31,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::catch_up::{CatchUpWatch, builder, ended, keys};
 pub(super) use self::feed::Feed;
 use self::feed::{Filter, WatchParams, WatchProgress};
-use self::outbox::{Answers, Gone, Outbox};
+use self::outbox::{Outbox, Responses, StreamClosed};
 use super::refusal::{self, refused};
 use super::{Call, Etcd, LEADER_METADATA};
 use crate::gateway::access::Login;
@@ -40,9 +40,9 @@ use crate::gateway::access::grpc::login_of;
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
 /// Interval of the leader check, for streams that require a leader.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
-const LEADERLESS_LOOKS_MAX: u32 = 7;
+const NO_LEADER_CHECKS_MAX: u32 = 7;
 /// The id that stands for all watches of a stream.
 const ALL: i64 = -1;
 
@@ -57,7 +57,7 @@ impl watch_server::Watch for Etcd {
         let call = self.open(&request).await?;
         let wants_leader = request.metadata().get(LEADER_METADATA).is_some_and(|v| v == "true");
         let outbox = Outbox::new();
-        let answers = Answers::new(outbox.clone(), call.space.clone());
+        let responses = Responses::new(outbox.clone(), call.store.clone());
         let watches = Watches {
             login: login_of(&request)?,
             keyspace: self.keyspace_name(&request),
@@ -67,10 +67,10 @@ impl watch_server::Watch for Etcd {
             bytes_max: self.shared.limits.request_bytes_max,
             open: BTreeMap::new(),
             next_id: 0,
-            asked: VecDeque::new(),
+            progress_requests: VecDeque::new(),
         };
         tokio::spawn(watches.serve(request.into_inner(), wants_leader));
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
@@ -88,7 +88,7 @@ struct Watches {
     open: BTreeMap<i64, Open>,
     next_id: i64,
     /// Pending progress requests. Each waits until all watches reach its revision.
-    asked: VecDeque<Revision>,
+    progress_requests: VecDeque<Revision>,
     /// Signals that a watch may have advanced.
     advanced: signal::Receiver<Revision>,
 }
@@ -102,12 +102,12 @@ struct Open {
 }
 
 impl Open {
-    fn telling(&self) -> CatchUpWatch {
+    fn catch_up_watch(&self) -> CatchUpWatch {
         CatchUpWatch {
             call: self.call.clone(),
             params: self.params.clone(),
             fragment_bytes_max: self.fragment_bytes_max,
-            told_at: Instant::now(),
+            sent_at: Instant::now(),
         }
     }
 
@@ -116,8 +116,8 @@ impl Open {
         let is_alone = self.task.as_ref().is_some_and(|task| !task.is_finished());
         // The order matters: an evicted watch is recorded as behind before it leaves the feed.
         !is_alone
-            && !self.call.feed.has_place(&self.params.standing)
-            && !self.params.outbox.is_noted(self.params.watch)
+            && !self.call.feed.contains(&self.params.position)
+            && !self.params.outbox.is_behind(self.params.watch)
     }
 }
 
@@ -126,7 +126,7 @@ impl Drop for Open {
         if let Some(task) = &self.task {
             task.abort();
         }
-        self.call.feed.leave(&self.params.standing);
+        self.call.feed.leave(&self.params.position);
     }
 }
 
@@ -138,8 +138,8 @@ impl Drop for Watches {
 
 impl Watches {
     async fn serve(mut self, mut requests: Streaming<pb::WatchRequest>, wants_leader: bool) {
-        let mut look = interval(LOOK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check = interval(LEADER_CHECK_INTERVAL);
+        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut leaderless = 0;
         let mut user_changes = self.login.changes();
         let mut is_half_closed = false;
@@ -158,8 +158,8 @@ impl Watches {
                     }
                     Err(_) => return,
                 },
-                _ = self.advanced.changed(), if !self.asked.is_empty() => {
-                    self.tell_progress().await
+                _ = self.advanced.changed(), if !self.progress_requests.is_empty() => {
+                    self.send_progress().await
                 }
                 Ok(()) = user_changes.changed() => self.cancel_denied().await,
                 behind = outbox.behind() => {
@@ -167,10 +167,10 @@ impl Watches {
                     Ok(())
                 }
                 () = outbox.closed() => return,
-                _ = look.tick(), if wants_leader => {
-                    leaderless = if self.call.space.has_leader() { 0 } else { leaderless + 1 };
-                    if leaderless >= LEADERLESS_LOOKS_MAX {
-                        let _ = self.outbox.say(Err(refusal::no_leader())).await;
+                _ = check.tick(), if wants_leader => {
+                    leaderless = if self.call.store.has_leader() { 0 } else { leaderless + 1 };
+                    if leaderless >= NO_LEADER_CHECKS_MAX {
+                        let _ = self.outbox.send(Err(refusal::no_leader())).await;
                         return;
                     }
                     Ok(())
@@ -182,7 +182,7 @@ impl Watches {
         }
     }
 
-    async fn take(&mut self, request: RequestUnion) -> Result<(), Gone> {
+    async fn take(&mut self, request: RequestUnion) -> Result<(), StreamClosed> {
         match request {
             RequestUnion::CreateRequest(request) => self.create(request).await,
             RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }) => {
@@ -201,15 +201,15 @@ impl Watches {
                     ..Default::default()
                 })
                 .await?;
-                self.tell_progress().await
+                self.send_progress().await
             }
             RequestUnion::ProgressRequest(pb::WatchProgressRequest {}) => {
                 // If the store is unavailable, send nothing; the client retries.
                 if let Ok(now) = self.call.revision_now().await {
-                    self.call.space.saw(now);
-                    self.asked.push_back(now);
+                    self.call.store.observe_revision(now);
+                    self.progress_requests.push_back(now);
                 }
-                self.tell_progress().await
+                self.send_progress().await
             }
         }
     }
@@ -224,7 +224,7 @@ impl Watches {
     }
 
     /// Cancels the watches that the caller may no longer have.
-    async fn cancel_denied(&mut self) -> Result<(), Gone> {
+    async fn cancel_denied(&mut self) -> Result<(), StreamClosed> {
         let reason = |open: &Open| self.check(&open.params.start, &open.params.end).err();
         let denied: BTreeMap<i64, String> =
             self.open.iter().filter_map(|(id, open)| Some((*id, reason(open)?))).collect();
@@ -240,38 +240,38 @@ impl Watches {
             })
             .await?;
         }
-        self.tell_progress().await
+        self.send_progress().await
     }
 
     /// Responds to the progress requests whose revision all watches have reached.
-    async fn tell_progress(&mut self) -> Result<(), Gone> {
-        while let Some(wanted) = self.asked.front().copied() {
+    async fn send_progress(&mut self) -> Result<(), StreamClosed> {
+        while let Some(wanted) = self.progress_requests.front().copied() {
             self.open.retain(|_, open| !open.is_over());
             let feed = &self.call.feed;
-            if self.open.values().any(|open| !feed.has_told(&open.params.standing, wanted)) {
+            if self.open.values().any(|open| !feed.has_delivered(&open.params.position, wanted)) {
                 return Ok(());
             }
-            self.asked.pop_front();
+            self.progress_requests.pop_front();
             let header = self.call.header(wanted);
             self.send(pb::WatchResponse { header, watch_id: ALL, ..Default::default() }).await?;
         }
         Ok(())
     }
 
-    async fn send(&self, response: pb::WatchResponse) -> Result<(), Gone> {
-        self.outbox.say(Ok(response)).await
+    async fn send(&self, response: pb::WatchResponse) -> Result<(), StreamClosed> {
+        self.outbox.send(Ok(response)).await
     }
 
     /// Starts catch-up tasks for evicted watches.
     fn catch_up(&mut self, behind: Vec<(i64, Revision)>) {
         for (id, next) in behind {
             if let Some(open) = self.open.get_mut(&id) {
-                open.task = Some(tokio::spawn(open.telling().resume(next)));
+                open.task = Some(tokio::spawn(open.catch_up_watch().resume(next)));
             }
         }
     }
 
-    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Gone> {
+    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), StreamClosed> {
         self.open.retain(|_, open| !open.is_over());
         let (id, keys) = match self.number(&request) {
             Ok(known) => known,
@@ -283,10 +283,10 @@ impl Watches {
         let mut open = self.opened(id, keys, &request);
         let from = (request.start_revision != 0)
             .then(|| Revision(u64::try_from(request.start_revision).unwrap_or(1)));
-        let space = &self.call.space;
+        let store = &self.call.store;
         let is_shared = open.fragment_bytes_max.is_none()
             && (from.is_some() || Feed::ensure(&self.call).await.is_ok())
-            && self.call.feed.subscribe(&open.params, (from, space.newest()), created.clone());
+            && self.call.feed.subscribe(&open.params, (from, store.newest()), created.clone());
         if !is_shared {
             let watch = match builder(&self.call, &open.params, from).start().await {
                 Ok(watch) => watch,
@@ -294,8 +294,8 @@ impl Watches {
             };
             self.send(created).await?;
             let from = watch.from().values().next().copied().unwrap_or_default();
-            open.params.standing.told(from.prev());
-            open.task = Some(tokio::spawn(open.telling().run(watch)));
+            open.params.position.advance(from.prev());
+            open.task = Some(tokio::spawn(open.catch_up_watch().run(watch)));
         }
         self.open.insert(id, open);
         Ok(())
@@ -314,9 +314,9 @@ impl Watches {
             }
         }
         let (start, end) = keys;
-        let (outbox, standing) = (self.outbox.clone(), Arc::<WatchProgress>::default());
+        let (outbox, position) = (self.outbox.clone(), Arc::<WatchProgress>::default());
         Open {
-            params: WatchParams { watch, start, end, filter, outbox, standing },
+            params: WatchParams { watch, start, end, filter, outbox, position },
             fragment_bytes_max: request.fragment.then_some(self.bytes_max),
             task: None,
             call: self.call.clone(),
@@ -343,7 +343,7 @@ impl Watches {
         Ok((self.next_id - 1, keys))
     }
 
-    async fn refuse(&self, watch_id: i64, cancel_reason: String) -> Result<(), Gone> {
+    async fn refuse(&self, watch_id: i64, cancel_reason: String) -> Result<(), StreamClosed> {
         let header = self.call.header_now();
         self.send(pb::WatchResponse {
             header,
@@ -357,7 +357,7 @@ impl Watches {
     }
 
     /// As in etcd, a watch on a compacted revision is created and then cancelled.
-    async fn not_started(&self, watch_id: i64, failure: &Failure) -> Result<(), Gone> {
+    async fn not_started(&self, watch_id: i64, failure: &Failure) -> Result<(), StreamClosed> {
         if failure.code != Code::Compacted {
             return self.refuse(watch_id, refused(failure).message().to_owned()).await;
         }

@@ -24,10 +24,10 @@ const WAITING_BYTES_MAX: usize = 2 << 20;
 /// Memory overhead per item.
 const ITEM_COST: usize = 64;
 /// No further revision is added to a response of this size.
-const ANSWER_BYTES: usize = 1 << 20;
+const RESPONSE_BYTES: usize = 1 << 20;
 
 /// The client closed the stream.
-pub(super) struct Gone;
+pub(super) struct StreamClosed;
 
 /// Why the feed could not enqueue events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,25 +38,25 @@ pub(super) enum Refused {
 
 /// An encoded event for one watch.
 #[derive(Clone)]
-pub(super) struct Piece {
+pub(super) struct QueuedEvent {
     pub(super) watch: i64,
     pub(super) revision: Revision,
     pub(super) event: Bytes,
 }
 
 enum Item {
-    OutgoingBody(Result<pb::WatchResponse, Status>),
-    Piece(Piece),
+    Response(Result<pb::WatchResponse, Status>),
+    QueuedEvent(QueuedEvent),
 }
 
 impl Item {
     fn cost(&self) -> usize {
         match self {
-            Self::OutgoingBody(Ok(answer)) => {
+            Self::Response(Ok(answer)) => {
                 answer.events.iter().map(Bytes::len).sum::<usize>() + ITEM_COST
             }
-            Self::OutgoingBody(Err(_)) => ITEM_COST,
-            Self::Piece(piece) => piece.event.len() + ITEM_COST,
+            Self::Response(Err(_)) => ITEM_COST,
+            Self::QueuedEvent(piece) => piece.event.len() + ITEM_COST,
         }
     }
 }
@@ -66,7 +66,7 @@ struct Queue {
     items: VecDeque<Item>,
     bytes: usize,
     /// Assembled responses that are not yet sent.
-    answers: VecDeque<(Result<pb::WatchResponse, Status>, usize)>,
+    responses: VecDeque<(Result<pb::WatchResponse, Status>, usize)>,
     waker: Option<Waker>,
     is_closed: bool,
     is_ended: bool,
@@ -78,7 +78,7 @@ struct Queue {
 pub(super) struct Outbox {
     queue: Mutex<Queue>,
     /// Notified when space is freed or the stream closes.
-    room: Notify,
+    capacity_freed: Notify,
     closed: Notify,
     fell_behind: Notify,
 }
@@ -87,7 +87,7 @@ impl Outbox {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             queue: Mutex::default(),
-            room: Notify::new(),
+            capacity_freed: Notify::new(),
             closed: Notify::new(),
             fell_behind: Notify::new(),
         })
@@ -110,46 +110,52 @@ impl Outbox {
     }
 
     /// Enqueues a response, waiting for space.
-    pub(super) async fn say(&self, said: Result<pb::WatchResponse, Status>) -> Result<(), Gone> {
-        let mut said = Some(said);
+    pub(super) async fn send(
+        &self,
+        message: Result<pb::WatchResponse, Status>,
+    ) -> Result<(), StreamClosed> {
+        let mut message = Some(message);
         loop {
-            let room = self.room.notified();
-            let mut room = std::pin::pin!(room);
-            room.as_mut().enable();
-            if self.say_if_room(&mut said)? {
+            let capacity_freed = self.capacity_freed.notified();
+            let mut capacity_freed = std::pin::pin!(capacity_freed);
+            capacity_freed.as_mut().enable();
+            if self.try_send(&mut message)? {
                 return Ok(());
             }
-            room.await;
+            capacity_freed.await;
         }
     }
 
     /// Takes and enqueues the response if there is space.
-    fn say_if_room(
+    fn try_send(
         &self,
-        said: &mut Option<Result<pb::WatchResponse, Status>>,
-    ) -> Result<bool, Gone> {
+        message: &mut Option<Result<pb::WatchResponse, Status>>,
+    ) -> Result<bool, StreamClosed> {
         let queue = self.lock();
         if queue.is_closed {
-            return Err(Gone);
+            return Err(StreamClosed);
         }
         if queue.bytes >= WAITING_BYTES_MAX {
             return Ok(false);
         }
-        Self::put(queue, said.take().map(Item::OutgoingBody).into_iter());
+        Self::put(queue, message.take().map(Item::Response).into_iter());
         Ok(true)
     }
 
     /// Enqueues a small response, ignoring the capacity.
-    pub(super) fn say_now(&self, said: pb::WatchResponse) {
-        Self::put(self.lock(), std::iter::once(Item::OutgoingBody(Ok(said))));
+    pub(super) fn send_now(&self, message: pb::WatchResponse) {
+        Self::put(self.lock(), std::iter::once(Item::Response(Ok(message))));
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.lock().bytes < WAITING_BYTES_MAX
     }
 
     /// Enqueues all events or none. A revision's events must be passed together.
-    pub(super) fn deliver(&self, pieces: &mut dyn Iterator<Item = Piece>) -> Result<(), Refused> {
+    pub(super) fn deliver(
+        &self,
+        pieces: &mut dyn Iterator<Item = QueuedEvent>,
+    ) -> Result<(), Refused> {
         let queue = self.lock();
         if queue.is_closed {
             return Err(Refused::Closed);
@@ -157,7 +163,7 @@ impl Outbox {
         if queue.bytes >= WAITING_BYTES_MAX {
             return Err(Refused::Full);
         }
-        Self::put(queue, pieces.map(Item::Piece));
+        Self::put(queue, pieces.map(Item::QueuedEvent));
         Ok(())
     }
 
@@ -168,7 +174,7 @@ impl Outbox {
     }
 
     /// Whether a watch was evicted and `behind` has not returned it yet.
-    pub(super) fn is_noted(&self, watch: i64) -> bool {
+    pub(super) fn is_behind(&self, watch: i64) -> bool {
         self.lock().behind.iter().any(|(id, _)| *id == watch)
     }
 
@@ -199,26 +205,26 @@ impl Outbox {
 }
 
 /// The stream that the connection reads.
-pub(super) struct Answers {
+pub(super) struct Responses {
     outbox: Arc<Outbox>,
-    space: Arc<EtcdStore>,
+    store: Arc<EtcdStore>,
 }
 
-impl Answers {
-    pub(super) fn new(outbox: Arc<Outbox>, space: Arc<EtcdStore>) -> Self {
-        Self { outbox, space }
+impl Responses {
+    pub(super) fn new(outbox: Arc<Outbox>, store: Arc<EtcdStore>) -> Self {
+        Self { outbox, store }
     }
 }
 
-impl Stream for Answers {
+impl Stream for Responses {
     type Item = Result<pb::WatchResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut queue = self.outbox.lock();
-        if queue.answers.is_empty() {
-            queue.assemble(&self.space);
+        if queue.responses.is_empty() {
+            queue.assemble(&self.store);
         }
-        let Some((answer, cost)) = queue.answers.pop_front() else {
+        let Some((answer, cost)) = queue.responses.pop_front() else {
             if queue.is_ended {
                 return Poll::Ready(None);
             }
@@ -227,41 +233,41 @@ impl Stream for Answers {
         };
         let was_full = queue.bytes >= WAITING_BYTES_MAX;
         queue.bytes = queue.bytes.saturating_sub(cost);
-        let has_room = queue.bytes < WAITING_BYTES_MAX;
+        let has_capacity = queue.bytes < WAITING_BYTES_MAX;
         drop(queue);
-        if was_full && has_room {
-            self.outbox.room.notify_waiters();
+        if was_full && has_capacity {
+            self.outbox.capacity_freed.notify_waiters();
         }
         Poll::Ready(Some(answer))
     }
 }
 
-impl Drop for Answers {
+impl Drop for Responses {
     fn drop(&mut self) {
         self.outbox.lock().is_closed = true;
-        self.outbox.room.notify_waiters();
+        self.outbox.capacity_freed.notify_waiters();
         self.outbox.closed.notify_one();
     }
 }
 
 impl Queue {
     /// Builds responses, merging each watch's events between two other responses.
-    fn assemble(&mut self, space: &EtcdStore) {
-        let mut pieces: Vec<Piece> = Vec::new();
+    fn assemble(&mut self, store: &EtcdStore) {
+        let mut pieces: Vec<QueuedEvent> = Vec::new();
         while let Some(item) = self.items.pop_front() {
             let cost = item.cost();
             match item {
-                Item::Piece(piece) => pieces.push(piece),
-                Item::OutgoingBody(said) => {
-                    self.gather(&mut pieces, space);
-                    self.answers.push_back((said, cost));
+                Item::QueuedEvent(piece) => pieces.push(piece),
+                Item::Response(message) => {
+                    self.gather(&mut pieces, store);
+                    self.responses.push_back((message, cost));
                 }
             }
         }
-        self.gather(&mut pieces, space);
+        self.gather(&mut pieces, store);
     }
 
-    fn gather(&mut self, pieces: &mut Vec<Piece>, space: &EtcdStore) {
+    fn gather(&mut self, pieces: &mut Vec<QueuedEvent>, store: &EtcdStore) {
         // Stable: a watch's changes stay in order.
         pieces.sort_by_key(|piece| piece.watch);
         let mut rest = pieces.drain(..).peekable();
@@ -271,15 +277,15 @@ impl Queue {
             let mut cost = piece.event.len() + ITEM_COST;
             let mut events = vec![piece.event];
             while let Some(more) = rest.next_if(|more| {
-                more.watch == watch_id && (cost < ANSWER_BYTES || more.revision == revision)
+                more.watch == watch_id && (cost < RESPONSE_BYTES || more.revision == revision)
             }) {
                 revision = more.revision;
                 cost += more.event.len() + ITEM_COST;
                 events.push(more.event);
             }
-            let header = Some(space.header(revision));
+            let header = Some(store.header(revision));
             let answer = pb::WatchResponse { header, watch_id, events, ..Default::default() };
-            self.answers.push_back((Ok(answer), cost));
+            self.responses.push_back((Ok(answer), cost));
         }
     }
 }
