@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened};
+use atoll_base::{Code, Failure, Happened, Revision};
 use atoll_cluster::retry::Attempts;
 use atoll_cluster::txn::{Attempt, Message, Outcome, Part, Settlement};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::{Protocol, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, CommandId, IntentOp, IntentReply, Op, Reply, Unsettled};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::call::{Inner, Named, Where, unexpected};
 use crate::client::Client;
+use crate::map::Place;
 use crate::txn_ticket::with_ticket;
 
 /// Time allowed to finish a decided transaction. After that, the nodes finish it.
@@ -88,6 +89,9 @@ impl Inner {
         };
         loop {
             let place = self.locate(Where::Part(&to), deadline).await;
+            if let Some(reply) = reply_without_shard(&op, &place) {
+                return Ok(reply);
+            }
             let place = place.map_err(|failure| maybe(failure, attempts))?;
             if shard.is_some_and(|shard| shard != place.shard) {
                 break;
@@ -184,6 +188,22 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         self.inner.transactions.send_modify(|open| *open -= 1);
+    }
+}
+
+/// The result of a recovery step for a keyspace that has neither intents nor decisions, because it
+/// is dropped or leaderless. `NotFound` comes from a linearizable read of the catalog (MAP-2).
+fn reply_without_shard(op: &IntentOp, place: &Result<Place, Failure>) -> Option<IntentReply> {
+    let is_empty = match place {
+        Ok(place) => place.protocol == Protocol::Leaderless,
+        Err(failure) => failure.code == Code::NotFound,
+    };
+    match op {
+        IntentOp::Outcome { .. } if is_empty => Some(IntentReply::Outcome(None)),
+        IntentOp::Resolve { .. } if is_empty => {
+            Some(IntentReply::Resolved { revision: Revision::ZERO })
+        }
+        _ => None,
     }
 }
 

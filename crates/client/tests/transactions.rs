@@ -7,11 +7,12 @@ mod fake;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use atoll_base::{ClientId, Sequence};
 use atoll_client::{
     Bytes, Client, Code, Happened, KeyEnd, Keys, KeyspaceSpec, Options, RangeQuery, Revision,
     TxnOp, TxnOutcome, TxnResult, TxnStep, TxnTicket, when,
 };
-use atoll_state_machine::{IntentOp, Op};
+use atoll_state_machine::{Command, CommandId, IntentOp, Op, PartKey, PutOp, Unsettled};
 use fake::{Fake, Fault};
 
 /// A cluster whose keyspace `split` has four shards.
@@ -331,4 +332,42 @@ async fn unknown_outcome_is_found_by_its_ticket() {
     for bad in ["", "1-0-2-2-61", "1-1-3-2-61", "1-1-2-2-6", "1-1-2-2-6é"] {
         assert!(bad.parse::<TxnTicket>().is_err(), "{bad}");
     }
+}
+
+const ABANDONED: CommandId =
+    CommandId { client: ClientId(7), sequence: Sequence(1), first_unacknowledged: Sequence(1) };
+
+async fn part_key(client: &Client, keyspace: &str) -> PartKey {
+    PartKey { keyspace: client.keyspace(keyspace).id().await.unwrap(), key: "a".into() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn intent_without_an_anchor_is_aborted() {
+    for anchor in ["split", "default"] {
+        let (_fake, client) = cluster().await;
+        let (anchor, found) = (part_key(&client, anchor).await, part_key(&client, "default").await);
+        let (txn, key) = (ABANDONED.into(), found.key.clone());
+        let put = TxnStep::Put(PutOp { key: key.clone(), ..PutOp::default() });
+        let part = TxnOp { then: vec![put], ..TxnOp::default() };
+        let op = IntentOp::Prepare { txn, key, anchor: anchor.clone(), part, guards: Vec::new() };
+        let prepare = Command::anonymous(Op::Intent(op));
+        client.keyspace("default").carry_out(&found.key, prepare).await.unwrap();
+        client.drop_keyspace("split").await.unwrap();
+        client.settle(Unsettled { txn, anchor, part: found }).await;
+        assert_eq!(value(&client, "default", "a").await, None);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn decision_with_a_dropped_participant_is_deleted() {
+    let (fake, client) = cluster().await;
+    let (anchor, intents) =
+        (part_key(&client, "default").await, vec![part_key(&client, "split").await]);
+    let (part, guards) = Default::default();
+    let op = Op::Intent(IntentOp::Commit { anchor: anchor.clone(), intents, part, guards });
+    let commit = Command { id: Some(ABANDONED), op };
+    client.keyspace("default").carry_out(&anchor.key, commit).await.unwrap();
+    client.drop_keyspace("split").await.unwrap();
+    client.settle(Unsettled { txn: ABANDONED.into(), part: anchor.clone(), anchor }).await;
+    assert!(matches!(fake.applied().last().unwrap().op, Op::Intent(IntentOp::Forget { .. })));
 }

@@ -72,8 +72,7 @@ impl Settlement {
             (Phase::Asking, Ok(IntentReply::Outcome(Some(intents)))) => {
                 self.resolve(Decision::Commit, intents)
             }
-            // Another settlement has deleted the decision meanwhile.
-            (Phase::Asking, _) if self.found == self.anchor => Vec::new(),
+            // If a decision was deleted meanwhile, no intent is left and this has no effect.
             (Phase::Asking, _) => self.resolve(Decision::Abort, vec![self.found.clone()]),
             (Phase::Resolving(Decision::Commit), _) => self.forget(),
             (Phase::Resolving(Decision::Abort) | Phase::Forgetting, _) => Vec::new(),
