@@ -371,3 +371,11 @@ async fn decision_with_a_dropped_participant_is_deleted() {
     client.settle(Unsettled { txn: ABANDONED.into(), part: anchor.clone(), anchor }).await;
     assert!(matches!(fake.applied().last().unwrap().op, Op::Intent(IntentOp::Forget { .. })));
 }
+
+#[tokio::test(start_paused = true)]
+async fn prepare_that_is_applied_and_then_rejected_is_released() {
+    let (fake, client) = cluster().await;
+    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Refuse(Code::Conflict));
+    client.keyspace("split").txn().put("a", "1").put("z", "1").commit().await.unwrap();
+}
