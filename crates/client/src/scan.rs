@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::call::{Where, unexpected};
 use crate::keys::Keys;
 use crate::keyspace::Keyspace;
-use crate::snapshot::Held;
+use crate::snapshot::{Held, check_not_replaced};
 use crate::versions::behind;
 
 /// The default page size in keys.
@@ -270,7 +270,7 @@ impl Scan {
     ) -> Result<Option<(RangeQuery, Vec<Descriptor>)>, Failure> {
         let shards = self.keyspace.shards(rest, deadline).await?;
         let is_hashed = shards.first().is_some_and(|shard| shard.protocol.is_hashed());
-        if !is_hashed && !self.keyspace.leaderless.is_set() {
+        if self.snapshot.is_some() || !is_hashed && !self.keyspace.leaderless.is_set() {
             return Ok(None);
         }
         let whole = Section {
@@ -355,7 +355,11 @@ impl Scan {
             let part = rest.clip(section.keys.start(), section.keys.end());
             let body = RequestBody::Range { query, consistency: self.consistency };
             let whom = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
-            match self.keyspace.inner().read(whom, body, deadline).await {
+            let response = self.keyspace.inner().read(whom, body, deadline).await;
+            if let Some((id, _)) = self.snapshot {
+                check_not_replaced(&self.keyspace, id)?;
+            }
+            match response {
                 Ok((_, ResponseBody::Range { page, staleness, .. })) => {
                     return Ok(Some((section, page, staleness)));
                 }

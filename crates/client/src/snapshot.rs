@@ -323,6 +323,18 @@ impl SnapshotKeyspace {
         let key = key.into();
         let at = self.held.part(self.id, &key).map(|part| part.revision);
         let options = ReadOptions { consistency: Consistency::Linearizable, at };
-        Ok(self.keyspace.get_with(key, options).await?.kv)
+        let response = self.keyspace.get_with(key, options).await;
+        check_not_replaced(&self.keyspace, self.id)?;
+        Ok(response?.kv)
     }
+}
+
+/// Checks, after a read by name, that the name still belongs to the snapshot's keyspace.
+pub(crate) fn check_not_replaced(keyspace: &Keyspace, id: KeyspaceId) -> Result<(), Failure> {
+    let name = keyspace.name();
+    if keyspace.inner().map.load().catalog.keyspace(name).is_some_and(|at| at.record.id == id) {
+        return Ok(());
+    }
+    let text = format!("keyspace {name} was dropped or replaced after the snapshot was taken");
+    Err(Failure::new(Code::NotFound, text))
 }

@@ -379,3 +379,15 @@ async fn prepare_that_is_applied_and_then_rejected_is_released() {
     fake.fault(Fault::Refuse(Code::Conflict));
     client.keyspace("split").txn().put("a", "1").put("z", "1").commit().await.unwrap();
 }
+
+#[tokio::test]
+async fn snapshot_does_not_read_a_new_keyspace_of_the_same_name() {
+    let (_fake, client) = cluster().await;
+    client.keyspace("split").put("a", "old").await.unwrap();
+    let old = client.snapshot(["split"]).await.unwrap().keyspace("split").unwrap();
+    client.drop_keyspace("split").await.unwrap();
+    client.create_keyspace(&KeyspaceSpec::new("split")).await.unwrap();
+    client.keyspace("split").put("a", "new").await.unwrap();
+    assert_eq!(old.get("a").await.unwrap_err().code, Code::NotFound);
+    assert_eq!(old.scan(Keys::all()).collect().await.unwrap_err().code, Code::NotFound);
+}
