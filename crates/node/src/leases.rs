@@ -11,7 +11,8 @@
 //!   confirmed. So no successor was elected before it arrived, and the client's deadline is earlier
 //!   than any successor's.
 //! * **TIMER-3** A lease can't be renewed once its expiry is proposed: that may be committed.
-//! * **TIMER-4** A timer whose proposed expiry had no effect restarts in full.
+//! * **TIMER-4** A timer whose proposed expiry had no effect, as when a transaction locks a key of
+//!   the lease, fires again shortly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -237,7 +238,9 @@ impl Leases {
             }
             if due.is_live(state_machine) {
                 atoll_base::cov_mark!("a proposed expiry had no effect and is counted anew");
-                self.rearm(&due, None, now);
+                // A closed shard rejects every expiry until its merge ends.
+                let at = (!state_machine.is_closed()).then(|| now.after(RETRY_AFTER));
+                self.rearm(&due, at, now);
             } else {
                 self.unset(&due);
             }

@@ -9,8 +9,9 @@ use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, NodeId, Sequence}
 use atoll_cluster::{Include, KeepAliveResponse, RequestBody, ResponseBody};
 use atoll_node::Maintenance;
 use atoll_state_machine::{
-    AcquireOp, Command, CommandId, Guard, GuardedOp, LeaseOp, LeaseReply, LockInfo, LockOp,
-    LockReply, LockRequestId, Mode, Op, PutOp, Reply, Token, Wait,
+    AcquireOp, Command, CommandId, Decision, Guard, GuardedOp, IntentOp, KeyEnd, LeaseOp,
+    LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, Op, PartKey, PutOp, RangeQuery,
+    Reply, Token, TxnId, TxnOp, TxnStep, Wait,
 };
 use bytes::Bytes;
 use lanes::{Cluster, DATA, SECOND};
@@ -353,4 +354,23 @@ fn an_election_is_observed_leader_by_leader() {
     // After a leader change the observer must reconnect.
     shard.0.crash(leader);
     shard.0.start(leader);
+}
+
+#[test]
+fn lease_expires_soon_after_a_transaction_releases_its_key() {
+    let mut shard = Shard::new();
+    shard.grant(A, 10_000, 0);
+    shard.attach("k", A);
+    let txn = TxnId { client: ClientId(1), sequence: Sequence(1) };
+    let anchor = PartKey { keyspace: KeyspaceId(9), key: key("a") };
+    let get = TxnStep::Range(RangeQuery::new(key("k"), KeyEnd::Single));
+    let part = TxnOp { then: vec![get], ..TxnOp::default() };
+    let prepare = IntentOp::Prepare { txn, key: key("k"), anchor, part, guards: Vec::new() };
+    shard.op(Op::Intent(prepare)).unwrap();
+    shard.run(10_500);
+    assert!(shard.lives(A));
+    let resolve = IntentOp::Resolve { txn, key: key("k"), decision: Decision::Commit };
+    shard.op(Op::Intent(resolve)).unwrap();
+    shard.run(200);
+    assert!(!shard.lives(A));
 }
