@@ -4,7 +4,8 @@ use std::fmt;
 
 use atoll_base::LeaseId;
 use atoll_state_machine::{
-    Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PutOp, TxnOp, TxnStep, stream_home,
+    Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, TxnOp, TxnStep,
+    stream_home,
 };
 use bytes::Bytes;
 
@@ -86,17 +87,19 @@ impl Check<'_> {
             Op::Delete(delete) => self.delete(delete),
             Op::Txn(txn) => self.user().and_then(|()| self.txn(txn)),
             Op::Intent(
-                IntentOp::Prepare { part, guards, .. } | IntentOp::Commit { part, guards, .. },
+                IntentOp::Prepare { key, part, guards, .. }
+                | IntentOp::Commit { anchor: PartKey { key, .. }, part, guards, .. },
             ) => {
-                self.user()?;
                 self.guards(guards, catalog)?;
-                self.txn(part)
+                self.txn(part)?;
+                self.part_key(key)
             }
-            // These name a transaction by the random id of its client.
             Op::Intent(
-                IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. },
-            )
-            | Op::Lease(LeaseOp::Grant { .. }) => self.user(),
+                IntentOp::Resolve { key, .. }
+                | IntentOp::Outcome { key, .. }
+                | IntentOp::Forget { key, .. },
+            ) => self.part_key(key),
+            Op::Lease(LeaseOp::Grant { .. }) => self.user(),
             Op::Lease(LeaseOp::Revoke { id }) => self.lease(Action::Write, b"", *id),
             Op::Compact { .. } => self.all_keys(Action::Write),
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
@@ -115,6 +118,13 @@ impl Check<'_> {
             let keyspace = catalog.keyspace_name(guard.keyspace).unwrap_or_default();
             Check { keyspace, ..self }.key(Action::Write, &guard.lock)
         })
+    }
+
+    /// Checks the key that routes a step of a transaction: the first one that its part reads or
+    /// writes. Beyond that, a transaction is protected by the random id of its client.
+    fn part_key(self, key: &[u8]) -> Result<(), Denied> {
+        self.user()?;
+        self.key(Action::Read, key).or_else(|_| self.key(Action::Write, key))
     }
 
     fn stream_query(self, query: &StreamQuery) -> Result<(), Denied> {

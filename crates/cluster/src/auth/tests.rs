@@ -1,5 +1,7 @@
-use atoll_base::Rng;
-use atoll_state_machine::{KeyEnd, PutOp, RangeQuery, TxnOp, TxnStep};
+use atoll_base::{ClientId, KeyspaceId, Rng, Sequence};
+use atoll_state_machine::{
+    Command, Decision, IntentOp, KeyEnd, Op, PartKey, PutOp, RangeQuery, TxnId, TxnOp, TxnStep,
+};
 
 use super::*;
 
@@ -131,4 +133,29 @@ fn write_permission_reveals_no_value() {
     assert!(nested(TxnStep::Put(PutOp { prev_kv: true, ..put })).is_err());
     let denied = nested(TxnStep::Range(RangeQuery::new("a1".into(), KeyEnd::Single))).unwrap_err();
     assert_eq!(denied.to_string(), "has no read permission for \"a1\" in keyspace k");
+}
+
+fn allows(permission: Permission, op: &Op) -> bool {
+    let body = crate::RequestBody::Command(Command::anonymous(op.clone()));
+    let check = Check { rights: &Rights::merge(&[permission]), keyspace: "k" };
+    check.request(&body, &crate::Catalog::new()).is_ok()
+}
+
+#[test]
+fn every_transaction_step_needs_a_permission_on_its_key() {
+    let (txn, key) = (TxnId { client: ClientId(1), sequence: Sequence(1) }, || Bytes::from("a"));
+    let (anchor, part) = (|| PartKey { keyspace: KeyspaceId(9), key: key() }, TxnOp::default);
+    let steps = [
+        IntentOp::Prepare { txn, key: key(), anchor: anchor(), part: part(), guards: vec![] },
+        IntentOp::Commit { anchor: anchor(), intents: vec![], part: part(), guards: vec![] },
+        IntentOp::Resolve { txn, key: key(), decision: Decision::Abort },
+        IntentOp::Outcome { txn, key: key() },
+        IntentOp::Forget { txn, key: key() },
+    ];
+    for op in steps.map(Op::Intent) {
+        for action in Action::ALL {
+            assert!(allows(permission(action, "a"), &op), "{op:?}");
+            assert!(!allows(permission(action, "b"), &op), "{op:?}");
+        }
+    }
 }
