@@ -4,8 +4,8 @@ use std::fmt;
 
 use atoll_base::LeaseId;
 use atoll_state_machine::{
-    Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, TxnOp, TxnStep,
-    stream_home,
+    Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
+    TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -103,6 +103,7 @@ impl Check<'_> {
             Op::Lease(LeaseOp::Revoke { id }) => self.lease(Action::Write, b"", *id),
             Op::Compact { .. } => self.all_keys(Action::Write),
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
+            Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
             Op::Stream(op) => self.stream(Action::Write, op.stream()),
             Op::Guarded(guarded) => {
                 self.guards(&guarded.guards, catalog)?;

@@ -1,6 +1,7 @@
-use atoll_base::{ClientId, KeyspaceId, Rng, Sequence};
+use atoll_base::{ClientId, KeyspaceId, LeaseId, Rng, Sequence};
 use atoll_state_machine::{
-    Command, Decision, IntentOp, KeyEnd, Op, PartKey, PutOp, RangeQuery, TxnId, TxnOp, TxnStep,
+    Command, Decision, IntentOp, JoinOp, KeyEnd, Op, PartKey, PutOp, RangeQuery, StreamOp, TxnId,
+    TxnOp, TxnStep, Worker,
 };
 
 use super::*;
@@ -157,5 +158,17 @@ fn every_transaction_step_needs_a_permission_on_its_key() {
             assert!(allows(permission(action, "a"), &op), "{op:?}");
             assert!(!allows(permission(action, "b"), &op), "{op:?}");
         }
+    }
+}
+
+#[test]
+fn joining_a_consumer_needs_read_and_write() {
+    let (stream, consumer, worker) =
+        ("a".into(), "c".into(), Worker { lease: LeaseId(1), number: 1 });
+    let (prefetch, from, by_key, tries, hold_ms) = Default::default();
+    let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
+    let op = Op::Stream(StreamOp::Join(join));
+    for action in Action::ALL {
+        assert_eq!(allows(permission(action, "a"), &op), action == Action::ReadWrite);
     }
 }
