@@ -227,7 +227,7 @@ impl Replica {
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
         }
-        if self.writes.has_queued() {
+        if self.writes.is_batch_due(turn.now) {
             if injected_bug!(AnsweredUnapplied) {
                 self.writes.answer_puts(self.revision().next(), turn);
             }

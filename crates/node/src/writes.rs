@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{BatchWriter, Command, LockReply, Op, Reply, StateMachine, TxnOp};
+use atoll_state_machine::{
+    BatchWriter, Command, IntentOp, LockReply, Op, Reply, StateMachine, TxnOp,
+};
 use bytes::Bytes;
 
 use crate::delay::WriteDelay;
@@ -22,6 +24,9 @@ use crate::lock_waiters::LockWaiters;
 use crate::pending_request::PendingRequest;
 use crate::reads::LOCKED_MAX;
 use crate::turn::TurnContext;
+
+/// How long a `Forget` waits for another command, to save a log write. It holds no locks.
+const FORGET_LINGER: Duration = Duration::from_millis(5);
 
 /// The requests of one proposed entry.
 struct Pending {
@@ -40,6 +45,8 @@ pub(crate) struct Writes {
     /// When `aside` became non-empty.
     aside_since: Option<Time>,
     delay: WriteDelay,
+    /// When `queued` is proposed even though it has only `Forget` commands.
+    linger_until: Option<Time>,
     pending: VecDeque<Pending>,
     count: usize,
 }
@@ -60,8 +67,17 @@ impl Writes {
         self.queued.push((ask, command));
     }
 
-    pub(crate) fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+    /// Whether the queued commands are proposed in this turn.
+    pub(crate) fn is_batch_due(&mut self, now: Time) -> bool {
+        let until = self.linger_until.take().unwrap_or(now.after(FORGET_LINGER));
+        if self.queued.is_empty() {
+            return false;
+        }
+        let mut ops = self.queued.iter().map(|(_, command)| &command.op);
+        let lingers =
+            now < until && ops.all(|op| matches!(op, Op::Intent(IntentOp::Forget { .. })));
+        self.linger_until = lingers.then_some(until);
+        !lingers
     }
 
     /// Delays new writes for `time`. Zero ends the delay.
@@ -73,9 +89,9 @@ impl Writes {
         self.delay.is_on(now)
     }
 
-    /// The end of the write delay.
+    /// When commands that are held back become due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.delay.until()
+        Time::earliest([self.delay.until(), self.linger_until])
     }
 
     /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of

@@ -374,3 +374,21 @@ fn lease_expires_soon_after_a_transaction_releases_its_key() {
     shard.run(200);
     assert!(!shard.lives(A));
 }
+
+#[test]
+fn forget_shares_the_next_entry_or_is_proposed_after_a_delay() {
+    let mut shard = Shard::new();
+    shard.grant(A, 10_000, 0);
+    let txn = TxnId { client: ClientId(1), sequence: Sequence(1) };
+    let (leader, forget) = (shard.leader(), Op::Intent(IntentOp::Forget { txn, key: key("k") }));
+    let put = Op::Put(PutOp { key: key("k"), ..PutOp::default() });
+    for ops in [vec![forget.clone(), put], vec![forget]] {
+        let before = shard.0.status(leader, DATA).last_index;
+        for op in ops {
+            shard.0.call(leader, DATA, command(op));
+            shard.run(1);
+        }
+        shard.run(5);
+        assert_eq!(shard.0.status(leader, DATA).applied_index, before.next());
+    }
+}
