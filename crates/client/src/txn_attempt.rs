@@ -32,7 +32,7 @@ impl Inner {
                     guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
                 };
                 let name = Named::new(&self.locate(Where::Part(&key), deadline).await?)?;
-                let outcome = self.commit_in_one(&name, &key, op, deadline).await;
+                let outcome = self.commit_in_one(&name, &key, op, selected, deadline).await;
                 outcome.map_err(|failure| with_ticket(failure, &name, &key, selected))
             }
             Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, deadline).await,
@@ -56,6 +56,7 @@ impl Inner {
         name: &Named,
         key: &PartKey,
         op: Op,
+        selected: Option<bool>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let mut attempts = Attempts::NONE;
@@ -75,6 +76,10 @@ impl Inner {
             if failure.code == Code::SessionExpired && !attempts.uncertain {
                 // No attempt was applied, so a retry with a new client id is safe.
                 name.retire();
+                return Ok(Outcome::Repeat(failure));
+            }
+            if failure.code == Code::Conflict && selected.is_some() && !attempts.uncertain {
+                // The lock's holder most likely changes what was read, so read again first.
                 return Ok(Outcome::Repeat(failure));
             }
             self.after(failure.clone(), &mut attempts, &place, deadline).await?;

@@ -391,3 +391,15 @@ async fn snapshot_does_not_read_a_new_keyspace_of_the_same_name() {
     assert_eq!(old.get("a").await.unwrap_err().code, Code::NotFound);
     assert_eq!(old.scan(Keys::all()).collect().await.unwrap_err().code, Code::NotFound);
 }
+
+#[tokio::test]
+async fn closure_reads_again_after_its_commit_meets_a_lock() {
+    let (fake, client) = cluster().await;
+    fake.fault(Fault::Refuse(Code::Conflict));
+    let runs = AtomicU32::new(0);
+    let done = client.transaction(async |t| {
+        t.put("split", "a", t.get("split", "b").await?.unwrap_or_default());
+        Ok(runs.fetch_add(1, Relaxed) + 1)
+    });
+    assert_eq!(done.await, Ok(2));
+}
