@@ -372,3 +372,12 @@ fn steps_for_another_shards_key_are_refused() {
         assert_eq!(code(&replica.run(2, command)), Some(Code::StaleEpoch));
     }
 }
+
+#[test]
+fn decision_is_reported_in_its_own_keyspace() {
+    let mut replica = new_replica();
+    replica.run(2, identified(1, 1, 1, commit(TxnOp::default())));
+    let found = replica.state_machine.unsettled().next().unwrap();
+    assert_eq!(found.anchor.keyspace, KeyspaceId::DEFAULT);
+    assert_ne!(found.anchor, anchor());
+}

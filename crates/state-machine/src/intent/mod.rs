@@ -316,8 +316,8 @@ impl StateMachine {
             let key = intent.key.clone();
             Unsettled { txn: *txn, anchor: intent.anchor.clone(), part: PartKey { keyspace, key } }
         });
-        let decisions = self.intents.decisions().iter().map(|(txn, committed)| {
-            let anchor = committed.anchor.clone();
+        let decisions = self.intents.decisions().iter().map(move |(txn, committed)| {
+            let anchor = PartKey { keyspace, key: committed.anchor.key.clone() };
             Unsettled { txn: *txn, part: anchor.clone(), anchor }
         });
         intents.chain(decisions)
