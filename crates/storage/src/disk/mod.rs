@@ -12,8 +12,6 @@
 //!
 //! Errors are `std::io::Error`; a full disk is `ErrorKind::StorageFull`.
 
-#[cfg(target_os = "linux")]
-mod append;
 mod content;
 pub mod mem;
 pub mod real;
@@ -35,10 +33,6 @@ pub enum OpenMode {
     Write,
     /// A new file, for reading and writing.
     CreateNew,
-    /// An existing file, for sequential writes within its length. Readers see a write after
-    /// [`DiskFile::sync`], which may zero the bytes after it up to a multiple of 4096. Reads and
-    /// length changes may fail.
-    Append,
 }
 
 /// A real or simulated file system. Shared by all threads of a node.

@@ -56,7 +56,7 @@ fn appends(disk: &dyn Disk, dir: &Path, seed: u64) {
     let reader = disk.open(&path, OpenMode::Read).unwrap();
     let mut rng = atoll_base::Rng::new(seed);
     let mut written = vec![0; 0];
-    let mut file = disk.open(&path, OpenMode::Append).unwrap();
+    let mut file = disk.open(&path, OpenMode::Write).unwrap();
     while written.len() < LEN {
         for _ in 0..rng.range(1, 3) {
             let sizes = [8, 64, 504, 4096, 5000, 40_000];
@@ -70,7 +70,7 @@ fn appends(disk: &dyn Disk, dir: &Path, seed: u64) {
         reader.read_at(0, &mut seen).unwrap();
         assert!(seen == written, "after {} bytes", written.len());
         if rng.below(8) == 0 {
-            file = disk.open(&path, OpenMode::Append).unwrap();
+            file = disk.open(&path, OpenMode::Write).unwrap();
         }
         if rng.below(16) == 0 {
             // A writer that goes back writes the bytes behind it again, as the log does.
@@ -86,25 +86,6 @@ fn both_disks_append() {
         let real = tempfile::tempdir().unwrap();
         appends(&RealDisk, &real.path().join("x"), seed);
         appends(&MemDisk::new(seed), Path::new("/x"), seed);
-    }
-}
-
-#[cfg(target_os = "linux")]
-#[test]
-fn append_respects_length_and_unaligned_files() {
-    let real = tempfile::tempdir().unwrap();
-    let path = real.path().join("a");
-    for len in [8192, 8200] {
-        std::fs::write(&path, vec![0; len]).unwrap();
-        let file = RealDisk.open(&path, OpenMode::Append).unwrap();
-        file.write_at(4090, &[1; 20]).unwrap();
-        file.sync().unwrap();
-        let content = std::fs::read(&path).unwrap();
-        assert_eq!((content.len(), content.iter().filter(|b| **b == 1).count()), (len, 20));
-        if append::AppendFile::open(&path).unwrap().is_some() {
-            let text = file.write_at(8190, &[1; 3]).unwrap_err().to_string();
-            assert_eq!(text, "3 bytes at 8190 don't fit into a file of 8192 bytes");
-        }
     }
 }
 

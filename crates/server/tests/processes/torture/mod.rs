@@ -61,7 +61,7 @@ async fn torture(nodes: usize) {
     println!("again: cargo x torture --seed {seed} --seconds {seconds} --nodes {nodes}");
     let begin = Instant::now();
     let mut rng = Rng::new(seed ^ (nodes as u64) << 32);
-    let mut torture = Torture::begin(nodes, &mut rng).await;
+    let mut torture = Torture::begin(nodes).await;
     let length = Duration::from_secs(seconds);
     while begin.elapsed() < length {
         let left = length.saturating_sub(begin.elapsed()).max(Duration::from_secs(4));
@@ -85,7 +85,7 @@ struct Torture {
 
 impl Torture {
     /// Starts `nodes` nodes behind proxies, under load.
-    async fn begin(nodes: usize, rng: &mut Rng) -> Self {
+    async fn begin(nodes: usize) -> Self {
         let mut cluster = Cluster::prepare(nodes, SETTINGS);
         let targets: Vec<_> =
             cluster.all().map(|node| (node, cluster.peer_address(node))).collect();
@@ -97,11 +97,7 @@ impl Torture {
         let preload = preload.ok();
         for node in cluster.all() {
             cluster.tell_peer_port(node, links.port(node));
-            let writes = match (given("ATOLL_TORTURE_LIES"), rng.chance(1, 4)) {
-                (Some(_), _) => Writes::Lying,
-                (None, true) => Writes::Direct,
-                (None, false) => Writes::Buffered,
-            };
+            let writes = given("ATOLL_TORTURE_LIES").map_or(Writes::Buffered, |_| Writes::Lying);
             if let Some(preload) = &preload {
                 println!("node {node} writes its log {writes:?}");
                 cluster.set_variables(node, preload.variables(&cluster.data(node), writes));

@@ -2,8 +2,7 @@
  *
  * UNSYNCED_JOURNAL names the journal, UNSYNCED_FOLDER the folder whose files count. When the
  * process is killed, whoever started it takes back what was not synced (unsynced.rs): that is what
- * a power failure may leave. UNSYNCED_BUFFERED=1 refuses O_DIRECT, so that the process writes
- * through the page cache and syncs. UNSYNCED_LIES names a folder whose disk lies: a sync there makes
+ * a power failure may leave. UNSYNCED_LIES names a folder whose disk lies: a sync there makes
  * durable only what came before the LATE-th sync back.
  *
  * A record is seven 64-bit words, {MAGIC, kind, inode, offset, length of the file before, bytes
@@ -32,7 +31,6 @@ static const uint64_t MAGIC = 0x554e53594e434544;
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static int journal = -1;
 static const char *folder;
-static int is_buffered;
 static const char *lied_about;
 static uint64_t records;
 /* The records that the last syncs of the disk that lies should have covered. */
@@ -60,7 +58,6 @@ __attribute__((constructor)) static void begin(void) {
     real_rename = dlsym(RTLD_NEXT, "rename");
     const char *path = getenv("UNSYNCED_JOURNAL");
     folder = getenv("UNSYNCED_FOLDER");
-    is_buffered = getenv("UNSYNCED_BUFFERED") != NULL;
     lied_about = getenv("UNSYNCED_LIES");
     if (path == NULL || folder == NULL) return;
     journal = real_openat(AT_FDCWD, path, O_CREAT | O_WRONLY | O_APPEND | O_CLOEXEC, 0600);
@@ -239,10 +236,6 @@ int rename(const char *from, const char *to) {
 }
 
 static int opened(int dir, const char *path, int flags, mode_t mode) {
-    if (is_buffered && (flags & O_DIRECT)) {
-        errno = EINVAL;
-        return -1;
-    }
     int cuts = journal >= 0 && (flags & O_TRUNC);
     int fd = real_openat(dir, path, cuts ? flags & ~O_TRUNC : flags, mode);
     if (fd < 0 || journal < 0 || !(flags & (O_CREAT | O_TRUNC))) return fd;

@@ -48,9 +48,6 @@ impl Preload {
             ("UNSYNCED_JOURNAL".to_owned(), text(&journal(data))),
             ("UNSYNCED_FOLDER".to_owned(), text(data)),
         ];
-        if writes != Writes::Direct {
-            all.push(("UNSYNCED_BUFFERED".to_owned(), "1".to_owned()));
-        }
         if writes == Writes::Lying {
             all.push(("UNSYNCED_LIES".to_owned(), text(&data.join("log"))));
         }
@@ -61,8 +58,6 @@ impl Preload {
 /// How a process may write its log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Writes {
-    /// With direct IO, where the file system supports it.
-    Direct,
     /// Through the page cache, with syncs.
     Buffered,
     /// Buffered, but the last few log syncs are not durable, so acknowledged writes are lost.
@@ -213,7 +208,7 @@ mod tests {
         let status = Command::new(std::env::current_exe().expect("it runs"))
             .args(["--exact", NAME])
             .current_dir(&data)
-            .envs(preload.variables(&data, Writes::Direct))
+            .envs(preload.variables(&data, Writes::Buffered))
             .status();
         assert!(status.expect("it starts").success());
         let mut rng = (0..).map(Rng::new).find(|r| r.clone().chance(1, 2)).expect("one of two");
