@@ -67,9 +67,9 @@ mod kind {
     pub(super) const SNAPSHOT: u32 = 13;
     pub(super) const SNAPSHOT_REPLY: u32 = 14;
     pub(super) const WAKE: u32 = 15;
-    pub(super) const QUIET: u32 = 16;
-    pub(super) const AMNESIA: u32 = 17;
-    pub(super) const OWED: u32 = 18;
+    pub(super) const QUIESCE: u32 = 16;
+    pub(super) const ENTRIES_LOST: u32 = 17;
+    pub(super) const RECOVER_TO: u32 = 18;
 }
 
 /// Encodes a peer message.
@@ -267,13 +267,13 @@ fn encode_raft(message: Message) -> pb::RaftMessage {
         Body::EntriesLost { log_generation, log_is_lost, vote_is_lost } => {
             wire.vote_is_lost = vote_is_lost;
             (wire.kind, wire.log_generation, wire.flag) =
-                (kind::AMNESIA, log_generation, log_is_lost);
+                (kind::ENTRIES_LOST, log_generation, log_is_lost);
         }
         Body::RecoverTo { log_generation, to } => {
-            (wire.kind, wire.log_generation, wire.index) = (kind::OWED, log_generation, to.0)
+            (wire.kind, wire.log_generation, wire.index) = (kind::RECOVER_TO, log_generation, to.0)
         }
         Body::Wake => wire.kind = kind::WAKE,
-        Body::Quiesce { commit } => (wire.kind, wire.commit) = (kind::QUIET, commit.0),
+        Body::Quiesce { commit } => (wire.kind, wire.commit) = (kind::QUIESCE, commit.0),
     }
     wire
 }
@@ -315,14 +315,14 @@ fn decode_raft(shard: ShardId, wire: pb::RaftMessage) -> Result<Message, WireErr
         kind::SNAPSHOT_REPLY => {
             Body::SnapshotReply { index, installed: wire.flag, log_generation: wire.log_generation }
         }
-        kind::AMNESIA => Body::EntriesLost {
+        kind::ENTRIES_LOST => Body::EntriesLost {
             log_generation: wire.log_generation,
             log_is_lost: wire.flag,
             vote_is_lost: wire.vote_is_lost,
         },
-        kind::OWED => Body::RecoverTo { log_generation: wire.log_generation, to: index },
+        kind::RECOVER_TO => Body::RecoverTo { log_generation: wire.log_generation, to: index },
         kind::WAKE => Body::Wake,
-        kind::QUIET => Body::Quiesce { commit: LogIndex(wire.commit) },
+        kind::QUIESCE => Body::Quiesce { commit: LogIndex(wire.commit) },
         number => return Err(WireError::UnknownKind { shard, what: "raft message kind", number }),
     };
     Ok(Message { from: NodeId(wire.from), to: NodeId(wire.to), term: Term(wire.term), body })
