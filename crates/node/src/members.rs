@@ -198,7 +198,7 @@ impl Replica {
             return Some(Failure::new(Code::PreconditionFailed, text));
         }
         let (_, follower) = core.progress().iter().find(|(node, _)| *node == to)?;
-        let silent = turn.now.since(follower.heard_at);
+        let silent = turn.now.since(follower.last_contact);
         // Silence is normal in a quiesced group.
         let is_expected = !core.is_quiesced() || !follower.alive;
         if is_expected && silent > silent_after(turn) {
@@ -350,7 +350,7 @@ fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
     core.progress().iter().filter(|(node, _)| becomes_voter(node)).find_map(|(node, p)| {
         // A replica that lost entries may have lost its vote too, and does not vote until it has
         // recovered. If it were promoted and then crashed, the group might never elect a leader.
-        let is_whole = p.owed.is_none();
+        let is_whole = p.recovery_target.is_none();
         let is_near = p.state == SendState::Replicate && last.0 - p.matched.0 <= CATCH_UP_ENTRIES;
         let state = match p.state {
             SendState::Snapshot => "is getting a snapshot",
@@ -420,8 +420,8 @@ fn silent(
     let answers = |node: NodeId| {
         let known = core.progress().iter().find(|(n, _)| *n == node);
         // A rebuilding replica responds, but can't acknowledge entries.
-        let is_whole = |p: &Progress| p.state != SendState::Snapshot && p.owed.is_none();
-        let counts = |p: &Progress| p.alive && heard(p.heard_at) && is_whole(p);
+        let is_whole = |p: &Progress| p.state != SendState::Snapshot && p.recovery_target.is_none();
+        let counts = |p: &Progress| p.alive && heard(p.last_contact) && is_whole(p);
         node == core.id() || known.is_some_and(|(_, p)| counts(p))
     };
     let voters: Vec<NodeId> =
@@ -520,7 +520,7 @@ mod tests {
         says(&mut core, now, Body::AppendReject { prev_index, conflict_index, conflict_term });
         says(&mut core, now, Body::AppendReply { matched: last.prev(), log_generation: 1 });
         let follower = &core.progress().iter().find(|(node, _)| *node == LEARNER).unwrap().1;
-        assert_eq!((follower.state, follower.owed), (SendState::Replicate, Some(last)));
+        assert_eq!((follower.state, follower.recovery_target), (SendState::Replicate, Some(last)));
         let reason = lagging(&core, &wish).unwrap();
         assert!(reason.contains("node 2 to catch up: it is being rebuilt"), "{reason}");
         let reason = silent(&core, &wish, |_| true).unwrap();

@@ -26,7 +26,7 @@ use world::mem_log::MemLog;
 use world::{Disks, World, n};
 
 /// A core with its log and output.
-struct Owner {
+struct Driver {
     core: RaftCore,
     log: MemLog,
     out: Output,
@@ -35,7 +35,7 @@ struct Owner {
 /// Three of them under load; the first one leads.
 struct Load {
     now: Time,
-    owners: Vec<Owner>,
+    drivers: Vec<Driver>,
     net: VecDeque<Message>,
     inputs: VecDeque<Input>,
     outstanding: u64,
@@ -46,16 +46,16 @@ struct Load {
 
 impl Load {
     fn new(outstanding: u64) -> Self {
-        let founding = Membership::of_voters([n(1), n(2), n(3)]);
-        let owners = (1..=3).map(|id| {
+        let initial = Membership::of_voters([n(1), n(2), n(3)]);
+        let drivers = (1..=3).map(|id| {
             let (config, log) = (Config::new(n(id), 5), MemLog::default());
-            let (hard, base) = (HardState::default(), founding.clone());
+            let (hard, base) = (HardState::default(), initial.clone());
             let core = RaftCore::new(config, Time::ZERO, hard, base, Default::default(), &log);
-            Owner { core: core.expect("an empty log"), log, out: Output::default() }
+            Driver { core: core.expect("an empty log"), log, out: Output::default() }
         });
         let mut load = Self {
             now: Time::ZERO,
-            owners: owners.collect(),
+            drivers: drivers.collect(),
             net: VecDeque::new(),
             inputs: VecDeque::new(),
             outstanding,
@@ -63,16 +63,16 @@ impl Load {
             compacted: 0,
             steps: 0,
         };
-        load.now = load.owners[0].core.next_deadline().expect("a timer");
+        load.now = load.drivers[0].core.next_deadline().expect("a timer");
         load.step(0, Input::Tick);
         load.deliver();
-        assert!(load.owners[0].core.is_leader());
+        assert!(load.drivers[0].core.is_leader());
         load.proposed = load.commit();
         load
     }
 
     fn commit(&self) -> u64 {
-        self.owners[0].core.commit().0
+        self.drivers[0].core.commit().0
     }
 
     /// Steps a core, and completes the resulting writes and applies.
@@ -80,18 +80,18 @@ impl Load {
         let mut inputs = std::mem::take(&mut self.inputs);
         inputs.push_back(input);
         while let Some(input) = inputs.pop_front() {
-            let owner = &mut self.owners[at];
-            owner.core.step(self.now, input, &owner.log, &mut owner.out);
+            let driver = &mut self.drivers[at];
+            driver.core.step(self.now, input, &driver.log, &mut driver.out);
             self.steps += 1;
-            self.net.extend(owner.out.messages.drain(..));
-            if let Some(mut write) = owner.out.write.take() {
-                owner.log.take_from(&mut write.entries);
+            self.net.extend(driver.out.messages.drain(..));
+            if let Some(mut write) = driver.out.write.take() {
+                driver.log.take_from(&mut write.entries);
                 self.net.extend(write.after);
                 let (id, term, index) = (write.id, write.term, write.index);
                 inputs.push_back(Input::Written { write: id, term, index });
             }
-            let commit = owner.out.commit;
-            owner.out.clear();
+            let commit = driver.out.commit;
+            driver.out.clear();
             if let Some(commit) = commit {
                 inputs.push_back(Input::Applied(commit));
             }
@@ -114,10 +114,10 @@ impl Load {
         if self.commit() > self.compacted + 5_000 {
             self.compacted = self.commit();
             for at in 0..3 {
-                let owner = &mut self.owners[at];
-                let prev = owner.core.applied();
-                let prev_term = owner.core.term_at(prev).expect("applied");
-                owner.log.compact(prev.next());
+                let driver = &mut self.drivers[at];
+                let prev = driver.core.applied();
+                let prev_term = driver.core.term_at(prev).expect("applied");
+                driver.log.compact(prev.next());
                 self.step(at, Input::Compacted { first: prev.next(), prev_term });
             }
         }
@@ -160,11 +160,11 @@ fn under_load(c: &mut Criterion) {
     }
 }
 
-fn quiet(c: &mut Criterion) {
-    let founding = Membership::of_voters([n(1), n(2), n(3)]);
+fn quiesced(c: &mut Criterion) {
+    let initial = Membership::of_voters([n(1), n(2), n(3)]);
     let mut worlds: Vec<World> = (0..10_000)
         .map(|seed| {
-            World::new(&founding, Disks::Manual, |id| Config {
+            World::new(&initial, Disks::Manual, |id| Config {
                 quiesce: true,
                 ..Config::new(id, seed)
             })
@@ -183,5 +183,5 @@ fn quiet(c: &mut Criterion) {
     c.bench_function("quiet/10000 groups", |b| b.iter(|| black_box(awake(&worlds))));
 }
 
-criterion_group!(benches, under_load, quiet);
+criterion_group!(benches, under_load, quiesced);
 criterion_main!(benches);

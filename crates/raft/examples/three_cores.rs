@@ -87,9 +87,9 @@ fn main() {
     let group = Membership::of_voters(nodes);
     let mut now = Time::ZERO;
     let mut replicas = nodes.map(|id| {
-        let (log, founding, nothing) = (Log::default(), group.clone(), HardState::default());
+        let (log, initial, nothing) = (Log::default(), group.clone(), HardState::default());
         let config = Config::new(id, id.0);
-        let core = RaftCore::new(config, now, nothing, founding, LogIndex::ZERO, &log).unwrap();
+        let core = RaftCore::new(config, now, nothing, initial, LogIndex::ZERO, &log).unwrap();
         Replica { core, log, applied: LogIndex::ZERO }
     });
     let mut net: Vec<Message> = Vec::new();

@@ -40,7 +40,7 @@ impl RaftCore {
             return ProposalOutcome::Refused;
         }
         let current = self.membership();
-        let is_one_step = self.config.primary_backup || target.decides_like(current);
+        let is_one_step = self.config.primary_backup || target.has_same_voters(current);
         let next = if is_one_step || injected_bug!(self.config, NoJoint) {
             target
         } else {
@@ -80,12 +80,12 @@ impl RaftCore {
             let left = Membership { outgoing: None, ..current.clone() };
             return self.append_membership(t, left);
         }
-        self.resign_if_left_out(t);
+        self.step_down_if_removed(t);
     }
 
     /// Steps down after this leader's removal is committed, but only when a voter with state can
     /// take over. Otherwise the group might never elect a leader again.
-    pub(crate) fn resign_if_left_out(&mut self, t: &mut StepContext<'_>) {
+    pub(crate) fn step_down_if_removed(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
         let settled = self.history.index() <= self.commit && !membership.is_joint();
         if !settled || membership.can_lead(self.config.id) || self.config.primary_backup {
@@ -95,7 +95,7 @@ impl RaftCore {
             membership.members.get(node) == Some(&Role::Voter)
                 && p.state == SendState::Replicate
                 && !p.is_stateless
-                && p.owed.is_none()
+                && p.recovery_target.is_none()
         });
         let furthest: Option<(LogIndex, NodeId)> = able.map(|(node, p)| (p.matched, *node)).max();
         let Some((_, node)) = furthest else { return };

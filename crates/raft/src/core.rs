@@ -19,8 +19,8 @@ use crate::progress::Progress;
 use crate::quorum::{LogLoss, VoteDecision};
 use crate::raft_log::RaftLog;
 use crate::reader::{LogReader, ReadError};
-use crate::reads::{Asks, Reads};
-use crate::snapshot::StateHeld;
+use crate::reads::{ForwardedReads, Reads};
+use crate::snapshot::StateHealth;
 use crate::transfer::Transfer;
 use crate::writes::Writes;
 
@@ -62,20 +62,20 @@ pub struct RaftCore {
     /// The highest index known to be committed.
     pub(crate) commit: LogIndex,
     /// The last `Output::commit`: the driver may apply up to here.
-    pub(crate) handed: LogIndex,
+    pub(crate) apply_limit: LogIndex,
     pub(crate) applied: LogIndex,
     /// See [`HardState::log_generation`].
     pub(crate) log_generation: u64,
     pub(crate) log_loss: LogLoss,
     /// The log is unusable until a snapshot replaces it.
     pub(crate) log_is_lost: bool,
-    pub(crate) recollection: RecoveryProgress,
-    pub(crate) state: StateHeld,
+    pub(crate) recovery: RecoveryProgress,
+    pub(crate) state: StateHealth,
     /// It may lead although its state is lost (`interim`).
     pub(crate) interim: bool,
 
     /// The last contact from any leader, for leader stickiness.
-    pub(crate) heard_at: Option<Time>,
+    pub(crate) last_contact: Option<Time>,
     /// With lease reads, votes are refused until this time after a start: a lease may be valid.
     pub(crate) protected_until: Time,
     pub(crate) election_deadline: Option<Time>,
@@ -84,7 +84,7 @@ pub struct RaftCore {
     /// Follower: the last index known to match the leader's log, and the last one acknowledged.
     pub(crate) verified: LogIndex,
     pub(crate) acknowledged: LogIndex,
-    pub(crate) asks: Asks,
+    pub(crate) forwarded: ForwardedReads,
 
     /// Candidate: the votes received, and the write that makes its own vote durable.
     pub(crate) votes: BTreeMap<NodeId, VoteDecision>,
@@ -130,7 +130,7 @@ impl RaftCore {
         applied: LogIndex,
         log: &dyn LogReader,
     ) -> Result<Self, ReadError> {
-        config.check().expect("the owner checks settings before it makes cores");
+        config.check().expect("the driver validates the settings first");
         let (first, last) = (log.first_index(), log.last_index());
         let prev = first.prev();
         let mut view = RaftLog::new(prev, log.term(prev)?, config.tail_bytes_max);
@@ -147,7 +147,7 @@ impl RaftCore {
         let mut rng = Rng::new(seed ^ config.id.0.rotate_left(48));
         let protected_until =
             if config.lease_reads { now.after(config.election_timeout_min) } else { Time::ZERO };
-        let asks = Asks::new(rng.next_u64());
+        let forwarded = ForwardedReads::new(rng.next_u64());
         let mut core = Self {
             rng,
             role: CoreRole::Follower,
@@ -159,21 +159,21 @@ impl RaftCore {
             history,
             writes: Writes::new(),
             commit: hard_state.commit.min(last).max(applied),
-            handed: applied,
+            apply_limit: applied,
             applied,
             log_generation: hard_state.log_generation,
             log_loss: hard_state.log_loss,
             log_is_lost: false,
-            recollection: RecoveryProgress::default(),
-            state: StateHeld::Whole,
+            recovery: RecoveryProgress::default(),
+            state: StateHealth::Intact,
             interim: false,
-            heard_at: None,
+            last_contact: None,
             protected_until,
             election_deadline: None,
             timeout: config.election_timeout_min,
             verified: LogIndex::ZERO,
             acknowledged: LogIndex::ZERO,
-            asks,
+            forwarded,
             votes: BTreeMap::new(),
             vote_write: None,
             progress: Vec::new(),
@@ -204,7 +204,7 @@ impl RaftCore {
     /// If the driver breaks its contract: it left the last write in `out`, applied beyond
     /// `Output::commit`, or compacted unapplied entries.
     pub fn step(&mut self, now: Time, input: Input, log: &dyn LogReader, out: &mut Output) {
-        assert!(out.write.is_none(), "the write of the step before was not taken");
+        assert!(out.write.is_none(), "the previous step's write was not taken");
         let before = (self.term, self.role, self.leader);
         let membership_before = self.history.index();
         let turn = &mut StepContext { now, log, out };
@@ -245,11 +245,11 @@ impl RaftCore {
         if to != self.config.id || from == self.config.id {
             return;
         }
-        if !self.meet_term(t, from, term, &body) {
+        if !self.check_term(t, from, term, &body) {
             return;
         }
         if self.log_is_lost && !matches!(body, Body::PreVote { .. }) {
-            return self.on_message_lost(t, from, body);
+            return self.on_message_without_log(t, from, body);
         }
         self.wake_for(t, from, &body);
         match body {
@@ -285,15 +285,17 @@ impl RaftCore {
                 let lost = if vote_is_lost { LogLoss::Votes } else { LogLoss::Entries };
                 self.on_entries_lost(t, from, log_generation, log_is_lost, lost)
             }
-            Body::RecoverTo { log_generation, to } => self.on_owed(t, from, log_generation, to),
-            Body::Quiesce { commit } => self.on_quiet(t, from, commit),
+            Body::RecoverTo { log_generation, to } => {
+                self.on_recover_to(t, from, log_generation, to)
+            }
+            Body::Quiesce { commit } => self.on_quiesce(t, from, commit),
             Body::Wake => {}
         }
     }
 
     /// Compares a message's term with the current one and adopts a higher term (paper, figure 2).
     /// Returns whether to process the message.
-    fn meet_term(
+    fn check_term(
         &mut self,
         t: &mut StepContext<'_>,
         from: NodeId,
@@ -345,12 +347,12 @@ impl RaftCore {
 
     /// Ends a step: emits the hard state and commit index, seals the write and updates the timer.
     fn finish(&mut self, t: &mut StepContext<'_>) {
-        self.recollect(t);
-        let promises = self.hard_state();
-        if self.recorded != promises {
+        self.maybe_finish_recovery(t);
+        let current = self.hard_state();
+        if self.recorded != current {
             let commit = self.durable_commit();
-            self.open_write(t).hard_state = Some(HardState { commit, ..promises });
-            self.recorded = promises;
+            self.open_write(t).hard_state = Some(HardState { commit, ..current });
+            self.recorded = current;
         }
         if let Some(write) = &mut t.out.write {
             (write.term, write.index) = (self.log.last_term(), self.log.last());
@@ -361,8 +363,8 @@ impl RaftCore {
         let settled = self.progress.iter().map(|(_, progress)| progress.matched).min();
         self.log.trim(new.unwrap_or(self.log.last()), settled.unwrap_or(self.log.last()));
         let may_apply = self.durable_commit();
-        if may_apply > self.handed && self.has_state() {
-            self.handed = may_apply;
+        if may_apply > self.apply_limit && self.has_state() {
+            self.apply_limit = may_apply;
             t.out.commit = Some(may_apply);
         }
         self.keep_election_timer(t.now);
@@ -457,7 +459,7 @@ impl RaftCore {
     }
 
     fn on_applied(&mut self, index: LogIndex) {
-        assert!(index <= self.handed, "{index} was applied, {} may be (RAFT-5)", self.handed);
+        assert!(index <= self.apply_limit, "RAFT-5: applied {index} > {}", self.apply_limit);
         self.applied = self.applied.max(index);
     }
 
@@ -480,7 +482,7 @@ impl RaftCore {
             _ => self.election_deadline,
         };
         let transfer = self.transfer.as_ref().map(|transfer| transfer.deadline);
-        Time::earliest([timer, transfer, self.asks.deadline()])
+        Time::earliest([timer, transfer, self.forwarded.deadline()])
     }
 
     /// This replica's node.
@@ -582,6 +584,6 @@ impl RaftCore {
     /// Whether the log or the state is lost and not yet replaced by a snapshot.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
-        self.log_is_lost || self.state == StateHeld::Lost
+        self.log_is_lost || self.state == StateHealth::Lost
     }
 }

@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_taken_of_each_by_its_name() {
+    fn counters_are_summed_by_name() {
         let one = Counters { campaigns: 2, appends: 3, ..Counters::default() };
         let mut sum = Counters { appends: 4, log_corruptions: 1, ..Counters::default() };
         sum += one;
-        let told: Vec<_> = sum.all().filter(|(_, n)| *n > 0).collect();
-        assert_eq!(told, [("campaigns", 2), ("appends", 7), ("log_corruptions", 1)]);
+        let nonzero: Vec<_> = sum.all().filter(|(_, n)| *n > 0).collect();
+        assert_eq!(nonzero, [("campaigns", 2), ("appends", 7), ("log_corruptions", 1)]);
     }
 }

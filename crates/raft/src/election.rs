@@ -34,7 +34,7 @@ pub(crate) enum Cause {
 
 impl RaftCore {
     pub(crate) fn on_tick(&mut self, t: &mut StepContext<'_>) {
-        self.fail_late_asks(t);
+        self.expire_forwarded_reads(t);
         if self.role == CoreRole::Leader {
             self.on_transfer_deadline(t);
             if self.heartbeat_deadline.is_some_and(|d| d <= t.now) {
@@ -58,7 +58,7 @@ impl RaftCore {
             self.vote = None;
             self.verified = LogIndex::ZERO;
             self.acknowledged = LogIndex::ZERO;
-            self.recollection = RecoveryProgress::default();
+            self.recovery = RecoveryProgress::default();
         }
         if self.role == CoreRole::Leader {
             self.stop_leading(t, leader);
@@ -76,7 +76,7 @@ impl RaftCore {
     pub(crate) fn follow(&mut self, t: &mut StepContext<'_>, leader: Option<NodeId>) {
         if self.leader != leader {
             self.leader = leader;
-            self.fail_asks(t);
+            self.fail_forwarded_reads(t);
         }
     }
 
@@ -96,9 +96,9 @@ impl RaftCore {
     pub(crate) fn is_protected(&self, now: Time) -> bool {
         let min = self.config.election_timeout_min;
         self.role == CoreRole::Leader
-            || self.is_vouched_for()
+            || self.has_quiesced_leader()
             || now < self.protected_until
-            || self.heard_at.is_some_and(|at| now < at.after(min))
+            || self.last_contact.is_some_and(|at| now < at.after(min))
     }
 
     pub(crate) fn on_campaign(&mut self, t: &mut StepContext<'_>) {
@@ -190,7 +190,9 @@ impl RaftCore {
         let knows = free && self.log_loss != LogLoss::Votes;
         let granted = match self.config.primary_backup {
             true => !self.objects_to_takeover(t.now),
-            false => knows && !self.is_protected(t.now) && self.is_current(last_index, last_term),
+            false => {
+                knows && !self.is_protected(t.now) && self.is_up_to_date(last_index, last_term)
+            }
         };
         let ballot = self.ballot(granted);
         let mut message = self.message(from, Body::PreVoteReply { ballot });
@@ -231,7 +233,7 @@ impl RaftCore {
         let free =
             unbound || self.vote == Some(from) || injected_bug!(self.config, VoteTwice) && bound;
         let knows = self.log_loss != LogLoss::Votes;
-        let granted = free && knows && self.is_current(last_index, last_term);
+        let granted = free && knows && self.is_up_to_date(last_index, last_term);
         let ballot = self.ballot(granted);
         if !granted {
             atoll_base::cov_mark!("a vote was refused");
@@ -273,7 +275,7 @@ impl RaftCore {
 
     /// Whether a candidate's log is at least as up-to-date as this one (paper 5.4.1). A recovering
     /// replica can't compare, and votes `GrantedTermOnly`.
-    fn is_current(&self, last_index: LogIndex, last_term: Term) -> bool {
+    fn is_up_to_date(&self, last_index: LogIndex, last_term: Term) -> bool {
         injected_bug!(self.config, VoteForStaleLog)
             || self.is_recovering()
             || (last_term, last_index) >= (self.log.last_term(), self.log.last())

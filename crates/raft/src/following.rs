@@ -16,7 +16,7 @@ use crate::message::Body;
 impl RaftCore {
     /// Accepts `from` as the leader of this term and resets the election timer. Returns `false` if
     /// this core is itself the leader, which only a faulty peer can cause.
-    pub(crate) fn hear_leader(&mut self, t: &mut StepContext<'_>, from: NodeId) -> bool {
+    pub(crate) fn accept_leader(&mut self, t: &mut StepContext<'_>, from: NodeId) -> bool {
         if self.role == CoreRole::Leader {
             return false;
         }
@@ -26,7 +26,7 @@ impl RaftCore {
         }
         self.follow(t, Some(from));
         self.interim = false;
-        self.heard_at = Some(t.now);
+        self.last_contact = Some(t.now);
         self.election_deadline = self.election_deadline.map(|_| t.now.after(self.timeout));
         true
     }
@@ -39,7 +39,7 @@ impl RaftCore {
         commit: LogIndex,
         mut entries: Vec<Entry>,
     ) {
-        if !self.hear_leader(t, from) || !is_sequence(prev, self.term, &entries) {
+        if !self.accept_leader(t, from) || !is_sequence(prev, self.term, &entries) {
             return;
         }
         let (mut prev_index, mut prev_term) = prev;
@@ -94,8 +94,8 @@ impl RaftCore {
         }
         let writes = t.out.write.as_ref().is_some_and(|w| !w.entries.is_empty());
         let matched = if writes { self.verified } else { self.verified.min(self.durable()) };
-        if self.keeps_back(matched) {
-            self.ask_for_rest(t, to);
+        if self.must_withhold_ack(matched) {
+            self.report_loss(t, to);
             return;
         }
         self.acknowledged = self.acknowledged.max(matched);
@@ -107,8 +107,8 @@ impl RaftCore {
     pub(crate) fn acknowledge_written(&mut self, t: &mut StepContext<'_>) {
         let matched = self.verified.min(self.durable());
         let Some(leader) = self.leader else { return };
-        let is_news = matched > self.acknowledged && !self.keeps_back(matched);
-        if self.role == CoreRole::Follower && is_news {
+        let has_advanced = matched > self.acknowledged && !self.must_withhold_ack(matched);
+        if self.role == CoreRole::Follower && has_advanced {
             self.acknowledged = matched;
             let log_generation = self.log_generation;
             self.send_after(t, leader, Body::AppendReply { matched, log_generation });
@@ -126,11 +126,11 @@ impl RaftCore {
         commit: LogIndex,
         round: u64,
     ) {
-        if !self.hear_leader(t, from) {
+        if !self.accept_leader(t, from) {
             return;
         }
         self.commit_to(commit);
-        if round > 0 && !self.ask_for_rest(t, from) {
+        if round > 0 && !self.report_loss(t, from) {
             self.send(t, from, Body::HeartbeatReply { round });
         }
     }

@@ -28,7 +28,7 @@ pub fn validate_group(cores: &[&RaftCore]) {
 fn check_leaders(a: &RaftCore, b: &RaftCore) {
     let both_lead = a.role() == CoreRole::Leader && b.role() == CoreRole::Leader;
     let (one, other, term) = (a.id(), b.id(), a.term());
-    assert!(!both_lead || term != b.term(), "I1: {one} and {other} lead in term {term}");
+    assert!(!both_lead || term != b.term(), "RAFT-1: {one} and {other} lead in term {term}");
 }
 
 /// RAFT-3: if two logs have the same term at an index, they do at all earlier indexes (paper 5.3).
@@ -46,7 +46,7 @@ fn check_matching(a: &RaftCore, b: &RaftCore) {
     let Some(last_equal) = starts.iter().rposition(equal) else { return };
     if let Some(differs) = starts[..last_equal].iter().find(|start| !equal(start)) {
         let (one, other, same) = (a.id(), b.id(), starts[last_equal]);
-        panic!("I3: {one} and {other} have the same entry at {same}, others at {differs}");
+        panic!("RAFT-3: {one} and {other} have the same entry at {same}, others at {differs}");
     }
 }
 
@@ -57,9 +57,15 @@ fn check_complete(leader: &RaftCore, other: &RaftCore) {
     }
     let (committed, holder, knows) = (other.commit(), leader.id(), other.id());
     let last = leader.last_index();
-    assert!(committed <= last, "I4: leader {holder} ends at {last}, {knows} commits {committed}");
+    assert!(
+        committed <= last,
+        "RAFT-4: leader {holder} ends at {last}, {knows} commits {committed}"
+    );
     if let (Some(mine), Some(theirs)) = (leader.term_at(committed), other.term_at(committed)) {
-        assert_eq!(mine, theirs, "I4: leader {holder} lacks {committed}, which {knows} commits");
+        assert_eq!(
+            mine, theirs,
+            "RAFT-4: leader {holder} lacks {committed}, which {knows} commits"
+        );
     }
 }
 
@@ -84,7 +90,7 @@ mod tests {
         core
     }
 
-    fn says(a: &RaftCore, b: &RaftCore) -> String {
+    fn panic_text(a: &RaftCore, b: &RaftCore) -> String {
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));
         let result = catch_unwind(AssertUnwindSafe(|| validate_group(&[a, b])));
@@ -96,41 +102,48 @@ mod tests {
     }
 
     #[test]
-    fn two_leaders_of_a_term_are_seen() {
-        assert!(says(&leader(), &leader()).contains("I1:"));
+    fn two_leaders_in_a_term_are_caught() {
+        assert!(panic_text(&leader(), &leader()).contains("RAFT-1:"));
         let mut later = leader();
         later.term = Term(2);
-        assert_eq!(says(&leader(), &later), "nothing", "a deposed leader may not know it yet");
+        assert_eq!(
+            panic_text(&leader(), &later),
+            "nothing",
+            "a deposed leader may not know it yet"
+        );
     }
 
     #[test]
-    fn logs_that_part_and_meet_again_are_seen() {
+    fn diverged_prefix_is_caught() {
         let whole = with_log(4, &[1, 1, 2, 4, 4]);
         for (other, expected) in [
             (&[1, 1, 2, 4][..], "nothing"),
             (&[1, 1, 3, 3, 3, 3], "nothing"),
             (&[], "nothing"),
-            (&[1, 2, 2, 4], "I3:"),
-            (&[1, 1, 3, 4], "I3:"),
+            (&[1, 2, 2, 4], "RAFT-3:"),
+            (&[1, 1, 3, 4], "RAFT-3:"),
         ] {
-            let said = says(&whole, &with_log(4, other));
-            assert!(said.contains(expected), "{other:?}: {said}");
+            let reported = panic_text(&whole, &with_log(4, other));
+            assert!(reported.contains(expected), "{other:?}: {reported}");
         }
         let mut compacted = with_log(4, &[1, 1, 3, 4]);
         compacted.log.compact(LogIndex(4));
-        assert!(says(&whole, &compacted).contains("I3:"), "the entry before the first counts");
+        assert!(
+            panic_text(&whole, &compacted).contains("RAFT-3:"),
+            "the entry before the first counts"
+        );
     }
 
     #[test]
-    fn a_leader_without_a_committed_entry_is_seen() {
+    fn leader_without_committed_entry_is_caught() {
         // It leads in term 1 with one entry.
         let mut other = with_log(1, &[1, 1]);
         other.commit = LogIndex(2);
-        assert!(says(&leader(), &other).contains("I4:"));
+        assert!(panic_text(&leader(), &other).contains("RAFT-4:"));
         other.term = Term(2);
-        assert_eq!(says(&leader(), &other), "nothing", "of a later term");
+        assert_eq!(panic_text(&leader(), &other), "nothing", "of a later term");
         let mut other = with_log(1, &[0, 0]);
         other.commit = LogIndex(1);
-        assert!(says(&other, &leader()).contains("I4:"));
+        assert!(panic_text(&other, &leader()).contains("RAFT-4:"));
     }
 }

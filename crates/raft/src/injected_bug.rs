@@ -15,9 +15,9 @@ pub enum InjectedBug {
     NoPreVote,
     /// A leader without contact to a quorum does not step down.
     NoCheckQuorum,
-    /// A leader counts entries that its disk doesn't hold yet (trap R3).
+    /// A leader counts entries that its disk doesn't hold yet (known failure R3).
     CountUnwritten,
-    /// A joint configuration commits with its new half alone (trap R4).
+    /// A joint configuration commits with its new half alone (known failure R4).
     HalfQuorum,
     /// Entries of earlier terms commit by counting (paper, figure 8).
     CommitEarlierTerm,
@@ -29,22 +29,22 @@ pub enum InjectedBug {
     TruncateOnShortAppend,
     /// A follower acknowledges before its write is durable (RAFT-8).
     AckUnwritten,
-    /// Reads are served before the first commit of the term (trap R2).
+    /// Reads are served before the first commit of the term (known failure R2).
     ReadBeforeCommit,
     /// Reads are served without a heartbeat round.
     ReadWithoutRound,
     /// Rounds share a number, so that late responses confirm them (known failure R1).
     ReuseRound,
-    /// Members change before the leader has committed in its term (trap R10).
+    /// Members change before the leader has committed in its term (known failure R10).
     ChangeBeforeCommit,
     /// Voters change without a joint configuration.
     NoJoint,
-    /// A replica that lost entries votes as if it had them (trap T14).
-    VoteInAmnesia,
+    /// A replica that lost entries votes as if it had them (known failure T14).
+    VoteIgnoresLogLoss,
     /// Recovery ends before the replica has all entries that it acknowledged (known failure T20).
-    WholeTooEarly,
+    RecoveredTooEarly,
     /// Acknowledgements from an earlier log generation still count.
-    OldLifeCounts,
+    OldGenerationCounts,
     /// A configuration stays in effect after its entry is truncated (known failure R8).
     KeepCutMembers,
 }
@@ -69,9 +69,9 @@ impl InjectedBug {
         Self::ReuseRound,
         Self::ChangeBeforeCommit,
         Self::NoJoint,
-        Self::VoteInAmnesia,
-        Self::WholeTooEarly,
-        Self::OldLifeCounts,
+        Self::VoteIgnoresLogLoss,
+        Self::RecoveredTooEarly,
+        Self::OldGenerationCounts,
         Self::KeepCutMembers,
     ];
 }

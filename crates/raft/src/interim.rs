@@ -3,13 +3,13 @@
 //! After an interrupted snapshot install a replica has its log but no state. If its leader then
 //! crashes, that log may be the newest: the replica must refuse its vote to every other, and no
 //! voter with state can win. So it campaigns itself once it has refused a candidate. Raft's safety
-//! depends on logs only. As *interim leader* it serves nothing and sends no snapshots; it replicates
-//! its log and transfers leadership to a voter with state.
+//! depends on logs only. As *interim leader* it serves nothing and sends no snapshots; it
+//! replicates its log and transfers leadership to a voter with state.
 
 use crate::core::{RaftCore, StepContext};
 use crate::membership::Role;
 use crate::progress::SendState;
-use crate::snapshot::StateHeld;
+use crate::snapshot::StateHealth;
 
 /// Election timeouts, after the first, that an interim leader has to find a successor.
 const INTERIM_TIMEOUTS: u32 = 3;
@@ -23,7 +23,7 @@ impl RaftCore {
 
     /// A candidate was refused because its log is behind this one.
     pub(crate) fn on_candidate_behind(&mut self) {
-        self.interim |= self.state == StateHeld::Lost && !self.is_recovering();
+        self.interim |= self.state == StateHealth::Lost && !self.is_recovering();
     }
 
     /// With each heartbeat: transfers leadership, or steps down if no voter can take it.
@@ -37,9 +37,11 @@ impl RaftCore {
                 && progress.state == SendState::Replicate
                 && progress.round > 0
                 && !progress.is_stateless
-                && progress.owed.is_none()
+                && progress.recovery_target.is_none()
         });
-        if let Some((_, _, node)) = able.map(|(node, it)| (it.matched, it.heard_at, *node)).max() {
+        if let Some((_, _, node)) =
+            able.map(|(node, it)| (it.matched, it.last_contact, *node)).max()
+        {
             self.on_transfer(t, node);
         }
     }

@@ -17,16 +17,21 @@ impl RaftCore {
     /// On a violation, naming the invariant and both values.
     pub fn validate(&self) {
         let (commit, last) = (self.commit, self.log.last());
-        assert!(self.applied <= self.handed, "I5: applied {} > {}", self.applied, self.handed);
-        assert!(self.handed <= commit, "I5: handed {} > commit {commit}", self.handed);
-        assert!(commit <= last, "I5: commit {commit} > last {last}");
-        assert!(self.durable() <= last, "I5: durable {} > last {last}", self.durable());
+        assert!(
+            self.applied <= self.apply_limit,
+            "RAFT-5: applied {} > {}",
+            self.applied,
+            self.apply_limit
+        );
+        assert!(self.apply_limit <= commit, "RAFT-5: limit {} > commit {commit}", self.apply_limit);
+        assert!(commit <= last, "RAFT-5: commit {commit} > last {last}");
+        assert!(self.durable() <= last, "RAFT-5: durable {} > last {last}", self.durable());
         assert!(self.log.first() <= self.applied.next(), "cut above {}", self.applied);
         assert!(self.verified <= last, "verified {} > last {last}", self.verified);
         assert!(self.log.last_term() <= self.term, "an entry from the future of {}", self.term);
         assert!(
             self.history.index() <= last,
-            "I9: configuration at {}, last is {last}",
+            "RAFT-9: configuration at {}, last is {last}",
             self.history.index()
         );
         assert_eq!(self.role == CoreRole::Leader, self.leader == Some(self.config.id));
@@ -34,7 +39,7 @@ impl RaftCore {
             self.validate_leader(last);
         } else {
             assert!(self.progress.is_empty(), "only leaders know followers");
-            assert!(self.transfer.is_none(), "only leaders hand over");
+            assert!(self.transfer.is_none(), "only leaders transfer");
             let timer = self.election_deadline.is_some();
             assert_eq!(timer, !self.quiesced && self.can_lead(), "the election timer");
         }
@@ -52,17 +57,20 @@ impl RaftCore {
                 Body::AppendReply { matched, .. } => {
                     assert!(
                         *matched <= durable,
-                        "I8: {matched} is told {to}, durable is {durable}"
+                        "RAFT-8: acked {matched} to {to}, durable is {durable}"
                     );
                 }
                 Body::VoteReply { ballot } if ballot.is_yes() => {
                     let given = (*term, Some(*to));
                     let recorded = (self.recorded.term, self.recorded.vote);
-                    assert_eq!(given, recorded, "I8: a vote leaves for {to} that is not recorded");
+                    assert_eq!(
+                        given, recorded,
+                        "RAFT-8: a vote is sent to {to} that is not recorded"
+                    );
                     let begun = usize::from(out.write.is_some());
                     let records = out.write.as_ref().is_some_and(|w| w.hard_state.is_some());
                     let is_durable = self.writes.len() == begun && !records;
-                    assert!(is_durable, "I8: a vote leaves for {to} before it is durable");
+                    assert!(is_durable, "RAFT-8: a vote is sent to {to} before it is durable");
                 }
                 _ => {}
             }
@@ -71,14 +79,14 @@ impl RaftCore {
         for Message { to, body, .. } in &write.after {
             if let Body::AppendReply { matched, .. } = body {
                 let end = write.index;
-                assert!(*matched <= end, "I8: {matched} is told {to} after a write to {end}");
+                assert!(*matched <= end, "RAFT-8: acked {matched} to {to} after a write to {end}");
             }
         }
     }
 
     fn validate_leader(&self, last: LogIndex) {
         assert_eq!(self.has_state(), !self.interim, "T14: a leader without state is interim");
-        assert!(!self.is_recovering(), "T14: a leader with amnesia");
+        assert!(!self.is_recovering(), "T14: a leader with log loss");
         assert_eq!(self.vote, Some(self.config.id), "a leader voted for itself");
         assert!(self.term_start <= last, "the term's first entry {}", self.term_start);
         assert_eq!(self.log.term(last), Some(self.term), "a leader's last entry is its own");
@@ -88,7 +96,12 @@ impl RaftCore {
         members.retain(|n| *n != self.config.id);
         assert_eq!(followers, members, "progress follows the configuration (RAFT-9)");
         for (node, p) in &self.progress {
-            assert!(p.matched < p.next, "I6: node {node} matched {}, next {}", p.matched, p.next);
+            assert!(
+                p.matched < p.next,
+                "RAFT-6: node {node} matched {}, next {}",
+                p.matched,
+                p.next
+            );
             assert!(p.matched <= last, "node {node} matched {}, last is {last}", p.matched);
             assert!(p.next <= last.next(), "node {node} next {}, last is {last}", p.next);
             let window = p.window.messages();
@@ -116,7 +129,7 @@ pub(crate) mod tests {
     use crate::quorum::LogLoss;
     use crate::quorum::VoteDecision;
     use crate::reader::{LogReader, ReadError};
-    use crate::snapshot::StateHeld;
+    use crate::snapshot::StateHealth;
     use crate::transfer::Transfer;
 
     /// The core's own view of the log is enough here.
@@ -181,15 +194,15 @@ pub(crate) mod tests {
         for (expected, corrupt) in cases {
             let mut core = make();
             corrupt(&mut core);
-            let said = match catch_unwind(AssertUnwindSafe(|| core.validate())) {
+            let reported = match catch_unwind(AssertUnwindSafe(|| core.validate())) {
                 Ok(()) => "nothing".to_owned(),
                 Err(panic) => match panic.downcast_ref::<String>() {
                     Some(text) => text.clone(),
                     None => panic.downcast_ref::<&str>().unwrap_or(&"").to_string(),
                 },
             };
-            if !said.contains(expected) {
-                missed.push(format!("{expected}: it says {said}"));
+            if !reported.contains(expected) {
+                missed.push(format!("{expected}: it says {reported}"));
             }
         }
         std::panic::set_hook(hook);
@@ -201,13 +214,13 @@ pub(crate) mod tests {
         caught(
             leader,
             &[
-                ("I5: applied", |c| c.applied = c.handed.next()),
-                ("I5: handed", |c| c.handed = c.commit.next()),
-                ("I5: commit", |c| c.commit = c.log.last().next()),
+                ("RAFT-5: applied", |c| c.applied = c.apply_limit.next()),
+                ("RAFT-5: limit", |c| c.apply_limit = c.commit.next()),
+                ("RAFT-5: commit", |c| c.commit = c.log.last().next()),
                 ("cut above", |c| c.log.compact(LogIndex(2))),
                 ("verified", |c| c.verified = c.log.last().next()),
                 ("from the future", |c| c.term = Term(0)),
-                ("I9: configuration", |c| {
+                ("RAFT-9: configuration", |c| {
                     c.history.push(LogIndex(9), Membership::of_voters([NodeId(1)]));
                 }),
                 ("left == right", |c| c.leader = None),
@@ -219,9 +232,9 @@ pub(crate) mod tests {
                 ("only leaders know", |c| {
                     c.progress.push((NodeId(2), crate::Progress::new(LogIndex(0), Time::ZERO)));
                 }),
-                ("only leaders hand over", |c| {
+                ("only leaders transfer", |c| {
                     let (target, deadline) = (NodeId(2), Time::ZERO);
-                    c.transfer = Some(Transfer { target, deadline, told: false });
+                    c.transfer = Some(Transfer { target, deadline, sent_timeout_now: false });
                 }),
                 ("the election timer", |c| c.election_deadline = None),
             ],
@@ -233,14 +246,14 @@ pub(crate) mod tests {
         caught(
             leader,
             &[
-                ("T14: a leader without state", |c| c.state = StateHeld::Lost),
-                ("T14: a leader with amnesia", |c| c.log_loss = LogLoss::Entries),
+                ("T14: a leader without state", |c| c.state = StateHealth::Lost),
+                ("T14: a leader with log loss", |c| c.log_loss = LogLoss::Entries),
                 ("a leader voted for itself", |c| c.vote = None),
                 ("the term's first entry", |c| c.term_start = LogIndex(9)),
                 ("a leader's last entry is its own", |c| c.term = Term(7)),
                 ("the heartbeat timer", |c| c.heartbeat_deadline = None),
                 ("progress follows the configuration", |c| c.progress.clear()),
-                ("I6: node 2 matched", |c| c.progress[0].1.matched = c.progress[0].1.next),
+                ("RAFT-6: node 2 matched", |c| c.progress[0].1.matched = c.progress[0].1.next),
                 ("matched 5, last is", |c| {
                     let p = &mut c.progress[0].1;
                     (p.matched, p.next) = (LogIndex(5), LogIndex(6));
@@ -269,7 +282,7 @@ pub(crate) mod tests {
         (core, out)
     }
 
-    fn says(core: &RaftCore, out: &Output) -> String {
+    fn panic_text(core: &RaftCore, out: &Output) -> String {
         let hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| {}));
         let panic = catch_unwind(AssertUnwindSafe(|| core.validate_output(out))).unwrap_err();
@@ -282,11 +295,11 @@ pub(crate) mod tests {
         let (core, mut out) = voter();
         let vote = out.write.as_mut().unwrap().after.pop().unwrap();
         out.messages.push(vote.clone());
-        assert!(says(&core, &out).contains("before it is durable"));
+        assert!(panic_text(&core, &out).contains("before it is durable"));
         out.write = None;
-        assert!(says(&core, &out).contains("before it is durable"), "the write was taken");
+        assert!(panic_text(&core, &out).contains("before it is durable"), "the write was taken");
         out.messages = vec![Message { to: NodeId(3), ..vote }];
-        assert!(says(&core, &out).contains("not recorded"));
+        assert!(panic_text(&core, &out).contains("not recorded"));
     }
 
     #[test]
@@ -295,9 +308,9 @@ pub(crate) mod tests {
         let body = Body::AppendReply { matched: LogIndex(1), log_generation: 0 };
         let reply = Message { from: NodeId(1), to: NodeId(2), term: Term(1), body };
         out.write.as_mut().unwrap().after.push(reply.clone());
-        assert!(says(&core, &out).contains("after a write to"));
+        assert!(panic_text(&core, &out).contains("after a write to"));
         out.write = None;
         out.messages.push(reply);
-        assert!(says(&core, &out).contains("durable is"));
+        assert!(panic_text(&core, &out).contains("durable is"));
     }
 }

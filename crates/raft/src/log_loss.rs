@@ -44,13 +44,13 @@ use crate::message::Body;
 use crate::progress::SendState;
 use crate::quorum::LogLoss;
 use crate::quorum::VoteDecision;
-use crate::snapshot::StateHeld;
+use crate::snapshot::StateHealth;
 
 /// The progress of a recovery in the current term.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryProgress {
     /// The recovery target that the leader sent.
-    pub(crate) owed: Option<LogIndex>,
+    pub(crate) recovery_target: Option<LogIndex>,
     /// The index of an installed snapshot that is not yet reported to the leader.
     pub(crate) installed: Option<LogIndex>,
 }
@@ -93,7 +93,7 @@ impl RaftCore {
 
     /// Whether the state machine is intact: neither lost nor being replaced.
     pub(crate) fn has_state(&self) -> bool {
-        !self.log_is_lost && self.state == StateHeld::Whole
+        !self.log_is_lost && self.state == StateHealth::Intact
     }
 
     /// Whether this replica can serve reads: it has its state and is not a witness.
@@ -102,8 +102,8 @@ impl RaftCore {
     }
 
     pub(crate) fn ballot(&self, granted: bool) -> VoteDecision {
-        let forgot = self.is_recovering() && !injected_bug!(self.config, VoteInAmnesia);
-        match (granted, forgot) {
+        let has_loss = self.is_recovering() && !injected_bug!(self.config, VoteIgnoresLogLoss);
+        match (granted, has_loss) {
             (false, _) => VoteDecision::Refused,
             (true, false) => VoteDecision::Granted,
             (true, true) => VoteDecision::GrantedTermOnly,
@@ -118,55 +118,55 @@ impl RaftCore {
         }
         self.log_is_lost = true;
         self.counters.log_corruptions += 1;
-        self.recollection = RecoveryProgress::default();
+        self.recovery = RecoveryProgress::default();
         self.log_generation += 1;
         self.verified = LogIndex::ZERO;
         self.acknowledged = LogIndex::ZERO;
         self.become_follower(t, self.term, None);
     }
 
-    pub(crate) fn on_owed(
+    pub(crate) fn on_recover_to(
         &mut self,
         t: &mut StepContext<'_>,
         from: NodeId,
         log_generation: u64,
         to: LogIndex,
     ) {
-        if !self.hear_leader(t, from) {
+        if !self.accept_leader(t, from) {
             return;
         }
         if to == LogIndex::ZERO {
-            self.recount_lives(t, from, log_generation);
-        } else if log_generation == self.log_generation && self.recollection.owed.is_none() {
+            self.resync_generation(t, from, log_generation);
+        } else if log_generation == self.log_generation && self.recovery.recovery_target.is_none() {
             // Every target for this generation is valid, and the first is the lowest.
-            self.recollection.owed = Some(to);
-            self.recollect(t);
-            self.tell_what_was_kept_back(t);
+            self.recovery.recovery_target = Some(to);
+            self.maybe_finish_recovery(t);
+            self.send_withheld_acks(t);
         }
     }
 
     /// Handles the leader's report that it knows generation `known`. If that is newer, or is
     /// current but has acknowledged entries although the log is still lost, the counter was lost
     /// too. The replica then continues after `known`.
-    fn recount_lives(&mut self, t: &mut StepContext<'_>, leader: NodeId, known: u64) {
+    fn resync_generation(&mut self, t: &mut StepContext<'_>, leader: NodeId, known: u64) {
         if known > self.log_generation || known == self.log_generation && self.log_is_lost {
             atoll_base::cov_mark!("a replica lost the count of its lives");
             self.log_generation = known + 1;
-            self.recollection.owed = None;
-            if !self.ask_for_rest(t, leader) && !self.is_recovering() {
+            self.recovery.recovery_target = None;
+            if !self.report_loss(t, leader) && !self.is_recovering() {
                 self.acknowledge(t, leader);
             }
         }
     }
 
     /// Ends the recovery once the target is matched and durable.
-    pub(crate) fn recollect(&mut self, t: &mut StepContext<'_>) {
+    pub(crate) fn maybe_finish_recovery(&mut self, t: &mut StepContext<'_>) {
         if !self.is_recovering() || self.log_is_lost {
             return;
         }
         let has = self.verified.min(self.durable());
-        if self.recollection.owed.is_some_and(|to| has >= to)
-            || injected_bug!(self.config, WholeTooEarly)
+        if self.recovery.recovery_target.is_some_and(|to| has >= to)
+            || injected_bug!(self.config, RecoveredTooEarly)
         {
             atoll_base::cov_mark!("a replica with amnesia became whole");
             if self.log_loss == LogLoss::Votes {
@@ -174,25 +174,25 @@ impl RaftCore {
                 self.vote.get_or_insert(self.config.id);
             }
             self.log_loss = LogLoss::None;
-            self.tell_what_was_kept_back(t);
+            self.send_withheld_acks(t);
         }
     }
 
     /// True when acknowledging `matched` would report recovery as complete before that is durably
     /// true.
-    pub(crate) fn keeps_back(&self, matched: LogIndex) -> bool {
-        self.is_recovering() && self.recollection.owed.is_none_or(|to| matched >= to)
+    pub(crate) fn must_withhold_ack(&self, matched: LogIndex) -> bool {
+        self.is_recovering() && self.recovery.recovery_target.is_none_or(|to| matched >= to)
     }
 
-    fn tell_what_was_kept_back(&mut self, t: &mut StepContext<'_>) {
-        self.tell_installed(t);
+    fn send_withheld_acks(&mut self, t: &mut StepContext<'_>) {
+        self.report_installed(t);
         self.acknowledge_written(t);
     }
 
     /// Reports a lost log or state to the leader; repeated with every heartbeat. Returns `true` if
     /// the replica must not respond to the heartbeat itself.
-    pub(crate) fn ask_for_rest(&mut self, t: &mut StepContext<'_>, leader: NodeId) -> bool {
-        if self.log_is_lost || self.is_recovering() && self.recollection.owed.is_none() {
+    pub(crate) fn report_loss(&mut self, t: &mut StepContext<'_>, leader: NodeId) -> bool {
+        if self.log_is_lost || self.is_recovering() && self.recovery.recovery_target.is_none() {
             let (log_generation, log_is_lost) = (self.log_generation, self.log_is_lost);
             let vote_is_lost = self.log_loss == LogLoss::Votes;
             self.send_after(
@@ -201,27 +201,35 @@ impl RaftCore {
                 Body::EntriesLost { log_generation, log_is_lost, vote_is_lost },
             );
         }
-        if self.state == StateHeld::Lost && !self.log_is_lost {
+        if self.state == StateHealth::Lost && !self.log_is_lost {
             let (index, installed, log_generation) = (LogIndex::ZERO, true, self.log_generation);
             self.send(t, leader, Body::SnapshotReply { index, installed, log_generation });
         }
         // Without its term it cannot confirm a leader that has not passed the rebuild check.
-        let is_unchecked = self.log_loss == LogLoss::Votes && self.recollection.owed.is_none();
-        self.log_is_lost || self.state == StateHeld::Lost || is_unchecked
+        let is_unchecked =
+            self.log_loss == LogLoss::Votes && self.recovery.recovery_target.is_none();
+        self.log_is_lost || self.state == StateHealth::Lost || is_unchecked
     }
 
     /// Handles a message while the log is lost: only votes and the rebuild are processed.
-    pub(crate) fn on_message_lost(&mut self, t: &mut StepContext<'_>, from: NodeId, body: Body) {
+    pub(crate) fn on_message_without_log(
+        &mut self,
+        t: &mut StepContext<'_>,
+        from: NodeId,
+        body: Body,
+    ) {
         match body {
             Body::Snapshot { index, term, membership } => {
                 self.on_snapshot(t, from, index, term, membership);
             }
             Body::Append { .. } | Body::Heartbeat { .. } | Body::Quiesce { .. }
-                if self.hear_leader(t, from) =>
+                if self.accept_leader(t, from) =>
             {
-                self.ask_for_rest(t, from);
+                self.report_loss(t, from);
             }
-            Body::RecoverTo { log_generation, to } => self.on_owed(t, from, log_generation, to),
+            Body::RecoverTo { log_generation, to } => {
+                self.on_recover_to(t, from, log_generation, to)
+            }
             Body::Vote { last_index, last_term, .. } => {
                 self.on_vote(t, from, last_index, last_term);
             }
@@ -231,7 +239,7 @@ impl RaftCore {
 
     /// Sends the known generation to a follower that used an outdated one. Either its message was
     /// delayed, or it lost the counter.
-    pub(crate) fn tell_life(&mut self, t: &mut StepContext<'_>, to: NodeId, known: u64) {
+    pub(crate) fn send_generation(&mut self, t: &mut StepContext<'_>, to: NodeId, known: u64) {
         if !atoll_base::injected_bug!(LivesNotTold) {
             self.send(t, to, Body::RecoverTo { log_generation: known, to: LogIndex::ZERO });
         }
@@ -250,25 +258,25 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let last = self.log.last();
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
+        progress.last_contact = t.now;
         let known = progress.log_generation;
         if log_generation < known
             || log_generation == known && log_is_lost && progress.matched > LogIndex::ZERO
         {
-            return self.tell_life(t, from, known);
+            return self.send_generation(t, from, known);
         }
         atoll_base::cov_mark!("a follower said that it lost entries");
-        progress.meet_life(log_generation, last);
+        progress.observe_generation(log_generation, last);
         if !self.may_rebuild(t, at, lost) {
             return;
         }
-        self.progress[at].1.owed.get_or_insert(last);
+        self.progress[at].1.recovery_target.get_or_insert(last);
         self.send(t, from, Body::RecoverTo { log_generation, to: last });
         let progress = &mut self.progress[at].1;
         if !log_is_lost {
             return self.send_appends(t, at);
         }
-        progress.has_state_again();
+        progress.clear_stateless();
         // The follower repeats its report often: offer at most one snapshot per heartbeat.
         let waits = progress.state == SendState::Probe { waiting: true };
         if progress.state != SendState::Snapshot && (!waits || t.now >= progress.probe_at) {

@@ -80,10 +80,10 @@ pub enum MembershipError {
         voters: usize,
     },
     /// A member has the invalid id 0.
-    #[error("membership rejected: node 0 is not a node")]
+    #[error("membership rejected: 0 is not a valid node id")]
     NodeZero,
     /// The target is joint. Only the core creates joint configurations.
-    #[error("membership rejected: a joint configuration can't be asked for")]
+    #[error("membership rejected: a joint configuration can't be requested")]
     Joint,
     /// A member would change to or from a witness. It must be removed and added again.
     #[error("membership rejected: node {node} can't turn from {from:?} into {to:?}")]
@@ -202,7 +202,7 @@ impl Membership {
 
     /// True when both have the same voters, so that no joint step is needed.
     #[must_use]
-    pub fn decides_like(&self, other: &Self) -> bool {
+    pub fn has_same_voters(&self, other: &Self) -> bool {
         let voters = |m: &Self| -> Vec<(NodeId, Role)> {
             m.members.iter().filter(|(_, r)| r.votes()).map(|(n, r)| (*n, *r)).collect()
         };

@@ -39,7 +39,7 @@ pub struct Progress {
     /// The largest commit index that was sent.
     pub commit_sent: LogIndex,
     /// The time of its last response in this term (check-quorum, thesis 6.2).
-    pub heard_at: Time,
+    pub last_contact: Time,
     /// The latest heartbeat round that it acknowledged (thesis 6.4).
     pub round: u64,
     /// The appends in flight.
@@ -51,13 +51,13 @@ pub struct Progress {
     /// Its latest log generation. Acknowledgements of earlier ones are ignored.
     pub log_generation: u64,
     /// The index that it must match to finish recovering from log loss.
-    pub owed: Option<LogIndex>,
+    pub recovery_target: Option<LogIndex>,
     /// Whether it is a witness. Cached, so that it stays known while its removal is appended.
     pub is_witness: bool,
     /// It lost its state machine, but not its log. Independent of `state`.
     pub is_stateless: bool,
     /// A snapshot was requested because of `is_stateless`, and `SnapshotSent` is outstanding.
-    pub(crate) snapshot_asked: bool,
+    pub(crate) snapshot_requested: bool,
     /// The proof of leadership that its last loss of data needs.
     pub(crate) rebuild_check: Option<RebuildCheck>,
 }
@@ -71,16 +71,16 @@ impl Progress {
             next: last.next(),
             state: SendState::Probe { waiting: false },
             commit_sent: LogIndex::ZERO,
-            heard_at: now,
+            last_contact: now,
             round: 0,
             window: Window::default(),
             probe_at: now,
             alive: true,
             log_generation: 0,
-            owed: None,
+            recovery_target: None,
             is_witness: false,
             is_stateless: false,
-            snapshot_asked: false,
+            snapshot_requested: false,
             rebuild_check: None,
         }
     }
@@ -106,10 +106,10 @@ impl Progress {
     }
 
     /// Adopts a newer log generation, which resets `matched`. `last` is the leader's last index.
-    pub(crate) fn meet_life(&mut self, log_generation: u64, last: LogIndex) {
+    pub(crate) fn observe_generation(&mut self, log_generation: u64, last: LogIndex) {
         if log_generation > self.log_generation {
             self.log_generation = log_generation;
-            self.owed = None;
+            self.recovery_target = None;
             if self.matched > LogIndex::ZERO {
                 self.matched = LogIndex::ZERO;
                 self.become_probe(last.next());
@@ -118,21 +118,21 @@ impl Progress {
     }
 
     /// Notes that the follower no longer reports a lost state.
-    pub(crate) fn has_state_again(&mut self) {
+    pub(crate) fn clear_stateless(&mut self) {
         self.is_stateless = false;
-        self.snapshot_asked = false;
+        self.snapshot_requested = false;
     }
 
     /// Records an acknowledgement. Returns whether `matched` advanced.
     pub(crate) fn advance(&mut self, matched: LogIndex) -> bool {
         self.window.free_to(matched);
-        let news = matched > self.matched;
-        if news {
+        let advanced = matched > self.matched;
+        if advanced {
             self.matched = matched;
             self.next = self.next.max(matched.next());
         }
-        self.owed = self.owed.filter(|to| *to > self.matched);
-        news
+        self.recovery_target = self.recovery_target.filter(|to| *to > self.matched);
+        advanced
     }
 
     /// Pipelined appends in flight. Probes are not counted.

@@ -31,7 +31,7 @@ impl RaftCore {
     }
 
     /// Counts idle heartbeat intervals. Returns whether there were enough to quiesce.
-    pub(crate) fn may_go_quiet(&mut self) -> bool {
+    pub(crate) fn should_quiesce(&mut self) -> bool {
         let idle = self.config.quiesce && self.is_idle();
         self.idle_beats = if idle { self.idle_beats + 1 } else { 0 };
         self.idle_beats > IDLE_BEATS
@@ -47,7 +47,7 @@ impl RaftCore {
             .progress
             .iter()
             .all(|(_, p)| !p.alive || (p.matched == last && p.commit_sent == last))
-            && !self.progress.iter().any(|(_, p)| p.is_stateless || p.owed.is_some());
+            && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
         let enough_alive = self.is_quorum(|node| {
             node == self.config.id
                 || self.follower(node).is_some_and(|at| self.progress[at].1.alive)
@@ -74,13 +74,13 @@ impl RaftCore {
     }
 
     /// Whether this is a quiesced follower whose leader's node is up.
-    pub(crate) fn is_vouched_for(&self) -> bool {
+    pub(crate) fn has_quiesced_leader(&self) -> bool {
         self.quiesced
             && self.role == CoreRole::Follower
             && self.leader.is_some_and(|leader| !self.down.contains(&leader))
     }
 
-    pub(crate) fn go_quiet(&mut self, t: &mut StepContext<'_>) {
+    pub(crate) fn quiesce(&mut self, t: &mut StepContext<'_>) {
         atoll_base::cov_mark!("a group went quiet");
         self.counters.quiesced += 1;
         let commit = self.commit;
@@ -92,8 +92,8 @@ impl RaftCore {
         self.heartbeat_deadline = None;
     }
 
-    pub(crate) fn on_quiet(&mut self, t: &mut StepContext<'_>, from: NodeId, commit: LogIndex) {
-        if !self.hear_leader(t, from) {
+    pub(crate) fn on_quiesce(&mut self, t: &mut StepContext<'_>, from: NodeId, commit: LogIndex) {
+        if !self.accept_leader(t, from) {
             return;
         }
         if !self.config.quiesce
@@ -120,7 +120,7 @@ impl RaftCore {
         self.counters.woken += 1;
         if self.role == CoreRole::Leader {
             for (_, progress) in &mut self.progress {
-                progress.heard_at = t.now;
+                progress.last_contact = t.now;
             }
             self.heartbeat_deadline = Some(t.now.after(self.config.heartbeat_interval));
         } else {
@@ -130,9 +130,9 @@ impl RaftCore {
 
     /// Wakes this replica and its leader, which must respond or be replaced.
     pub(crate) fn on_wake(&mut self, t: &mut StepContext<'_>) {
-        let was_quiet = self.quiesced;
+        let was_quiesced = self.quiesced;
         self.wake(t);
-        if was_quiet
+        if was_quiesced
             && self.role != CoreRole::Leader
             && let Some(leader) = self.leader
         {
@@ -147,7 +147,7 @@ impl RaftCore {
         {
             return;
         }
-        let is_vouched_for = self.is_vouched_for();
+        let has_quiesced_leader = self.has_quiesced_leader();
         self.wake(t);
         // The sender of these messages has lost contact with the leader.
         let lost = matches!(body, Body::PreVote { .. } | Body::Vote { .. } | Body::Wake);
@@ -156,11 +156,11 @@ impl RaftCore {
             self.heartbeat(t);
         }
         if lost
-            && is_vouched_for
+            && has_quiesced_leader
             && let Some(leader) = self.leader.filter(|leader| *leader != from)
         {
             atoll_base::cov_mark!("a quiet follower was asked for a vote and protected its leader");
-            self.heard_at = Some(t.now);
+            self.last_contact = Some(t.now);
             self.send(t, leader, Body::Wake);
         }
     }
@@ -198,7 +198,7 @@ impl RaftCore {
         let span = match self.config.lease_reads {
             true => min,
             false => {
-                self.heard_at = None;
+                self.last_contact = None;
                 min / 8
             }
         };

@@ -116,21 +116,21 @@ pub fn replicates(m: &Membership, of: impl Fn(NodeId) -> bool) -> bool {
 pub fn tally(m: &Membership, of: impl Fn(NodeId) -> Option<VoteDecision>) -> Tally {
     let mut result = Tally::Won;
     for half in halves(m) {
-        let (mut count, mut yes, mut amnesic, mut no) = (0, 0, 0, 0);
+        let (mut count, mut yes, mut term_only, mut no) = (0, 0, 0, 0);
         for node in voters(half) {
             count += 1;
             match of(node) {
                 Some(VoteDecision::Granted) => yes += 1,
-                Some(VoteDecision::GrantedTermOnly) => amnesic += 1,
+                Some(VoteDecision::GrantedTermOnly) => term_only += 1,
                 Some(VoteDecision::Refused) => no += 1,
                 None => {}
             }
         }
         let needed = majority(count);
-        if count - no < needed || count - no - amnesic + needed <= count {
+        if count - no < needed || count - no - term_only + needed <= count {
             return Tally::Lost;
         }
-        if yes + amnesic < needed || yes + needed <= count {
+        if yes + term_only < needed || yes + needed <= count {
             result = Tally::Pending;
         }
     }

@@ -87,7 +87,7 @@ impl RaftLog {
     /// # Panics
     /// When it does not follow the last one, or its term is smaller than that one's.
     pub fn push(&mut self, entry: Entry) {
-        self.meet(&entry);
+        self.track(&entry);
         self.tail.push_back(entry);
     }
 
@@ -97,13 +97,13 @@ impl RaftLog {
     /// As [`RaftLog::push`].
     pub fn extend_from_slice(&mut self, entries: &[Entry]) {
         for entry in entries {
-            self.meet(entry);
+            self.track(entry);
         }
         self.tail.extend(entries.iter().cloned());
     }
 
     /// Updates the bounds, terms and cache size for a new entry.
-    fn meet(&mut self, entry: &Entry) {
+    fn track(&mut self, entry: &Entry) {
         assert_eq!(entry.index, self.last.next(), "an append leaves no gap");
         let last_term = self.last_term();
         assert!(entry.term >= last_term, "entry {} falls to term {}", entry.index, entry.term);
@@ -115,13 +115,13 @@ impl RaftLog {
     }
 
     /// Evicts the oldest entries beyond the cache limit. A lower limit applies up to `settled`,
-    /// which every follower has. Entries after `shown` are not yet in the driver's log and always
+    /// which every follower has. Entries after `stored` are not yet in the driver's log and always
     /// stay.
-    pub fn trim(&mut self, shown: LogIndex, settled: LogIndex) {
+    pub fn trim(&mut self, stored: LogIndex, settled: LogIndex) {
         while let Some(oldest) = self.tail.front() {
             let is_settled = oldest.index <= settled;
             let bound = self.tail_bytes_max / if is_settled { SETTLED_PART } else { 1 };
-            if self.tail_bytes <= bound || oldest.index > shown {
+            if self.tail_bytes <= bound || oldest.index > stored {
                 return;
             }
             self.drop_oldest();

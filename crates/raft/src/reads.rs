@@ -34,8 +34,8 @@ const WAITING_MAX: usize = 1 << 16;
 /// A local or forwarded request for a read index.
 #[derive(Clone, Copy, Debug)]
 enum Reader {
-    Here(ReadContext),
-    There { node: NodeId, context: u64 },
+    Local(ReadContext),
+    Remote { node: NodeId, context: u64 },
 }
 
 /// A heartbeat round and the reads that wait for it.
@@ -95,16 +95,16 @@ impl RaftCore {
             return;
         }
         if self.role == CoreRole::Leader {
-            return self.read(t, contexts.iter().copied().map(Reader::Here), false);
+            return self.read(t, contexts.iter().copied().map(Reader::Local), false);
         }
-        let full = self.asks.waiting.len() + contexts.len() > WAITING_MAX;
+        let full = self.forwarded.waiting.len() + contexts.len() > WAITING_MAX;
         if self.leader.is_none() || !self.has_data() || full {
             let leader = self.leader;
             t.out.reads_failed.extend(contexts.iter().map(|c| (*c, leader)));
             return;
         }
-        self.asks.waiting.extend_from_slice(contexts);
-        self.ask(t);
+        self.forwarded.waiting.extend_from_slice(contexts);
+        self.forward_reads(t);
     }
 
     pub(crate) fn on_read_index(&mut self, t: &mut StepContext<'_>, from: NodeId, context: u64) {
@@ -112,7 +112,7 @@ impl RaftCore {
             return self.send(t, from, Body::ReadIndexReply { context, index: None });
         }
         let is_confirmed = self.is_quorum_with(from);
-        self.read(t, std::iter::once(Reader::There { node: from, context }), is_confirmed);
+        self.read(t, std::iter::once(Reader::Remote { node: from, context }), is_confirmed);
     }
 
     /// Whether this leader and `voter` are a majority.
@@ -225,8 +225,8 @@ impl RaftCore {
         for reader in readers {
             self.counters.reads += 1;
             match reader {
-                Reader::Here(context) => t.out.reads.push((context, index)),
-                Reader::There { node, context } => {
+                Reader::Local(context) => t.out.reads.push((context, index)),
+                Reader::Remote { node, context } => {
                     self.send(t, node, Body::ReadIndexReply { context, index: Some(index) });
                 }
             }
@@ -242,8 +242,8 @@ impl RaftCore {
         for reader in readers {
             self.counters.reads_failed += 1;
             match reader {
-                Reader::Here(context) => t.out.reads_failed.push((context, leader)),
-                Reader::There { node, context } => {
+                Reader::Local(context) => t.out.reads_failed.push((context, leader)),
+                Reader::Remote { node, context } => {
                     self.send(t, node, Body::ReadIndexReply { context, index: None });
                 }
             }
@@ -262,42 +262,42 @@ impl RaftCore {
 
 /// A follower's reads. One `ReadIndex` is in flight at a time, for all reads queued before it.
 #[derive(Debug)]
-pub(crate) struct Asks {
+pub(crate) struct ForwardedReads {
     next: u64,
-    asked: Option<Asked>,
+    in_flight: Option<ForwardedBatch>,
     waiting: Vec<ReadContext>,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct ForwardedBatch {
     context: u64,
     deadline: Time,
     readers: Vec<ReadContext>,
 }
 
-impl Asks {
+impl ForwardedReads {
     /// `start` must differ between restarts, or a delayed response could match a later request
     /// (known failure R1).
     pub(crate) fn new(start: u64) -> Self {
-        Self { next: start, asked: None, waiting: Vec::new() }
+        Self { next: start, in_flight: None, waiting: Vec::new() }
     }
 
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.asked.as_ref().map(|a| a.deadline)
+        self.in_flight.as_ref().map(|a| a.deadline)
     }
 }
 
 impl RaftCore {
-    fn ask(&mut self, t: &mut StepContext<'_>) {
+    fn forward_reads(&mut self, t: &mut StepContext<'_>) {
         let Some(leader) = self.leader else { return };
-        if self.asks.asked.is_some() || self.asks.waiting.is_empty() {
+        if self.forwarded.in_flight.is_some() || self.forwarded.waiting.is_empty() {
             return;
         }
-        self.asks.next = self.asks.next.wrapping_add(1);
-        let context = self.asks.next;
+        self.forwarded.next = self.forwarded.next.wrapping_add(1);
+        let context = self.forwarded.next;
         let deadline = t.now.after(self.config.election_timeout_min);
-        let readers = std::mem::take(&mut self.asks.waiting);
-        self.asks.asked = Some(Asked { context, deadline, readers });
+        let readers = std::mem::take(&mut self.forwarded.waiting);
+        self.forwarded.in_flight = Some(ForwardedBatch { context, deadline, readers });
         self.send(t, leader, Body::ReadIndex { context });
     }
 
@@ -307,34 +307,34 @@ impl RaftCore {
         context: u64,
         index: Option<LogIndex>,
     ) {
-        if self.asks.asked.as_ref().is_none_or(|a| a.context != context) {
+        if self.forwarded.in_flight.as_ref().is_none_or(|a| a.context != context) {
             return;
         }
-        let Some(asked) = self.asks.asked.take() else { return };
+        let Some(in_flight) = self.forwarded.in_flight.take() else { return };
         match index {
-            Some(index) => t.out.reads.extend(asked.readers.into_iter().map(|c| (c, index))),
+            Some(index) => t.out.reads.extend(in_flight.readers.into_iter().map(|c| (c, index))),
             None => {
                 let leader = self.leader;
-                t.out.reads_failed.extend(asked.readers.into_iter().map(|c| (c, leader)));
+                t.out.reads_failed.extend(in_flight.readers.into_iter().map(|c| (c, leader)));
             }
         }
-        self.ask(t);
+        self.forward_reads(t);
     }
 
     /// Fails the forwarded reads after an election timeout without a response.
-    pub(crate) fn fail_late_asks(&mut self, t: &mut StepContext<'_>) {
-        if self.asks.deadline().is_some_and(|d| d <= t.now) {
+    pub(crate) fn expire_forwarded_reads(&mut self, t: &mut StepContext<'_>) {
+        if self.forwarded.deadline().is_some_and(|d| d <= t.now) {
             atoll_base::cov_mark!("a follower's question for a read index was not answered");
-            self.fail_asks(t);
+            self.fail_forwarded_reads(t);
             self.on_wake(t);
         }
     }
 
     /// Fails a follower's forwarded and queued reads.
-    pub(crate) fn fail_asks(&mut self, t: &mut StepContext<'_>) {
+    pub(crate) fn fail_forwarded_reads(&mut self, t: &mut StepContext<'_>) {
         let leader = self.leader.filter(|l| *l != self.config.id);
-        let asked = self.asks.asked.take().map(|a| a.readers).unwrap_or_default();
-        let waiting = std::mem::take(&mut self.asks.waiting);
-        t.out.reads_failed.extend(asked.into_iter().chain(waiting).map(|c| (c, leader)));
+        let in_flight = self.forwarded.in_flight.take().map(|a| a.readers).unwrap_or_default();
+        let waiting = std::mem::take(&mut self.forwarded.waiting);
+        t.out.reads_failed.extend(in_flight.into_iter().chain(waiting).map(|c| (c, leader)));
     }
 }

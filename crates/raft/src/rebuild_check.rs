@@ -1,9 +1,9 @@
 //! A leader rebuilds a replica that lost its term and vote only after proving that no later term
 //! exists.
 //!
-//! The replica may have voted or acknowledged entries in a term that this leader has missed. Rebuilt
-//! in the old term, it could vote a second time, and would help this leader to commit against the
-//! winner. The proof must begin after the loss was reported:
+//! The replica may have voted or acknowledged entries in a term that this leader has missed.
+//! Rebuilt in the old term, it could vote a second time, and would help this leader to commit
+//! against the winner. The proof must begin after the loss was reported:
 //!
 //! - For a voter, *every* other voter responds to a heartbeat in this term. A majority is not
 //!   enough: the candidate that holds the lost vote may be the only replica that knows its term.
@@ -29,8 +29,8 @@ pub(crate) struct RebuildCheck {
 }
 
 impl RaftCore {
-    /// Whether the follower at `at`, which reports a loss, may be rebuilt now. It repeats the report
-    /// with every heartbeat.
+    /// Whether the follower at `at`, which reports a loss, may be rebuilt now. It repeats the
+    /// report with every heartbeat.
     pub(crate) fn may_rebuild(
         &mut self,
         t: &mut StepContext<'_>,
@@ -49,7 +49,7 @@ impl RaftCore {
         let mut check = known.unwrap_or_else(|| self.start_rebuild_check(t.now, at));
         check.reported_at = t.now;
         if !check.has_passed {
-            self.progress[at].1.owed = Some(self.log.last());
+            self.progress[at].1.recovery_target = Some(self.log.last());
             check.has_passed = self.is_proved(node, &check);
         }
         self.progress[at].1.rebuild_check = Some(check);
@@ -93,7 +93,7 @@ impl RaftCore {
         // A voter that lost its own term is no candidate, and does not respond to heartbeats.
         let all_responded = others.all(|(_, progress)| {
             progress.round >= check.first
-                || progress.rebuild_check.is_some() && progress.owed.is_some()
+                || progress.rebuild_check.is_some() && progress.recovery_target.is_some()
         });
         let responded = |other| {
             other == self.config.id

@@ -193,8 +193,8 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let last = self.log.last();
         let known = self.progress[at].1.log_generation;
-        if log_generation < known && !injected_bug!(self.config, OldLifeCounts) {
-            return self.tell_life(t, from, known);
+        if log_generation < known && !injected_bug!(self.config, OldGenerationCounts) {
+            return self.send_generation(t, from, known);
         }
         if matched > last {
             return;
@@ -202,9 +202,9 @@ impl RaftCore {
         let interval = self.config.heartbeat_interval;
         let first = self.log.first();
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
-        progress.meet_life(log_generation, last);
-        let news = progress.advance(matched);
+        progress.last_contact = t.now;
+        progress.observe_generation(log_generation, last);
+        let advanced = progress.advance(matched);
         let resumes = match progress.state {
             SendState::Probe { .. } => matched.next() >= progress.next,
             SendState::Snapshot => matched.next() >= first,
@@ -216,7 +216,7 @@ impl RaftCore {
             }
             progress.become_replicate();
         }
-        if news {
+        if advanced {
             progress.probe_at = t.now.after(interval);
             self.maybe_commit(t);
             self.send_to_witnesses(t);
@@ -230,7 +230,8 @@ impl RaftCore {
     }
 
     /// A follower's log does not match at `prev_index`: finds the last entry that can match and
-    /// probes from there (thesis 3.5). The terms of two logs, with an append after index 8 rejected:
+    /// probes from there (thesis 3.5). The terms of two logs, with an append after index 8
+    /// rejected:
     ///
     /// ```text
     ///  index      1  2  3  4  5  6  7  8
@@ -251,7 +252,7 @@ impl RaftCore {
     ) {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
+        progress.last_contact = t.now;
         let stale = match progress.state {
             SendState::Snapshot => true,
             SendState::Replicate => prev_index <= progress.matched,
@@ -330,7 +331,7 @@ impl RaftCore {
     }
 
     pub(crate) fn on_heartbeat_due(&mut self, t: &mut StepContext<'_>) {
-        if !self.hears_quorum(t.now) && !injected_bug!(self.config, NoCheckQuorum) {
+        if !self.is_quorum_active(t.now) && !injected_bug!(self.config, NoCheckQuorum) {
             atoll_base::cov_mark!("a leader that hears no quorum stepped down");
             self.counters.check_quorum_failures += 1;
             return self.become_follower(t, self.term, None);
@@ -342,14 +343,14 @@ impl RaftCore {
         if self.interim {
             self.find_successor(t);
         } else {
-            self.take_over_by_priority(t);
+            self.transfer_by_priority(t);
         }
-        self.resign_if_left_out(t);
+        self.step_down_if_removed(t);
         if self.role != CoreRole::Leader {
             return;
         }
-        if self.may_go_quiet() {
-            return self.go_quiet(t);
+        if self.should_quiesce() {
+            return self.quiesce(t);
         }
         self.heartbeat(t);
     }
@@ -383,7 +384,7 @@ impl RaftCore {
     }
 
     /// Check-quorum: whether a majority responded within the election timeout (thesis 6.2).
-    fn hears_quorum(&self, now: Time) -> bool {
+    fn is_quorum_active(&self, now: Time) -> bool {
         if self.config.primary_backup {
             return !self.is_isolated(now);
         }
@@ -392,7 +393,7 @@ impl RaftCore {
             node == self.config.id
                 || self
                     .follower(node)
-                    .is_some_and(|at| now < self.progress[at].1.heard_at.after(timeout))
+                    .is_some_and(|at| now < self.progress[at].1.last_contact.after(timeout))
         })
     }
 
@@ -400,10 +401,10 @@ impl RaftCore {
         let Some(at) = self.follower(from) else { return };
         let last = self.log.last();
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
+        progress.last_contact = t.now;
         progress.round = progress.round.max(round);
         if progress.is_stateless {
-            progress.has_state_again();
+            progress.clear_stateless();
         }
         // No acknowledgement for a whole interval: assume the append or its response was lost.
         if t.now >= progress.probe_at {

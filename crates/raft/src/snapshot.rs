@@ -19,9 +19,9 @@ use crate::progress::SendState;
 
 /// The condition of the driver's state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StateHeld {
+pub(crate) enum StateHealth {
     /// It reflects all applied entries.
-    Whole,
+    Intact,
     /// The driver is replacing it with a snapshot.
     Installing,
     /// An interrupted installation destroyed it.
@@ -59,7 +59,7 @@ impl RaftCore {
         term: Term,
         membership: Membership,
     ) {
-        if !self.hear_leader(t, from) {
+        if !self.accept_leader(t, from) {
             return;
         }
         if self.accepts_snapshot(index, term) {
@@ -80,7 +80,7 @@ impl RaftCore {
             // Any snapshot will do: recovery continues until appends supply the rest.
             (true, _) => true,
             // The intact log must contain the snapshot's last entry, or be superseded by it.
-            (_, StateHeld::Lost) => self.holds(index, term) || index > self.commit,
+            (_, StateHealth::Lost) => self.holds(index, term) || index > self.commit,
             _ => index > self.commit && !self.holds(index, term),
         }
     }
@@ -89,8 +89,8 @@ impl RaftCore {
     /// entry is kept, because later entries may be acknowledged (paper, figure 13, step 6).
     #[must_use]
     pub fn snapshot_replaces_log(&self, index: LogIndex, term: Term) -> bool {
-        let goes_on = !self.log_is_lost && self.holds(index, term);
-        self.accepts_snapshot(index, term) && !goes_on
+        let keeps_log = !self.log_is_lost && self.holds(index, term);
+        self.accepts_snapshot(index, term) && !keeps_log
     }
 
     fn holds(&self, index: LogIndex, term: Term) -> bool {
@@ -102,9 +102,9 @@ impl RaftCore {
         if !self.has_state() {
             return;
         }
-        self.state = StateHeld::Installing;
+        self.state = StateHealth::Installing;
         if self.role == CoreRole::Follower {
-            self.fail_asks(t);
+            self.fail_forwarded_reads(t);
         } else {
             self.become_follower(t, self.term, None);
         }
@@ -141,25 +141,25 @@ impl RaftCore {
             self.verified = self.verified.max(index);
         }
         self.log_is_lost = false;
-        self.state = StateHeld::Whole;
-        self.handed = index;
+        self.state = StateHealth::Intact;
+        self.apply_limit = index;
         self.applied = index;
-        self.recollection.installed = self.leader.map(|_| index);
-        self.recollect(t);
-        self.tell_installed(t);
+        self.recovery.installed = self.leader.map(|_| index);
+        self.maybe_finish_recovery(t);
+        self.report_installed(t);
     }
 
     /// Reports an installed snapshot to the leader, unless recovery must withhold that index.
-    pub(crate) fn tell_installed(&mut self, t: &mut StepContext<'_>) {
-        let (Some(index), Some(leader)) = (self.recollection.installed, self.leader) else {
+    pub(crate) fn report_installed(&mut self, t: &mut StepContext<'_>) {
+        let (Some(index), Some(leader)) = (self.recovery.installed, self.leader) else {
             return;
         };
         if index == LogIndex::ZERO {
-            self.recollection.installed = None;
+            self.recovery.installed = None;
             return self.acknowledge(t, leader);
         }
-        if !self.keeps_back(index) {
-            self.recollection.installed = None;
+        if !self.must_withhold_ack(index) {
+            self.recovery.installed = None;
             let (installed, log_generation) = (true, self.log_generation);
             self.send_after(t, leader, Body::SnapshotReply { index, installed, log_generation });
         }
@@ -172,9 +172,9 @@ impl RaftCore {
             return;
         }
         atoll_base::cov_mark!("the log overtook a snapshot while it was installed");
-        self.state = StateHeld::Whole;
+        self.state = StateHealth::Intact;
         self.commit_to(index);
-        self.handed = self.handed.max(index);
+        self.apply_limit = self.apply_limit.max(index);
         self.applied = self.applied.max(index);
         self.verified = self.verified.max(index);
         if let Some(leader) = self.leader {
@@ -192,7 +192,7 @@ impl RaftCore {
         let Some(at) = self.follower(to) else { return };
         let progress = &mut self.progress[at].1;
         // If the follower still has no state, it repeats its request.
-        progress.snapshot_asked = false;
+        progress.snapshot_requested = false;
         if progress.state != SendState::Snapshot {
             return;
         }
@@ -218,7 +218,7 @@ impl RaftCore {
         }
         if installed {
             if let Some(at) = self.follower(from) {
-                self.progress[at].1.has_state_again();
+                self.progress[at].1.clear_stateless();
             }
             self.on_append_reply(t, from, index, log_generation);
             // If the log was compacted past the snapshot meanwhile, send another one. A delayed
@@ -234,7 +234,7 @@ impl RaftCore {
         }
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
+        progress.last_contact = t.now;
         if progress.state == SendState::Snapshot {
             let next = progress.matched.next();
             progress.become_probe(next);
@@ -247,10 +247,10 @@ impl RaftCore {
     fn on_state_lost(&mut self, t: &mut StepContext<'_>, from: NodeId) {
         let Some(at) = self.follower(from) else { return };
         let progress = &mut self.progress[at].1;
-        progress.heard_at = t.now;
+        progress.last_contact = t.now;
         progress.is_stateless = true;
-        if progress.state != SendState::Snapshot && !progress.snapshot_asked && !self.interim {
-            progress.snapshot_asked = true;
+        if progress.state != SendState::Snapshot && !progress.snapshot_requested && !self.interim {
+            progress.snapshot_requested = true;
             t.out.snapshots_wanted.push(from);
         }
     }
@@ -258,8 +258,8 @@ impl RaftCore {
     /// Marks the state as lost. The replica still appends and votes: otherwise a leader that
     /// crashes while sending snapshots could leave the group without a quorum.
     pub(crate) fn lose_state(&mut self, t: &mut StepContext<'_>) {
-        if self.state != StateHeld::Lost {
-            self.state = StateHeld::Lost;
+        if self.state != StateHealth::Lost {
+            self.state = StateHealth::Lost;
             self.become_follower(t, self.term, None);
         }
     }

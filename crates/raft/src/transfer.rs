@@ -18,7 +18,7 @@ pub(crate) struct Transfer {
     pub(crate) target: NodeId,
     pub(crate) deadline: Time,
     /// Whether `TimeoutNow` was sent.
-    pub(crate) told: bool,
+    pub(crate) sent_timeout_now: bool,
 }
 
 impl RaftCore {
@@ -37,7 +37,7 @@ impl RaftCore {
         let Some(at) = self.follower(target) else { return };
         self.wake(t);
         let deadline = t.now.after(self.config.election_timeout_min);
-        self.transfer = Some(Transfer { target, deadline, told: false });
+        self.transfer = Some(Transfer { target, deadline, sent_timeout_now: false });
         self.counters.transfers += 1;
         self.send_appends(t, at);
         self.transfer_if_ready(t);
@@ -49,8 +49,8 @@ impl RaftCore {
         let target = transfer.target;
         let found = self.progress.binary_search_by_key(&target, |(n, _)| *n);
         let ready = found.is_ok_and(|at| self.progress[at].1.matched == self.log.last());
-        if ready && !transfer.told {
-            transfer.told = true;
+        if ready && !transfer.sent_timeout_now {
+            transfer.sent_timeout_now = true;
             self.reads.lose_lease();
             self.send(t, target, Body::TimeoutNow);
         }
@@ -77,7 +77,7 @@ impl RaftCore {
     }
 
     /// Transfers leadership to the caught-up voter with the highest priority above the leader's.
-    pub(crate) fn take_over_by_priority(&mut self, t: &mut StepContext<'_>) {
+    pub(crate) fn transfer_by_priority(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
         if membership.priorities.is_empty()
             || self.transfer.is_some()
@@ -93,10 +93,10 @@ impl RaftCore {
             membership.members.get(node) == Some(&Role::Voter)
                 && membership.priority(*node) > mine
                 && p.state == SendState::Replicate
-                && p.owed.is_none()
+                && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
                 && p.matched >= self.commit
-                && t.now < p.heard_at.after(recent)
+                && t.now < p.last_contact.after(recent)
         });
         let best = ready.max_by_key(|(node, _)| membership.priority(*node)).map(|(node, _)| *node);
         if let Some(target) = best {

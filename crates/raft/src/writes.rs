@@ -114,9 +114,9 @@ mod tests {
         w.seal(Term(3), LogIndex(7));
         assert_eq!(w.durable(LogIndex(7)), LogIndex(4));
         assert!(w.complete(a, Term(2), LogIndex(7)));
-        assert_eq!(w.durable(LogIndex(7)), LogIndex(4), "trap R6");
-        assert!(!w.complete(a, Term(2), LogIndex(7)), "told twice");
-        assert!(!w.complete(b, Term(2), LogIndex(5)), "another life's write");
+        assert_eq!(w.durable(LogIndex(7)), LogIndex(4), "known failure R6");
+        assert!(!w.complete(a, Term(2), LogIndex(7)), "reported twice");
+        assert!(!w.complete(b, Term(2), LogIndex(5)), "a write from before a restart");
         assert!(w.complete(b, Term(3), LogIndex(5)));
         assert_eq!(w.durable(LogIndex(7)), LogIndex(5));
         assert!(w.complete(c, Term(3), LogIndex(7)));

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use world::{Disks, World, n};
 
 #[test]
-fn what_happens_is_counted_once_where_it_happens() {
-    let founding = Membership::of_voters([n(1), n(2), n(3)]);
-    let mut w = World::new(&founding, Disks::Sync, |id| Config::new(id, 7));
+fn events_are_counted_once() {
+    let initial = Membership::of_voters([n(1), n(2), n(3)]);
+    let mut w = World::new(&initial, Disks::Sync, |id| Config::new(id, 7));
     let leader = w.elect();
     let of = |w: &World, at| w.core(at).counters();
     let elected = of(&w, leader);

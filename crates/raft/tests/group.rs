@@ -18,7 +18,7 @@ fn three_cores_elect_one_leader_and_commit() {
         let leader = w.elect();
         w.propose(leader, &["a", "b", "c"]);
         w.settle();
-        assert!(w.is_even());
+        assert!(w.has_converged());
         assert_eq!(w.core(leader).commit(), LogIndex(4), "an empty entry and three");
     }
 }
@@ -34,7 +34,7 @@ fn a_crashed_follower_catches_up_from_the_log() {
         w.settle();
     }
     w.start(other);
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
     assert_eq!(w.core(other).commit(), w.core(leader).commit());
 }
 
@@ -51,7 +51,7 @@ fn a_crashed_leader_is_replaced_and_returns() {
     assert_ne!(next, leader);
     w.start(leader);
     w.propose(next, &["later"]);
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
 }
 
 #[test]
@@ -66,10 +66,10 @@ fn a_follower_beyond_the_log_gets_a_snapshot() {
     }
     w.compact(leader, 2);
     w.start(other);
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
     assert!(w.core(other).first_index() > LogIndex(1));
     w.propose(leader, &["after"]);
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn members_change_through_a_joint_configuration() {
 }
 
 #[test]
-fn leadership_is_handed_over() {
+fn leadership_is_transferred() {
     let mut w = three(Disks::Manual);
     let leader = w.elect();
     let other = n(leader.0 % 3 + 1);
@@ -123,7 +123,7 @@ fn a_single_voter_leads_and_commits_after_its_write() {
     let mut w = World::new(&Membership::of_voters([n(1)]), Disks::Manual, |id| config(id, 7));
     let leader = w.elect();
     w.propose(leader, &["a"]);
-    assert_eq!(w.core(leader).commit(), LogIndex(1), "trap R3: not before its write");
+    assert_eq!(w.core(leader).commit(), LogIndex(1), "known failure R3: not before its write");
     w.settle();
     assert_eq!(w.core(leader).commit(), LogIndex(2));
     w.read(leader, 1);

@@ -74,8 +74,9 @@ fn quorums_agree_with_brute_force() {
         let expected = (0..5).map(LogIndex).filter(|i| is_reached(*i)).max().unwrap();
         assert_eq!(reached(&m, of), expected, "{m:?} {index:?}");
 
-        let (granted, amnesic) = (Some(VoteDecision::Granted), Some(VoteDecision::GrantedTermOnly));
-        let answers = [None, granted, granted, Some(VoteDecision::Refused), amnesic];
+        let (granted, term_only) =
+            (Some(VoteDecision::Granted), Some(VoteDecision::GrantedTermOnly));
+        let answers = [None, granted, granted, Some(VoteDecision::Refused), term_only];
         let votes: Vec<_> = (0..8).map(|_| answers[rng.below(5) as usize]).collect();
         let vote = |node: NodeId| votes[node.0 as usize];
         // A quorum grants the vote, and every commit quorum contains an intact voter that does.

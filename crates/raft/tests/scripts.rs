@@ -15,7 +15,7 @@ use world::script::play;
 
 #[test]
 #[allow(clippy::disallowed_methods, reason = "a test reads its own scripts")]
-fn every_script_still_happens_as_written() {
+fn golden_scripts_match() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testscripts");
     let rewrite = std::env::var("ATOLL_GOLDEN").is_ok_and(|v| v == "write");
     let mut paths: Vec<_> =

@@ -175,9 +175,9 @@ impl RaftCore {
                 backup.goal = Some((durable, now));
             }
             let silence_max = if progress.alive { timeout } else { self.config.heartbeat_interval };
-            let has_failed = now >= progress.heard_at.after(silence_max)
+            let has_failed = now >= progress.last_contact.after(silence_max)
                 || !has_reached && now >= since.after(timeout)
-                || progress.owed.is_some()
+                || progress.recovery_target.is_some()
                 || progress.is_stateless;
             let keeps_up = has_reached
                 && progress.state == SendState::Replicate

@@ -132,7 +132,7 @@ impl RaftCore {
         let is_given_up =
             self.primary_backup.transfer.take().is_some_and(|(of, _)| of.next() == term);
         let waits = self.config.lease_reads && !is_given_up && !injected_bug!(LeaseNotAwaited);
-        let lease_end = self.heard_at.map(|at| at.after(self.config.election_timeout_min));
+        let lease_end = self.last_contact.map(|at| at.after(self.config.election_timeout_min));
         let lease_end = lease_end.unwrap_or(Time::ZERO).max(self.protected_until);
         self.become_follower(t, term, None);
         (self.role, self.vote) = (CoreRole::Candidate, Some(self.config.id));

@@ -7,21 +7,21 @@ use super::*;
 #[test]
 fn figure_2_state_term_and_vote_survive_a_crash() {
     let mut w = group(&[1, 2, 3]);
-    let (_, after) = say(&mut w, 2, 5, vote((0, 0)));
+    let (_, after) = receive(&mut w, 2, 5, vote((0, 0)));
     assert!(granted(&after));
     w.crash(n(1), 0);
     w.start(n(1));
     assert_eq!((w.core(n(1)).term(), w.core(n(1)).vote()), (Term(5), Some(n(2))));
-    let (now, after) = say(&mut w, 3, 5, vote((9, 4)));
+    let (now, after) = receive(&mut w, 3, 5, vote((9, 4)));
     assert!(!granted(&now) && !granted(&after), "its vote of term 5 is given");
 }
 
 #[test]
 fn figure_2_state_is_stable_before_an_answer_leaves() {
     let mut w = group(&[1, 2, 3]);
-    let (now, after) = say(&mut w, 2, 1, vote((0, 0)));
+    let (now, after) = receive(&mut w, 2, 1, vote((0, 0)));
     assert!(!granted(&now) && granted(&after), "{now:?} {after:?}");
-    let (now, after) = say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
+    let (now, after) = receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
     assert!(!now.contains(&has(1)) && after.contains(&has(1)), "{now:?} {after:?}");
 }
 
@@ -30,8 +30,8 @@ fn figure_2_state_is_stable_before_an_answer_leaves() {
 #[test]
 fn figure_2_append_1_of_an_earlier_term_is_refused() {
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 3, append((0, 0), 0, vec![entry(1, 3)]));
-    let (now, after) = say(&mut w, 3, 2, append((0, 0), 0, vec![entry(1, 2)]));
+    receive(&mut w, 2, 3, append((0, 0), 0, vec![entry(1, 3)]));
+    let (now, after) = receive(&mut w, 3, 2, append((0, 0), 0, vec![entry(1, 2)]));
     assert_eq!(w.core(n(1)).term_at(LogIndex(1)), Some(Term(3)), "nothing is appended");
     assert!(![now, after].concat().contains(&has(1)), "nothing is acknowledged");
 }
@@ -39,9 +39,9 @@ fn figure_2_append_1_of_an_earlier_term_is_refused() {
 #[test]
 fn figure_2_append_2_without_the_entry_before_is_refused() {
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
+    receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
     for prev in [(2, 1), (1, 2)] {
-        let (now, after) = say(&mut w, 2, 2, append(prev, 0, vec![entry(prev.0 + 1, 2)]));
+        let (now, after) = receive(&mut w, 2, 2, append(prev, 0, vec![entry(prev.0 + 1, 2)]));
         let bodies = [now, after].concat();
         assert!(bodies.iter().any(|b| matches!(b, Body::AppendReject { .. })), "{bodies:?}");
         assert_eq!(w.core(n(1)).last_index(), LogIndex(1));
@@ -52,8 +52,8 @@ fn figure_2_append_2_without_the_entry_before_is_refused() {
 fn figure_2_append_3_conflict_truncates_the_suffix() {
     let mut w = group(&[1, 2, 3]);
     let old = vec![entry(1, 1), entry(2, 1), entry(3, 1)];
-    say(&mut w, 2, 1, append((0, 0), 0, old));
-    let (_, after) = say(&mut w, 3, 2, append((1, 1), 0, vec![entry(2, 2)]));
+    receive(&mut w, 2, 1, append((0, 0), 0, old));
+    let (_, after) = receive(&mut w, 3, 2, append((1, 1), 0, vec![entry(2, 2)]));
     assert!(after.contains(&has(2)), "{after:?}");
     assert_eq!(w.core(n(1)).last_index(), LogIndex(2));
     assert_eq!(w.core(n(1)).term_at(LogIndex(2)), Some(Term(2)));
@@ -63,17 +63,17 @@ fn figure_2_append_3_conflict_truncates_the_suffix() {
 fn figure_2_append_3_matching_entries_are_kept() {
     let mut w = group(&[1, 2, 3]);
     let all = vec![entry(1, 1), entry(2, 1), entry(3, 1)];
-    say(&mut w, 2, 1, append((0, 0), 0, all.clone()));
-    say(&mut w, 2, 1, append((0, 0), 0, all[..1].to_vec()));
+    receive(&mut w, 2, 1, append((0, 0), 0, all.clone()));
+    receive(&mut w, 2, 1, append((0, 0), 0, all[..1].to_vec()));
     assert_eq!(w.core(n(1)).last_index(), LogIndex(3));
 }
 
 #[test]
 fn figure_2_append_4_entries_not_there_are_appended() {
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
+    receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
     let overlapping = vec![entry(1, 1), entry(2, 1), entry(3, 1)];
-    let (_, after) = say(&mut w, 2, 1, append((0, 0), 0, overlapping));
+    let (_, after) = receive(&mut w, 2, 1, append((0, 0), 0, overlapping));
     assert!(after.contains(&has(3)), "{after:?}");
     assert_eq!(w.core(n(1)).last_index(), LogIndex(3));
 }
@@ -82,8 +82,8 @@ fn figure_2_append_4_entries_not_there_are_appended() {
 fn figure_2_append_5_commit_index_is_capped() {
     let mut w = group(&[1, 2, 3]);
     // Entry 2 is from an earlier leader and may not match the new one's log.
-    say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1), entry(2, 1)]));
-    say(&mut w, 3, 2, append((0, 0), 9, vec![entry(1, 1)]));
+    receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1), entry(2, 1)]));
+    receive(&mut w, 3, 2, append((0, 0), 9, vec![entry(1, 1)]));
     assert_eq!(w.core(n(1)).commit(), LogIndex(1));
 }
 
@@ -92,8 +92,8 @@ fn figure_2_append_5_commit_index_is_capped() {
 #[test]
 fn figure_2_vote_1_of_an_earlier_term_is_refused() {
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 4, vote((0, 0)));
-    let (now, after) = say(&mut w, 3, 3, vote((9, 3)));
+    receive(&mut w, 2, 4, vote((0, 0)));
+    let (now, after) = receive(&mut w, 3, 3, vote((9, 3)));
     assert!(!granted(&now) && !granted(&after));
     assert_eq!(w.core(n(1)).term(), Term(4));
 }
@@ -101,11 +101,11 @@ fn figure_2_vote_1_of_an_earlier_term_is_refused() {
 #[test]
 fn figure_2_vote_2_one_vote_per_term() {
     let mut w = group(&[1, 2, 3]);
-    let (_, after) = say(&mut w, 2, 1, vote((0, 0)));
+    let (_, after) = receive(&mut w, 2, 1, vote((0, 0)));
     assert!(granted(&after));
-    let (now, after) = say(&mut w, 3, 1, vote((0, 0)));
+    let (now, after) = receive(&mut w, 3, 1, vote((0, 0)));
     assert!(!granted(&now) && !granted(&after));
-    let (now, after) = say(&mut w, 2, 1, vote((0, 0)));
+    let (now, after) = receive(&mut w, 2, 1, vote((0, 0)));
     assert!(granted(&now) || granted(&after), "the answer may have been lost");
 }
 
@@ -113,15 +113,15 @@ fn figure_2_vote_2_one_vote_per_term() {
 fn figure_2_vote_2_requires_a_current_log() {
     for (last, wins) in [((2, 2), true), ((3, 2), true), ((1, 3), true), ((1, 2), false)] {
         let mut w = group(&[1, 2, 3]);
-        say(&mut w, 2, 2, append((0, 0), 0, vec![entry(1, 1), entry(2, 2)]));
+        receive(&mut w, 2, 2, append((0, 0), 0, vec![entry(1, 1), entry(2, 2)]));
         w.now = w.now.after(Duration::from_secs(1));
-        let (_, after) = say(&mut w, 3, 5, vote(last));
+        let (_, after) = receive(&mut w, 3, 5, vote(last));
         assert_eq!(granted(&after), wins, "a log that ends with {last:?}");
     }
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 2, append((0, 0), 0, vec![entry(1, 1), entry(2, 2)]));
+    receive(&mut w, 2, 2, append((0, 0), 0, vec![entry(1, 1), entry(2, 2)]));
     w.now = w.now.after(Duration::from_secs(1));
-    let (_, after) = say(&mut w, 3, 5, vote((900, 1)));
+    let (_, after) = receive(&mut w, 3, 5, vote((900, 1)));
     assert!(!granted(&after), "a longer log of an earlier term is behind");
 }
 
@@ -146,7 +146,7 @@ fn figure_2_all_committed_entries_are_applied_in_order_once() {
 #[test]
 fn figure_2_all_a_later_term_makes_a_follower() {
     let mut w = led(&[1, 2, 3]);
-    say(&mut w, 2, 9, Body::VoteReply { ballot: VoteDecision::Refused });
+    receive(&mut w, 2, 9, Body::VoteReply { ballot: VoteDecision::Refused });
     assert_eq!((w.core(n(1)).role(), w.core(n(1)).term()), (CoreRole::Follower, Term(9)));
     assert_eq!(w.core(n(1)).vote(), None, "the vote was of another term");
 }
@@ -172,11 +172,11 @@ fn figure_2_follower_resets_its_election_timer() {
     let mut w = group(&[1, 2, 3]);
     let due = w.core(n(1)).next_deadline().expect("a timer");
     w.now = due;
-    say(&mut w, 2, 1, Body::Heartbeat { commit: LogIndex(0), round: 1 });
+    receive(&mut w, 2, 1, Body::Heartbeat { commit: LogIndex(0), round: 1 });
     let later = w.core(n(1)).next_deadline().expect("a timer");
     assert!(later.since(w.now) >= Duration::from_millis(100), "a heartbeat starts it again");
     w.now = later;
-    say(&mut w, 3, 2, vote((0, 0)));
+    receive(&mut w, 3, 2, vote((0, 0)));
     let again = w.core(n(1)).next_deadline().expect("a timer");
     assert!(again.since(w.now) >= Duration::from_millis(100), "and so does a vote");
 }
@@ -208,11 +208,11 @@ fn figure_2_candidate_starts_an_election() {
 fn figure_2_candidate_leads_with_a_majority_and_not_before() {
     let mut w = group(&[1, 2, 3, 4, 5]);
     candidate(&mut w);
-    say(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     assert_eq!(w.core(n(1)).role(), CoreRole::Candidate, "two of five");
-    say(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     assert_eq!(w.core(n(1)).role(), CoreRole::Candidate, "the same vote counts once");
-    say(&mut w, 3, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 3, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     assert_eq!(w.core(n(1)).role(), CoreRole::Leader);
 }
 
@@ -220,7 +220,7 @@ fn figure_2_candidate_leads_with_a_majority_and_not_before() {
 fn figure_2_candidate_follows_a_leader_of_its_term() {
     let mut w = group(&[1, 2, 3]);
     candidate(&mut w);
-    say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
+    receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1)]));
     assert_eq!(w.core(n(1)).role(), CoreRole::Follower);
     assert_eq!(w.core(n(1)).leader(), Some(n(2)));
 }
@@ -233,7 +233,7 @@ fn figure_2_candidate_retries_a_split_vote() {
     w.now = due;
     w.step(n(1), Input::Tick);
     for from in [2, 3] {
-        say(&mut w, from, 2, Body::PreVoteReply { ballot: VoteDecision::Granted });
+        receive(&mut w, from, 2, Body::PreVoteReply { ballot: VoteDecision::Granted });
     }
     assert_eq!((w.core(n(1)).role(), w.core(n(1)).term()), (CoreRole::Candidate, Term(2)));
 }
@@ -242,7 +242,7 @@ fn figure_2_candidate_retries_a_split_vote() {
 fn figure_2_leader_sends_heartbeats() {
     let mut w = group(&[1, 2, 3]);
     candidate(&mut w);
-    let (now, _) = say(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    let (now, _) = receive(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     assert_eq!(now.len(), 2, "an append each, at once: {now:?}");
     w.settle();
     let due = w.core(n(1)).next_deadline().expect("a timer");
@@ -260,7 +260,7 @@ fn figure_2_leader_applies_committed_commands() {
     w.propose(n(1), &["command"]);
     assert_eq!(w.core(n(1)).last_index(), before.next());
     w.write_done(n(1), usize::MAX);
-    w.tell_written(n(1));
+    w.report_written(n(1));
     assert_eq!(w.replica(n(1)).applied, before, "its own copy is not enough");
     w.settle();
     assert_eq!(w.replica(n(1)).applied, before.next());
@@ -287,7 +287,7 @@ fn figure_2_leader_backtracks_until_logs_match() {
     }
     w.start(n(3));
     elect(&mut w, n(2));
-    assert!(w.until(World::is_even), "3 got what it lacked from the new leader");
+    assert!(w.until(World::has_converged), "3 got what it lacked from the new leader");
     assert_eq!(w.core(n(3)).last_index(), w.core(n(2)).last_index());
 }
 
@@ -297,9 +297,9 @@ fn figure_2_leader_commits_what_a_majority_holds() {
     let before = w.core(n(1)).commit();
     w.propose(n(1), &["a"]);
     w.write_done(n(1), usize::MAX);
-    w.tell_written(n(1));
+    w.report_written(n(1));
     let index = before.next().0;
-    say(&mut w, 2, 1, has(index));
+    receive(&mut w, 2, 1, has(index));
     assert_eq!(w.core(n(1)).commit(), before, "two of five");
     // The checker requires real copies, so replicate instead of faking another response.
     w.propose(n(1), &["b"]);

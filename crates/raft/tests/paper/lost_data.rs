@@ -68,7 +68,7 @@ fn lost_vote_is_not_repeated_in_the_leaders_term() {
     w.crash(n(1), 0);
     w.start(n(1));
     let refused = Body::VoteReply { ballot: VoteDecision::Refused };
-    assert_eq!(say(&mut w, 3, 1, vote((1, 1))), (vec![refused], vec![]));
+    assert_eq!(receive(&mut w, 3, 1, vote((1, 1))), (vec![refused], vec![]));
 }
 
 #[test]

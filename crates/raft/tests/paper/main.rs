@@ -22,8 +22,8 @@ use bytes::Bytes;
 use world::{Disks, World, config, n};
 
 fn group(nodes: &[u64]) -> World {
-    let founding = Membership::of_voters(nodes.iter().map(|id| n(*id)));
-    World::new(&founding, Disks::Manual, |id| config(id, 11))
+    let initial = Membership::of_voters(nodes.iter().map(|id| n(*id)));
+    World::new(&initial, Disks::Manual, |id| config(id, 11))
 }
 
 /// `nodes`, with 1 elected and everything delivered.
@@ -42,13 +42,13 @@ fn elect(w: &mut World, node: NodeId) {
 }
 
 /// Delivers a message to node 1. Returns its immediate responses and those sent after its write.
-fn say(w: &mut World, from: u64, term: u64, body: Body) -> (Vec<Body>, Vec<Body>) {
+fn receive(w: &mut World, from: u64, term: u64, body: Body) -> (Vec<Body>, Vec<Body>) {
     w.net.clear();
     w.step(n(1), Input::Message(Message { from: n(from), to: n(1), term: Term(term), body }));
     let now: Vec<Body> = w.net.drain(..).map(|m| m.body).collect();
     w.write_done(n(1), usize::MAX);
     let after: Vec<Body> = w.net.drain(..).map(|m| m.body).collect();
-    w.tell_written(n(1));
+    w.report_written(n(1));
     (now, after)
 }
 
@@ -90,7 +90,7 @@ fn candidate(w: &mut World) {
     w.now = due;
     w.step(n(1), Input::Tick);
     for from in [2, 3] {
-        say(w, from, 1, Body::PreVoteReply { ballot: VoteDecision::Granted });
+        receive(w, from, 1, Body::PreVoteReply { ballot: VoteDecision::Granted });
     }
     assert_eq!(w.core(n(1)).role(), CoreRole::Candidate);
 }

@@ -20,21 +20,21 @@ fn thesis_3_5_a_reject_skips_a_whole_term_on_either_side() {
     let entries = |terms: &[u64], from: u64| {
         (from..).zip(terms).map(|(index, term)| entry(index, *term)).collect::<Vec<_>>()
     };
-    say(&mut w, 2, 3, append((0, 0), 0, entries(first, 1)));
-    say(&mut w, 2, 3, append((3, 2), 0, entries(rest, 4)));
+    receive(&mut w, 2, 3, append((0, 0), 0, entries(first, 1)));
+    receive(&mut w, 2, 3, append((3, 2), 0, entries(rest, 4)));
     assert_eq!(w.core(n(1)).last_index(), LogIndex(10));
     // For a leader without entries of term 2, the hint skips all of them.
-    let (now, _) = say(&mut w, 3, 4, append((10, 1), 0, vec![]));
+    let (now, _) = receive(&mut w, 3, 4, append((10, 1), 0, vec![]));
     assert_eq!(now, [rejected(10, (2, 1))]);
     // One that has term 3 there learns that only term 2 can match, and skips its own term 3.
-    let (now, _) = say(&mut w, 3, 4, append((10, 3), 0, vec![]));
+    let (now, _) = receive(&mut w, 3, 4, append((10, 3), 0, vec![]));
     assert_eq!(now, [rejected(10, (10, 2))]);
     // The leader's side: it continues after the last entry that can be equal, not one by one.
     let mut w = led(&[1, 2, 3]);
     for _ in 0..4 {
         w.propose(n(1), &["a", "b"]);
     }
-    say(&mut w, 2, 1, rejected(9, (1, 1)));
+    receive(&mut w, 2, 1, rejected(9, (1, 1)));
     assert_eq!(in_flight(&w, 2), [], "what is in flight was taken out by the answer");
     assert_eq!(w.core(n(1)).progress()[0].1.next, LogIndex(2));
     assert_eq!(w.core(n(1)).progress()[0].1.state, SendState::Probe { waiting: true });
@@ -64,7 +64,7 @@ fn thesis_3_6_1_a_candidate_without_a_committed_entry_is_not_elected() {
         assert!(!w.core(n(3)).is_leader());
     }
     assert!(w.until(|w| w.leader() == Some(n(2))));
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn thesis_3_6_2_an_earlier_terms_entry_is_not_committed_by_counting() {
         w.deliver(at);
         for id in [1, 2] {
             w.write_done(n(id), usize::MAX);
-            w.tell_written(n(id));
+            w.report_written(n(id));
         }
     }
     let old = before.next();
@@ -111,7 +111,7 @@ fn thesis_3_8_a_completed_write_makes_a_vote_count() {
     w.step(n(1), Input::Tick);
     assert_eq!(w.core(n(1)).role(), CoreRole::Candidate, "its own vote is not durable");
     w.write_done(n(1), usize::MAX);
-    w.tell_written(n(1));
+    w.report_written(n(1));
     assert_eq!(w.core(n(1)).role(), CoreRole::Leader);
 }
 
@@ -170,7 +170,7 @@ fn thesis_3_10_target_campaigns_immediately() {
         w.step(n(2), Input::Message(Message { from: n(3), to: n(2), term: Term(2), body }));
         w.write_done(n(2), usize::MAX);
         let answers: Vec<Body> = w.net.drain(..).map(|m| m.body).collect();
-        w.tell_written(n(2));
+        w.report_written(n(2));
         granted(&answers)
     };
     assert!(!ask(&mut w, plain), "node 2 hears its leader");
@@ -189,19 +189,19 @@ fn thesis_4_1_configuration_applies_on_append() {
 #[test]
 fn thesis_4_1_truncation_reverts_the_configuration() {
     let mut w = group(&[1, 2, 3]);
-    let founding = w.core(n(1)).membership().clone();
+    let initial = w.core(n(1)).membership().clone();
     let joint = Membership {
-        outgoing: Some(founding.members.clone()),
+        outgoing: Some(initial.members.clone()),
         ..Membership::of_voters([n(1), n(2)])
     };
     let (term, index, kind) = (Term(1), LogIndex(2), EntryKind::Membership);
     let carrying = Entry { term, index, kind, payload: joint.encode() };
-    say(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1), carrying]));
+    receive(&mut w, 2, 1, append((0, 0), 0, vec![entry(1, 1), carrying]));
     assert_eq!(w.core(n(1)).membership(), &joint);
     assert_eq!((w.core(n(1)).membership_index(), w.core(n(1)).commit()), (index, LogIndex(0)));
     // A later leader never had it.
-    say(&mut w, 3, 2, append((1, 1), 0, vec![entry(2, 2)]));
-    assert_eq!(w.core(n(1)).membership(), &founding, "trap R8");
+    receive(&mut w, 3, 2, append((1, 1), 0, vec![entry(2, 2)]));
+    assert_eq!(w.core(n(1)).membership(), &initial, "known failure R8");
     assert_eq!(w.core(n(1)).membership_index(), LogIndex(0));
 }
 
@@ -209,7 +209,7 @@ fn thesis_4_1_truncation_reverts_the_configuration() {
 fn thesis_4_1_changes_are_serialized() {
     let mut w = group(&[1, 2, 3]);
     candidate(&mut w);
-    say(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     assert!(w.core(n(1)).is_leader());
     let change = |w: &mut World, nodes: &[u64]| {
         let target = Membership::of_voters(nodes.iter().map(|id| n(*id)));
@@ -217,11 +217,11 @@ fn thesis_4_1_changes_are_serialized() {
         w.step(n(1), Input::ChangeMembership(target));
         w.outcomes.pop().expect("an answer").1
     };
-    assert_eq!(change(&mut w, &[1, 2]), ProposalOutcome::Refused, "trap R10");
+    assert_eq!(change(&mut w, &[1, 2]), ProposalOutcome::Refused, "known failure R10");
     let first = w.core(n(1)).last_index();
     assert!(w.until(|w| w.core(n(1)).commit() == first), "its term's first entry commits");
     assert!(matches!(change(&mut w, &[1, 2]), ProposalOutcome::Appended { .. }));
-    assert_eq!(change(&mut w, &[1, 3]), ProposalOutcome::Refused, "one is under way");
+    assert_eq!(change(&mut w, &[1, 3]), ProposalOutcome::Refused, "one is in progress");
     w.settle();
     assert!(!w.core(n(1)).membership().is_joint(), "it is over");
     assert!(matches!(change(&mut w, &[1, 2, 3]), ProposalOutcome::Appended { .. }));
@@ -279,7 +279,7 @@ fn thesis_4_2_2_removed_leader_is_not_counted() {
 #[test]
 fn thesis_4_2_3_removed_member_cannot_disrupt() {
     let mut w = led(&[1, 2, 3]);
-    say(&mut w, 3, 9, vote((99, 8)));
+    receive(&mut w, 3, 9, vote((99, 8)));
     assert!(w.core(n(1)).is_leader(), "a leader ignores later terms' requests");
     assert_eq!(w.core(n(1)).term(), Term(1));
 }
@@ -366,7 +366,7 @@ fn thesis_5_lagging_follower_gets_a_snapshot() {
     w.compact(n(1), 0);
     w.start(n(3));
     w.pass_deadline();
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
     assert!(w.core(n(3)).first_index() > LogIndex(1), "by snapshot");
     assert_eq!(w.replica(n(3)).state, w.replica(n(1)).state);
 }
@@ -385,7 +385,7 @@ fn thesis_5_snapshot_carries_the_configuration() {
     w.start(n(3));
     assert_ne!(w.core(n(3)).membership(), &target);
     w.pass_deadline();
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
     assert_eq!(w.core(n(3)).membership(), &target);
 }
 
@@ -393,7 +393,7 @@ fn thesis_5_snapshot_carries_the_configuration() {
 fn thesis_5_a_snapshot_keeps_what_follows_it_in_the_log() {
     // Figure 13 of the paper, step 6: an entry equal to the snapshot's last one is in the log.
     let mut w = group(&[1, 2, 3]);
-    say(&mut w, 2, 1, append((0, 0), 0, (1..=5).map(|index| entry(index, 1)).collect()));
+    receive(&mut w, 2, 1, append((0, 0), 0, (1..=5).map(|index| entry(index, 1)).collect()));
     let core = w.core(n(1));
     assert!(!core.snapshot_replaces_log(LogIndex(3), Term(1)), "4 and 5 follow, acknowledged");
     assert!(!core.accepts_snapshot(LogIndex(3), Term(1)), "and there is nothing to fetch");
@@ -436,9 +436,9 @@ fn thesis_6_4_read_waits_for_new_heartbeats() {
             _ => None,
         })
         .expect("a heartbeat");
-    say(&mut w, 2, 1, Body::HeartbeatReply { round: before });
+    receive(&mut w, 2, 1, Body::HeartbeatReply { round: before });
     assert!(w.served.is_empty(), "an earlier round's answer confirms nothing (R1)");
-    say(&mut w, 2, 1, Body::HeartbeatReply { round });
+    receive(&mut w, 2, 1, Body::HeartbeatReply { round });
     assert_eq!(w.served, [(n(1), ReadContext(7), commit)]);
 }
 
@@ -446,9 +446,9 @@ fn thesis_6_4_read_waits_for_new_heartbeats() {
 fn thesis_6_4_a_read_waits_for_the_terms_first_commit() {
     let mut w = group(&[1, 2, 3]);
     candidate(&mut w);
-    say(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 2, 1, Body::VoteReply { ballot: VoteDecision::Granted });
     w.read(n(1), 7);
-    say(&mut w, 2, 1, Body::HeartbeatReply { round: 99 });
+    receive(&mut w, 2, 1, Body::HeartbeatReply { round: 99 });
     assert!(w.served.is_empty(), "nothing is committed in its term (R2)");
 }
 
@@ -470,9 +470,9 @@ fn thesis_6_4_a_leader_that_was_replaced_serves_no_read() {
     let mut w = led(&[1, 2, 3]);
     w.read(n(1), 7);
     // A new term starts before the read is confirmed.
-    say(&mut w, 2, 5, append((1, 1), 1, vec![entry(2, 5)]));
+    receive(&mut w, 2, 5, append((1, 1), 1, vec![entry(2, 5)]));
     assert!(!w.core(n(1)).is_leader());
-    say(&mut w, 3, 1, Body::HeartbeatReply { round: 1 });
+    receive(&mut w, 3, 1, Body::HeartbeatReply { round: 1 });
     w.settle();
     assert!(w.served.iter().all(|(_, context, _)| *context != ReadContext(7)), "{:?}", w.served);
     assert!(w.failed.iter().any(|(_, context, _)| *context == ReadContext(7)));
@@ -480,8 +480,8 @@ fn thesis_6_4_a_leader_that_was_replaced_serves_no_read() {
 
 /// Three replicas of which the first leads and has served a read under its lease.
 fn leased() -> World {
-    let founding = Membership::of_voters([n(1), n(2), n(3)]);
-    let mut w = World::new(&founding, Disks::Manual, |id| {
+    let initial = Membership::of_voters([n(1), n(2), n(3)]);
+    let mut w = World::new(&initial, Disks::Manual, |id| {
         let mut c = config(id, 11);
         c.lease_reads = true;
         c
@@ -526,9 +526,9 @@ fn thesis_9_6_failed_pre_vote_keeps_term() {
         w.step(n(1), Input::Tick);
         assert_eq!(w.core(n(1)).term(), Term(0));
     }
-    say(&mut w, 2, 0, Body::PreVoteReply { ballot: VoteDecision::Refused });
+    receive(&mut w, 2, 0, Body::PreVoteReply { ballot: VoteDecision::Refused });
     assert_eq!(w.core(n(1)).role(), CoreRole::PreCandidate);
-    say(&mut w, 3, 1, Body::PreVoteReply { ballot: VoteDecision::Granted });
+    receive(&mut w, 3, 1, Body::PreVoteReply { ballot: VoteDecision::Granted });
     assert_eq!((w.core(n(1)).role(), w.core(n(1)).term()), (CoreRole::Candidate, Term(1)));
 }
 
@@ -536,11 +536,11 @@ fn thesis_9_6_failed_pre_vote_keeps_term() {
 fn thesis_9_6_pre_vote_changes_no_term() {
     let mut w = led(&[1, 2, 3]);
     let body = Body::PreVote { last_index: LogIndex(9), last_term: Term(9) };
-    let (now, _) = say(&mut w, 3, 10, body.clone());
+    let (now, _) = receive(&mut w, 3, 10, body.clone());
     assert_eq!(now, [Body::PreVoteReply { ballot: VoteDecision::Refused }], "a leader is there");
     assert_eq!(w.core(n(1)).term(), Term(1));
     let mut w = group(&[1, 2, 3]);
-    let (now, _) = say(&mut w, 3, 10, body);
+    let (now, _) = receive(&mut w, 3, 10, body);
     assert_eq!(now, [Body::PreVoteReply { ballot: VoteDecision::Granted }]);
     assert_eq!((w.core(n(1)).term(), w.core(n(1)).vote()), (Term(0), None));
 }
@@ -556,7 +556,7 @@ fn thesis_10_2_appends_are_pipelined_within_the_window() {
     assert_eq!(p.inflight(), 4, "as many as the window allows, none answered");
     assert_eq!(in_flight(&w, 2).len(), 4);
     w.settle();
-    assert!(w.until(World::is_even));
+    assert!(w.until(World::has_converged));
 }
 
 #[test]
@@ -571,7 +571,7 @@ fn thesis_10_2_1_appends_leave_before_the_leaders_own_write() {
         w.deliver(0);
         for id in [2, 3] {
             w.write_done(n(id), usize::MAX);
-            w.tell_written(n(id));
+            w.report_written(n(id));
         }
     }
     assert_eq!(w.core(n(1)).commit(), before.next());
@@ -587,11 +587,11 @@ fn thesis_10_2_1_a_leader_counts_itself_when_its_write_is_done() {
     while !w.net.is_empty() {
         w.deliver(0);
         w.write_done(n(2), usize::MAX);
-        w.tell_written(n(2));
+        w.report_written(n(2));
     }
     assert_eq!(w.core(n(2)).durable(), before.next());
     assert_eq!(w.core(n(1)).commit(), before, "2 has it, and nobody else durably (R3)");
     w.write_done(n(1), usize::MAX);
-    w.tell_written(n(1));
+    w.report_written(n(1));
     assert_eq!(w.core(n(1)).commit(), before.next());
 }

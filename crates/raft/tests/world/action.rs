@@ -19,7 +19,7 @@ pub enum Action {
     Lose { from: NodeId, to: NodeId, nth: usize },
     Copy { from: NodeId, to: NodeId, nth: usize },
     Write { node: NodeId, count: usize },
-    Hear { node: NodeId, nth: usize },
+    Completed { node: NodeId, nth: usize },
     Wait { micros: u64 },
     Due { node: NodeId },
     Propose { node: NodeId, payloads: Vec<(u64, usize)> },
@@ -36,7 +36,7 @@ pub enum Action {
     Transfer { leader: NodeId, to: NodeId },
     Change { leader: NodeId, members: Box<Membership> },
     Cut { from: NodeId, to: NodeId },
-    Mend,
+    Heal,
     Live { node: NodeId, of: NodeId, alive: bool },
     Damaged { node: NodeId },
     Recover,
@@ -63,7 +63,7 @@ impl Action {
                 }
             }
             Self::Wait { micros } => w.now = w.now.after(Duration::from_micros(*micros)),
-            Self::Mend => w.cuts.clear(),
+            Self::Heal => w.cuts.clear(),
             Self::Cut { from, to } => {
                 w.cuts.insert((*from, *to));
             }
@@ -95,7 +95,7 @@ impl Action {
         let Some(node) = self.node().filter(|n| w.is_up(*n)) else { return };
         match self {
             Self::Write { count, .. } => w.write_done(node, *count),
-            Self::Hear { nth, .. } => hear(w, node, *nth),
+            Self::Completed { nth, .. } => report_completion(w, node, *nth),
             Self::Due { .. } => {
                 if w.core(node).next_deadline().is_some_and(|d| d <= w.now) {
                     w.step(node, Input::Tick);
@@ -128,7 +128,7 @@ impl Action {
     fn node(&self) -> Option<NodeId> {
         match self {
             Self::Write { node, .. }
-            | Self::Hear { node, .. }
+            | Self::Completed { node, .. }
             | Self::Due { node }
             | Self::Propose { node, .. }
             | Self::Read { node, .. }
@@ -159,7 +159,7 @@ impl Action {
             "lose" => Self::Lose { from: id(1)?, to: id(2)?, nth: place(3)? },
             "copy" => Self::Copy { from: id(1)?, to: id(2)?, nth: place(3)? },
             "write" => Self::Write { node: id(1)?, count: place(2)? },
-            "hear" => Self::Hear { node: id(1)?, nth: place(2)? },
+            "completed" => Self::Completed { node: id(1)?, nth: place(2)? },
             "wait" => Self::Wait { micros: number(1)? },
             "due" => Self::Due { node: id(1)? },
             "put" => {
@@ -187,7 +187,7 @@ impl Action {
                 Self::Change { leader: id(1)?, members }
             }
             "cut" => Self::Cut { from: id(1)?, to: id(2)? },
-            "heal" => Self::Mend,
+            "heal" => Self::Heal,
             "dead" => Self::Live { node: id(1)?, of: id(2)?, alive: false },
             "alive" => Self::Live { node: id(1)?, of: id(2)?, alive: true },
             "damaged" => Self::Damaged { node: id(1)? },
@@ -205,7 +205,7 @@ impl fmt::Display for Action {
             Self::Lose { from, to, nth } => write!(f, "lose {from} {to} {nth}"),
             Self::Copy { from, to, nth } => write!(f, "copy {from} {to} {nth}"),
             Self::Write { node, count } => write!(f, "write {node} {count}"),
-            Self::Hear { node, nth } => write!(f, "hear {node} {nth}"),
+            Self::Completed { node, nth } => write!(f, "completed {node} {nth}"),
             Self::Wait { micros } => write!(f, "wait {micros}"),
             Self::Due { node } => write!(f, "due {node}"),
             Self::Propose { node, payloads } => {
@@ -228,7 +228,7 @@ impl fmt::Display for Action {
                 write!(f, "change {leader}{}", script::words(members))
             }
             Self::Cut { from, to } => write!(f, "cut {from} {to}"),
-            Self::Mend => write!(f, "heal"),
+            Self::Heal => write!(f, "heal"),
             Self::Live { node, of, alive: false } => write!(f, "dead {node} {of}"),
             Self::Live { node, of, alive: true } => write!(f, "alive {node} {of}"),
             Self::Damaged { node } => write!(f, "damaged {node}"),
@@ -244,7 +244,7 @@ fn place(w: &World, from: NodeId, to: NodeId, nth: usize) -> Option<usize> {
 }
 
 /// Reports one completed write to a core, possibly late or out of order.
-fn hear(w: &mut World, node: NodeId, nth: usize) {
+fn report_completion(w: &mut World, node: NodeId, nth: usize) {
     let notices = &mut w.replicas.get_mut(&node).expect("it runs").notices;
     if nth < notices.len() {
         let notice = notices.remove(nth);

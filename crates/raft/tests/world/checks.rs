@@ -19,7 +19,7 @@ pub fn digest(state: u64, entry: &Entry) -> u64 {
 }
 
 /// A replica's start count, its log generation, and whether it awaits a rebuild.
-type Life = (u64, u64, bool);
+type Generation = (u64, u64, bool);
 
 /// One replica's acknowledgements.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub struct Checks {
     /// Votes sent: (voter, term) -> candidate.
     votes: BTreeMap<(NodeId, Term), NodeId>,
     /// Generation, commit index and term of each core at its last step.
-    seen: BTreeMap<NodeId, (Life, LogIndex, Term)>,
+    seen: BTreeMap<NodeId, (Generation, LogIndex, Term)>,
     /// What each replica acknowledged: entries, and where the last acknowledgement ended.
     acked: BTreeMap<NodeId, Acked>,
     /// Pending reads, with the commit index at their start.
@@ -56,8 +56,8 @@ pub struct Checks {
 
 impl Acked {
     fn add(&mut self, replica: &Replica, term: Term, matched: LogIndex) {
-        let (lives, last_term, last) = self.last;
-        let goes_on = (lives, last_term) == (replica.lives, term);
+        let (starts, last_term, last) = self.last;
+        let goes_on = (starts, last_term) == (replica.starts, term);
         let mut at = if goes_on { last.next() } else { replica.disk.first_index() };
         while at <= matched {
             if let Ok(term) = replica.disk.term(at) {
@@ -65,7 +65,7 @@ impl Acked {
             }
             at = at.next();
         }
-        self.last = (replica.lives, term, if goes_on { matched.max(last) } else { matched });
+        self.last = (replica.starts, term, if goes_on { matched.max(last) } else { matched });
     }
 }
 
@@ -84,9 +84,9 @@ impl Checks {
             let content = (!stripped).then(|| digest(0, entry));
             let key = (entry.index, entry.term);
             let known = self.entries.entry(key).or_insert((before, content));
-            assert_eq!(known.0, before, "I3: term before {} on node {node}", entry.index);
+            assert_eq!(known.0, before, "RAFT-3: term before {} on node {node}", entry.index);
             if content.is_some() && known.1.is_some() {
-                assert_eq!(known.1, content, "I3: content of {} on node {node}", entry.index);
+                assert_eq!(known.1, content, "RAFT-3: content of {} on node {node}", entry.index);
             }
             known.1 = known.1.or(content);
             before = entry.term;
@@ -99,26 +99,26 @@ impl Checks {
         let Some(core) = &replica.core else { return };
         let (commit, term) = (core.commit(), core.term());
         let log_generation =
-            (replica.lives, core.log_generation(), core.is_recovering() && core.is_damaged());
+            (replica.starts, core.log_generation(), core.is_recovering() && core.is_damaged());
         let before = self.seen.insert(node, (log_generation, commit, term));
         let mut from = LogIndex::ZERO;
-        if let Some((old_life, old_commit, old_term)) = before {
-            let is_restarted = old_life.0 != log_generation.0;
-            assert!(term >= old_term || is_restarted, "I7: the term of {node} fell");
-            if log_generation == old_life {
-                assert!(commit >= old_commit, "I5: the commit index of {node} fell");
+        if let Some((old_generation, old_commit, old_term)) = before {
+            let is_restarted = old_generation.0 != log_generation.0;
+            assert!(term >= old_term || is_restarted, "RAFT-7: the term of {node} fell");
+            if log_generation == old_generation {
+                assert!(commit >= old_commit, "RAFT-5: the commit index of {node} fell");
                 from = old_commit;
             }
         }
         self.check_commit(replicas, core, from.max(core.first_index().prev()));
-        self.check_memory(replica, core);
+        self.check_recovery(replica, core);
         if core.role() == CoreRole::Leader {
-            let expected = if core.is_interim() { Health::NoState } else { Health::Whole };
+            let expected = if core.is_interim() { Health::NoState } else { Health::Intact };
             assert_eq!(replica.health, expected, "T14: {node} leads without its state");
             let last = replica.log.get(core.last_index()).map(|entry| entry.kind);
             assert!(!core.is_interim() || last != Some(EntryKind::Commands), "T14: {node} serves");
             let first = *self.leaders.entry(term).or_insert(node);
-            assert_eq!(first, node, "I1: two leaders in term {term}");
+            assert_eq!(first, node, "RAFT-1: two leaders in term {term}");
             let was_leader = before.is_some_and(|(_, _, t)| t == term) && first == node;
             if !was_leader || core.last_index() == core.commit().next() {
                 self.check_complete(core, node);
@@ -135,15 +135,15 @@ impl Checks {
             let entry = replica.log.get(at).expect("between the first and the last one");
             if entry.kind == EntryKind::Membership {
                 let held = Membership::decode(&entry.payload).expect("it was proposed");
-                assert_eq!(core.membership_index(), at, "I9: {node} follows another entry");
-                assert_eq!(core.membership(), &held, "I9: {node} follows other members");
+                assert_eq!(core.membership_index(), at, "RAFT-9: {node} follows another entry");
+                assert_eq!(core.membership(), &held, "RAFT-9: {node} follows other members");
                 return;
             }
             at = at.prev();
         }
         let index = core.membership_index();
-        assert!(index <= at, "I9: {node} follows {index}, its log holds no configuration");
-        assert_eq!(core.membership(), &replica.base, "I9: {node} follows other members");
+        assert!(index <= at, "RAFT-9: {node} follows {index}, its log holds no configuration");
+        assert_eq!(core.membership(), &replica.base, "RAFT-9: {node} follows other members");
     }
 
     fn check_commit(
@@ -180,9 +180,9 @@ impl Checks {
         }
         let holds = |n: NodeId| {
             replicas.get(&n).is_some_and(|r| {
-                // An acknowledgement may be in flight when its sender loses its log. `check_memory`
-                // and RAFT-4 cover that case.
-                !r.remembers()
+                // An acknowledgement may be in flight when its sender loses its log.
+                // `check_recovery` and RAFT-4 cover that case.
+                !r.has_intact_log()
                     || r.disk.first_index() > index
                     || r.disk.term(index).ok() == Some(term)
             })
@@ -190,11 +190,15 @@ impl Checks {
         // Either the configuration at that entry or the current one may have been counted.
         let at = core.membership_at(index.max(core.commit())).unwrap_or(core.membership());
         let durable = quorum::replicates(core.membership(), holds) || quorum::replicates(at, holds);
-        assert!(durable, "I8: {index} of term {term} commits on {} without a quorum", core.id());
+        assert!(
+            durable,
+            "RAFT-8: {index} of term {term} commits on {} without a quorum",
+            core.id()
+        );
     }
 
     /// T14: a replica that ends its log loss has every committed entry that it ever acknowledged.
-    fn check_memory(&mut self, replica: &Replica, core: &RaftCore) {
+    fn check_recovery(&mut self, replica: &Replica, core: &RaftCore) {
         let node = core.id();
         let Some(acked) = self.acked.get_mut(&node) else { return };
         let was = std::mem::replace(&mut acked.is_recovering, core.is_recovering());
@@ -204,7 +208,7 @@ impl Checks {
         for (index, term) in acked.terms.range(replica.disk.first_index()..) {
             if self.committed.get(index) == Some(term) {
                 let has = replica.disk.term(*index).ok();
-                assert_eq!(has, Some(*term), "T14: {node} is whole without {index}");
+                assert_eq!(has, Some(*term), "T14: {node} recovered without {index}");
             }
         }
     }
@@ -219,7 +223,7 @@ impl Checks {
                     return;
                 }
                 let has = core.term_at(*index);
-                assert_eq!(has, Some(*term), "I4: leader {node} lacks committed {index}");
+                assert_eq!(has, Some(*term), "RAFT-4: leader {node} lacks committed {index}");
             }
         }
     }
@@ -240,19 +244,26 @@ impl Checks {
         match body {
             Body::AppendReply { matched, log_generation } => {
                 let durable = disk.last_index();
-                assert!(*matched <= durable, "I8: {from} acknowledges {matched}, has {durable}");
+                assert!(
+                    *matched <= durable,
+                    "RAFT-8: {from} acknowledges {matched}, has {durable}"
+                );
                 let recorded = replicas[from].disk_hard.log_generation;
                 assert!(
                     *log_generation <= recorded,
-                    "I8: {from} speaks of life {log_generation}, has {recorded}"
+                    "RAFT-8: {from} uses generation {log_generation}, has {recorded}"
                 );
                 self.acked.entry(*from).or_default().add(&replicas[from], *term, *matched);
             }
             Body::VoteReply { ballot } if ballot.is_yes() => {
                 let hard = replicas[from].disk_hard;
-                assert!(hard.term >= *term, "I8: {from} votes in {term}, durable is {}", hard.term);
+                assert!(
+                    hard.term >= *term,
+                    "RAFT-8: {from} votes in {term}, durable is {}",
+                    hard.term
+                );
                 let first = *self.votes.entry((*from, *term)).or_insert(*to);
-                assert_eq!(first, *to, "I7: {from} votes twice in term {term}");
+                assert_eq!(first, *to, "RAFT-7: {from} votes twice in term {term}");
             }
             _ => {}
         }

@@ -13,7 +13,7 @@ use super::{Health, Replica, World};
 
 impl Replica {
     /// Whether it still has all entries that it may have acknowledged.
-    pub fn remembers(&self) -> bool {
+    pub fn has_intact_log(&self) -> bool {
         let forgot = self
             .core
             .as_ref()
@@ -49,11 +49,11 @@ impl World {
     /// Whether the group can continue if `lost` loses its log or `target` takes effect.
     pub fn survives(&self, lost: Option<NodeId>, target: Option<&Membership>) -> bool {
         let known = self.replicas.values().flat_map(Replica::memberships);
-        let known = known.chain(self.memberships_under_way());
+        let known = known.chain(self.memberships_in_flight());
         known.chain(target.cloned()).all(|m| {
             std::iter::once(&m.members).chain(&m.outgoing).all(|half| {
                 let voters: Vec<_> = half.iter().filter(|(_, role)| role.votes()).collect();
-                let whole = |n: &NodeId| Some(*n) != lost && self.replicas[n].remembers();
+                let whole = |n: &NodeId| Some(*n) != lost && self.replicas[n].has_intact_log();
                 let votes = |n: &NodeId| Some(*n) != lost && self.replicas[n].knows_votes();
                 let count = voters.iter().filter(|(n, _)| whole(n)).count();
                 let voting = voters.iter().filter(|(n, _)| votes(n)).count();
@@ -67,7 +67,7 @@ impl World {
     }
 
     /// The configurations in appends in flight, which arrive even if their sender loses them.
-    fn memberships_under_way(&self) -> impl Iterator<Item = Membership> + '_ {
+    fn memberships_in_flight(&self) -> impl Iterator<Item = Membership> + '_ {
         let entries = self.net.iter().filter_map(|message| match &message.body {
             Body::Append { entries, .. } => Some(entries),
             _ => None,
@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Whether the running replicas could elect a leader.
-    pub fn somebody_can_win(&self) -> bool {
+    pub fn can_elect_leader(&self) -> bool {
         let up = self.up();
         up.iter().any(|candidate| {
             let c = self.core(*candidate);

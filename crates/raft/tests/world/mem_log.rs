@@ -22,17 +22,17 @@ impl MemLog {
 
     /// Replaces everything from the first of `entries` on.
     pub fn replace_from(&mut self, entries: &[Entry]) {
-        self.make_room(entries);
+        self.truncate_for(entries);
         self.entries.extend(entries.iter().cloned());
     }
 
     /// Like `replace_from`, but drains `entries`.
     pub fn take_from(&mut self, entries: &mut Vec<Entry>) {
-        self.make_room(entries);
+        self.truncate_for(entries);
         self.entries.extend(entries.drain(..));
     }
 
-    fn make_room(&mut self, entries: &[Entry]) {
+    fn truncate_for(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.prev && first.index <= self.last_index().next(), "a gap");
         self.entries.truncate((first.index.0 - self.prev.0 - 1) as usize);
@@ -81,7 +81,7 @@ impl LogReader for MemLog {
         out: &mut Vec<Entry>,
     ) -> Result<(), ReadError> {
         if self.broken {
-            return Err(ReadError::Damaged { index: from, reason: "planted".into() });
+            return Err(ReadError::Damaged { index: from, reason: "injected".into() });
         }
         let (mut bytes, mut at) = (0, from);
         while at < to {

@@ -60,13 +60,13 @@ pub struct Replica {
     pub health: Health,
     /// The snapshot that is being installed.
     pub install: Option<Snapshot>,
-    pub lives: u64,
+    pub starts: u64,
 }
 
 /// The condition of a replica's disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
-    Whole,
+    Intact,
     /// A snapshot installation is incomplete.
     NoState,
     /// The end of the log is lost.
@@ -170,9 +170,9 @@ impl World {
             applied: LogIndex::ZERO,
             state: 0,
             persisted: (LogIndex::ZERO, 0),
-            health: Health::Whole,
+            health: Health::Intact,
             install: None,
-            lives: 0,
+            starts: 0,
         };
         self.replicas.insert(node, replica);
         self.start(node);
@@ -201,21 +201,21 @@ impl World {
     /// Starts a replica from what its disk holds.
     pub fn start(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
-        replica.lives += 1;
+        replica.starts += 1;
         replica.log = replica.disk.clone();
         (replica.applied, replica.state) = replica.persisted;
-        if replica.health != Health::Whole {
+        if replica.health != Health::Intact {
             (replica.applied, replica.state) = (replica.log.first_index().prev(), 0);
         }
         let mut config = replica.config.clone();
-        config.seed = config.seed.wrapping_mul(31).wrapping_add(replica.lives);
+        config.seed = config.seed.wrapping_mul(31).wrapping_add(replica.starts);
         let (hard, base) = (replica.disk_hard, replica.base.clone());
         let core = RaftCore::new(config, self.now, hard, base, replica.applied, &replica.log);
         let core = core.expect("the disk holds a whole log");
         core.validate();
         replica.core = Some(core);
         match replica.health {
-            Health::Whole => {}
+            Health::Intact => {}
             Health::NoState => self.step(node, Input::StateLost),
             Health::LogLost => self.step(node, Input::Damaged(LogLoss::Entries)),
         }
@@ -295,7 +295,7 @@ impl World {
         self.out = out;
         if self.disks == Disks::Sync {
             self.write_done(node, usize::MAX);
-            self.tell_written(node);
+            self.report_written(node);
         }
         if let Some(commit) = commit {
             self.apply(node, commit);
@@ -320,7 +320,7 @@ impl World {
             });
         }
         if !before.1 && after.1 {
-            self.reach("went quiet");
+            self.reach("quiesced");
         }
         if !before.2 && after.2 {
             self.reach("became joint");
@@ -374,7 +374,7 @@ impl World {
     }
 
     /// Reports all completed writes to a core, merged into the last one.
-    pub fn tell_written(&mut self, node: NodeId) {
+    pub fn report_written(&mut self, node: NodeId) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let last = replica.notices.pop();
         replica.notices.clear();
@@ -400,7 +400,7 @@ impl World {
             }
             for node in self.up() {
                 self.write_done(node, usize::MAX);
-                self.tell_written(node);
+                self.report_written(node);
             }
             self.send_snapshots();
             self.install_snapshots();
@@ -467,7 +467,7 @@ impl World {
     pub fn compact(&mut self, node: NodeId, keep: u64) {
         let replica = self.replicas.get_mut(&node).expect("a replica");
         let Some(core) = replica.core.as_ref() else { return };
-        if replica.health != Health::Whole {
+        if replica.health != Health::Intact {
             return;
         }
         replica.persisted = (replica.applied, replica.state);
@@ -483,7 +483,7 @@ impl World {
     }
 
     /// True when every running replica has applied the same and nothing is left to do.
-    pub fn is_even(&self) -> bool {
+    pub fn has_converged(&self) -> bool {
         let mut seen = None;
         for node in self.up() {
             let (core, replica) = (self.core(node), self.replica(node));

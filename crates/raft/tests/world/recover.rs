@@ -30,20 +30,20 @@ impl World {
                 it.commit() >= before && !it.is_transferring() && !it.is_interim()
             })
         });
-        if !goes_on && !self.careful && !self.somebody_can_win() {
+        if !goes_on && !self.careful && !self.can_elect_leader() {
             // All copies of a committed entry may be lost, so electing no leader is correct.
             self.reach("too many logs were lost");
             self.is_over = true;
             return;
         }
-        if !goes_on && !self.somebody_can_win() && self.is_newest_log_a_learners() {
+        if !goes_on && !self.can_elect_leader() && self.is_newest_log_a_learners() {
             // The voters lost entries that the learner has. An uncommitted change gives it a vote,
             // which it refuses to shorter logs.
             self.reach("the newest log is a learner's");
             self.is_over = true;
             return;
         }
-        if !goes_on && !self.somebody_can_lead() {
+        if !goes_on && !self.has_eligible_leader() {
             // After a membership change and crashes, no remaining voter has a state machine. The
             // committed entries survive, but no replica may lead.
             self.reach("no voter has the state");
@@ -60,7 +60,7 @@ impl World {
             let text = format!("healed {}", self.core(leader).last_index());
             self.propose(leader, &[&text]);
             self.settle();
-            done = self.checks.committed() > before && self.members_even(leader);
+            done = self.checks.committed() > before && self.members_converged(leader);
             if done {
                 break;
             }
@@ -94,7 +94,7 @@ impl World {
     /// An intact replica with the most up-to-date log.
     fn newest(&self) -> Option<NodeId> {
         let mut up = self.up();
-        up.retain(|n| self.replica(*n).remembers());
+        up.retain(|n| self.replica(*n).has_intact_log());
         let end = |n: &NodeId| {
             let core = self.core(*n);
             (core.term_at(core.last_index()), core.last_index())
@@ -106,7 +106,7 @@ impl World {
         self.newest().is_some_and(|n| !self.core(n).membership().can_lead(n))
     }
 
-    fn somebody_can_lead(&self) -> bool {
+    fn has_eligible_leader(&self) -> bool {
         let up = self.up();
         let logs = up.iter().map(|n| self.core(*n));
         let best = logs.max_by_key(|c| (c.term_at(c.last_index()), c.last_index()));
@@ -115,7 +115,7 @@ impl World {
         with_state.any(|it| it.is_leader() || best.membership().can_lead(it.id()) && it.can_lead())
     }
 
-    fn members_even(&self, leader: NodeId) -> bool {
+    fn members_converged(&self, leader: NodeId) -> bool {
         if !self.is_up(leader) || !self.core(leader).is_leader() {
             return false;
         }
@@ -123,8 +123,8 @@ impl World {
         let even = |node: &NodeId| {
             let replica = self.replica(*node);
             replica.applied >= core.commit()
-                && replica.health == Health::Whole
-                && replica.remembers()
+                && replica.health == Health::Intact
+                && replica.has_intact_log()
         };
         core.membership().nodes().iter().all(even)
     }
@@ -136,7 +136,7 @@ impl World {
             let _ = writeln!(
                 text,
                 "node {node} {:?} term {} leader {:?} first {} commit {} durable {} last {} \
-                 applied {} damaged {} amnesic {} quiet {} deadline {:?} members {:?}",
+                 applied {} damaged {} recovering {} quiesced {} deadline {:?} members {:?}",
                 c.role(),
                 c.term(),
                 c.leader(),

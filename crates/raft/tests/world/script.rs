@@ -5,7 +5,7 @@
 //! without a configuration; `careful` leaves out losses of logs that the group can't survive. Then
 //! come
 //! - what can happen to a group, one thing at a time ([`Action`]): `give`, `lose`, `copy` (FROM TO
-//!   NTH, a message in flight), `write NODE COUNT`, `hear NODE NTH`, `wait MICROSECONDS`,
+//!   NTH, a message in flight), `write NODE COUNT`, `completed NODE NTH`, `wait MICROSECONDS`,
 //!   `due NODE`, `put NODE ID+FILL...`, `read NODE CONTEXT`, `offer LEADER TO`, `offer-fails`,
 //!   `install NODE`, `forget NODE` (an offer), `installed NODE`, `install-fails NODE`, `crash
 //!   NODE [SURVIVING]`, `start`,
@@ -13,7 +13,7 @@
 //!   TO`,
 //!   `heal`, `dead NODE OF`, `alive NODE OF`, `damaged NODE`, `recover`;
 //! - shorthands for several actions: `add 4`, `elect 1`, `tick 1`, `pass MS`, `propose 1 a b`,
-//!   `deliver [FROM TO [N]]`, `drop FROM TO`, `dup FROM TO`, `write 1`, `told 1`, `settle`,
+//!   `deliver [FROM TO [N]]`, `drop FROM TO`, `dup FROM TO`, `write 1`, `written 1`, `settle`,
 //!   `snapshots`, `state-lost 1`, `beats N` (20 ms each, everything delivered); `hold` shows the
 //!   network, `print` every replica.
 
@@ -120,7 +120,7 @@ impl Setup {
         let make = |id: NodeId| {
             let mut c = config(id, self.seed);
             (c.lease_reads, c.quiesce) = (self.lease, self.quiesce);
-            plant(&mut c, self.bug.as_deref());
+            inject(&mut c, self.bug.as_deref());
             c
         };
         let mut world = World::new(&self.membership, Disks::Manual, make);
@@ -154,15 +154,15 @@ impl Setup {
 }
 
 #[cfg(feature = "injected-bugs")]
-fn plant(config: &mut Config, bug: Option<&str>) {
+fn inject(config: &mut Config, bug: Option<&str>) {
     let Some(bug) = bug else { return };
     let found = atoll_raft::injected_bug::InjectedBug::ALL.iter().find(|b| format!("{b:?}") == bug);
-    config.bug = Some(*found.unwrap_or_else(|| panic!("no planted mistake is named {bug}")));
+    config.bug = Some(*found.unwrap_or_else(|| panic!("no injected bug is named {bug}")));
 }
 
 #[cfg(not(feature = "injected-bugs"))]
-fn plant(_config: &mut Config, bug: Option<&str>) {
-    assert_eq!(bug, None, "mistakes are planted with --features injected-bugs");
+fn inject(_config: &mut Config, bug: Option<&str>) {
+    assert_eq!(bug, None, "bugs are injected with --features injected-bugs");
 }
 
 /// Runs one command and returns its output.
@@ -211,7 +211,7 @@ fn run(w: &mut World, words: &[&str], lines: &mut Vec<String>) {
         }
         "hold" => lines.extend(w.net.iter().map(|m| format!("  in flight {}", show(m)))),
         "write" => w.write_done(id(words[1]), all),
-        "told" => w.tell_written(id(words[1])),
+        "written" => w.report_written(id(words[1])),
         "settle" => w.settle(),
         "snapshots" => {
             w.send_snapshots();

@@ -48,7 +48,7 @@ pub fn show(m: &Message) -> String {
         }
         Body::AppendReply { matched, log_generation: 0 } => format!("has {matched}"),
         Body::AppendReply { matched, log_generation } => {
-            format!("has {matched} in life {log_generation}")
+            format!("has {matched} in generation {log_generation}")
         }
         Body::AppendReject { prev_index, conflict_index, conflict_term } => {
             format!("no {prev_index}, try {conflict_index}/{conflict_term}")
@@ -61,20 +61,22 @@ pub fn show(m: &Message) -> String {
         Body::VoteReply { ballot } => format!("vote {}", answer(*ballot)),
         Body::PreVoteReply { ballot } => format!("pre-vote {}", answer(*ballot)),
         Body::Heartbeat { commit, round } => format!("heartbeat commit {commit} round {round}"),
-        Body::HeartbeatReply { round } => format!("heard round {round}"),
+        Body::HeartbeatReply { round } => format!("ack round {round}"),
         Body::ReadIndex { .. } => "read index?".into(),
         Body::ReadIndexReply { index, .. } => format!("read index {index:?}"),
         Body::TimeoutNow => "campaign now".into(),
         Body::Snapshot { index, term, .. } => format!("snapshot {index}/{term}"),
         Body::SnapshotReply { index, installed, .. } => format!("snapshot {index} {installed}"),
         Body::EntriesLost { log_generation, log_is_lost: true, .. } => {
-            format!("lost its log, life {log_generation}")
+            format!("lost its log, generation {log_generation}")
         }
         Body::EntriesLost { log_generation, log_is_lost: false, .. } => {
-            format!("lost entries, life {log_generation}")
+            format!("lost entries, generation {log_generation}")
         }
-        Body::RecoverTo { log_generation, to } => format!("owed up to {to}, life {log_generation}"),
-        Body::Quiesce { commit } => format!("quiet at {commit}"),
+        Body::RecoverTo { log_generation, to } => {
+            format!("recover to {to}, generation {log_generation}")
+        }
+        Body::Quiesce { commit } => format!("quiesce at {commit}"),
         Body::Wake => "wake".into(),
     };
     format!("{}->{} t{} {body}", m.from, m.to, m.term)
@@ -84,7 +86,7 @@ fn answer(ballot: VoteDecision) -> &'static str {
     match ballot {
         VoteDecision::Granted => "true",
         VoteDecision::Refused => "false",
-        VoteDecision::GrantedTermOnly => "true with amnesia",
+        VoteDecision::GrantedTermOnly => "true, term only",
     }
 }
 
@@ -142,13 +144,13 @@ impl Seen {
                 write!(text, " vote {vote}").unwrap();
             }
             if c.is_quiesced() {
-                text.push_str(" quiet");
+                text.push_str(" quiesced");
             }
             if c.is_damaged() {
                 text.push_str(" damaged");
             }
             if c.is_recovering() {
-                text.push_str(" amnesic");
+                text.push_str(" recovering");
             }
             let joint = if c.membership().is_joint() { " joint" } else { "" };
             let nodes: Vec<String> =

@@ -61,7 +61,7 @@ impl World {
         }
         replica.install = Some(snapshot);
         replica.state = 0;
-        if replica.health == Health::Whole {
+        if replica.health == Health::Intact {
             replica.health = Health::NoState;
         }
         self.step(node, Input::InstallBegun);
@@ -76,7 +76,7 @@ impl World {
         let Snapshot { index, term, membership, state } = snapshot;
         (replica.applied, replica.state) = (index, state);
         replica.persisted = (index, state);
-        replica.health = Health::Whole;
+        replica.health = Health::Intact;
         if replica.core.as_ref().is_some_and(|c| c.snapshot_replaces_log(index, term)) {
             replica.notices.clear();
             replica.disk = MemLog::after(index, term);

@@ -96,11 +96,11 @@ impl Walker {
         let nodes = rng.range(1, 8);
         let witnesses = if rng.chance(1, 3) { rng.below(nodes / 3 + 1) } else { 0 };
         let data_nodes = nodes - witnesses;
-        let founding = membership(&mut rng, nodes, data_nodes);
+        let initial = membership(&mut rng, nodes, data_nodes);
         let (lease, quiesce, careful) = (rng.chance(1, 4), rng.chance(1, 4), rng.chance(4, 5));
-        let spares = (1..=nodes).map(n).filter(|id| !founding.contains(*id)).collect();
+        let spares = (1..=nodes).map(n).filter(|id| !initial.contains(*id)).collect();
         let setup = Setup {
-            membership: founding,
+            membership: initial,
             spares,
             witnesses: (data_nodes + 1..=nodes).map(n).collect(),
             lease,
@@ -215,7 +215,7 @@ impl Walker {
         let notices = self.world.replica(node).notices.len() as u64;
         if notices > 0 {
             let nth = self.rng.below(notices) as usize;
-            self.act(Action::Hear { node, nth });
+            self.act(Action::Completed { node, nth });
         }
     }
 
@@ -306,7 +306,7 @@ impl Walker {
             }
             9 => self.cut(),
             10 => {
-                self.act(Action::Mend);
+                self.act(Action::Heal);
                 self.paused.clear();
             }
             11..=12 => {
@@ -382,7 +382,7 @@ impl Walker {
             for node in others {
                 self.act(Action::Write { node, count: 100 });
                 while !self.world.replica(node).notices.is_empty() {
-                    self.act(Action::Hear { node, nth: 0 });
+                    self.act(Action::Completed { node, nth: 0 });
                 }
             }
         }

@@ -14,15 +14,15 @@ use world::{Disks, World, config, n};
 const GROUPS: u64 = 1_000;
 
 fn group(seed: u64) -> World {
-    let founding = Membership::of_voters([n(1), n(2), n(3)]);
-    let quiet = |id| Config { quiesce: true, ..config(id, seed) };
-    let mut w = World::new(&founding, Disks::Sync, quiet);
+    let initial = Membership::of_voters([n(1), n(2), n(3)]);
+    let quiesced = |id| Config { quiesce: true, ..config(id, seed) };
+    let mut w = World::new(&initial, Disks::Sync, quiesced);
     w.checking = false;
     w.elect();
     w
 }
 
-fn rests(w: &World) -> bool {
+fn is_quiesced(w: &World) -> bool {
     w.up().iter().all(|id| w.core(*id).is_quiesced())
 }
 
@@ -32,21 +32,21 @@ fn awake(w: &World) -> usize {
 }
 
 #[test]
-fn groups_that_rest_cost_no_step() {
+fn quiesced_groups_need_no_steps() {
     let mut steps_wanted = 0;
     let mut last = None;
     for seed in 0..GROUPS {
         let mut w = group(seed);
         assert!(awake(&w) > 0, "one that has just elected a leader keeps time");
-        assert!(w.until(rests), "group {seed} comes to rest");
+        assert!(w.until(is_quiesced), "group {seed} quiesces");
         steps_wanted += awake(&w);
-        assert!(w.net.is_empty(), "nothing is under way in group {seed}");
+        assert!(w.net.is_empty(), "nothing is in flight in group {seed}");
         last = Some(w);
     }
     assert_eq!(steps_wanted, 0, "of {} cores none has a deadline", 3 * GROUPS);
     // After an idle hour the group commits immediately.
     let mut w = last.expect("there are groups");
-    let (leader, term) = (w.leader().expect("it rests and leads"), w.core(n(1)).term());
+    let (leader, term) = (w.leader().expect("it has a leader"), w.core(n(1)).term());
     w.now = w.now.after(Duration::from_secs(3_600));
     let before = w.core(leader).commit();
     w.propose(leader, &["a"]);
@@ -54,14 +54,14 @@ fn groups_that_rest_cost_no_step() {
     assert_eq!(w.core(leader).commit(), before.next());
     assert_eq!((w.leader(), w.core(leader).term()), (Some(leader), term), "without an election");
     assert!(awake(&w) > 0);
-    assert!(w.until(rests), "and it comes to rest again");
+    assert!(w.until(is_quiesced), "and it quiesces again");
     assert_eq!(awake(&w), 0);
 }
 
 #[test]
 fn spurious_tick_leaves_quiesced_group_unchanged() {
     let mut w = group(1);
-    assert!(w.until(rests));
+    assert!(w.until(is_quiesced));
     w.now = w.now.after(Duration::from_secs(3_600));
     for id in w.up() {
         let before = (w.core(id).role(), w.core(id).term());
@@ -69,7 +69,7 @@ fn spurious_tick_leaves_quiesced_group_unchanged() {
         assert_eq!((w.core(id).role(), w.core(id).term()), before);
         assert!(
             w.core(id).is_quiesced() && w.core(id).next_deadline().is_none(),
-            "{id} still rests"
+            "{id} stays quiesced"
         );
     }
     assert!(w.net.is_empty());
@@ -77,8 +77,8 @@ fn spurious_tick_leaves_quiesced_group_unchanged() {
 
 #[test]
 fn without_the_setting_a_group_keeps_its_timers() {
-    let founding = Membership::of_voters([n(1), n(2), n(3)]);
-    let mut w = World::new(&founding, Disks::Sync, |id| config(id, 1));
+    let initial = Membership::of_voters([n(1), n(2), n(3)]);
+    let mut w = World::new(&initial, Disks::Sync, |id| config(id, 1));
     w.elect();
     for _ in 0..100 {
         w.pass_deadline();
@@ -87,12 +87,12 @@ fn without_the_setting_a_group_keeps_its_timers() {
 }
 
 #[test]
-fn a_replica_that_only_holds_a_copy_has_no_deadline_either() {
-    let founding = Membership::of_voters([n(1)]).with(n(2), Role::Learner);
+fn learner_has_no_deadline() {
+    let initial = Membership::of_voters([n(1)]).with(n(2), Role::Learner);
     let (hard, log) = (Default::default(), MemLog::default());
     let settings = config(n(2), 1);
     let made =
-        atoll_raft::RaftCore::new(settings, Time::ZERO, hard, founding, Default::default(), &log);
+        atoll_raft::RaftCore::new(settings, Time::ZERO, hard, initial, Default::default(), &log);
     let mut core = made.expect("an empty log");
     assert_eq!(core.next_deadline(), None);
     let mut out = Output::default();

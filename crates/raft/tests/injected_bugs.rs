@@ -1,6 +1,7 @@
 //! The random walk must catch every injected safety bug.
 //!
-//! `cargo test --release -p atoll-raft --features injected-bugs --test planted -- --nocapture`
+//! `cargo test --release -p atoll-raft --features injected-bugs --test injected_bugs --
+//! --nocapture`
 #![cfg(feature = "injected-bugs")]
 #![allow(missing_docs, reason = "a test")]
 
@@ -11,8 +12,8 @@ use world::shrink::{Shrunk, run, shrink};
 use world::walk::walk;
 
 /// The bugs that violate safety. `NoPreVote` and `NoCheckQuorum` only cost availability, and
-/// `ChangeBeforeCommit` is harmless while every change of voters is joint. `OldLifeCounts` has its
-/// own test.
+/// `ChangeBeforeCommit` is harmless while every change of voters is joint. `OldGenerationCounts`
+/// has its own test.
 const BUGS: [InjectedBug; 17] = [
     InjectedBug::VoteTwice,
     InjectedBug::VoteBeforeDurable,
@@ -28,8 +29,8 @@ const BUGS: [InjectedBug; 17] = [
     InjectedBug::ReadWithoutRound,
     InjectedBug::ReuseRound,
     InjectedBug::NoJoint,
-    InjectedBug::VoteInAmnesia,
-    InjectedBug::WholeTooEarly,
+    InjectedBug::VoteIgnoresLogLoss,
+    InjectedBug::RecoveredTooEarly,
     InjectedBug::KeepCutMembers,
 ];
 
@@ -90,7 +91,7 @@ fn a_failing_walk_shrinks_to_a_short_script() {
         let sound = run(&setup, &shrunk.actions);
         std::panic::set_hook(hook);
         assert!(played.is_err(), "the script fails when it is played");
-        assert_eq!(sound, None, "without the mistake it doesn't");
+        assert_eq!(sound, None, "without the bug it passes");
     }
 }
 
@@ -98,19 +99,19 @@ fn a_failing_walk_shrinks_to_a_short_script() {
 /// covers it, but its entries are never resent. Walks rarely hit this, so a golden script does.
 #[test]
 fn an_old_acknowledgement_that_counts_keeps_a_follower_behind() {
-    let scripts = include_str!("testscripts/amnesia.txt");
-    let title = "## an acknowledgement from an earlier life of the log counts no more (T20)\n";
+    let scripts = include_str!("testscripts/log_loss.txt");
+    let title = "## an acknowledgement from an earlier log generation is ignored (T20)\n";
     let (_, rest) = scripts.split_once(title).expect("the script is there");
     let (script, _) = rest.split_once("\n## ").expect("another one follows");
-    let remembers = |bug: Option<InjectedBug>| {
+    let has_intact_log = |bug: Option<InjectedBug>| {
         let mut world = None;
         for command in script.lines().filter_map(|line| line.strip_prefix("> ")) {
             let nodes = command.starts_with("nodes");
-            let planted = bug.filter(|_| nodes).map_or(String::new(), |b| format!(" bug={b:?}"));
-            world::script::play(&mut world, &format!("{command}{planted}"));
+            let injected = bug.filter(|_| nodes).map_or(String::new(), |b| format!(" bug={b:?}"));
+            world::script::play(&mut world, &format!("{command}{injected}"));
         }
-        world.expect("the script makes one").replica(world::n(2)).remembers()
+        world.expect("the script makes one").replica(world::n(2)).has_intact_log()
     };
-    assert!(remembers(None));
-    assert!(!remembers(Some(InjectedBug::OldLifeCounts)));
+    assert!(has_intact_log(None));
+    assert!(!has_intact_log(Some(InjectedBug::OldGenerationCounts)));
 }
