@@ -63,7 +63,7 @@ impl CertsArgs {
             .chain(users.iter().map(|name| Owner::User(name)))
             .collect();
         if owners.is_empty() {
-            return Err(Problem::usage("give --node HOST or --user NAME, for whom they are"));
+            return Err(Problem::usage("specify at least one --node HOST or --user NAME"));
         }
         owners.iter().try_for_each(|owner| owner.check())?;
         let local = |error: io::Error| Problem::local("creation of certificates", &error);
@@ -91,7 +91,8 @@ impl Owner<'_> {
         let fits = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
         if name.is_empty() || name.len() > 128 || name.starts_with('.') || !name.chars().all(fits) {
             let text = format!(
-                "\"{name}\" can't be a name: 1 to 128 letters, digits and - _ . : @, no dot first"
+                "\"{name}\" is not a valid name: use 1 to 128 letters, digits and - _ . : @, \
+                 without a leading dot"
             );
             return Err(Problem::usage(text));
         }

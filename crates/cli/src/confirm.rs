@@ -14,13 +14,13 @@ pub(crate) fn has_terminal() -> bool {
 /// # Errors
 /// Fails unless the user enters `y` or `yes`.
 pub(crate) fn confirm(what: &str) -> Result<(), Problem> {
-    let failed = |e: io::Error| Problem::local("the question on the terminal", &e);
+    let failed = |e: io::Error| Problem::local("confirmation prompt", &e);
     let mut screen = io::stderr();
     write!(screen, "{what}? [y/N] ").and_then(|()| screen.flush()).map_err(failed)?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer).map_err(failed)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Problem::usage("nothing was done; --yes does it without the question")),
+        _ => Err(Problem::usage("cancelled; use --yes to skip the confirmation")),
     }
 }

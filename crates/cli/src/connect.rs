@@ -13,6 +13,7 @@ use super::exit::Problem;
 use super::output::Format;
 use super::password;
 
+const HEADING: &str = "Connection options";
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 /// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,25 +27,26 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(1600);
 pub(crate) struct EndpointArgs {
     /// Comma-separated node addresses [default: the current context, or 127.0.0.1:7400]
     #[arg(long, env = "ATOLL_ENDPOINTS", value_delimiter = ',', value_name = "HOST:PORT")]
+    #[arg(help_heading = HEADING)]
     endpoints: Vec<String>,
     /// Use the connection settings of this context
-    #[arg(long = "context", env = "ATOLL_CONTEXT", value_name = "NAME")]
+    #[arg(long = "context", env = "ATOLL_CONTEXT", value_name = "NAME", help_heading = HEADING)]
     context_name: Option<String>,
     /// Folder with ca.crt and, for a client certificate, tls.crt and tls.key
-    #[arg(long, env = "ATOLL_TLS_DIR", value_name = "DIR")]
+    #[arg(long, env = "ATOLL_TLS_DIR", value_name = "DIR", help_heading = HEADING)]
     tls_dir: Option<PathBuf>,
     /// User to log in as
-    #[arg(long, env = "ATOLL_USER", value_name = "NAME")]
+    #[arg(long, env = "ATOLL_USER", value_name = "NAME", help_heading = HEADING)]
     user: Option<String>,
     /// Read the user's password from a file instead of prompting for it
-    #[arg(long, env = "ATOLL_PASSWORD_FILE", value_name = "FILE")]
+    #[arg(long, env = "ATOLL_PASSWORD_FILE", value_name = "FILE", help_heading = HEADING)]
     password_file: Option<PathBuf>,
     /// Authenticate as a node, with full access; needs a node's --tls-dir or, without TLS, access
     /// to the peer ports
-    #[arg(long, hide_short_help = true)]
+    #[arg(long, hide_short_help = true, help_heading = HEADING)]
     as_node: bool,
     /// Request timeout, including retries [default: 10, or 2 if no node is reachable]
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", help_heading = HEADING)]
     timeout: Option<f64>,
 }
 
@@ -139,7 +141,7 @@ impl EndpointArgs {
         let options = match self.timeout {
             Some(seconds) => {
                 let timeout = Duration::try_from_secs_f64(seconds).map_err(|error| {
-                    Problem::usage(format!("--timeout {seconds} is no time to wait: {error}"))
+                    Problem::usage(format!("invalid --timeout {seconds}: {error}"))
                 })?;
                 Options { timeout, ..options }
             }
@@ -155,7 +157,7 @@ impl EndpointArgs {
 /// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.
 pub(crate) fn check_user_name(name: &str) -> Result<(), Problem> {
     if name.contains(':') {
-        let text = "a user name has no colon: passwords are read from a prompt or a file";
+        let text = "user name must not contain a colon: use the password prompt or a file";
         return Err(Problem::usage(text));
     }
     Ok(())
@@ -177,7 +179,7 @@ fn explain(failure: Failure) -> Problem {
     match failure.code {
         Code::InvalidArgument => Problem::usage(format!("--endpoints: {}", failure.message)),
         Code::Unreachable | Code::DeadlineExceeded => Problem::Failure(failure).with(
-            "; --endpoints or ATOLL_ENDPOINTS says where a cluster is, `atoll dev` starts one here",
+            "; set --endpoints or ATOLL_ENDPOINTS, or start a local cluster with `atoll dev`",
         ),
         _ => Problem::Failure(failure),
     }

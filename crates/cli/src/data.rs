@@ -115,7 +115,7 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
         Err(_) => super::quantity::duration(text)?,
     };
-    if ttl.is_zero() { Err("it must be more than 0".to_owned()) } else { Ok(ttl) }
+    if ttl.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(ttl) }
 }
 
 /// Read consistency flags.
@@ -141,7 +141,7 @@ impl FreshnessArgs {
             });
         };
         let max = Duration::try_from_secs_f64(age)
-            .map_err(|error| Problem::usage(format!("--max-age {age} is no age: {error}")))?;
+            .map_err(|error| Problem::usage(format!("invalid --max-age {age}: {error}")))?;
         Ok(Consistency::Stale { max: Some(max) })
     }
 }
@@ -192,7 +192,7 @@ impl GetArgs {
         if options.consistency != Consistency::Linearizable {
             match age_ms(read.staleness) {
                 Some(ms) => note!("at most {ms} ms old"),
-                None => note!("of unknown age"),
+                None => note!("staleness unknown"),
             }
         }
         let mut printer = Printer::new();
@@ -262,8 +262,7 @@ impl RangeArgs {
         match ends.into_iter().find(|(_, given)| given.as_ref().is_some_and(|g| g.is_empty())) {
             None => Ok(()),
             Some((flag, _)) => Err(Problem::usage(format!(
-                "{flag} is empty, so that nothing was deleted: leave it out, or give --all to \
-                 delete every key"
+                "{flag} is empty; nothing was deleted: omit it, or use --all to delete every key"
             ))),
         }
     }
@@ -439,7 +438,7 @@ impl ScanArgs {
         match shortened {
             0 => note!("{count} keys"),
             _ => {
-                note!("{count} keys; {shortened} long values are shortened, -o json has them whole")
+                note!("{count} keys; {shortened} values truncated, use -o json for full values")
             }
         }
         Ok(())

@@ -103,7 +103,7 @@ impl ElectArgs {
                 say(format!("{value}  (token {})", leadership.token))
             }
             (Format::Table, None) => {
-                note!("nobody leads");
+                note!("no leader");
                 Ok(())
             }
         }

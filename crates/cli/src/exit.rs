@@ -114,7 +114,7 @@ impl fmt::Display for Problem {
         match self {
             Self::Failure(failure) => write!(f, "{failure}"),
             Self::Usage(text) | Self::Local(text) => f.write_str(text),
-            Self::ReaderLeft => f.write_str("nobody reads standard output any more"),
+            Self::ReaderLeft => f.write_str("standard output is closed"),
         }
     }
 }

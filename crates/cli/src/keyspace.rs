@@ -131,7 +131,7 @@ struct CreateArgs {
 
 fn protocol(name: &str) -> Result<Protocol, String> {
     let offered: Vec<&str> = Protocol::ALL.iter().map(|protocol| protocol.name()).collect();
-    Protocol::from_name(name).ok_or_else(|| format!("give {}", offered.join(" or ")))
+    Protocol::from_name(name).ok_or_else(|| format!("expected {}", offered.join(" or ")))
 }
 
 impl KeyspaceArgs {
@@ -185,7 +185,7 @@ impl KeyspaceArgs {
             KeyspaceCommand::Drop { connect, name, yes } => {
                 if !yes && !has_terminal() {
                     let text =
-                        format!("keyspace drop deletes all data of {name}: --yes confirms it");
+                        format!("keyspace drop deletes all data of {name}: use --yes to confirm");
                     return Err(Problem::usage(text));
                 }
                 let client = connect.client().await?;
@@ -208,7 +208,7 @@ impl RecoverArgs {
         let Self { connect, name, shard, from, accept_loss } = self;
         if !accept_loss {
             return Err(Problem::usage(format!(
-                "recover loses the writes that node {from} lacks: --accept-loss confirms it"
+                "recover loses the writes that node {from} lacks: use --accept-loss to confirm"
             )));
         }
         let client = connect.client().await?;

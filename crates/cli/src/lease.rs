@@ -122,7 +122,7 @@ async fn grant(at: &AtArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem>
     match at.data.format() {
         Format::Json => say(object)?,
         Format::Table => {
-            note!("lives for {} s without a renewal", ttl.as_secs_f64());
+            note!("lease granted with a TTL of {} s", ttl.as_secs_f64());
             say(id.0)?;
         }
     }
@@ -141,7 +141,7 @@ async fn renew(at: &AtArgs, id: u64) -> Result<Ended, Problem> {
 
 async fn keep(at: &AtArgs, id: u64) -> Result<Ended, Problem> {
     let lease = at.leases().await?.keep(LeaseId(id)).await?;
-    note!("keeping lease {id} alive; Ctrl-C ends");
+    note!("keeping lease {id} alive; press Ctrl-C to stop");
     tokio::select! {
         () = lease.lost() => {
             note!("atoll: lease {id} ended");

@@ -73,7 +73,12 @@ impl LockArgs {
                 self.supervised.run(held, &self.data).await
             }
             TryAcquireResult::Busy(busy) => {
-                note!("lock {} is taken: {} hold it, {} wait", self.name, busy.held, busy.waiting);
+                note!(
+                    "lock {} is taken: {} holding, {} waiting",
+                    self.name,
+                    busy.held,
+                    busy.waiting
+                );
                 Ok(Ended::ConditionsFailed)
             }
         };

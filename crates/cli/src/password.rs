@@ -21,7 +21,7 @@ pub(crate) fn read(path: &Path) -> Result<Secret, Problem> {
 /// Prompts without echo. `flag` is the alternative for scripts.
 pub(crate) fn prompt(question: &str, flag: &str) -> Result<Secret, Problem> {
     if !std::io::stderr().is_terminal() {
-        return Err(Problem::usage(format!("a password is needed: give {flag} or use a terminal")));
+        return Err(Problem::usage(format!("password required: pass {flag} or use a terminal")));
     }
     let terminal = Term::stderr();
     let typed = terminal.write_str(question).and_then(|()| terminal.read_secure_line());

@@ -84,7 +84,7 @@ impl SemaphoreArgs {
             }
             TryAcquireResult::Busy(busy) => {
                 let (held, waiting) = (busy.held, busy.waiting);
-                note!("semaphore {}: {held} hold permits, {waiting} wait", self.name);
+                note!("semaphore {}: {held} holding, {waiting} waiting", self.name);
                 Ok(Ended::ConditionsFailed)
             }
         };

@@ -94,7 +94,7 @@ fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
     let (from, to) = text.split_once("..").ok_or("expected A..B, for example 0..1000")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("`{text}`: {error}"));
     let seeds = number(from)?..number(to)?;
-    if seeds.is_empty() { Err(format!("{text} holds no seed")) } else { Ok(seeds) }
+    if seeds.is_empty() { Err(format!("range {text} is empty")) } else { Ok(seeds) }
 }
 
 fn parse_faults(text: &str) -> Result<Faults, String> {
@@ -104,7 +104,7 @@ fn parse_faults(text: &str) -> Result<Faults, String> {
     let kinds = text.split(',').map(|name| {
         FaultKind::from_name(name).ok_or_else(|| {
             let known: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
-            format!("`{name}` is no kind of fault; known: {}", known.join(", "))
+            format!("`{name}` is not a fault kind; known: {}", known.join(", "))
         })
     });
     kinds.collect::<Result<_, _>>().map(Faults)

@@ -192,7 +192,7 @@ fn millis(time: Duration) -> u64 {
 impl CreateArgs {
     async fn run(self) -> Result<Ended, Problem> {
         if self.max_messages == Some(0) || self.max_age == Some(Duration::ZERO) {
-            return Err(Problem::usage("a stream that keeps nothing can't be created"));
+            return Err(Problem::usage("--max-messages and --max-age must be greater than 0"));
         }
         let options = StreamOptions {
             retention: if self.work { Retention::Work } else { Retention::Limits },

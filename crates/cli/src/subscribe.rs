@@ -31,7 +31,7 @@ impl SubscribeArgs {
         let client = self.connect.client().await?;
         let subscription = client.subscribe(self.pattern).queue(self.queue.unwrap_or_default());
         let mut subscription = subscription.start().await?;
-        note!("subscribed; Ctrl-C ends");
+        note!("subscribed; press Ctrl-C to stop");
         let mut left = self.count.unwrap_or(u64::MAX);
         while left > 0 {
             let received = tokio::select! {
@@ -44,7 +44,7 @@ impl SubscribeArgs {
                     say(show(&message, self.connect.output, self.text.encoding()))?;
                 }
                 Received::Lost(Some(count)) => {
-                    note!("atoll: {count} messages lost: they came faster than they were read");
+                    note!("atoll: {count} messages lost: the subscriber is too slow");
                 }
                 Received::Lost(None) => {
                     note!("atoll: messages may be lost: a connection was interrupted");

@@ -40,7 +40,7 @@ pub(crate) struct SupervisedCommandArgs {
 /// A flag's seconds as a duration.
 pub(crate) fn seconds(flag: &str, value: f64) -> Result<Duration, Problem> {
     Duration::try_from_secs_f64(value)
-        .map_err(|error| Problem::usage(format!("{flag} {value} is no time: {error}")))
+        .map_err(|error| Problem::usage(format!("invalid {flag} {value}: {error}")))
 }
 
 impl SupervisedCommandArgs {
@@ -64,7 +64,7 @@ impl SupervisedCommandArgs {
             },
         };
         if ended == Ended::Lost {
-            note!("atoll: {} was lost, somebody else may hold it", shown(&held));
+            note!("atoll: {} was lost, another client may hold it", shown(&held));
             return Ok(ended);
         }
         let name = shown(&held);
@@ -75,7 +75,7 @@ impl SupervisedCommandArgs {
                 Ok(Ended::Lost)
             }
             Err(failure) => {
-                note!("atoll: {name} ends with its session: {failure}");
+                note!("atoll: {name} stays held until its session ends: {failure}");
                 Ok(ended)
             }
         }
@@ -173,10 +173,10 @@ impl SupervisedCommand {
                 now = held.changed(standing) => {
                     standing = now;
                     match standing {
-                        LeaseState::Held => note!("atoll: the cluster is heard of again"),
+                        LeaseState::Held => note!("atoll: connection to the cluster restored"),
                         LeaseState::Suspended => note!(
-                            "atoll: nothing was heard of the cluster for a while; {} is sure for \
-                             another {:.1} s",
+                            "atoll: the cluster is not responding; {} remains held for another \
+                             {:.1} s",
                             shown(held),
                             held.valid_for().as_secs_f64()
                         ),
@@ -207,8 +207,8 @@ fn code(
 ) -> Result<Ended, Problem> {
     let status = match ended {
         Ok(Ok(status)) => status,
-        Ok(Err(error)) => return Err(Problem::local("the wait for the command", &error)),
-        Err(error) => return Err(Problem::local("the wait for the command", &error)),
+        Ok(Err(error)) => return Err(Problem::local("waiting for the command", &error)),
+        Err(error) => return Err(Problem::local("waiting for the command", &error)),
     };
     let signal = status.signal().map_or(255, |signal| 128 + signal);
     Ok(Ended::Command(u8::try_from(status.code().unwrap_or(signal)).unwrap_or(255)))

@@ -124,7 +124,7 @@ impl TxnArgs {
         let txn = match is_json {
             true => {
                 let script: Script = serde_json::from_str(&text)
-                    .map_err(|e| Problem::usage(format!("the transaction cannot be read: {e}")))?;
+                    .map_err(|e| Problem::usage(format!("invalid transaction: {e}")))?;
                 script.build(&keyspace)?
             }
             false => txn_text::build(&text, &keyspace)?,

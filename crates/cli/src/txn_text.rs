@@ -47,11 +47,11 @@ Steps:
   get KEY                      or: get prefix KEY, get from KEY to KEY
   delete KEY                   or: delete prefix KEY, delete from KEY to KEY
 Before a condition or step:
-  keyspace NAME                the lines after it, up to the next part, are about its keys
-A word with spaces stands in double quotes, with \\\", \\\\, \\n, \\t and \\xNN; # begins a comment.
+  keyspace NAME                use this keyspace for the rest of the section
+Double-quote words that contain spaces; escapes: \\\", \\\\, \\n, \\t and \\xNN; # begins a comment.
 
-Exit code: 0 when the conditions held, 3 when the else part was done, 5 when the outcome is unknown.
-With --outcome also 1, when the transaction was aborted.";
+Exit code: 0 if the conditions held, 3 if the else branch ran, 5 if the outcome is unknown.
+With --outcome, 1 if the transaction was aborted.";
 
 /// A section of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,12 +92,12 @@ pub(super) fn build(text: &str, home: &Keyspace) -> Result<Txn, Problem> {
         }
         if let (b"keyspace", [name], Some(_)) = (&first[..], rest, part) {
             let name = std::str::from_utf8(name)
-                .map_err(|_| refuse(format!("{:?} is no name of a keyspace", show(name))))?;
+                .map_err(|_| refuse(format!("{:?} is not a valid keyspace name", show(name))))?;
             txn = txn.keyspace(name);
             continue;
         }
         txn = match part {
-            None => return Err(refuse("it begins with compare, then or else".to_owned())),
+            None => return Err(refuse("expected compare, then or else".to_owned())),
             Some(Part::Compare) => txn.when(condition(first, rest).map_err(refuse)?),
             Some(Part::Then | Part::Else) => step(first, rest, txn).map_err(refuse)?,
         };
@@ -128,12 +128,12 @@ fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
                 b"!=" => Relation::NotEqual,
                 b"<" => Relation::Less,
                 b">" => Relation::Greater,
-                _ => return Err(format!("{:?} is none of =, !=, <, >", show(sign))),
+                _ => return Err(format!("{:?} is not one of =, !=, <, >", show(sign))),
             };
             let number = || {
                 let text = std::str::from_utf8(than).ok();
                 let number = text.and_then(|t| t.parse::<u64>().ok());
-                number.ok_or_else(|| format!("{:?} is no number", show(than)))
+                number.ok_or_else(|| format!("{:?} is not a number", show(than)))
             };
             let target = match &kind[..] {
                 b"value" => CompareTarget::Value(than.clone()),
@@ -144,9 +144,8 @@ fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
             Ok(about(key, relation, target))
         }
         _ => Err(format!(
-            "a condition is exists KEY, missing KEY, or value, version, create_revision or \
-             mod_revision with KEY, one of = != < >, and a value; this begins with {:?} and has \
-             {} words after it",
+            "expected exists KEY, missing KEY, or value, version, create_revision or mod_revision \
+             with KEY, one of = != < >, and a value; found {:?} with {} arguments",
             show(kind),
             rest.len()
         )),
@@ -166,8 +165,8 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
             Ok(txn.delete(keys(of)?))
         }
         _ => Err(format!(
-            "a step is put KEY VALUE, get or delete; this begins with {:?} and has {} words after \
-             it",
+            "expected put KEY VALUE, publish STREAM MESSAGE, get or delete; found {:?} with {} \
+             arguments",
             show(kind),
             rest.len()
         )),
@@ -232,12 +231,12 @@ fn quoted(rest: &mut impl Iterator<Item = char>) -> Result<Bytes, String> {
                 Some('x') => {
                     let mut digit = || rest.next().and_then(|c| c.to_digit(16));
                     let (Some(high), Some(low)) = (digit(), digit()) else {
-                        return Err("\\x wants two hexadecimal digits".to_owned());
+                        return Err("\\x requires two hexadecimal digits".to_owned());
                     };
                     word.push((high << 4 | low) as u8);
                     continue;
                 }
-                other => return Err(format!("there is no escape \\{}", other.unwrap_or(' '))),
+                other => return Err(format!("unknown escape \\{}", other.unwrap_or(' '))),
             },
             c => c,
         };

@@ -78,7 +78,7 @@ impl WatchArgs {
         }
         let mut watch = watch.start().await?;
         self.check_revision(&watch)?;
-        note!("watching; Ctrl-C ends");
+        note!("watching; press Ctrl-C to stop");
         let mut position = watch.position().clone();
         let mut left = self.count.unwrap_or(u64::MAX);
         let mut stop = pin!(interrupted());
@@ -103,7 +103,7 @@ impl WatchArgs {
             }
             printer.flush()?;
         }
-        note!("--since {position} goes on here");
+        note!("--since {position} resumes this watch");
         Ok(Ended::Well)
     }
 
@@ -115,9 +115,9 @@ impl WatchArgs {
             Some(Since::Revision(Revision(0 | 1))) | Some(Since::Position(_)) | None => Ok(()),
             Some(Since::Revision(_)) if shards <= 1 => Ok(()),
             Some(Since::Revision(since)) => Err(Problem::usage(format!(
-                "--since {since} names a revision of one shard, and the keys lie in {shards}, which \
-                 count apart: give the position that the earlier watch printed (SHARD:REVISION for \
-                 each, as in 2:17,5:4), or 1 for everything that is kept"
+                "--since {since} is a revision of one shard, but the keys span {shards} shards: \
+                 pass the position printed by the earlier watch (SHARD:REVISION for each, as in \
+                 2:17,5:4), or 1 for all retained history"
             ))),
         }
     }
@@ -157,7 +157,7 @@ fn next_revision(changes: &WatchResponse, place: usize) -> Revision {
 
 /// Adds the resume position to a watch error.
 fn stopped(failure: Failure, position: &WatchPosition) -> Problem {
-    Problem::Failure(failure).with(&format!("; the watch had come to --since {position}"))
+    Problem::Failure(failure).with(&format!("; the watch stopped at --since {position}"))
 }
 
 fn event_json(shard: u64, event: &Event, encoding: Encoding) -> Map<String, Value> {

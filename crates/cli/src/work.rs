@@ -101,7 +101,7 @@ impl ConsumeArgs {
         loop {
             tokio::select! {
                 Some(done) = tasks.join_next() => {
-                    done.map_err(|e| Problem::local("the work on a message", &e))??;
+                    done.map_err(|e| Problem::local("message processing", &e))??;
                 }
                 next = worker.next(), if left > 0 => {
                     let Some(delivery) = next.transpose()? else { break };
@@ -117,7 +117,7 @@ impl ConsumeArgs {
             }
         }
         while let Some(done) = tasks.join_next().await {
-            done.map_err(|e| Problem::local("the work on a message", &e))??;
+            done.map_err(|e| Problem::local("message processing", &e))??;
         }
         Ok(Ended::Well)
     }
@@ -153,7 +153,7 @@ impl Runner {
         };
         match settled {
             Err(failure) if failure.code == Code::PreconditionFailed => {
-                eprintln!("atoll: another worker has message {offset} by now: {failure}");
+                eprintln!("atoll: this worker no longer holds message {offset}: {failure}");
                 Ok(())
             }
             other => Ok(other?),
@@ -183,7 +183,7 @@ impl Runner {
         let started = Running::start(command, message.body.clone());
         let mut running = started.map_err(|e| Problem::local(format!("start of {shown}"), &e))?;
         let status = running.status().await;
-        let status = status.map_err(|e| Problem::local(format!("the wait for {shown}"), &e))?;
+        let status = status.map_err(|e| Problem::local(format!("waiting for {shown}"), &e))?;
         Ok(status.code().unwrap_or(255))
     }
 }
@@ -212,11 +212,11 @@ impl Running {
 
     async fn status(&mut self) -> std::io::Result<ExitStatus> {
         let Some(ended) = &mut self.ended else {
-            return Err(std::io::Error::other("the command has ended before"));
+            return Err(std::io::Error::other("the command already exited"));
         };
         let status = ended.await;
         self.ended = None;
-        status.unwrap_or_else(|_| Err(std::io::Error::other("nothing waits for the command")))
+        status.unwrap_or_else(|_| Err(std::io::Error::other("the exit status was lost")))
     }
 }
 

@@ -17,8 +17,8 @@ pub(crate) fn plain(given: &str, has_tls: HasTls) -> Result<&str, Failure> {
         return Ok(rest.strip_suffix('/').unwrap_or(rest));
     }
     let text = match is_https {
-        true => format!("\"{address}\" asks for TLS, for which no certificates are given"),
-        false => format!("\"{address}\" begins with {scheme}://: an address is host:port"),
+        true => format!("\"{address}\" requires TLS, but no certificates are configured"),
+        false => format!("\"{address}\" has unsupported scheme {scheme}://: expected host:port"),
     };
     Err(Failure::new(Code::InvalidArgument, text))
 }

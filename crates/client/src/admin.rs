@@ -200,7 +200,8 @@ impl Client {
                 let facts = tokio::time::timeout(STATUS_TIMEOUT, facts);
                 let (replicas, facts) = tokio::join!(client.node_status(node.id, shards), facts);
                 let facts = facts.unwrap_or_else(|_| {
-                    let text = format!("node {} said nothing within {STATUS_TIMEOUT:?}", node.id);
+                    let text =
+                        format!("node {} did not respond within {STATUS_TIMEOUT:?}", node.id);
                     Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
                 });
                 NodeStatus { node, replicas, facts }
@@ -295,7 +296,7 @@ fn shards_of(catalog: &Catalog, node: NodeId) -> Vec<ShardId> {
 }
 
 pub(crate) fn too_many_plans() -> Failure {
-    let text = format!("the catalog was changed by others during each of {PLANS_MAX} attempts");
+    let text = format!("the catalog changed concurrently in each of {PLANS_MAX} attempts");
     Failure::new(Code::Overloaded, text)
 }
 

@@ -26,12 +26,12 @@ const TTL: Duration = Duration::from_secs(15);
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
 /// let start = client.barrier("start", 3);
 /// let generation = start.arrive().await?;
-/// println!("all three are there, for the {generation}. time");
+/// println!("all three arrived in generation {generation}");
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is asked for yet"]
+#[must_use = "creating the handle sends no request"]
 pub struct Barrier {
     keyspace: Keyspace,
     name: Bytes,
@@ -50,7 +50,7 @@ pub struct Barrier {
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is asked for yet"]
+#[must_use = "creating the handle sends no request"]
 pub struct Latch {
     keyspace: Keyspace,
     name: Bytes,
@@ -86,7 +86,7 @@ fn number(kv: Option<&KeyValue>) -> Result<u64, Failure> {
     let number = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
         let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
-        let text = format!("key {key} holds \"{value}\", which is no count");
+        let text = format!("key {key} holds \"{value}\", which is not a count");
         Failure::new(Code::InvalidArgument, text)
     })
 }
@@ -106,7 +106,7 @@ async fn next_change(watch: &mut Watch) -> Result<(), Failure> {
             Some(Ok(changes)) if changes.events.is_empty() => {}
             Some(Ok(_)) => return Ok(()),
             Some(Err(failure)) => return Err(failure),
-            None => return Err(Failure::new(Code::Internal, "a watch ended without a reason")),
+            None => return Err(Failure::new(Code::Internal, "watch ended unexpectedly")),
         }
     }
 }
@@ -133,12 +133,12 @@ impl Barrier {
             let arrived = arrived.step(TxnStep::Put(put)).step(TxnStep::Range(count));
             let arrived = arrived.commit().await?;
             if !arrived.succeeded {
-                continue; // the generation before was completed meanwhile
+                continue; // the generation completed concurrently
             }
             let count = match arrived.results.last() {
                 Some(TxnResult::Range(page)) => page.count,
                 other => {
-                    let text = format!("an arrival was answered with {other:?}");
+                    let text = format!("unexpected response to a barrier arrival: {other:?}");
                     return Err(Failure::new(Code::Internal, text));
                 }
             };
@@ -161,7 +161,7 @@ impl Barrier {
             done = next_change(watch) => done,
             () = lease.lost() => {
                 let name = self.name.escape_ascii();
-                let text = format!("lost touch with the cluster while waiting at barrier {name}");
+                let text = format!("lost contact with the cluster while waiting at barrier {name}");
                 let happened = atoll_base::Happened::No;
                 Err(Failure::new(Code::DeadlineExceeded, text).with_happened(happened))
             }

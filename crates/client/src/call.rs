@@ -428,7 +428,7 @@ impl Inner {
 fn parted(failure: Failure, attempts: Attempts) -> Failure {
     match failure.code {
         Code::StaleEpoch if attempts.uncertain => {
-            let text = format!("{}, and an earlier attempt has no answer", failure.message);
+            let text = format!("{}, and an earlier attempt got no response", failure.message);
             Failure::new(Code::Indeterminate, text)
         }
         _ => failure,
@@ -474,6 +474,6 @@ impl Drop for Named {
 }
 
 /// The error for a response of the wrong type.
-pub(crate) fn unexpected(asked: &str, answer: &ResponseBody) -> Failure {
-    Failure::new(Code::Internal, format!("{asked} was answered with {answer:?}"))
+pub(crate) fn unexpected(request: &str, answer: &ResponseBody) -> Failure {
+    Failure::new(Code::Internal, format!("unexpected response to {request}: {answer:?}"))
 }

@@ -233,7 +233,7 @@ impl CatalogWatcher {
         if !batch.events.is_empty() {
             self.install(catalog);
             let served = self.outcome.borrow().served;
-            self.report(served, None); // wakes those who wait for a revision
+            self.report(served, None); // wakes `wait_for_revision`
         }
     }
 }

@@ -261,7 +261,7 @@ fn addresses(given: &[String], has_tls: HasTls) -> Result<Vec<String>, Failure> 
         }
     }
     if addresses.is_empty() && !given.is_empty() {
-        let text = "no address of a node is given, only blanks";
+        let text = "all node addresses are blank";
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     Ok(addresses)
@@ -286,7 +286,7 @@ impl Client {
         let last = inner.outcome.borrow().failure.clone();
         Err(last.unwrap_or_else(|| {
             let limit = inner.options.timeout;
-            let text = format!("no node gave the shard map within {limit:?}");
+            let text = format!("no node returned the shard map within {limit:?}");
             Failure::new(Code::Unreachable, text)
         }))
     }

@@ -109,7 +109,8 @@ impl Inner {
                 Err(failure) => failure,
             };
             match failure.code {
-                // A leader may reject a prepare without checking whether an earlier copy was applied.
+                // A leader may reject a prepare without checking whether an earlier copy was
+                // applied.
                 Code::Conflict if own.is_some() => return Err(maybe(failure, attempts)),
                 // The shard records this rejection for the id, so earlier attempts get it too.
                 Code::Conflict if id.is_some() => return Err(failure),

@@ -78,7 +78,7 @@ impl CommandIds {
             return Err(Failure::new(
                 Code::Overloaded,
                 format!(
-                    "this client has {open} changes of one shard open, at most so many are allowed"
+                    "this client has reached the limit of {open} unacknowledged writes per shard"
                 ),
             ));
         }

@@ -14,7 +14,7 @@
 //! # }
 //! ```
 //!
-//! # What it does
+//! # Overview
 //!
 //! The client sends each request directly to the leader of the key's shard. It finds shards and
 //! leaders through the catalog, which it reads from any node and then watches, and through leader
@@ -26,13 +26,13 @@
 //!
 //! ```text
 //!   keyspace, scan, txn, transaction, snapshot,
-//!   batch, watch, stream, admin                   what callers see
-//!   hold (locks, semaphores, elections, leases), job
-//!              coordinator                        transactions over several shards
+//!   batch, watch, stream, admin                   public API
+//!   locks (also semaphores, elections, leases), job
+//!              coordinator                        cross-shard transactions
 //!   subjects (publish-subscribe, over a connection of its own)
-//!              call (locate, ask, retry)          one call from beginning to end
-//!      map + follow            ids                where things are; names for changes
-//!              session (slots, watch)             one connection, shared by all
+//!              call (locate, send, retry)         the request loop
+//!      map + catalog_watcher   ids                routing; command ids
+//!              node_connection (slots, watch)     one multiplexed connection
 //!              link (remote | local)              the network, or the node in this process
 //! ```
 //!

@@ -91,7 +91,7 @@ pub trait Connector: Send + Sync + 'static {
 
     /// Requests the [`NodeInfo`] of the node at `address`. `Unsupported` by default.
     fn facts<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<NodeInfo, Failure>> {
-        let text = format!("the link to {address} carries calls only");
+        let text = format!("the link to {address} supports only shard requests");
         Box::pin(async { Err(Failure::new(Code::Unsupported, text)) })
     }
 
@@ -103,7 +103,7 @@ pub trait Connector: Send + Sync + 'static {
     /// Opens a gRPC channel to the other services of the node at `address`. `Unsupported` by
     /// default.
     fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
-        let text = format!("the link to {address} carries calls only");
+        let text = format!("the link to {address} supports only shard requests");
         Box::pin(async { Err(Failure::new(Code::Unsupported, text)) })
     }
 }

@@ -93,7 +93,7 @@ impl Keyspace {
     pub async fn lock_info(&self, lock: &Bytes) -> Result<Option<LockInfo>, Failure> {
         match self.ask_about(lock, RequestBody::Lock { lock: lock.clone() }).await? {
             ResponseBody::Lock(info) => Ok(info),
-            other => Err(unexpected("a question about a lock", &other)),
+            other => Err(unexpected("a lock info request", &other)),
         }
     }
 
@@ -104,7 +104,7 @@ impl Keyspace {
     /// [`Keyspace::put`].
     pub async fn lock_command(&self, op: LockOp) -> Result<LockReply, Failure> {
         let Some(lock) = op.lock().cloned() else {
-            let text = "the command is about no lock";
+            let text = "the command does not name a lock";
             return Err(Failure::new(Code::InvalidArgument, text));
         };
         let whom = Where::Key { keyspace: &self.name, key: &lock };

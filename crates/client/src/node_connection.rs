@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  caller: slot + queue (one short lock) ──wake──> writer: takes the whole queue ──> link
-//!  caller <──oneshot── reader: takes the slots of a whole batch of answers (one lock) <── link
+//!  caller <──oneshot── reader: takes the slots of a whole response batch (one lock) <── link
 //! ```
 //!
 //! Batching needs no timer: calls accumulate while the writer sends the previous batch. Writer and
@@ -154,7 +154,8 @@ impl NodeConnection {
             Failure::new(
                 Code::DeadlineExceeded,
                 format!(
-                    "deadline passed before the call to {address} was sent: {max} others are open"
+                    "deadline passed before the call to {address} was sent: {max} others are in \
+                     flight"
                 ),
             )
             .with_happened(Happened::No)
@@ -288,7 +289,7 @@ impl Shared {
             let address = &self.address;
             let text = match happened {
                 Happened::No => format!("deadline passed before the call to {address} was sent"),
-                _ => format!("deadline passed while waiting for the answer of {address}"),
+                _ => format!("deadline passed while waiting for a response from {address}"),
             };
             slot.finish(Err(Failure::new(Code::DeadlineExceeded, text).with_happened(happened)));
         }

@@ -79,7 +79,7 @@ impl FromStr for WatchPosition {
             let known = part(one).and_then(|(shard, revision)| all.insert(shard, revision));
             if part(one).is_none() || known.is_some() {
                 let text = format!(
-                    "\"{text}\" is no position of a watch: SHARD:REVISION for each shard, \
+                    "\"{text}\" is not a watch position: expected SHARD:REVISION for each shard, \
                      separated by commas, for example 2:17,5:4"
                 );
                 return Err(Failure::new(Code::InvalidArgument, text));

@@ -93,7 +93,7 @@ impl Client {
         let names: BTreeSet<String> =
             keyspaces.into_iter().map(|name| name.as_ref().to_owned()).collect();
         if names.is_empty() {
-            return Err(Failure::new(Code::InvalidArgument, "a snapshot of no keyspace"));
+            return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
         }
         let mut pauses = Pauses::new();
         loop {
@@ -182,7 +182,7 @@ async fn take(
         }
         let mut progress = Progress::Waiting;
         while let Some(answer) = asking.join_next().await {
-            let (at, answer) = answer.expect("a question neither panics nor is aborted");
+            let (at, answer) = answer.expect("a request neither panics nor is aborted");
             progress = rounds.on_answer(at, answer);
         }
         match progress {
@@ -196,7 +196,7 @@ async fn take(
             }
             Progress::Failed(failure) => return Err(failure),
             Progress::Waiting => {
-                let text = "a snapshot of no shard";
+                let text = "the snapshot has no shards";
                 return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
             }
         }
@@ -253,7 +253,7 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
                 let range = KeyRange { start: keys.start().clone(), end: keys.end().cloned() };
                 let body = keep_history(&range, part.revision);
                 if let Err(failure) = ask(&inner, shard.shard, body, deadline).await {
-                    tracing::warn!(shard = %shard.shard, %failure, "history may be forgotten");
+                    tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
                 }
             }
         }

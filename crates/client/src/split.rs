@@ -126,7 +126,7 @@ impl Client {
                 Err(waits_for) if Instant::now() >= deadline => {
                     let text = format!(
                         "shard {} is split off shard {} and waits for {waits_for}; repeat the \
-                         command to wait on",
+                         command to keep waiting",
                         right.shard, left.shard
                     );
                     return Err(Failure::new(Code::DeadlineExceeded, text));

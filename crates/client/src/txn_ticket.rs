@@ -140,13 +140,13 @@ impl Inner {
 }
 
 impl Client {
-    /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a transaction
-    /// that has not been applied yet is aborted. May be called repeatedly and by any client, until
-    /// the shard expires the idle session of the transaction's client.
+    /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a
+    /// transaction that has not been applied yet is aborted. May be called repeatedly and by any
+    /// client, until the shard expires the idle session of the transaction's client.
     ///
     /// # Errors
-    /// `SessionExpired` when the shard no longer knows; `ReplyForgotten` when it was applied and its
-    /// reply was too large to keep; as [`Keyspace::put`](crate::Keyspace::put).
+    /// `SessionExpired` when the shard no longer knows; `ReplyForgotten` when it was applied and
+    /// its reply was too large to keep; as [`Keyspace::put`](crate::Keyspace::put).
     ///
     /// # Examples
     /// ```no_run

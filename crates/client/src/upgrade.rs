@@ -66,7 +66,7 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
             Ok(facts) => supported.push((facts.format_max, node.node.id, &facts.version)),
             Err(failure) => {
                 return refuse(format!(
-                    "cluster upgrade refused: node {} could not be asked for its build: {}",
+                    "cluster upgrade refused: node {} did not report its version: {}",
                     node.node.id, failure.message
                 ));
             }
@@ -85,8 +85,8 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
 
 fn not_followed(node: NodeId, format: ClusterFormat) -> Failure {
     let text = format!(
-        "the cluster has format {format}, but node {node} has not confirmed that it follows; \
-         repeat the command to wait on"
+        "the cluster has format {format}, but node {node} has not confirmed it; repeat the \
+         command to keep waiting"
     );
     Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::Yes)
 }

@@ -92,7 +92,7 @@ impl From {
                 // Starting at the current revision would leave a gap (CWATCH-3).
                 let text = format!(
                     "position {position} has no revision of shard {}, which holds keys of the \
-                     range: it is of another keyspace or range",
+                     range: it belongs to another keyspace or range",
                     shard.shard
                 );
                 return Err(Failure::new(Code::InvalidArgument, text));
@@ -254,7 +254,7 @@ impl WatchBuilder {
         }
         let mut from = BTreeMap::new();
         for (shard, stood) in standing {
-            let gone = |_| Err(Failure::new(Code::Internal, "a watch ended before it stood"));
+            let gone = |_| Err(Failure::new(Code::Internal, "a watch ended before it started"));
             from.insert(shard, stood.await.unwrap_or_else(gone)?);
         }
         let position = from.iter().map(|(shard, revision)| (*shard, *revision)).collect();
@@ -427,7 +427,7 @@ impl ShardWatch {
                     Ok(item) => item,
                     Err(_) => {
                         let text = format!(
-                            "deadline passed before the watch of shard {} stood",
+                            "deadline passed before the watch of shard {} started",
                             self.shard
                         );
                         return End::Failed(Failure::new(Code::DeadlineExceeded, text));
@@ -460,7 +460,7 @@ impl ShardWatch {
                     return End::Failed(Failure::new(Code::Compacted, text));
                 }
                 WatchItem::Observed(_) => {
-                    let text = format!("a watch of shard {} was told of an election", self.shard);
+                    let text = format!("a watch of shard {} got an election event", self.shard);
                     return End::Failed(Failure::new(Code::Internal, text));
                 }
                 WatchItem::Ended(failure) => return End::Failed(failure),
@@ -472,7 +472,7 @@ impl ShardWatch {
     async fn deliver(&mut self, batch: WatchEvents) -> Result<(), Dropped> {
         let WatchEvents { mut events, through } = batch;
         let next = self.spec.from.unwrap_or_default();
-        events.retain(|e| e.revision >= next); // CWATCH-1, also against a node that repeats itself
+        events.retain(|e| e.revision >= next); // CWATCH-1, even if a node resends events
         if events.is_empty() && through < next {
             return Ok(());
         }

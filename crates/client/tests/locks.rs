@@ -1,6 +1,6 @@
 //! Locks, semaphores, elections and leases against a fake cluster with faults, in virtual time.
 
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod fake;
 
@@ -90,7 +90,7 @@ async fn a_holder_believes_no_longer_than_it_may() {
     let after = silent.elapsed();
     assert!(after > TTL / 3 - TTL / 5 && after <= TTL / 3 + TTL / 50, "suspended after {after:?}");
     fake.hear();
-    assert_eq!(held.changed(LeaseState::Suspended).await, LeaseState::Held, "heard of again");
+    assert_eq!(held.changed(LeaseState::Suspended).await, LeaseState::Held, "renewed");
     fake.deafen();
     let silent = tokio::time::Instant::now();
     held.lost().await;
@@ -120,7 +120,7 @@ async fn a_guard_outlives_no_session() {
     keys.txn().put("b", "1").commit().await.unwrap();
     keys.batch().put("c", "1").commit().await.unwrap();
     fake.expire(SHARD, held.session());
-    assert_eq!(held.lease_state(), LeaseState::Held, "it has not heard yet");
+    assert_eq!(held.lease_state(), LeaseState::Held, "expiry not noticed yet");
     let failures = [
         keys.put("a", "2").await.unwrap_err(),
         keys.delete("a").await.unwrap_err(),
@@ -132,7 +132,7 @@ async fn a_guard_outlives_no_session() {
         assert_eq!(failure.message, "guard refused: lock m, token 1 given, nobody holds it");
     }
     assert_eq!(client.keyspace("default").get("a").await.unwrap().unwrap().value, "1");
-    held.lost().await; // the next heartbeat tells
+    held.lost().await; // detected by the next keepalive
 }
 
 /// Waiters are served in FIFO order across disconnects and leader changes.
@@ -213,7 +213,7 @@ async fn cancelled_request_leaves_the_queue() {
     let failure = two.lock("m").wait(wait).acquire().await.unwrap_err();
     assert_eq!(failure.code, Code::DeadlineExceeded);
     settle().await;
-    assert_eq!(fake.waiting(SHARD, "m"), 0, "it was called back");
+    assert_eq!(fake.waiting(SHARD, "m"), 0, "the request was cancelled");
     held.release().await.unwrap();
 }
 
@@ -341,7 +341,7 @@ async fn a_lease_takes_its_keys_along() {
     let status = keys.leases().status(lease.id(), Include::Yes).await.unwrap();
     assert_eq!((status.attached, status.keys.len()), (2, 2));
     let (id, ttl) = keys.leases().grant_only(None, Duration::from_millis(5)).await.unwrap();
-    assert_eq!(ttl, Duration::from_secs(2), "raised to the least");
+    assert_eq!(ttl, Duration::from_secs(2), "raised to the minimum");
     assert_eq!(keys.leases().renew(id).await.unwrap(), Some(ttl));
     assert_eq!(keys.leases().list().await.unwrap().len(), 2);
     let kept = keys.leases().keep(id).await.unwrap();
@@ -349,7 +349,7 @@ async fn a_lease_takes_its_keys_along() {
     assert_eq!(kept.lease_state(), LeaseState::Held);
     drop(kept);
     settle().await;
-    assert_eq!(keys.leases().revoke(id).await.unwrap(), 0, "it was left alone");
+    assert_eq!(keys.leases().revoke(id).await.unwrap(), 0, "drop must not revoke it");
     assert_eq!(keys.leases().renew(id).await.unwrap(), None);
     assert_eq!(keys.leases().keep(id).await.map(drop).unwrap_err().code, Code::NotFound);
     drop(lease);
@@ -373,7 +373,7 @@ async fn barrier_opens_at_its_count() {
     for generation in 1..=2 {
         let (one, two) = (arrive(0), arrive(1));
         settle().await;
-        assert!(!one.is_finished() && !two.is_finished(), "two are not three");
+        assert!(!one.is_finished() && !two.is_finished(), "opened with two of three");
         fake.hang_up();
         let three = arrive(2);
         for arrived in [one, two, three] {

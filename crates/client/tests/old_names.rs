@@ -1,7 +1,7 @@
 //! A program written with the names of the first release still compiles and runs.
 
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
-#![allow(deprecated, reason = "it is what this is about")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
+#![allow(deprecated, reason = "tests the deprecated names")]
 
 mod fake;
 

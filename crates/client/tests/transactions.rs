@@ -1,6 +1,6 @@
 //! Cross-shard transactions against a fake cluster with injected faults.
 
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod fake;
 

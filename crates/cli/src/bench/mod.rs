@@ -152,11 +152,11 @@ impl BenchArgs {
         if there == 0 {
             let name = keyspace.name();
             return Err(Problem::usage(format!(
-                "keyspace {name} has no keys to read: --fill sets them first"
+                "keyspace {name} has no keys to read: use --fill to write them first"
             )));
         }
         if there < self.keys {
-            note!("{there} of {} keys are there; --fill sets all of them", self.keys);
+            note!("{there} of {} keys exist; use --fill to write all of them", self.keys);
         }
         Ok(())
     }

@@ -64,7 +64,7 @@ impl ExportArgs {
                 false => note!("{count} keys of keyspace {keyspace} exported"),
             }
             if binary > 0 {
-                note!("{binary} of them are no text: import them with --encoding bytes");
+                note!("{binary} of them are not UTF-8: import them with --encoding bytes");
             }
         }
         Ok(Ended::Well)

@@ -72,7 +72,7 @@ impl Target {
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied && old.is_some() => {
                 let out = File::create(&path)?;
                 note!(
-                    "{} is incomplete until the export ends: its folder takes no other file",
+                    "{} is incomplete until the export ends: its folder is not writable",
                     path.display()
                 );
                 stream(out)
@@ -138,7 +138,7 @@ fn behind_links(path: &Path) -> io::Result<PathBuf> {
             Err(_) => return Ok(path),
         }
     }
-    Err(io::Error::other(format!("more than {LINKS_MAX} links lead on from it")))
+    Err(io::Error::other(format!("more than {LINKS_MAX} levels of symbolic links")))
 }
 
 /// Renames `file` to `path`, or copies its contents if a rename would lose hard links or the owner.

@@ -132,7 +132,7 @@ impl ImportArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let format = self.format.or_else(|| FileFormat::of(&self.file)).ok_or_else(|| {
             Problem::usage(format!(
-                "what {} holds cannot be seen from its name; give --format jsonl, csv or tsv",
+                "cannot detect the format of {} from its name; use --format jsonl, csv or tsv",
                 self.file.display()
             ))
         })?;
@@ -155,7 +155,7 @@ impl ImportArgs {
             Err(problem) => return Err(give_up(file, problem)),
         };
         if from.records > 0 {
-            note!("going on in line {}, behind {} records", from.line, from.records);
+            note!("resuming at line {}, after {} records", from.line, from.records);
         }
         let started = Instant::now();
         let mut import = Import {
@@ -250,10 +250,8 @@ async fn check_witness(keyspace: &Keyspace, file: &ProgressFile) -> Result<(), P
     if found.is_some_and(|kv| kv.create_revision.0 <= witness.revision) {
         return Ok(());
     }
-    let why = format!(
-        "whose first record, with the key \"{}\", is not in the keyspace any more",
-        witness.key.escape_ascii()
-    );
+    let why =
+        format!("whose first key \"{}\" is no longer in the keyspace", witness.key.escape_ascii());
     Err(file.refuse(&why))
 }
 

@@ -84,8 +84,8 @@ impl ProgressFile {
     /// The error message for an interrupted import.
     pub(super) fn interrupted(&self) -> &'static str {
         match self.path {
-            Some(_) => "interrupted; the same command goes on where this one stopped",
-            None => "interrupted; given the same input again, it writes only what is missing",
+            Some(_) => "interrupted; run the same command to resume",
+            None => "interrupted; import the same input again to write the missing records",
         }
     }
 
@@ -143,8 +143,8 @@ impl ProgressFile {
             Ok(()) => Ok(this),
             Err(e) if matches!(e.kind(), PermissionDenied | ReadOnlyFilesystem) => {
                 note!(
-                    "{} can't be written ({e}): after an interruption the import begins at the \
-                     first record and writes only what is missing",
+                    "{} can't be written ({e}): after an interruption the import starts over and \
+                     writes only missing records",
                     path.display()
                 );
                 Ok(Self::none(this.contents.destination))
@@ -211,7 +211,7 @@ struct Version {
 fn refusal(path: &Path, why: &str) -> Problem {
     let path = path.display();
     Problem::usage(format!(
-        "{path} tells of an interrupted import {why}; --restart begins at the first record"
+        "{path} belongs to an interrupted import {why}; use --restart to start over"
     ))
 }
 

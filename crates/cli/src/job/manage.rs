@@ -48,7 +48,7 @@ pub(super) struct CancelArgs {
 }
 
 fn parse_task(text: &str) -> Result<Task, String> {
-    text.parse().map_err(|()| "expected m and a number, or r and a number".to_owned())
+    text.parse().map_err(|()| "expected a task such as m3 or r0".to_owned())
 }
 
 impl ListArgs {
@@ -65,7 +65,7 @@ impl StatusArgs {
         let job = self.connect.client().await?.jobs().get(id).state().await?;
         if self.connect.output == Format::Table {
             if let Some(why) = why_it_waits(&job) {
-                eprintln!("it waits: {why}");
+                eprintln!("waiting: {why}");
             }
             for (name, total) in job.counters() {
                 println!("{name}\t{total}");

@@ -146,7 +146,7 @@ impl Columns {
                 )));
             }
             if above > 0 {
-                note!("line {line} is the header; what stands above it is left out");
+                note!("line {line} is the header; skipping the lines above it");
             }
             let is_csv = format != FileFormat::Tsv || separator != b'\t';
             let is_quoted = row.values().any(|(_, is_quoted)| is_quoted);
@@ -179,8 +179,8 @@ impl Columns {
         let needed = self.key.max(self.value.unwrap_or(0));
         if is_more || has <= needed {
             return Err(input.refuse(format!(
-                "values in the row: {has}, in the header: {wanted}; a value that contains the separator \
-                 stands in quotes"
+                "values in the row: {has}, in the header: {wanted}; a value that contains the \
+                 separator must be quoted"
             )));
         }
         let key = self.value_of(&row, self.key, input, fields, "key")?;
@@ -304,8 +304,8 @@ fn read_value(input: &mut TextInput, rules: Rules, text: &mut Vec<u8>) -> Result
             }
             (Quoted::Wrong(why), Some(_)) => {
                 return refuse(format!(
-                    "{why}; a quote inside a value in quotes is written twice, and --quotes text \
-                     takes every quote as a part of its value"
+                    "{why}; double each quote inside a quoted value, or use --quotes text to \
+                     treat all quotes as literal"
                 ));
             }
             (Quoted::Wrong(_), None) => {}

@@ -34,8 +34,8 @@ impl FromStr for Charset {
             (true, _) => Ok(Self::Bytes),
             (_, Some(encoding)) => Ok(Self::Named(encoding)),
             _ => {
-                Err("known are bytes, utf-8, utf-16le, windows-1252, windows-1251, shift_jis, gbk \
-                      and the other names of the WHATWG encoding standard"
+                Err("expected bytes, utf-8, utf-16le, windows-1252, windows-1251, shift_jis, gbk \
+                     or another WHATWG encoding label"
                     .to_owned())
             }
         }
@@ -181,7 +181,7 @@ impl TextInput {
     /// Seeks forward to a position recorded by an earlier reader of the same input.
     pub(super) fn go_to(&mut self, place: Place) -> Result<(), Problem> {
         if place.offset < self.begins.offset {
-            return Err(Problem::usage("the input can't be gone back in"));
+            return Err(Problem::usage("cannot seek backwards in the input"));
         }
         if let (Source::File(file), None) = (&mut self.source, &self.decoder) {
             let at = SeekFrom::Start(self.mark + place.offset);
@@ -206,8 +206,8 @@ impl TextInput {
     fn fill(&mut self) -> Result<(), Problem> {
         if self.mark() > RECORD_BYTES_MAX {
             return Err(self.refuse(format!(
-                "a record is longer than {RECORD_BYTES_MAX} bytes; if it is not, a quote or a \
-                 bracket in it is never closed"
+                "a record is longer than {RECORD_BYTES_MAX} bytes; check for an unclosed quote or \
+                 bracket"
             )));
         }
         self.text.drain(..self.record);
@@ -229,7 +229,7 @@ impl TextInput {
                 if let DecoderResult::Malformed(..) = result {
                     let name = decoder.encoding().name();
                     let place = self.begins.line + line_ends(&self.text);
-                    return Err(Problem::usage(format!("line {place} is no text in {name}")));
+                    return Err(Problem::usage(format!("line {place} is not valid {name}")));
                 }
             }
         }
@@ -268,8 +268,8 @@ impl TextInput {
         }
         let shown: String = text.escape_ascii().to_string().chars().take(60).collect();
         Err(self.refuse(format!(
-            "\"{shown}\" is not UTF-8: say how the file was saved, for example --encoding \
-             windows-1252, or --encoding bytes to take the bytes as they are"
+            "\"{shown}\" is not UTF-8: specify the encoding, for example --encoding windows-1252, \
+             or --encoding bytes to import raw bytes"
         )))
     }
 }

@@ -159,7 +159,7 @@ fn find_name<'a>(
         [] => Ok(None),
         [only] => Ok(Some(only)),
         [first, second, ..] => Err(Problem::usage(format!(
-            "\"{wanted}\" can be column {} or column {}: give one of them another name",
+            "\"{wanted}\" is ambiguous, column {} or column {}: rename one of them",
             first + 1,
             second + 1
         ))),

@@ -47,21 +47,21 @@ impl Objects {
         match first {
             Some(b'{') => {}
             None if self.is_list => {
-                return Err(input.refuse("the input ends within its list: it is cut off"));
+                return Err(input.refuse("the input is truncated: the array is not closed"));
             }
             None => return Ok(None),
             Some(b']') if self.is_list => {
                 input.advance();
                 return match skip(input, b"")? {
                     None => Ok(None),
-                    Some(_) => Err(input.refuse("text follows the list of objects")),
+                    Some(_) => Err(input.refuse("unexpected text after the array")),
                 };
             }
             Some(_) => {
                 let shown = line_of(input)?;
                 return Err(input.refuse(format!(
-                    "a JSON object is expected, for example {{\"key\": \"a\", \"value\": \"b\"}}, one \
-                     per line or all in one list; here is {shown}"
+                    "a JSON object is expected, for example {{\"key\": \"a\", \"value\": \"b\"}}, \
+                     one per line or all in one array; found {shown}"
                 )));
             }
         }
@@ -104,7 +104,7 @@ fn read_object(input: &mut TextInput) -> Result<(), Problem> {
     let (mut depth, mut is_string, mut is_escaped) = (0_u32, false, false);
     while let Some(byte) = input.peek()? {
         if is_string && byte == b'\n' {
-            break; // no string goes over lines
+            break; // JSON strings cannot span lines
         }
         input.advance();
         match byte {
@@ -158,7 +158,7 @@ fn member(members: &Members<'_>, name: &str) -> Result<Bytes, String> {
     }
     let more = if names.len() > NAMED_MAX { ", ..." } else { "" };
     let names = names[..names.len().min(NAMED_MAX)].join(", ");
-    Err(format!("it has no field \"{name}\"; it has: {names}{more}"))
+    Err(format!("the object has no field \"{name}\"; it has: {names}{more}"))
 }
 
 fn text_of(value: &RawValue) -> Result<Bytes, String> {

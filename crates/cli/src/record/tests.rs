@@ -155,9 +155,10 @@ fn rows_are_read_as_they_are_written() {
     }
     for format in [CSV, TSV] {
         let mut bytes = Vec::new();
-        write_row(&mut bytes, format, [b"key", b"value"]).expect("memory takes it");
+        write_row(&mut bytes, format, [b"key", b"value"]).expect("write to a Vec");
         for (key, value) in &wanted {
-            write_row(&mut bytes, format, [key.as_bytes(), value.as_bytes()]).expect("it fits");
+            write_row(&mut bytes, format, [key.as_bytes(), value.as_bytes()])
+                .expect("write to a Vec");
         }
         let stream = Cursor::new(bytes);
         let format = (format, Charset::Seen);
@@ -167,7 +168,7 @@ fn rows_are_read_as_they_are_written() {
             let pair = reader.next().expect("it is a row").expect("there are more");
             assert_eq!((&pair.key[..], &pair.value[..]), (key.as_bytes(), value.as_bytes()));
         }
-        assert_eq!(reader.next().expect("it is over"), None);
+        assert_eq!(reader.next().expect("clean end of input"), None);
     }
 }
 
@@ -220,7 +221,7 @@ fn json_is_stored_as_it_is_written() {
     refused(b"{\"key\":\"a\",\"value\":1}\n{\n", JSONL, &["line 2"]);
     refused(b"\n{\"key\":\"a\",\"value\":\"1}\n{}", JSONL, &["line 2"]);
     refused(b"{\"key\":\"a\",\n\"value\":1,}", JSONL, &["line 2", "comma"]);
-    refused(b"[{\"key\":\"a\",\"value\":1}", JSONL, &["cut off"]);
+    refused(b"[{\"key\":\"a\",\"value\":1}", JSONL, &["truncated"]);
     refused(b"key,value\n", JSONL, &["line 1", "JSON object", "key,value"]);
 }
 

@@ -100,7 +100,7 @@ impl CacheBuilder {
     pub async fn start(self) -> Result<Cached, Failure> {
         let Self { keyspace, keys, max_age, memory } = self;
         if !MAX_AGE_RANGE.contains(&max_age) {
-            let text = format!("max_age is {max_age:?}, allowed are 10 ms to 1 h");
+            let text = format!("max_age is {max_age:?}, expected 10 ms to 1 h");
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         if keyspace.protocol().await? == Protocol::Leaderless {

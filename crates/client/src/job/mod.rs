@@ -179,7 +179,7 @@ impl Jobs {
                 return Ok(id);
             }
         }
-        Err(Failure::new(Code::Overloaded, "no number for the job: others take them all the time"))
+        Err(Failure::new(Code::Overloaded, "cannot allocate a job id: too many concurrent jobs"))
     }
 
     async fn submit(
@@ -197,7 +197,7 @@ impl Jobs {
             let limit = PAGES_MAX * PAGE_BYTES;
             let text = format!(
                 "job refused: the list of its files and its programs has {} bytes, the limit is \
-                 {limit}: give fewer or larger files",
+                 {limit}: use fewer or larger files",
                 input.len()
             );
             return Err(Failure::new(Code::InvalidArgument, text));
@@ -321,7 +321,10 @@ impl JobHandle {
                 return Ok(true);
             }
         }
-        Err(Failure::new(Code::Overloaded, format!("job {} changes all the time", self.id)))
+        Err(Failure::new(
+            Code::Overloaded,
+            format!("cannot cancel job {}: too many conflicts", self.id),
+        ))
     }
 
     fn not_found(&self) -> Failure {
@@ -407,5 +410,5 @@ fn refused(error: JobError) -> Failure {
 }
 
 fn panicked(error: tokio::task::JoinError) -> Failure {
-    Failure::new(Code::Internal, format!("the look-up of the job's files failed: {error}"))
+    Failure::new(Code::Internal, format!("listing the job's files failed: {error}"))
 }

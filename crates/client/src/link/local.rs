@@ -115,7 +115,7 @@ impl AnswerSource for LocalAnswers {
                     // Deliver the received responses before reporting a closed stream.
                     _ if out.len() > had => return Poll::Ready(Ok(())),
                     Poll::Ready(None) => {
-                        let text = "the node in this process hung up on its caller";
+                        let text = "the in-process node closed the connection";
                         return Poll::Ready(Err(Failure::new(Code::Indeterminate, text)));
                     }
                     Poll::Pending => return Poll::Pending,

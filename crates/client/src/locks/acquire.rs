@@ -82,7 +82,7 @@ impl AcquireSpec {
                 }
                 Ok(LockReply::Busy(busy)) => return Ok(Outcome::Busy(busy)),
                 Ok(other) => {
-                    let text = format!("a request for a lock was answered with {other:?}");
+                    let text = format!("unexpected response to a lock request: {other:?}");
                     return Err(Failure::new(Code::Internal, text));
                 }
                 Err(failure) => failure,
@@ -97,7 +97,7 @@ impl AcquireSpec {
                 return Err(failure);
             }
             let session = lock_session.session();
-            tracing::debug!(%session, %failure, "requests the lock in a new session");
+            tracing::debug!(%session, %failure, "retrying the lock request in a new session");
             lock_session.tracked_lease.lose();
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return Err(self.session_ended(lock_session.session()));
@@ -181,7 +181,7 @@ impl Drop for Pending<'_> {
                 other => other,
             };
             if let Err(failure) = answer {
-                tracing::debug!(%session, %failure, "a request for a lock was not called back");
+                tracing::debug!(%session, %failure, "failed to cancel a lock request");
             }
         });
     }

@@ -32,7 +32,7 @@ use crate::node_connection::{Ask, WatchItem, WatchStream};
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is asked for yet"]
+#[must_use = "creating the handle sends no request"]
 pub struct Election {
     wish: AcquireSpec,
 }
@@ -178,7 +178,7 @@ impl Observation {
                 WatchItem::Lagging => None,
                 WatchItem::Ended(failure) => Some(failure),
                 other => {
-                    let text = format!("the observation of an election was told {other:?}");
+                    let text = format!("unexpected item in an election watch: {other:?}");
                     Some(Failure::new(Code::Internal, text))
                 }
             };

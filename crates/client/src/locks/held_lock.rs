@@ -28,7 +28,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// let bills = client.keyspace("default").guarded_by(held.guard());
 /// tokio::select! {
 ///     done = bills.put("bill/17", "sent") => drop(done?),
-///     () = held.lost() => println!("somebody else may bill now"),
+///     () = held.lost() => println!("lock lost"),
 /// }
 /// held.release().await?;
 /// # Ok(())
@@ -47,7 +47,7 @@ pub struct HeldLock {
 
 /// The result of `try_acquire`.
 #[derive(Debug)]
-#[must_use = "what is held is released when it is dropped"]
+#[must_use = "dropping it releases the lock"]
 pub enum TryAcquireResult {
     /// The lock was acquired.
     Held(HeldLock),
@@ -61,7 +61,7 @@ impl std::fmt::Debug for HeldLock {
         f.debug_struct("HeldLock")
             .field("name", &name)
             .field("token", &self.token)
-            .field("standing", &self.lease_state())
+            .field("lease_state", &self.lease_state())
             .finish_non_exhaustive()
     }
 }

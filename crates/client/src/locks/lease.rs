@@ -82,7 +82,7 @@ impl Leases {
         match self.keyspace.lease_command(&self.key, op).await? {
             LeaseReply::Granted { id, ttl_ms } => Ok((id, Duration::from_millis(ttl_ms))),
             other => {
-                let text = format!("the grant of a lease was answered with {other:?}");
+                let text = format!("unexpected response to a lease grant: {other:?}");
                 Err(Failure::new(atoll_base::Code::Internal, text))
             }
         }
@@ -123,7 +123,7 @@ impl Leases {
         match self.keyspace.lease_command(&self.key, LeaseOp::Revoke { id }).await? {
             LeaseReply::Ended { deleted, .. } => Ok(deleted),
             other => {
-                let text = format!("the end of a lease was answered with {other:?}");
+                let text = format!("unexpected response to a lease revoke: {other:?}");
                 Err(Failure::new(atoll_base::Code::Internal, text))
             }
         }

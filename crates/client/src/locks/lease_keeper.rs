@@ -89,7 +89,7 @@ impl LeaseKeeper {
         let mut calls = JoinSet::new();
         loop {
             for (shard, pulses) in self.take_due(&inner) {
-                calls.spawn(beat(Arc::clone(&inner), shard, pulses));
+                calls.spawn(renew(Arc::clone(&inner), shard, pulses));
             }
             let next = self.lock().pulses.iter().map(|beat| beat.due).min();
             let sleep = async {
@@ -148,7 +148,7 @@ impl LeaseKeeper {
 }
 
 /// Sends one keepalive for leases of one shard.
-async fn beat(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>) {
+async fn renew(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>) {
     let leases = pulses.iter().map(|tracked_lease| tracked_lease.lease).collect();
     let interval =
         pulses.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default();
@@ -159,15 +159,12 @@ async fn beat(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>)
         Ok(kept) => kept,
         Err(failure) => {
             // The next round retries. Lease states follow from the elapsed time.
-            tracing::debug!(%shard, %failure, "heartbeat failed");
+            tracing::debug!(%shard, %failure, "keepalive failed");
             return;
         }
     };
     for (tracked_lease, kept) in pulses.iter().zip(kept) {
-        debug_assert_eq!(
-            tracked_lease.lease, kept.id,
-            "leases are answered in the order of the question"
-        );
+        debug_assert_eq!(tracked_lease.lease, kept.id, "leases are returned in request order");
         match kept.ttl {
             Some(_) => tracked_lease.acknowledged(sent),
             None => tracked_lease.lose(),

@@ -16,13 +16,13 @@ use crate::keyspace::Keyspace;
 /// ```no_run
 /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
 /// let held = client.lock("nightly").acquire().await?;
-/// println!("mine, with token {}", held.token());
+/// println!("acquired with token {}", held.token());
 /// held.release().await?;
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is asked for yet"]
+#[must_use = "creating the handle sends no request"]
 pub struct Lock {
     wish: AcquireSpec,
 }
@@ -89,11 +89,11 @@ impl Lock {
     ///
     /// # Examples
     /// ```no_run
-    /// # use atoll_client::{Attempt, Client, Failure};
+    /// # use atoll_client::{Client, Failure, TryAcquireResult};
     /// # async fn example(client: Client) -> Result<(), Failure> {
     /// match client.lock("nightly").try_acquire().await? {
-    ///     Attempt::Held(held) => held.release().await?,
-    ///     Attempt::Busy(busy) => println!("held by {:?}, {} wait", busy.holders, busy.waiting),
+    ///     TryAcquireResult::Held(held) => held.release().await?,
+    ///     TryAcquireResult::Busy(busy) => println!("held by {:?}", busy.holders),
     /// }
     /// # Ok(())
     /// # }
@@ -115,6 +115,6 @@ impl Lock {
 pub(super) fn busy_failure(name: &Bytes, busy: &Busy) -> Failure {
     let (held, waiting) = (busy.held, busy.waiting);
     let name = name.escape_ascii();
-    let text = format!("lock {name} is held by {held} and {waiting} wait for it");
+    let text = format!("lock {name} has {held} holders and {waiting} waiters");
     Failure::new(Code::PreconditionFailed, text).with_happened(Happened::No)
 }

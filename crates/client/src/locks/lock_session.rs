@@ -82,7 +82,8 @@ pub(crate) async fn lock_session(
     }
     let tracked_lease = grant(keyspace, home.clone(), None, (ttl, lock_delay), deadline).await?;
     if keyspace.inner().locate(Where::Owner(&home), deadline).await?.shard != shard {
-        // A split or merge meanwhile: the lease may not be in `shard`. It holds nothing and expires.
+        // A split or merge meanwhile: the lease may not be in `shard`. It holds nothing and
+        // expires.
         return Box::pin(lock_session(keyspace, key, (ttl, lock_delay), deadline)).await;
     }
     let (requests, idle_beats) = (AtomicU64::new(1), AtomicU32::new(0));
@@ -117,6 +118,6 @@ pub(super) async fn grant(
     if kept.iter().all(|kept| kept.ttl.is_some()) {
         return Ok(TrackedLease::new(home, id, ttl, sent));
     }
-    let text = format!("lease {id} of {ttl:?} ended before its grant was heard of");
+    let text = format!("lease {id} of {ttl:?} expired before its grant was received");
     Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
 }

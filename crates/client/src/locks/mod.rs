@@ -1,17 +1,17 @@
 //! Locks, semaphores and elections, held for as long as this client renews its session.
 //!
 //! ```text
-//!   lock, semaphore, election      what callers see
-//!            holding               a claim that was granted: token, standing, release
-//!            claim                 a request on its way through the queue
-//!            tenure                the client's session at one shard: a lease, shared by claims
-//!       heart ── pulse             keeps leases alive; says how much longer they are sure to live
+//!   lock, semaphore, election      public API
+//!   held_lock                      a granted request: token, lease state, release
+//!   acquire                        a request until it is granted or cancelled
+//!   lock_session                   the lease shared by the requests to one shard
+//!   lease_keeper, tracked_lease    renewal; remaining validity
 //! ```
 //!
 //! Every lock request belongs to a **session**, which is a lease. A client has one per shard, TTL
 //! and lock delay. One task renews all of them, with one keepalive request per shard.
 //!
-//! # When a holder may still believe
+//! # Lease validity
 //!
 //! The shard's leader starts the TTL when it receives a keepalive, which is after it was sent. So a
 //! lease is valid until *send time of the last acknowledged keepalive + TTL* on the holder's clock,

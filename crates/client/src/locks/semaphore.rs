@@ -26,7 +26,7 @@ use crate::keyspace::Keyspace;
 /// # }
 /// ```
 #[derive(Clone)]
-#[must_use = "nothing is asked for yet"]
+#[must_use = "creating the handle sends no request"]
 pub struct Semaphore {
     wish: AcquireSpec,
 }

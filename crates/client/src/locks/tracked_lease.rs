@@ -146,7 +146,7 @@ impl TrackedLease {
                 () = tokio::time::sleep(step) => {}
                 changed = news.changed() => {
                     // The sender lives in `self`.
-                    debug_assert!(changed.is_ok(), "a pulse outlives those who feel it");
+                    debug_assert!(changed.is_ok(), "the sender outlives its receivers");
                 }
             }
         }

@@ -107,7 +107,7 @@ impl WatchFeed {
             }
             Ok(ResponseBody::WatchCompacted { compacted }) => (WatchItem::Compacted(compacted), 0),
             Ok(other) => {
-                let text = format!("a watch was answered with {other:?}");
+                let text = format!("unexpected response to a watch: {other:?}");
                 (WatchItem::Ended(Failure::new(Code::Internal, text)), 0)
             }
             Err(failure) => (WatchItem::Ended(failure), 0),

@@ -30,7 +30,7 @@ const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 
 /// Configures a [`Consumer`].
-#[must_use = "nothing is taken yet"]
+#[must_use = "call `start` to join the consumer"]
 pub struct ConsumerBuilder {
     stream: Stream,
     consumer: Bytes,
@@ -138,7 +138,7 @@ impl ConsumerBuilder {
                     return Ok(Arc::new(Membership { session, worker }));
                 }
                 Ok(other) => {
-                    let text = format!("a worker's request to join was answered with {other:?}");
+                    let text = format!("unexpected response to a join: {other:?}");
                     return Err(Failure::new(Code::Internal, text));
                 }
                 Err(failure) if failure.message.starts_with(LEASE_NOT_FOUND) => {
@@ -186,7 +186,7 @@ impl Taker {
                     let _ = self.sender.send(Err(failure)).await;
                     return;
                 }
-                tracing::debug!(%failure, "a worker tries again to take messages");
+                tracing::debug!(%failure, "retrying the delivery poll");
                 tokio::time::sleep(TRY_AGAIN).await;
                 outcome = match membership.is_over() {
                     true => self.joining.join().await,
@@ -224,7 +224,7 @@ impl Taker {
                     }
                 }
                 Ok(other) => {
-                    let text = format!("a worker's question was answered with {other:?}");
+                    let text = format!("unexpected response to a delivery poll: {other:?}");
                     return Some(Failure::new(Code::Internal, text));
                 }
                 Err(failure) if failure.code == Code::DeadlineExceeded => {}
@@ -241,7 +241,7 @@ fn may_pass(failure: &Failure) -> bool {
 
 /// A worker of a consumer. Dropping it leaves the consumer, and its unacknowledged messages are
 /// redelivered to other workers.
-#[must_use = "it leaves when it is dropped"]
+#[must_use = "dropping it leaves the consumer"]
 pub struct Consumer {
     stream: Stream,
     consumer: Bytes,
@@ -317,7 +317,7 @@ impl Drop for Consumer {
 
 /// A message delivered to this worker. Dropping it unacknowledged counts as a failure, and the
 /// message is redelivered after a backoff.
-#[must_use = "a message that is not acknowledged comes again"]
+#[must_use = "an unacknowledged message is redelivered"]
 pub struct Delivery {
     stream: Stream,
     given: Given,

@@ -138,7 +138,7 @@ impl Stream {
         match self.command(op).await? {
             StreamReply::Published(all) if all.len() == count => Ok(all),
             other => {
-                let text = format!("{count} messages were answered with {other:?}");
+                let text = format!("unexpected response to {count} messages: {other:?}");
                 Err(Failure::new(Code::Internal, text))
             }
         }
@@ -151,7 +151,7 @@ impl Stream {
     pub async fn info(&self) -> Result<StreamInfo, Failure> {
         match self.ask(StreamQuery::Info { stream: self.name.clone() }).await? {
             StreamQueryResponse::Info(info) => Ok(info),
-            other => Err(unexpected("a question about a stream", &ResponseBody::Stream(other))),
+            other => Err(unexpected("a stream query", &ResponseBody::Stream(other))),
         }
     }
 
@@ -184,7 +184,7 @@ impl Stream {
         let body = RequestBody::Stream(query);
         match self.keyspace.inner().read(whom, body, deadline).await? {
             (_, ResponseBody::Stream(answer)) => Ok(answer),
-            (_, other) => Err(unexpected("a question about a stream", &other)),
+            (_, other) => Err(unexpected("a stream query", &other)),
         }
     }
 }

@@ -17,7 +17,7 @@ const PAGE: u64 = 1000;
 const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
 
 /// Configures a [`MessageReader`].
-#[must_use = "nothing is read yet"]
+#[must_use = "call `start` to get the reader"]
 pub struct ReadBuilder {
     reader: MessageReader,
 }

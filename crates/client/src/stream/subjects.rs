@@ -71,8 +71,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Waits until the reachable replicas of the catalog have the change, so that their nodes do not
-    /// miss the caller's next message.
+    /// Waits until the reachable replicas of the catalog have the change, so that their nodes do
+    /// not miss the caller's next message.
     async fn wait_for_nodes(&self) {
         let inner = self.keyspace.inner();
         let map = inner.map.load_full();

@@ -122,8 +122,9 @@ impl SubjectConnection {
             LinkState::Down(failure) => failure.clone(),
             LinkState::Up(_) => None,
         };
-        Err(last
-            .unwrap_or_else(|| Failure::new(Code::Unreachable, "no node took the message in time")))
+        Err(last.unwrap_or_else(|| {
+            Failure::new(Code::Unreachable, "no node accepted the message in time")
+        }))
     }
 
     pub(super) async fn publish(

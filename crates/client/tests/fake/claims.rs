@@ -89,10 +89,10 @@ impl State {
                 Ok(ResponseBody::Command(Reply::Lock(LockReply::Acquired { token })))
             }
             LockRequestState::Nowhere => {
-                Err(Failure::new(Code::NotFound, "no longer with the lock"))
+                Err(Failure::new(Code::NotFound, "lock request not found"))
             }
         };
-        self.answer(caller.0, caller.1, caller.2, body);
+        self.respond(caller.0, caller.1, caller.2, body);
     }
 
     /// Drops a caller but leaves its request queued.
@@ -106,11 +106,11 @@ impl State {
         let claims = std::mem::take(&mut self.shards.get_mut(&shard).unwrap().claims);
         for (_, (node, origin, id)) in claims.waiting {
             let failure = Failure::new(Code::Indeterminate, "leadership changed");
-            self.answer(node, origin, id, Err(failure));
+            self.respond(node, origin, id, Err(failure));
         }
         for (_, (node, origin, id)) in claims.observers {
             let failure = Failure::new(Code::NotLeader, "leadership changed");
-            self.answer(node, origin, id, Err(failure));
+            self.respond(node, origin, id, Err(failure));
         }
     }
 
@@ -137,7 +137,7 @@ impl State {
                         observers.iter().filter(|(l, _)| *l == lock).map(|(_, c)| *c).collect();
                     for (node, origin, id) in told {
                         let news = ResponseBody::Observed(leadership.clone());
-                        self.answer(node, origin, id, Ok(news));
+                        self.respond(node, origin, id, Ok(news));
                     }
                     continue;
                 }
@@ -147,7 +147,7 @@ impl State {
             let told: Vec<(LockRequestId, Caller)> =
                 waiting.extract_if(.., |(c, _)| *c == claim).collect();
             for (_, (node, origin, id)) in told {
-                self.answer(node, origin, id, body.clone());
+                self.respond(node, origin, id, body.clone());
             }
         }
     }
@@ -189,8 +189,8 @@ impl State {
                 at.claims.observers.push((lock, caller));
                 Ok(ResponseBody::Observed(leadership))
             }
-            other => panic!("no question: {other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         };
-        self.answer(caller.0, caller.1, caller.2, answer);
+        self.respond(caller.0, caller.1, caller.2, answer);
     }
 }

@@ -3,7 +3,7 @@
 //! reject commands and move leaders.
 
 #![allow(dead_code, reason = "each test program uses its part of it")]
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 #![allow(unreachable_pub, reason = "a module of test programs")]
 
 mod claims;
@@ -300,7 +300,7 @@ impl State {
             .insert(shard, Shard { descriptor, state_machine, hub, leader, watches, claims });
     }
 
-    fn answer(
+    fn respond(
         &mut self,
         node: NodeId,
         origin: CallerId,
@@ -317,11 +317,11 @@ impl State {
         let ShardRequest { origin, id, shard: shard_id, epoch, body, .. } = request;
         let Some(shard) = self.shards.get(&shard_id) else {
             let text = format!("node {node} has no replica of shard {shard_id}");
-            return self.answer(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
+            return self.respond(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
         };
         if epoch.0 != 0 && epoch < shard.descriptor.epoch {
             let text = format!("shard {shard_id} is at epoch {}", shard.descriptor.epoch);
-            return self.answer(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
+            return self.respond(node, origin, id, Err(Failure::new(Code::StaleEpoch, text)));
         }
         let stale = |c: &Consistency| matches!(c, Consistency::Stale { .. });
         let anywhere = match &body {
@@ -335,7 +335,7 @@ impl State {
             let failure =
                 Failure::new(Code::NotLeader, format!("shard {shard_id} is led elsewhere"))
                     .with_leader(Some(shard.leader));
-            return self.answer(node, origin, id, Err(failure));
+            return self.respond(node, origin, id, Err(failure));
         }
         match body {
             RequestBody::Command(command) => self.command(node, origin, id, shard_id, command),
@@ -347,7 +347,7 @@ impl State {
             | RequestBody::Observe { .. } => self.question((node, origin, id), shard_id, body),
             other => {
                 let body = self.read(node, origin, shard_id, other);
-                self.answer(node, origin, id, body);
+                self.respond(node, origin, id, body);
             }
         }
     }
@@ -363,7 +363,7 @@ impl State {
         let fault = if shard == ShardId::SYSTEM { None } else { self.faults.pop_front() };
         if let Some(Fault::Refuse(code)) = fault {
             let failure = Failure::new(code, "refused by the test");
-            return self.answer(node, origin, id, Err(failure));
+            return self.respond(node, origin, id, Err(failure));
         }
         let body = match self.apply(shard, command) {
             Reply::Failed(failure) => Err(failure),
@@ -381,7 +381,7 @@ impl State {
         match fault {
             Some(Fault::LoseAnswer) => self.hang_up(node),
             Some(Fault::SwallowAnswer) => {}
-            _ => self.answer(node, origin, id, body),
+            _ => self.respond(node, origin, id, body),
         }
     }
 
@@ -478,7 +478,7 @@ impl State {
             at.watches.insert(watch, (node, origin, id));
             ResponseBody::WatchStarted { from }
         });
-        self.answer(node, origin, id, answer);
+        self.respond(node, origin, id, answer);
         self.feed_watches(shard);
     }
 
@@ -498,7 +498,7 @@ impl State {
                 }
                 Poll::Ended(WatchEnd::Unknown) => continue,
             };
-            self.answer(node, origin, id, Ok(body));
+            self.respond(node, origin, id, Ok(body));
         }
     }
 

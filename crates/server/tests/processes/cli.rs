@@ -206,12 +206,12 @@ async fn transactions_are_written_as_text_or_json() {
 
     let mistakes: [(&str, &[&str]); 7] = [
         ("", &["empty"]),
-        ("put a b", &["line 1", "begins with compare, then or else"]),
+        ("put a b", &["line 1", "expected compare, then or else"]),
         ("then\n\n put a", &["line 3", "put KEY VALUE"]),
         ("compare\n value k ~ 3", &["line 2", "\"~\"", "=, !=, <, >"]),
         ("compare\n version k = many", &["line 2", "\"many\" is no number"]),
         ("else\nget a\nthen\nget b", &["line 3", "the order is"]),
-        ("{\"then\": [{\"fly\": 1}]}", &["cannot be read", "fly"]),
+        ("{\"then\": [{\"fly\": 1}]}", &["invalid transaction", "fly"]),
     ];
     for (text, words) in mistakes {
         sh.fails_with(&["txn"], text.as_bytes(), 2, words);

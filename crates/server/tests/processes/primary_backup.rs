@@ -95,7 +95,7 @@ async fn recover_continues_from_an_outdated_replica() {
     let (shard_flag, from) = (format!("--shard={shard}"), format!("--from={backup}"));
     let recover = ["keyspace", "recover", "orders", &shard_flag, &from, "--accept-loss"];
     let (code, output) = cluster.run(&recover[..5]).await;
-    assert!(code != 0 && output.contains("--accept-loss confirms it"), "{output}");
+    assert!(code != 0 && output.contains("--accept-loss to confirm"), "{output}");
     let (code, output) = cluster.run(&recover).await;
     assert!(code != 0 && output.contains("is in sync and responds"), "{output}");
 

@@ -100,7 +100,7 @@ fn output(sh: &Shell<'_>) {
     }
     let table = sh.run(&["scan", "-k", "t", "--prefix", "long"]);
     assert!(table.out.len() < 2000, "{} bytes", table.out.len());
-    assert!(table.err.contains("1 long values are shortened"), "{}", table.err);
+    assert!(table.err.contains("1 values truncated"), "{}", table.err);
 
     let lease = sh.json(&["lease", "grant", "60"]);
     let id = lease["lease"].as_str().expect("ids of 63 bits are text").to_owned();
@@ -178,7 +178,7 @@ fn watches(sh: &Shell<'_>) {
         let text = sh.text(&args);
         text.lines().map(|line| serde_json::from_str(line).expect("an object")).collect()
     };
-    sh.fails(&["watch", "-k", "t", "--since", "5"], 2, &["2, which count apart", "2:17,5:4"]);
+    sh.fails(&["watch", "-k", "t", "--since", "5"], 2, &["span 2 shards", "2:17,5:4"]);
     sh.fails(&["watch", "-k", "t", "--since", "999:1"], 2, &["999:1 has no revision of shard"]);
     let shard = |key: &str| sh.json(&["get", key, "-k", "t"])["shard"].clone();
     sh.text(&["put", "a", "0", "-k", "t"]);
@@ -220,7 +220,7 @@ async fn imports(sh: &Shell<'_>) {
     assert_eq!(process.exit_code(LONG).await, 6, "{}", process.said());
     assert!(process.said().contains("records are stored"), "{}", process.said());
     sh.text(&["delete", "--all", "-k", "t"]);
-    sh.fails(&import, 2, &["not in the keyspace any more", "--restart"]);
+    sh.fails(&import, 2, &["no longer in the keyspace", "--restart"]);
     sh.text(&["keyspace", "drop", "t", "--yes"]);
     sh.text(&["keyspace", "create", "t"]);
     sh.fails(&import, 2, &["an earlier keyspace of this name", "--restart"]);

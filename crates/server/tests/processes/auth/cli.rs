@@ -47,7 +47,7 @@ async fn users_are_observed_then_enforced_then_recovered() {
         ("get mine -k carts APP", 3, "no read permission"),
         ("cluster status APP", 0, "leader"),
         ("get x --user=app --password-file=new", 3, "invalid user ID or password"),
-        ("get x --user=app:secret", 2, "no colon"),
+        ("get x --user=app:secret", 2, "not contain a colon"),
         ("role list ROOT", 0, "--prefix app/"),
         ("user list -o json ROOT", 0, r#""roles":["app"]"#),
         ("role revoke app --prefix app/ ROOT", 0, "revoked"),
