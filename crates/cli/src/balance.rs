@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::cluster_status::{age, size};
 use crate::connect::ConnectArgs;
 use crate::exit::Problem;
-use crate::output::{Format, note, say, table};
+use crate::output::{Format, note, print_line, table};
 use crate::quantity::{bytes, duration};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -100,7 +100,7 @@ impl BalanceArgs {
         let pinned: Vec<u64> = pinned.map(|id| id.0).collect();
         if self.connect.output == Format::Json {
             let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-            return say(json!({
+            return print_line(json!({
                 "enabled": settings.enabled,
                 "split_size": settings.split_size,
                 "split_load": settings.split_load,
@@ -120,7 +120,7 @@ impl BalanceArgs {
         rows.add_row(["replace-after", &age(settings.replace_after)]);
         rows.add_row(["join-delay", &age(settings.join_delay)]);
         rows.add_row(["pinned shards", &pinned.len().to_string()]);
-        say(rows)
+        print_line(rows)
     }
 
     fn apply(&self, it: &mut BalanceSettings) {
@@ -143,11 +143,11 @@ impl BalanceArgs {
         let (is_on, target) = (policy.auto_split, policy.target_shards);
         let text = format!("keyspace {name}: automatic splits and merges are {}", on_off(is_on));
         match (self.connect.output, target) {
-            (Format::Json, _) => {
-                say(json!({ "keyspace": name, "auto_split": is_on, "target_shards": target }))
-            }
-            (Format::Table, 0) => say(text),
-            (Format::Table, _) => say(format!("{text}, target {target} shards")),
+            (Format::Json, _) => print_line(
+                json!({ "keyspace": name, "auto_split": is_on, "target_shards": target }),
+            ),
+            (Format::Table, 0) => print_line(text),
+            (Format::Table, _) => print_line(format!("{text}, target {target} shards")),
         }
     }
 }
@@ -172,7 +172,7 @@ impl DrainArgs {
         };
         match self.connect.output {
             Format::Json => {
-                say(json!({ "node": node, "draining": !self.cancel, "replicas": replicas }))?
+                print_line(json!({ "node": node, "draining": !self.cancel, "replicas": replicas }))?
             }
             Format::Table => note!("node {node} {text}"),
         }
@@ -185,8 +185,8 @@ impl MovesArgs {
         let client = self.connect.client().await?;
         let mut lines = ProgressLines::default();
         let mut print = |it: &MoveStatus| match self.connect.output {
-            Format::Table => say(lines.line(it, Instant::now())),
-            Format::Json => say(json!({
+            Format::Table => print_line(lines.line(it, Instant::now())),
+            Format::Json => print_line(json!({
                 "shard": it.shard.0,
                 "change": it.change,
                 "state": it.state,

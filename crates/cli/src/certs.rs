@@ -74,7 +74,7 @@ impl CertsArgs {
             let until = authority.sign(&folder, owner)?;
             println!("{}: valid until {until}", folder.join(owner.name()).display());
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say, table};
+use super::output::{Format, note, print_line, table};
 use crate::balance::{BalanceArgs, DrainArgs, MovesArgs};
 use crate::cluster_status::{self, Width};
 
@@ -91,7 +91,7 @@ impl ClusterArgs {
                 let (status, catalog) = (client.cluster_status().await?, client.catalog());
                 let width = if wide { Width::Wide } else { Width::Narrow };
                 match connect.output {
-                    Format::Json => say(cluster_status::json(&status, &catalog))?,
+                    Format::Json => print_line(cluster_status::json(&status, &catalog))?,
                     Format::Table => cluster_status::print(&status, &catalog, width)?,
                 }
             }
@@ -101,7 +101,7 @@ impl ClusterArgs {
             ClusterCommand::Upgrade { connect } => {
                 let format = connect.client().await?.upgrade_cluster().await?;
                 match connect.output {
-                    Format::Json => say(json!({ "format": format.0 }))?,
+                    Format::Json => print_line(json!({ "format": format.0 }))?,
                     Format::Table => note!("the cluster has format {format}"),
                 }
             }
@@ -109,7 +109,7 @@ impl ClusterArgs {
                 let client = connect.client().await?;
                 client.transfer_leader(ShardId(shard), NodeId(to)).await?;
                 match connect.output {
-                    Format::Json => say(json!({ "shard": shard, "to": to }))?,
+                    Format::Json => print_line(json!({ "shard": shard, "to": to }))?,
                     Format::Table => note!("shard {shard} is led by node {to}"),
                 }
             }
@@ -119,12 +119,12 @@ impl ClusterArgs {
                     (_, true) => Role::Witness,
                     _ => Role::Voter,
                 };
-                change.carry_out(Change::Add(joining)).await?;
+                change.run(Change::Add(joining)).await?;
             }
-            ClusterCommand::Promote(change) => change.carry_out(Change::Promote).await?,
-            ClusterCommand::Remove(change) => change.carry_out(Change::Remove).await?,
+            ClusterCommand::Promote(change) => change.run(Change::Promote).await?,
+            ClusterCommand::Remove(change) => change.run(Change::Remove).await?,
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -136,16 +136,16 @@ enum Change {
 
 impl ChangeArgs {
     /// Prints each step to standard error and the resulting members to standard output.
-    async fn carry_out(self, change: Change) -> Result<(), Problem> {
+    async fn run(self, change: Change) -> Result<(), Problem> {
         let client = self.connect.client().await?;
-        let mut told = None;
+        let mut last_printed = None;
         let mut changing = client
             .change_members(NodeId(self.node))
             .wait(Duration::from_secs(self.wait))
             .tell(move |progress| {
-                if told.as_ref() != Some(&progress) {
+                if last_printed.as_ref() != Some(&progress) {
                     note!("shard {}: {}", progress.shard, progress.text);
-                    told = Some(progress);
+                    last_printed = Some(progress);
                 }
             });
         if let Some(shard) = self.shard {
@@ -157,7 +157,7 @@ impl ChangeArgs {
             Change::Remove => changing.remove().await?,
         };
         match self.connect.output {
-            Format::Json => say(Value::from_iter(shards.iter().map(members_json))),
+            Format::Json => print_line(Value::from_iter(shards.iter().map(members_json))),
             Format::Table => {
                 let mut rows = table(["shard", "epoch", "members"]);
                 for shard in &shards {
@@ -165,7 +165,7 @@ impl ChangeArgs {
                     let (id, epoch) = (shard.shard.to_string(), shard.epoch.to_string());
                     rows.add_row([id, epoch, members.join(", ")]);
                 }
-                say(rows)
+                print_line(rows)
             }
         }
     }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::cluster_json::status_json;
 use crate::exit::Problem;
-use crate::output::{say, table};
+use crate::output::{print_line, table};
 
 const COLUMNS: u16 = 80;
 
@@ -41,20 +41,22 @@ pub(crate) fn print(
     catalog: &Catalog,
     width: Width,
 ) -> Result<(), Problem> {
-    say(format!("cluster {:016x}", status.cluster_id))?;
+    print_line(format!("cluster {:016x}", status.cluster_id))?;
     let facts: Vec<_> = status.nodes.iter().filter_map(|n| n.facts.as_ref().ok()).collect();
     let format = facts.iter().map(|f| f.format).max();
     let supported = facts.iter().map(|f| f.format_max).min();
     if let (Some(format), Some(supported)) = (format, supported)
         && format < supported
     {
-        say(format!("format {format}; all nodes support {supported}: run atoll cluster upgrade"))?;
+        print_line(format!(
+            "format {format}; all nodes support {supported}: run atoll cluster upgrade"
+        ))?;
     }
     let mut nodes =
         table(["node", "clients", "peers", "state", "leads", "disk", "free", "memory", "up"]);
     nodes.add_rows(status.nodes.iter().map(node_row));
-    say(fit(nodes, width, 2))?;
-    notes(status, catalog).iter().try_for_each(|note| say(wrap(note)))?;
+    print_line(fit(nodes, width, 2))?;
+    notes(status, catalog).iter().try_for_each(|note| print_line(wrap(note)))?;
     let mut shards = table([
         "shard", "keyspace", "node", "state", "term", "commit", "applied", "lag", "revision",
     ]);
@@ -75,7 +77,7 @@ pub(crate) fn print(
             r.revision.to_string(),
         ]);
     }
-    say(fit(shards, width, 5))
+    print_line(fit(shards, width, 5))
 }
 
 fn node_row(status: &NodeStatus) -> Vec<String> {

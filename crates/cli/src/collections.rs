@@ -10,7 +10,7 @@ use super::connect::DataArgs;
 use super::copies::{CopiesArgs, print_written};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer, note, say};
+use super::output::{Format, Printer, note, print_line};
 use super::text::TextArgs;
 
 /// Flags shared by `counter` and `set`.
@@ -117,8 +117,12 @@ impl CounterArgs {
             Get { key, .. } => {
                 let key = encoding.decode(key)?;
                 let sum = keyspace.counter(key.clone()).await?;
-                say(if format == Format::Json { object(&key, sum) } else { sum.to_string() })?;
-                Ok(Ended::Well)
+                print_line(if format == Format::Json {
+                    object(&key, sum)
+                } else {
+                    sum.to_string()
+                })?;
+                Ok(Ended::Success)
             }
             List { range, .. } => {
                 let line = |key: &Bytes, sum: &i128| match format {
@@ -154,10 +158,10 @@ impl SetArgs {
                 let (key, element) = (encoding.decode(key)?, encoding.decode(element)?);
                 let removed = u8::from(keyspace.remove(key, element).await?);
                 match format {
-                    Format::Json => say(json!({ "removed": removed }))?,
+                    Format::Json => print_line(json!({ "removed": removed }))?,
                     Format::Table => note!("{removed} removed"),
                 }
-                Ok(if removed > 0 { Ended::Well } else { Ended::NotFound })
+                Ok(if removed > 0 { Ended::Success } else { Ended::NotFound })
             }
             Elements { key, .. } => {
                 print_all(keyspace.sets(Keys::one(encoding.decode(key)?)), line).await
@@ -187,5 +191,5 @@ async fn print_all<T>(
         page.iter().try_for_each(|(key, item)| printer.line(line(key, item)))?;
         printer.flush()?;
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }

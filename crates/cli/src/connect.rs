@@ -18,7 +18,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 /// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to search for a reachable node when `--timeout` is not set.
-const SILENCE_MAX: Duration = Duration::from_millis(1200);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(1200);
 /// Timeout of one connection attempt, chosen so that the search fails within two seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1600);
 
@@ -146,7 +146,7 @@ impl EndpointArgs {
                 Options { timeout, ..options }
             }
             None => {
-                builder = builder.silence_max(SILENCE_MAX);
+                builder = builder.silence_max(DISCOVERY_TIMEOUT);
                 Options { timeout: TIMEOUT, connect_timeout: CONNECT_TIMEOUT, ..options }
             }
         };

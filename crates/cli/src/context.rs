@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 
 use super::exit::{Ended, Problem};
-use super::output::{Format, say, table};
+use super::output::{Format, print_line, table};
 
 /// `atoll context`.
 #[derive(Args)]
@@ -79,7 +79,7 @@ impl ContextArgs {
     pub(crate) fn run(self) -> Result<Ended, Problem> {
         let mut file = Contexts::read()?;
         let done = match self.command {
-            ContextCommand::List { output } => return file.list(output).map(|()| Ended::Well),
+            ContextCommand::List { output } => return file.list(output).map(|()| Ended::Success),
             ContextCommand::Add { name, context } => {
                 context.user.as_deref().map(super::connect::check_user_name).transpose()?;
                 let old = file.contexts.insert(name.clone(), context);
@@ -99,7 +99,7 @@ impl ContextArgs {
         };
         let path = path().ok_or_else(|| Problem::usage("set HOME or ATOLL_CONTEXTS_FILE"))?;
         file.write(&path).map_err(|e| Problem::local(format!("writing {}", path.display()), &e))?;
-        say(done).map(|()| Ended::Well)
+        print_line(done).map(|()| Ended::Success)
     }
 }
 
@@ -138,7 +138,7 @@ impl Contexts {
                 let mut object = serde_json::json!(context);
                 object["name"] = name.as_str().into();
                 object["current"] = is_current.into();
-                say(object)?;
+                print_line(object)?;
             }
             rows.add_row([
                 if is_current { "*" } else { "" },
@@ -148,7 +148,7 @@ impl Contexts {
                 context.tls_dir.as_deref().and_then(Path::to_str).unwrap_or_default(),
             ]);
         }
-        if format == Format::Table { say(rows) } else { Ok(()) }
+        if format == Format::Table { print_line(rows) } else { Ok(()) }
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say};
+use super::output::{Format, note, print_line};
 
 #[derive(Args, Clone)]
 pub(crate) struct CopiesArgs {
@@ -64,8 +64,8 @@ impl CopiesArgs {
 pub(crate) fn print_written(written: Written, format: Format) -> Result<Ended, Problem> {
     let Written { copies, replicas } = written;
     match format {
-        Format::Json => say(json!({ "copies": copies, "replicas": replicas }))?,
+        Format::Json => print_line(json!({ "copies": copies, "replicas": replicas }))?,
         Format::Table => note!("ok, {copies} of {replicas} copies"),
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }

@@ -17,7 +17,7 @@ use super::connect::DataArgs;
 use super::copies::{CopiesArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::{Format, Printer, cell, is_for_people, kv_json, note, say, table};
+use super::output::{Format, Printer, cell, kv_json, note, print_line, stdout_is_terminal, table};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll put`.
@@ -80,14 +80,14 @@ impl PutArgs {
             Format::Json => {
                 let previous = put.previous.map(|kv| kv_json(&kv, encoding));
                 let (shard, revision) = (put.shard.0, put.revision.0);
-                say(json!({ "shard": shard, "revision": revision, "previous": previous }))?;
+                print_line(json!({ "shard": shard, "revision": revision, "previous": previous }))?;
             }
             Format::Table => match put.previous {
-                Some(kv) => say(encoding.show(&kv.value))?,
+                Some(kv) => print_line(encoding.show(&kv.value))?,
                 None => note!("ok, revision {} of shard {}", put.revision, put.shard),
             },
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     fn value(&self) -> Result<Bytes, Problem> {
@@ -196,7 +196,7 @@ impl GetArgs {
             }
         }
         let mut printer = Printer::new();
-        let is_raw = self.raw || encoding == Encoding::Plain && !is_for_people();
+        let is_raw = self.raw || encoding == Encoding::Plain && !stdout_is_terminal();
         match (is_raw && self.data.format() == Format::Table, self.data.format()) {
             (true, _) => printer.bytes(&kv.value)?,
             (_, Format::Table) => printer.line(encoding.show(&kv.value))?,
@@ -209,7 +209,7 @@ impl GetArgs {
             }
         }
         printer.flush()?;
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     async fn print_versions(&self, key: Bytes) -> Result<Ended, Problem> {
@@ -233,7 +233,7 @@ impl GetArgs {
             }
         }
         printer.flush()?;
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -324,12 +324,12 @@ impl DeleteArgs {
         let deleted = keyspace.delete_range(keys, Previous::Drop).await?;
         self.copies.save(&keyspace)?;
         match self.data.format() {
-            Format::Json => say(json!({ "deleted": deleted.count }))?,
+            Format::Json => print_line(json!({ "deleted": deleted.count }))?,
             Format::Table => note!("{} deleted", deleted.count),
         }
         match (deleted.count, &self.key) {
             (0, Some(_)) => Ok(Ended::NotFound),
-            _ => Ok(Ended::Well),
+            _ => Ok(Ended::Success),
         }
     }
 }
@@ -371,16 +371,16 @@ impl ScanArgs {
         if self.count {
             let count = scan.count().await?;
             match self.data.format() {
-                Format::Json => say(json!({ "count": count }))?,
-                Format::Table => say(count)?,
+                Format::Json => print_line(json!({ "count": count }))?,
+                Format::Table => print_line(count)?,
             }
-            return Ok(Ended::Well);
+            return Ok(Ended::Success);
         }
         match self.data.format() {
             Format::Json => self.print_json(scan).await?,
             Format::Table => self.print_table(scan).await?,
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     fn scan(&self, mut scan: Scan) -> Result<Scan, Problem> {
@@ -433,7 +433,7 @@ impl ScanArgs {
                     kv.mod_revision.to_string(),
                 ]);
             }
-            say(rows)?;
+            print_line(rows)?;
         }
         match shortened {
             0 => note!("{count} keys"),

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::lock::tell;
-use super::output::{Format, id_json, note, say};
+use super::lock::print_acquired;
+use super::output::{Format, id_json, note, print_line};
 use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
 use super::text::{Encoding, TextArgs};
 
@@ -67,7 +67,7 @@ impl ElectArgs {
             }
         };
         let leader = leader?;
-        tell(&self.name, leader.holding().token().0, self.data.format());
+        print_acquired(&self.name, leader.holding().token().0, self.data.format());
         let ended = self.supervised.run(leader.into_holding(), &self.data).await;
         client.close().await;
         ended
@@ -75,7 +75,7 @@ impl ElectArgs {
 
     async fn show_leader(&self, election: &Election) -> Result<Ended, Problem> {
         let leadership = election.leader().await?;
-        let ended = if leadership.is_some() { Ended::Well } else { Ended::NotFound };
+        let ended = if leadership.is_some() { Ended::Success } else { Ended::NotFound };
         self.print(leadership.as_ref())?;
         Ok(ended)
     }
@@ -84,23 +84,23 @@ impl ElectArgs {
         let mut observation = election.observe();
         let mut left = self.count.unwrap_or(u64::MAX);
         while left > 0 {
-            let news = tokio::select! {
-                news = observation.next() => news?,
-                () = interrupted() => return Ok(Ended::Well),
+            let leadership = tokio::select! {
+                leadership = observation.next() => leadership?,
+                () = interrupted() => return Ok(Ended::Success),
             };
-            self.print(news.as_ref())?;
+            self.print(leadership.as_ref())?;
             left -= 1;
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     fn print(&self, leadership: Option<&Leadership>) -> Result<(), Problem> {
         let encoding = self.text.encoding();
         match (self.data.format(), leadership) {
-            (Format::Json, leadership) => say(leadership_json(leadership, encoding)),
+            (Format::Json, leadership) => print_line(leadership_json(leadership, encoding)),
             (Format::Table, Some(leadership)) => {
                 let value = encoding.show(&leadership.value);
-                say(format!("{value}  (token {})", leadership.token))
+                print_line(format!("{value}  (token {})", leadership.token))
             }
             (Format::Table, None) => {
                 note!("no leader");

@@ -10,13 +10,13 @@ use atoll_client::{Code, Failure, Happened};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ended {
     /// 0: success.
-    Well,
+    Success,
     /// 1: the key does not exist.
     NotFound,
     /// 3: the transaction's conditions did not hold.
     ConditionsFailed,
     /// 7: a simulation found a bug.
-    Defect,
+    BugFound,
     /// 8: a lock, permits or leadership were lost before the child process exited.
     Lost,
     /// The exit code of the child process that ran under a lock.
@@ -26,10 +26,10 @@ pub(crate) enum Ended {
 impl Ended {
     pub(crate) fn code(self) -> ExitCode {
         ExitCode::from(match self {
-            Self::Well => 0,
+            Self::Success => 0,
             Self::NotFound => 1,
             Self::ConditionsFailed => 3,
-            Self::Defect => 7,
+            Self::BugFound => 7,
             Self::Lost => 8,
             Self::Command(code) => code,
         })
@@ -46,7 +46,7 @@ pub(crate) enum Problem {
     /// A local IO error or an interruption.
     Local(String),
     /// Standard output was closed, for example by `head`. Exits silently with 0.
-    ReaderLeft,
+    BrokenPipe,
 }
 
 impl Problem {
@@ -57,7 +57,7 @@ impl Problem {
     /// Converts an error from writing to standard output.
     pub(crate) fn output(error: &io::Error) -> Self {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Self::ReaderLeft,
+            io::ErrorKind::BrokenPipe => Self::BrokenPipe,
             _ => Self::local("write to standard output", error),
         }
     }
@@ -68,7 +68,7 @@ impl Problem {
         match &mut self {
             Self::Failure(failure) => failure.message += more,
             Self::Usage(text) | Self::Local(text) => text.push_str(more),
-            Self::ReaderLeft => {}
+            Self::BrokenPipe => {}
         }
         self
     }
@@ -81,7 +81,7 @@ impl Problem {
     /// error, 7 internal error.
     fn number(&self) -> u8 {
         match self {
-            Self::ReaderLeft => 0,
+            Self::BrokenPipe => 0,
             Self::Usage(_) => 2,
             Self::Local(_) => 6,
             Self::Failure(f) if f.code == Code::Internal => 7,
@@ -114,7 +114,7 @@ impl fmt::Display for Problem {
         match self {
             Self::Failure(failure) => write!(f, "{failure}"),
             Self::Usage(text) | Self::Local(text) => f.write_str(text),
-            Self::ReaderLeft => f.write_str("standard output is closed"),
+            Self::BrokenPipe => f.write_str("standard output is closed"),
         }
     }
 }

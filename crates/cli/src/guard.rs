@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn guards_are_read_as_they_are_written() {
+    fn guards_round_trip() {
         let locks: [&[u8]; 6] = [b"m", b"a=b", b"a@b=7", b"a/b:c", b"\xff\xfe", b"two\nlines\0"];
         for lock in locks {
             let text = guard_text(lock, Token(12), "jobs");

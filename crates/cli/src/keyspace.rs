@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::confirm::{confirm, has_terminal};
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say, table};
+use super::output::{Format, note, print_line, table};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll keyspace`.
@@ -143,7 +143,9 @@ impl KeyspaceArgs {
                 let client = connect.client().await?;
                 let all = client.keyspaces().await?;
                 match connect.output {
-                    Format::Json => all.iter().try_for_each(|k| say(info_json(k, &client)))?,
+                    Format::Json => {
+                        all.iter().try_for_each(|k| print_line(info_json(k, &client)))?
+                    }
                     Format::Table => {
                         let mut rows = table(["name", "id", "protocol", "shards", "replicas"]);
                         for info in &all {
@@ -155,7 +157,7 @@ impl KeyspaceArgs {
                                 info.keyspace.replicas.to_string(),
                             ]);
                         }
-                        say(rows)?;
+                        print_line(rows)?;
                     }
                 }
             }
@@ -194,12 +196,12 @@ impl KeyspaceArgs {
                 }
                 client.drop_keyspace(&name).await?;
                 match connect.output {
-                    Format::Json => say(json!({ "dropped": name }))?,
+                    Format::Json => print_line(json!({ "dropped": name }))?,
                     Format::Table => note!("keyspace {name} dropped"),
                 }
             }
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -266,7 +268,7 @@ fn members(info: &KeyspaceInfo, shard: usize) -> Vec<u64> {
 
 fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Problem> {
     if format == Format::Json {
-        return say(info_json(info, client));
+        return print_line(info_json(info, client));
     }
     let k = &info.keyspace;
     let protocol = match k.protocol {
@@ -277,7 +279,7 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
     let first = info.shards.first().and_then(|shard| client.in_sync(shard.shard));
     let min =
         first.as_ref().map_or(String::new(), |it| format!(", min in sync {}", it.min_in_sync));
-    say(format!("keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}"))?;
+    print_line(format!("keyspace {name} (id {id}){protocol}, {replicas} replicas per shard{min}"))?;
     let mut rows = match first {
         None => table(["shard", "from", "to", "epoch", "nodes"]),
         Some(_) => table(["shard", "from", "to", "epoch", "nodes", "primary", "in sync"]),
@@ -304,7 +306,7 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
         }
         rows.add_row(row);
     }
-    say(rows)
+    print_line(rows)
 }
 
 fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {

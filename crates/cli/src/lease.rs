@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer, id_json, note, say};
+use super::output::{Format, Printer, id_json, note, print_line};
 use super::supervised_command::{interrupted, seconds};
 use super::text::{Encoding, TextArgs};
 
@@ -22,7 +22,7 @@ enum LeaseCommand {
     /// Create a lease
     Grant {
         #[command(flatten)]
-        at: AtArgs,
+        at: ShardArgs,
         /// Time to live in seconds, at least 2
         ttl: f64,
         /// Lease id [default: generated]
@@ -32,14 +32,14 @@ enum LeaseCommand {
     /// Revoke a lease and delete its keys
     Revoke {
         #[command(flatten)]
-        at: AtArgs,
+        at: ShardArgs,
         /// Lease id
         id: u64,
     },
     /// Renew a lease until interrupted
     KeepAlive {
         #[command(flatten)]
-        at: AtArgs,
+        at: ShardArgs,
         /// Lease id
         id: u64,
         /// Renew once and exit
@@ -49,12 +49,12 @@ enum LeaseCommand {
     /// List leases
     List {
         #[command(flatten)]
-        at: AtArgs,
+        at: ShardArgs,
     },
     /// Show a lease's remaining time
     Show {
         #[command(flatten)]
-        at: AtArgs,
+        at: ShardArgs,
         #[command(flatten)]
         text: TextArgs,
         /// Lease id
@@ -67,7 +67,7 @@ enum LeaseCommand {
 
 /// The shard of a lease.
 #[derive(Args)]
-struct AtArgs {
+struct ShardArgs {
     #[command(flatten)]
     data: DataArgs,
     /// Any key in the lease's shard; required if the keyspace has several shards
@@ -75,7 +75,7 @@ struct AtArgs {
     key: Option<String>,
 }
 
-impl AtArgs {
+impl ShardArgs {
     async fn leases(&self) -> Result<Leases, Problem> {
         let keyspace = self.data.keyspace().await?;
         Ok(match &self.key {
@@ -86,8 +86,8 @@ impl AtArgs {
 
     fn print(&self, object: Value, text: impl std::fmt::Display) -> Result<(), Problem> {
         match self.data.format() {
-            Format::Json => say(object),
-            Format::Table => say(text),
+            Format::Json => print_line(object),
+            Format::Table => print_line(text),
         }
     }
 }
@@ -100,7 +100,7 @@ impl LeaseArgs {
                 let deleted = at.leases().await?.revoke(LeaseId(id)).await?;
                 let object = json!({ "lease": id_json(id), "deleted": deleted });
                 at.print(object, format!("lease {id} ended, {deleted} keys deleted"))?;
-                Ok(Ended::Well)
+                Ok(Ended::Success)
             }
             LeaseCommand::KeepAlive { at, id, once } => match once {
                 true => renew(&at, id).await,
@@ -115,31 +115,31 @@ impl LeaseArgs {
     }
 }
 
-async fn grant(at: &AtArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem> {
+async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem> {
     let ttl = seconds("TTL", ttl)?;
     let (id, ttl) = at.leases().await?.grant_only(id.map(LeaseId), ttl).await?;
     let object = json!({ "lease": id_json(id.0), "ttl_ms": ttl.as_millis() as u64 });
     match at.data.format() {
-        Format::Json => say(object)?,
+        Format::Json => print_line(object)?,
         Format::Table => {
             note!("lease granted with a TTL of {} s", ttl.as_secs_f64());
-            say(id.0)?;
+            print_line(id.0)?;
         }
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }
 
-async fn renew(at: &AtArgs, id: u64) -> Result<Ended, Problem> {
+async fn renew(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
     let Some(ttl) = at.leases().await?.renew(LeaseId(id)).await? else {
         note!("not found");
         return Ok(Ended::NotFound);
     };
     let object = json!({ "lease": id_json(id), "ttl_ms": ttl.as_millis() as u64 });
     at.print(object, format!("lease {id} lives for {} s from now", ttl.as_secs_f64()))?;
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }
 
-async fn keep(at: &AtArgs, id: u64) -> Result<Ended, Problem> {
+async fn keep(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
     let lease = at.leases().await?.keep(LeaseId(id)).await?;
     note!("keeping lease {id} alive; press Ctrl-C to stop");
     tokio::select! {
@@ -147,11 +147,11 @@ async fn keep(at: &AtArgs, id: u64) -> Result<Ended, Problem> {
             note!("atoll: lease {id} ended");
             Ok(Ended::Lost)
         }
-        () = interrupted() => Ok(Ended::Well),
+        () = interrupted() => Ok(Ended::Success),
     }
 }
 
-async fn list(at: &AtArgs) -> Result<Ended, Problem> {
+async fn list(at: &ShardArgs) -> Result<Ended, Problem> {
     let mut printer = Printer::new();
     for id in at.leases().await?.list().await? {
         match at.data.format() {
@@ -160,11 +160,11 @@ async fn list(at: &AtArgs) -> Result<Ended, Problem> {
         }
     }
     printer.flush()?;
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }
 
 async fn show(
-    at: &AtArgs,
+    at: &ShardArgs,
     encoding: Encoding,
     id: LeaseId,
     keys: Include,
@@ -184,7 +184,7 @@ async fn show(
     let text = format!("{left} of {ttl} ms left, {} keys attached", status.attached);
     at.print(object, text)?;
     if at.data.format() == Format::Table {
-        keys.iter().try_for_each(say)?;
+        keys.iter().try_for_each(print_line)?;
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }

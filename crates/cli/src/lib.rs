@@ -14,6 +14,7 @@ mod cluster_status;
 mod collections;
 mod confirm;
 mod connect;
+mod consume;
 mod context;
 mod copies;
 mod data;
@@ -42,7 +43,6 @@ mod text;
 mod txn;
 mod txn_text;
 mod watch;
-mod work;
 
 use std::process::ExitCode;
 
@@ -137,7 +137,7 @@ pub fn run(command: Command, program: fn() -> clap::Command) -> ExitCode {
     match ended {
         Ok(ended) => ended.code(),
         Err(problem) => {
-            if !matches!(problem, Problem::ReaderLeft) {
+            if !matches!(problem, Problem::BrokenPipe) {
                 note!("atoll: {problem}");
             }
             problem.code()
@@ -174,7 +174,7 @@ async fn dispatch(command: Command) -> Result<Ended, Problem> {
         Command::Context(args) => args.run(),
         Command::Backup(args) => args.run().await,
         Command::Bench(args) => args.run().await,
-        Command::Sim(_) | Command::Certs(_) | Command::Completions { .. } => Ok(Ended::Well),
+        Command::Sim(_) | Command::Certs(_) | Command::Completions { .. } => Ok(Ended::Success),
     }
 }
 
@@ -184,5 +184,5 @@ fn completions(shell: clap_complete::Shell, mut program: clap::Command) -> Resul
     let mut printer = Printer::new();
     printer.bytes(&script)?;
     printer.flush()?;
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }

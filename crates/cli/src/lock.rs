@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, id_json, note, say};
+use super::output::{Format, id_json, note, print_line};
 use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
 use super::text::TextArgs;
 
@@ -54,14 +54,14 @@ impl LockArgs {
         if let Some(wait) = self.wait {
             lock = lock.wait(seconds("--wait", wait)?);
         }
-        let asked = async {
+        let acquire = async {
             match self.attempt {
                 true => lock.try_acquire().await,
                 false => lock.acquire().await.map(TryAcquireResult::Held),
             }
         };
         let attempt = tokio::select! {
-            attempt = asked => attempt,
+            attempt = acquire => attempt,
             () = interrupted() => {
                 client.close().await;
                 return Err(Problem::Local("interrupted while waiting for the lock".to_owned()));
@@ -69,7 +69,7 @@ impl LockArgs {
         };
         let ended = match attempt? {
             TryAcquireResult::Held(held) => {
-                tell(&self.name, held.token().0, self.data.format());
+                print_acquired(&self.name, held.token().0, self.data.format());
                 self.supervised.run(held, &self.data).await
             }
             TryAcquireResult::Busy(busy) => {
@@ -88,7 +88,7 @@ impl LockArgs {
 }
 
 /// Reports the grant on standard error, because standard output belongs to the child process.
-pub(super) fn tell(name: &str, token: u64, format: Format) {
+pub(super) fn print_acquired(name: &str, token: u64, format: Format) {
     match format {
         Format::Json => note!("{}", json!({ "held": name, "token": token })),
         Format::Table => note!("holding {name} with token {token}"),
@@ -119,24 +119,26 @@ fn busy_json(busy: &Busy) -> Value {
 pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Problem> {
     let Some(info) = info else {
         if format == Format::Json {
-            say(json!({ "held": 0, "waiting": 0, "holders": [] }))?;
+            print_line(json!({ "held": 0, "waiting": 0, "holders": [] }))?;
         } else {
             note!("free");
         }
-        return Ok(Ended::Well);
+        return Ok(Ended::Success);
     };
     if format == Format::Json {
         let mut object = busy_json(&info.busy);
         object["limit"] = json!(info.limit);
         object["delay_ms"] = json!(info.delay_ms);
-        say(object)?;
-        return Ok(Ended::Well);
+        print_line(object)?;
+        return Ok(Ended::Success);
     }
     if let Some(limit) = info.limit {
-        say(format!("limit {limit}"))?;
+        print_line(format!("limit {limit}"))?;
     }
     if let Some(delay) = info.delay_ms {
-        say(format!("closed, for at most {delay} ms: its holder was not heard of any more"))?;
+        print_line(format!(
+            "closed, for at most {delay} ms: its holder was not heard of any more"
+        ))?;
     }
     for holder in &info.busy.holders {
         let how = match holder.mode {
@@ -144,8 +146,8 @@ pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Prob
             Mode::Shared => "shared".to_owned(),
             Mode::Permits(permits) => format!("{permits} permits"),
         };
-        say(format!("session {} with token {}, {how}", holder.session, holder.token))?;
+        print_line(format!("session {} with token {}, {how}", holder.session, holder.token))?;
     }
-    say(format!("{} hold it, {} wait", info.busy.held, info.busy.waiting))?;
-    Ok(Ended::Well)
+    print_line(format!("{} hold it, {} wait", info.busy.held, info.busy.waiting))?;
+    Ok(Ended::Success)
 }

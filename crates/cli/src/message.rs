@@ -13,7 +13,7 @@ use super::text::{Encoding, TextArgs};
 
 /// Selects a stream.
 #[derive(Args)]
-pub(super) struct AtArgs {
+pub(super) struct StreamName {
     #[command(flatten)]
     pub(super) data: DataArgs,
     #[command(flatten)]
@@ -22,7 +22,7 @@ pub(super) struct AtArgs {
     name: OsString,
 }
 
-impl AtArgs {
+impl StreamName {
     pub(super) async fn stream(&self) -> Result<Stream, Problem> {
         let name = self.text.encoding().decode(&self.name)?;
         Ok(self.data.keyspace().await?.stream(name))

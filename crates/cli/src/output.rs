@@ -73,7 +73,7 @@ pub(crate) fn cell(value: &[u8], encoding: Encoding) -> (String, bool) {
     (format!("{shown}... ({} bytes)", value.len()), false)
 }
 
-pub(crate) fn is_for_people() -> bool {
+pub(crate) fn stdout_is_terminal() -> bool {
     io::stdout().is_terminal()
 }
 
@@ -101,7 +101,7 @@ impl Printer {
 }
 
 /// Prints one line.
-pub(crate) fn say(text: impl std::fmt::Display) -> Result<(), Problem> {
+pub(crate) fn print_line(text: impl std::fmt::Display) -> Result<(), Problem> {
     let mut printer = Printer::new();
     printer.line(text)?;
     printer.flush()
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_values_are_cells_with_their_size() {
+    fn long_values_are_truncated_and_show_their_size() {
         let show = |value: &[u8]| cell(value, Encoding::Plain);
         let long = "ü".repeat(CELL_CHARS_MAX);
         assert_eq!(show(long.as_bytes()), (long.clone(), true));

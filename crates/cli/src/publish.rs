@@ -57,7 +57,7 @@ impl PublishArgs {
         let message = headers.into_iter().fold(message, |m, (name, value)| m.header(name, value));
         message.reply(self.reply.unwrap_or_default()).await?;
         client.flush().await?;
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -87,6 +87,6 @@ impl RequestArgs {
             Format::Table => printer.line(encoding.show(&response.payload))?,
         }
         printer.flush()?;
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }

@@ -5,7 +5,7 @@ use clap::Args;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::lock::{show, tell};
+use super::lock::{print_acquired, show};
 use super::output::note;
 use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
 use super::text::TextArgs;
@@ -50,7 +50,7 @@ impl SemaphoreArgs {
         if let Some(limit) = self.limit {
             semaphore.set_limit(limit).await?;
             note!("semaphore {} has {limit} permits", self.name);
-            return Ok(Ended::Well);
+            return Ok(Ended::Success);
         }
         if self.show {
             let info = semaphore.info().await?;
@@ -64,14 +64,14 @@ impl SemaphoreArgs {
         if let Some(wait) = self.wait {
             semaphore = semaphore.wait(seconds("--wait", wait)?);
         }
-        let asked = async {
+        let acquire = async {
             match self.attempt {
                 true => semaphore.try_acquire(self.permits).await,
                 false => semaphore.acquire(self.permits).await.map(TryAcquireResult::Held),
             }
         };
         let attempt = tokio::select! {
-            attempt = asked => attempt,
+            attempt = acquire => attempt,
             () = interrupted() => {
                 client.close().await;
                 return Err(Problem::Local("interrupted while waiting for permits".to_owned()));
@@ -79,7 +79,7 @@ impl SemaphoreArgs {
         };
         let ended = match attempt? {
             TryAcquireResult::Held(held) => {
-                tell(&self.name, held.token().0, self.data.format());
+                print_acquired(&self.name, held.token().0, self.data.format());
                 self.supervised.run(held, &self.data).await
             }
             TryAcquireResult::Busy(busy) => {

@@ -20,7 +20,7 @@ use super::output::{note, show};
 /// No new run starts after this many failures.
 const FAILURES_MAX: usize = 10;
 /// Minimum number of runs for which unreached coverage marks are reported.
-const RUNS_TELLING: u64 = 50;
+const COVERAGE_RUNS_MIN: u64 = 50;
 /// Trace lines in a failure report.
 const REPORT_LINES: usize = 40;
 
@@ -35,7 +35,7 @@ pub struct SimArgs {
     seeds: Option<std::ops::Range<u64>>,
     /// Run the separate simulation of this component
     #[arg(long, value_enum, conflicts_with_all = [
-        "nodes", "faults", "script", "steps", "jobs", "plant", "lines", "trace"
+        "nodes", "faults", "script", "steps", "jobs", "bug", "lines", "trace"
     ])]
     only: Option<Component>,
     /// Number of nodes, 1 to 7 [default: derived from the seed]
@@ -54,8 +54,8 @@ pub struct SimArgs {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=256))]
     jobs: u64,
     /// Inject a known bug to verify that the checkers detect it
-    #[arg(long = "inject-bug", alias = "plant", value_name = "BUG", value_parser = parse_injected_bug)]
-    plant: Option<ShellBug>,
+    #[arg(long = "inject-bug", alias = "plant", value_parser = parse_injected_bug)]
+    bug: Option<ShellBug>,
     /// Trace lines to print before a failure
     #[arg(long, default_value_t = REPORT_LINES, conflicts_with = "trace")]
     lines: usize,
@@ -82,7 +82,7 @@ impl Component {
             violation.is_some()
         };
         let failures = seeds.filter(fails).take(FAILURES_MAX).count();
-        if failures == 0 { Ended::Well } else { Ended::Defect }
+        if failures == 0 { Ended::Success } else { Ended::BugFound }
     }
 }
 
@@ -112,7 +112,7 @@ fn parse_faults(text: &str) -> Result<Faults, String> {
 
 fn parse_injected_bug(text: &str) -> Result<ShellBug, String> {
     ShellBug::from_name(text).ok_or_else(|| {
-        let known: Vec<&str> = ShellBug::ALL.iter().map(|plant| plant.name()).collect();
+        let known: Vec<&str> = ShellBug::ALL.iter().map(|bug| bug.name()).collect();
         format!("`{text}` is not a known bug; known: {}", known.join(", "))
     })
 }
@@ -139,7 +139,7 @@ impl SimArgs {
         }
         summarize(outcomes.values());
         report_speed(outcomes.values(), took);
-        Ok(if failures == 0 { Ended::Well } else { Ended::Defect })
+        Ok(if failures == 0 { Ended::Success } else { Ended::BugFound })
     }
 
     /// The options shared by all runs.
@@ -150,7 +150,7 @@ impl SimArgs {
             options.faults.clone_from(kinds);
         }
         options.steps_max = self.steps;
-        options.shell_bug = self.plant;
+        options.shell_bug = self.bug;
         if let Some(path) = &self.script {
             let shown = path.display();
             let text = std::fs::read_to_string(path)
@@ -183,8 +183,8 @@ impl SimArgs {
         if let Some(path) = &self.script {
             again.push_str(&format!(" --script {}", path.display()));
         }
-        if let Some(plant) = self.plant {
-            again.push_str(&format!(" --inject-bug {}", plant.name()));
+        if let Some(bug) = self.bug {
+            again.push_str(&format!(" --inject-bug {}", bug.name()));
         }
         show!("replay: {again} --trace --until {}", outcome.steps);
     }
@@ -250,7 +250,7 @@ fn summarize<'a>(outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
     show!("runs {runs}, calls {operations}, answered {answered}, power losses {crashes}");
     show!("faults: {}", list(&faults));
     show!("rare branches: {}", list(&marks));
-    if runs >= RUNS_TELLING {
+    if runs >= COVERAGE_RUNS_MIN {
         let never: Vec<&str> =
             atoll_sim::marks::ALL.iter().copied().filter(|m| !marks.contains_key(m)).collect();
         let (missed, all) = (never.len(), atoll_sim::marks::ALL.len());

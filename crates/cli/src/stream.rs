@@ -13,11 +13,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::connect::DataArgs;
+use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
-use super::message::{AtArgs, print};
-use super::output::{Format, Printer, say, table};
+use super::message::{StreamName, print};
+use super::output::{Format, Printer, print_line, table};
 use super::text::{Encoding, TextArgs};
-use super::work::ConsumeArgs;
 use crate::quantity;
 
 /// `atoll stream`.
@@ -34,7 +34,7 @@ enum StreamCommand {
     /// Replace the subjects whose messages are appended to a stream
     SetSubjects {
         #[command(flatten)]
-        at: AtArgs,
+        at: StreamName,
         /// Patterns, for example 'orders.>'
         #[arg(value_name = "PATTERN", value_delimiter = ',', required_unless_present = "none")]
         subjects: Vec<String>,
@@ -51,7 +51,7 @@ enum StreamCommand {
     /// Show the size of a stream and the status of its consumers
     Info {
         #[command(flatten)]
-        at: AtArgs,
+        at: StreamName,
     },
     /// List streams
     List {
@@ -63,7 +63,7 @@ enum StreamCommand {
     /// Delete a stream with its messages, or one of its consumers
     Delete {
         #[command(flatten)]
-        at: AtArgs,
+        at: StreamName,
         /// Delete only this consumer
         #[arg(long, value_name = "CONSUMER")]
         consumer: Option<OsString>,
@@ -73,7 +73,7 @@ enum StreamCommand {
 #[derive(Args)]
 struct CreateArgs {
     #[command(flatten)]
-    at: AtArgs,
+    at: StreamName,
     /// Work queue: keep messages until all consumers acknowledge them; reject new ones when full
     #[arg(long, conflicts_with = "max_age")]
     work: bool,
@@ -94,7 +94,7 @@ struct CreateArgs {
 #[derive(Args)]
 struct PublishArgs {
     #[command(flatten)]
-    at: AtArgs,
+    at: StreamName,
     /// Message body [default: read from standard input]
     #[arg(conflicts_with = "lines")]
     body: Option<OsString>,
@@ -121,7 +121,7 @@ struct PublishArgs {
 #[derive(Args)]
 struct ReadArgs {
     #[command(flatten)]
-    at: AtArgs,
+    at: StreamName,
     /// Start at this offset [default: the first message]
     #[arg(long, value_name = "OFFSET", conflicts_with = "since")]
     from: Option<u64>,
@@ -145,7 +145,7 @@ impl StreamArgs {
             StreamCommand::Create(args) => args.run().await,
             StreamCommand::SetSubjects { at, subjects, none: _ } => {
                 at.stream().await?.set_subjects(&subjects).await?;
-                Ok(Ended::Well)
+                Ok(Ended::Success)
             }
             StreamCommand::Publish(args) => args.run().await,
             StreamCommand::Read(args) => args.run().await,
@@ -169,7 +169,7 @@ impl StreamArgs {
                     }
                 }
                 printer.flush()?;
-                Ok(Ended::Well)
+                Ok(Ended::Success)
             }
             StreamCommand::Delete { at, consumer } => {
                 let stream = at.stream().await?;
@@ -179,7 +179,7 @@ impl StreamArgs {
                     }
                     None => stream.delete().await?,
                 }
-                Ok(Ended::Well)
+                Ok(Ended::Success)
             }
         }
     }
@@ -202,10 +202,10 @@ impl CreateArgs {
         };
         self.at.stream().await?.create_with_subjects(options, &self.subjects).await?;
         match self.at.data.format() {
-            Format::Json => say(json!({ "created": self.at.shown() }))?,
-            Format::Table => say(format!("created stream {}", self.at.shown()))?,
+            Format::Json => print_line(json!({ "created": self.at.shown() }))?,
+            Format::Table => print_line(format!("created stream {}", self.at.shown()))?,
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -240,11 +240,11 @@ impl PublishArgs {
         let Appended { offset, duplicate } =
             stream.publish(NewMessage { body, ..template }).await?;
         match self.at.data.format() {
-            Format::Json => say(json!({ "offset": offset, "duplicate": duplicate }))?,
-            Format::Table if duplicate => say(format!("offset {offset}, published before"))?,
-            Format::Table => say(format!("offset {offset}"))?,
+            Format::Json => print_line(json!({ "offset": offset, "duplicate": duplicate }))?,
+            Format::Table if duplicate => print_line(format!("offset {offset}, published before"))?,
+            Format::Table => print_line(format!("offset {offset}"))?,
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -284,10 +284,10 @@ async fn publish_lines(
         }
     }
     match format {
-        Format::Json => say(json!({ "published": count }))?,
-        Format::Table => say(format!("{count} messages published"))?,
+        Format::Json => print_line(json!({ "published": count }))?,
+        Format::Table => print_line(format!("{count} messages published"))?,
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }
 
 fn header(text: &str) -> Result<Header, Problem> {
@@ -340,7 +340,7 @@ impl ReadArgs {
             }
             printer.flush()?;
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -389,8 +389,8 @@ fn show(
     format: Format,
 ) -> Result<Ended, Problem> {
     if format == Format::Json {
-        say(info_json(info, subjects, encoding))?;
-        return Ok(Ended::Well);
+        print_line(info_json(info, subjects, encoding))?;
+        return Ok(Ended::Success);
     }
     let count = info.next - info.first;
     let kind = match info.options.retention {
@@ -401,19 +401,19 @@ fn show(
         0 => format!("next offset {}", info.next),
         _ => format!("offsets {} to {}", info.first, info.next - 1),
     };
-    say(format!(
+    print_line(format!(
         "{kind} {name}: {count} messages, {} bytes of at most {}, {range}",
         info.bytes, info.options.max_bytes
     ))?;
     if let Some(oldest) = info.oldest {
         let age = (UNIX_EPOCH + Duration::from_millis(oldest.0)).elapsed().unwrap_or_default();
-        say(format!("oldest message: {}s ago", age.as_secs()))?;
+        print_line(format!("oldest message: {}s ago", age.as_secs()))?;
     }
     if !subjects.is_empty() {
-        say(format!("subjects: {}", subjects.join(", ")))?;
+        print_line(format!("subjects: {}", subjects.join(", ")))?;
     }
     if info.consumers.is_empty() {
-        return Ok(Ended::Well);
+        return Ok(Ended::Success);
     }
     let mut rows = table([
         "consumer", "workers", "waiting", "held", "delayed", "paused", "spent", "failures", "lost",
@@ -432,6 +432,6 @@ fn show(
         let name = std::iter::once(encoding.show(&consumer.name));
         rows.add_row(name.chain(numbers.into_iter().map(|n| n.to_string())));
     }
-    say(rows)?;
-    Ok(Ended::Well)
+    print_line(rows)?;
+    Ok(Ended::Success)
 }

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say};
+use super::output::{Format, note, print_line};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll sub`.
@@ -36,12 +36,12 @@ impl SubscribeArgs {
         while left > 0 {
             let received = tokio::select! {
                 received = subscription.next() => received?,
-                _ = tokio::signal::ctrl_c() => return Ok(Ended::Well),
+                _ = tokio::signal::ctrl_c() => return Ok(Ended::Success),
             };
             match received {
                 Received::Message(message) => {
                     left -= 1;
-                    say(show(&message, self.connect.output, self.text.encoding()))?;
+                    print_line(show(&message, self.connect.output, self.text.encoding()))?;
                 }
                 Received::Lost(Some(count)) => {
                     note!("atoll: {count} messages lost: the subscriber is too slow");
@@ -51,7 +51,7 @@ impl SubscribeArgs {
                 }
             }
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 

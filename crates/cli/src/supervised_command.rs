@@ -55,12 +55,12 @@ impl SupervisedCommandArgs {
             Some((program, args)) => {
                 let mut command = Command::new(program);
                 command.args(args);
-                tell(&mut command, &held, data);
-                SupervisedCommand::start(command, grace)?.watch_over(&held).await?
+                set_environment(&mut command, &held, data);
+                SupervisedCommand::start(command, grace)?.supervise(&held).await?
             }
             None => tokio::select! {
                 () = held.lost() => Ended::Lost,
-                () = interrupted() => Ended::Well,
+                () = interrupted() => Ended::Success,
             },
         };
         if ended == Ended::Lost {
@@ -87,7 +87,7 @@ fn shown(held: &HeldLock) -> String {
 }
 
 /// Passes the lock, its guard, inherited guards and the connection settings to the child.
-fn tell(command: &mut Command, held: &HeldLock, data: &DataArgs) {
+fn set_environment(command: &mut Command, held: &HeldLock, data: &DataArgs) {
     let token = held.token();
     command.envs(data.variables());
     command.env("ATOLL_LOCK_TOKEN", token.to_string());
@@ -103,13 +103,13 @@ fn tell(command: &mut Command, held: &HeldLock, data: &DataArgs) {
 
 /// Waits for any of the handled signals.
 pub(crate) async fn interrupted() {
-    let mut told = signals();
-    let _ = told.recv().await;
+    let mut received = signals();
+    let _ = received.recv().await;
 }
 
 /// Installs signal handlers and yields the received signals.
 fn signals() -> mpsc::Receiver<Signal> {
-    let (sender, told) = mpsc::channel(8);
+    let (sender, received) = mpsc::channel(8);
     let all = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
     for one in all {
         let Ok(mut stream) = signal(SignalKind::from_raw(one.as_raw())) else { continue };
@@ -122,7 +122,7 @@ fn signals() -> mpsc::Receiver<Signal> {
             }
         });
     }
-    told
+    received
 }
 
 /// A running child process.
@@ -158,21 +158,21 @@ impl SupervisedCommand {
         }
     }
 
-    async fn watch_over(mut self, held: &HeldLock) -> Result<Ended, Problem> {
-        let mut told = signals();
-        let mut standing = LeaseState::Held;
+    async fn supervise(mut self, held: &HeldLock) -> Result<Ended, Problem> {
+        let mut received = signals();
+        let mut state = LeaseState::Held;
         loop {
             tokio::select! {
                 ended = &mut self.ended => return code(ended),
-                Some(signal) = told.recv() => {
-                    let has_it = matches!(signal, Signal::INT | Signal::QUIT) && self.has_terminal;
-                    if !has_it {
+                Some(signal) = received.recv() => {
+                    let is_direct = matches!(signal, Signal::INT | Signal::QUIT) && self.has_terminal;
+                    if !is_direct {
                         self.send(signal);
                     }
                 }
-                now = held.changed(standing) => {
-                    standing = now;
-                    match standing {
+                now = held.changed(state) => {
+                    state = now;
+                    match state {
                         LeaseState::Held => note!("atoll: connection to the cluster restored"),
                         LeaseState::Suspended => note!(
                             "atoll: the cluster is not responding; {} remains held for another \

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_survive_every_encoding() {
+    fn bytes_round_trip_in_every_encoding() {
         let all: Vec<u8> = (0..=255).collect();
         for encoding in [Encoding::Hex, Encoding::Base64] {
             assert_eq!(encoding.decode(encoding.show(&all)).unwrap(), all);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_encoding_is_refused() {
+    fn invalid_hex_and_base64_are_rejected() {
         for text in ["a", "zz", "0g"] {
             assert!(Encoding::Hex.decode(text).is_err());
         }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::{Format, kv_json, note, say};
+use super::output::{Format, kv_json, note, print_line};
 use super::text::Encoding;
 use super::txn_text;
 
@@ -137,16 +137,16 @@ impl TxnArgs {
             None => failure.into(),
         })?;
         match self.data.format() {
-            Format::Json => say(done_json(&done))?,
+            Format::Json => print_line(done_json(&done))?,
             Format::Table => print(&done)?,
         }
-        Ok(if done.succeeded { Ended::Well } else { Ended::ConditionsFailed })
+        Ok(if done.succeeded { Ended::Success } else { Ended::ConditionsFailed })
     }
 
     async fn print_outcome(&self, ticket: &TxnTicket) -> Result<Ended, Problem> {
         let outcome = self.data.connect.client().await?.txn_outcome(ticket).await?;
         let (text, ended) = match outcome {
-            TxnOutcome::Applied { succeeded: true } => ("applied; conditions held", Ended::Well),
+            TxnOutcome::Applied { succeeded: true } => ("applied; conditions held", Ended::Success),
             TxnOutcome::Applied { .. } => {
                 ("applied; conditions did not hold", Ended::ConditionsFailed)
             }
@@ -154,8 +154,10 @@ impl TxnArgs {
         };
         let applied = outcome != TxnOutcome::Aborted;
         match self.data.format() {
-            Format::Json => say(json!({ "applied": applied, "succeeded": ended == Ended::Well }))?,
-            Format::Table => say(text)?,
+            Format::Json => {
+                print_line(json!({ "applied": applied, "succeeded": ended == Ended::Success }))?
+            }
+            Format::Table => print_line(text)?,
         }
         Ok(ended)
     }
@@ -273,18 +275,18 @@ fn print(done: &TxnResponse) -> Result<(), Problem> {
     note!("conditions {held}; revision {} of shard {}", done.revision, done.shard);
     for result in &done.results {
         match result {
-            TxnResult::Put { .. } => say("put")?,
-            TxnResult::Delete { deleted, .. } => say(format!("deleted {deleted}"))?,
+            TxnResult::Put { .. } => print_line("put")?,
+            TxnResult::Delete { deleted, .. } => print_line(format!("deleted {deleted}"))?,
             TxnResult::Range(page) => {
                 for kv in &page.kvs {
                     let show = |bytes: &[u8]| Encoding::Plain.show(bytes);
-                    say(format!("{} = {}", show(&kv.key), show(&kv.value)))?;
+                    print_line(format!("{} = {}", show(&kv.key), show(&kv.value)))?;
                 }
             }
             TxnResult::Txn { .. } => {}
             TxnResult::Stream(StreamReply::Published(all)) => {
                 for Appended { offset, .. } in all {
-                    say(format!("published at offset {offset}"))?;
+                    print_line(format!("published at offset {offset}"))?;
                 }
             }
             TxnResult::Stream(_) => {}

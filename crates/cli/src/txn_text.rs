@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_split_and_quotes_hold_anything() {
+    fn words_are_split_and_unquoted() {
         let cases: [(&str, &[&[u8]]); 6] = [
             ("", &[]),
             ("  put a  b # no more", &[b"put", b"a", b"b"]),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_say_what_they_compare() {
+    fn conditions_are_parsed() {
         let read = |line: &str| {
             let words = words(line).unwrap();
             condition(&words[0], &words[1..])

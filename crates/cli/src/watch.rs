@@ -104,7 +104,7 @@ impl WatchArgs {
             printer.flush()?;
         }
         note!("--since {position} resumes this watch");
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     /// Rejects a single revision for a watch over several shards, since revisions are per shard.
@@ -146,9 +146,9 @@ impl WatchArgs {
 }
 
 /// The revision to resume at after the given event. A partly printed revision is repeated in full.
-fn next_revision(changes: &WatchResponse, place: usize) -> Revision {
-    let revision = changes.events[place].revision;
-    match changes.events.get(place + 1) {
+fn next_revision(changes: &WatchResponse, index: usize) -> Revision {
+    let revision = changes.events[index].revision;
+    match changes.events.get(index + 1) {
         Some(next) if next.revision == revision => revision,
         Some(_) => revision.next(),
         None => changes.through.next(),
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_go_on_behind_what_was_printed() {
+    fn watch_resumes_after_the_last_printed_event() {
         let event = |revision| Event {
             revision: Revision(revision),
             key: Bytes::new(),
@@ -193,7 +193,7 @@ mod tests {
         };
         let events = vec![event(3), event(4), event(4), event(6)];
         let changes = WatchResponse { shard: ShardId(2), events, through: Revision(9) };
-        let next: Vec<u64> = (0..4).map(|place| next_revision(&changes, place).0).collect();
+        let next: Vec<u64> = (0..4).map(|index| next_revision(&changes, index).0).collect();
         assert_eq!(next, [4, 4, 5, 10]);
         assert_eq!("17".parse(), Ok(Since::Revision(Revision(17))));
         assert!(matches!("2:17,5:4".parse(), Ok(Since::Position(_))));

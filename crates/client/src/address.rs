@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_of_etcd_are_addresses() {
+    fn etcd_endpoint_urls_are_accepted() {
         for given in ["db1:7400", " db1:7400 ", "http://db1:7400", "HTTP://db1:7400/", "db1:7400\n"]
         {
             assert_eq!(plain(given, HasTls::No).unwrap(), "db1:7400", "{given:?}");

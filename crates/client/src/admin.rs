@@ -118,13 +118,13 @@ impl Client {
     pub(crate) async fn await_leaders(&self, created: &KeyspaceInfo) {
         let keyspace = self.keyspace(&created.keyspace.name);
         let deadline = self.default_deadline().min(Instant::now() + ELECTION_TIMEOUT);
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for shard in created.shards.clone() {
             let keyspace = keyspace.clone();
-            asking.spawn(async move { keyspace.shard_revision(&shard, deadline).await });
+            requests.spawn(async move { keyspace.shard_revision(&shard, deadline).await });
         }
         // Errors are ignored: the keyspace exists, and later requests wait for a leader.
-        while asking.join_next().await.is_some() {}
+        while requests.join_next().await.is_some() {}
     }
 
     /// Drops a keyspace and all its data.
@@ -190,11 +190,11 @@ impl Client {
         let map = self.inner().map.load_full();
         let catalog = &map.catalog;
         let cluster_id = catalog.cluster().map_or(0, |c| c.cluster_id);
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for node in catalog.nodes() {
             let (client, node) = (self.clone(), node.clone());
             let shards = shards_of(catalog, node.id);
-            asking.spawn(async move {
+            requests.spawn(async move {
                 let links = client.inner().links.clone();
                 let facts = links.facts(&node.client_address);
                 let facts = tokio::time::timeout(STATUS_TIMEOUT, facts);
@@ -208,7 +208,7 @@ impl Client {
             });
         }
         let mut nodes: Vec<NodeStatus> = Vec::new();
-        while let Some(status) = asking.join_next().await {
+        while let Some(status) = requests.join_next().await {
             nodes.push(status.map_err(|panic| Failure::new(Code::Internal, panic.to_string()))?);
         }
         nodes.sort_by_key(|n| n.node.id);
@@ -272,8 +272,8 @@ impl Client {
 
     /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
     pub(crate) async fn carry_out(&self, txn: TxnOp, deadline: Instant) -> Result<bool, Failure> {
-        let whom = Where::Shard(ShardId::SYSTEM);
-        let Applied { reply, .. } = self.inner().command(whom, Op::Txn(txn), deadline).await?;
+        let dest = Where::Shard(ShardId::SYSTEM);
+        let Applied { reply, .. } = self.inner().command(dest, Op::Txn(txn), deadline).await?;
         match reply {
             Reply::Txn { succeeded: true, revision, .. } => {
                 self.wait_for_catalog(revision, deadline).await;

@@ -93,8 +93,8 @@ impl Batch {
     pub async fn commit(self) -> Result<BatchResponse, Failure> {
         let deadline = self.keyspace.deadline();
         if let Some(key) = self.steps.keys().next() {
-            let whom = Where::Key { keyspace: &self.keyspace.name, key };
-            if self.keyspace.inner().locate(whom, deadline).await?.protocol == Protocol::Leaderless
+            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            if self.keyspace.inner().locate(dest, deadline).await?.protocol == Protocol::Leaderless
             {
                 let writes = self.steps.into_iter().map(|(key, value)| match value {
                     Some(value) => Write::put(key, value),
@@ -108,7 +108,7 @@ impl Batch {
         let count = parts.len() as u64;
         let mut running = JoinSet::new();
         for (_, then) in parts {
-            running.spawn(carry_out(self.keyspace.clone(), then, deadline));
+            running.spawn(commit_part(self.keyspace.clone(), then, deadline));
         }
         let (mut done, mut failed) = (0, None);
         while let Some(part) = running.join_next().await {
@@ -140,8 +140,8 @@ impl Batch {
         let mut parts: Vec<(ShardId, Vec<TxnStep>)> = Vec::new();
         let mut bytes = 0;
         for (key, value) in &self.steps {
-            let whom = Where::Key { keyspace: &self.keyspace.name, key };
-            let shard = self.keyspace.inner().locate(whom, deadline).await?.shard;
+            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            let shard = self.keyspace.inner().locate(dest, deadline).await?.shard;
             let cost = key.len() + value.as_ref().map_or(0, Bytes::len);
             let fits = parts.last().is_some_and(|(last, steps)| {
                 *last == shard && steps.len() < STEPS_MAX && bytes + cost <= BYTES_MAX
@@ -159,7 +159,7 @@ impl Batch {
 }
 
 /// Commits one part, and divides it if its shard was split in the meantime.
-fn carry_out(
+fn commit_part(
     keyspace: Keyspace,
     then: Vec<TxnStep>,
     deadline: Instant,
@@ -175,16 +175,16 @@ fn carry_out(
         };
         let keys = Keys::between(first, successor(&last));
         let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
-        let whom = Where::Keys { keyspace: &keyspace.name, keys: &keys };
-        let failure = match keyspace.inner().command(whom, op, deadline).await {
+        let dest = Where::Keys { keyspace: &keyspace.name, keys: &keys };
+        let failure = match keyspace.inner().command(dest, op, deadline).await {
             Err(failure) if failure.code == Code::StaleEpoch && then.len() > 1 => failure,
             other => return other,
         };
         let shards = keyspace.shards(&keys, deadline).await?;
         let Some(cut) = shards.get(1).map(|shard| &shard.start) else { return Err(failure) };
         let (left, right): (Vec<_>, Vec<_>) = then.into_iter().partition(|step| key(step) < *cut);
-        carry_out(keyspace.clone(), left, deadline).await?;
-        let right = carry_out(keyspace, right, deadline).await;
+        commit_part(keyspace.clone(), left, deadline).await?;
+        let right = commit_part(keyspace, right, deadline).await;
         right.map_err(|failure| failure.with_happened(Happened::Maybe))
     })
 }

@@ -19,16 +19,16 @@ use tokio::time::Instant;
 use crate::ids::{CommandIds, random};
 use crate::keys::Keys;
 use crate::link::Connector;
-use crate::map::{Outcome, Place, ShardMap, ShardState};
-use crate::node_connection::Ask;
+use crate::map::{Outcome, Route, ShardMap, ShardState};
+use crate::node_connection::CallSpec;
 use crate::options::Options;
 
 /// Delay between shard map refreshes while a lookup keeps failing.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
 
 /// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
 /// unnoticed.
-const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
+const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the catalog may be without a leader before that is an error.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
@@ -45,7 +45,7 @@ pub(crate) struct Inner {
     pub(crate) refresh: Notify,
     /// The result of the watcher's last catalog read.
     pub(crate) outcome: watch::Receiver<Outcome>,
-    asked: AtomicU64,
+    refreshes: AtomicU64,
     calls: AtomicU64,
     retries: Mutex<Retries>,
     /// The number of unfinished cross-shard transactions.
@@ -92,7 +92,7 @@ impl Inner {
             map: ArcSwap::from_pointee(ShardMap::new(seeds)),
             refresh: Notify::new(),
             outcome,
-            asked: AtomicU64::new(0),
+            refreshes: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             retries: Mutex::new(Retries { budget: RetryBudget::new(), rng: Rng::new(random()) }),
             transactions: watch::Sender::new(0),
@@ -102,17 +102,17 @@ impl Inner {
     /// Sends a read or another idempotent request, with retries.
     pub(crate) async fn read(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         body: RequestBody,
         deadline: Instant,
     ) -> Result<(ShardId, ResponseBody), Failure> {
         let mut attempts = Attempts::NONE;
         loop {
-            let place = self.locate(whom, deadline).await?;
-            match self.attempt(&place, body.clone(), deadline).await {
-                Ok(answer) => return Ok((place.shard, answer)),
+            let route = self.locate(dest, deadline).await?;
+            match self.attempt(&route, body.clone(), deadline).await {
+                Ok(response) => return Ok((route.shard, response)),
                 Err(failure) => {
-                    self.after(failure, &mut attempts, &place, deadline).await?;
+                    self.after(failure, &mut attempts, &route, deadline).await?;
                 }
             }
         }
@@ -121,44 +121,44 @@ impl Inner {
     /// Executes a write exactly once.
     pub(crate) async fn command(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         op: Op,
         deadline: Instant,
     ) -> Result<Applied, Failure> {
-        self.command_or(whom, op, deadline, |_| false).await
+        self.command_or(dest, op, deadline, |_| false).await
     }
 
     /// As `command`, but does not retry an error matching `is_final` if no attempt had an effect.
     pub(crate) async fn command_or(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         op: Op,
         deadline: Instant,
         is_final: impl Fn(&Failure) -> bool,
     ) -> Result<Applied, Failure> {
         let mut attempts = Attempts::NONE;
-        let mut named: Option<Named> = None;
-        let mut is_renamed = false;
+        let mut id_guard: Option<CommandIdGuard> = None;
+        let mut has_new_id = false;
         loop {
-            let place = self.locate(whom, deadline).await;
-            let place = place.map_err(|failure| parted(failure, attempts))?;
-            let id = match &named {
-                Some(named) => named.id,
-                None => named.insert(Named::new(&place)?).id,
+            let route = self.locate(dest, deadline).await;
+            let route = route.map_err(|failure| routing_error(failure, attempts))?;
+            let id = match &id_guard {
+                Some(id_guard) => id_guard.id,
+                None => id_guard.insert(CommandIdGuard::new(&route)?).id,
             };
             let body = RequestBody::Command(Command { id: Some(id), op: op.clone() });
-            let failure = match self.attempt(&place, body, deadline).await {
+            let failure = match self.attempt(&route, body, deadline).await {
                 Ok(ResponseBody::Command(Reply::Failed(failure))) => failure,
                 Ok(ResponseBody::Command(reply)) => {
-                    return Ok(Applied { shard: place.shard, reply });
+                    return Ok(Applied { shard: route.shard, reply });
                 }
                 Ok(other) => return Err(unexpected("a command", &other)),
                 Err(failure) => failure,
             };
             if failure.code == Code::SessionExpired {
-                let name = named.take().expect("an id was sent");
+                let name = id_guard.take().expect("an id was sent");
                 name.state.ids.retire(name.id);
-                if !attempts.uncertain && !std::mem::replace(&mut is_renamed, true) {
+                if !attempts.uncertain && !std::mem::replace(&mut has_new_id, true) {
                     // No attempt had an effect, so a retry with a new id is safe.
                     attempts.failed += 1;
                     continue;
@@ -168,7 +168,7 @@ impl Inner {
             if is_final(&failure) && failure.happened == Happened::No && !attempts.uncertain {
                 return Err(failure);
             }
-            self.after(failure, &mut attempts, &place, deadline).await?;
+            self.after(failure, &mut attempts, &route, deadline).await?;
         }
     }
 
@@ -177,18 +177,18 @@ impl Inner {
     /// deadline; in that case the request may still be queued.
     pub(crate) async fn acquire(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         op: &AcquireOp,
         wait_ends: Instant,
         deadline: Instant,
     ) -> Result<LockReply, Failure> {
         let mut attempts = Attempts::NONE;
-        let mut named: Option<Named> = None;
+        let mut id_guard: Option<CommandIdGuard> = None;
         loop {
-            let place = self.locate(whom, deadline).await?;
-            let id = match &named {
-                Some(named) => named.id,
-                None => named.insert(Named::for_wait(&place)?).id,
+            let route = self.locate(dest, deadline).await?;
+            let id = match &id_guard {
+                Some(id_guard) => id_guard.id,
+                None => id_guard.insert(CommandIdGuard::for_wait(&route)?).id,
             };
             let mut op = op.clone();
             if let Wait::For(_) = op.wait {
@@ -197,8 +197,8 @@ impl Inner {
             }
             let body =
                 RequestBody::Command(Command { id: Some(id), op: Op::Lock(LockOp::Acquire(op)) });
-            let until = deadline.min(Instant::now() + WAIT_AT_ONCE);
-            let failure = match self.attempt(&place, body, until).await {
+            let until = deadline.min(Instant::now() + LOCK_ATTEMPT_TIMEOUT);
+            let failure = match self.attempt(&route, body, until).await {
                 Ok(ResponseBody::Command(Reply::Lock(reply))) => return Ok(reply),
                 Ok(other) => return Err(unexpected("a request for a lock", &other)),
                 Err(failure) => failure,
@@ -206,35 +206,35 @@ impl Inner {
             match failure.code {
                 // Session and request number identify the waiter, so the command id may change.
                 Code::SessionExpired => {
-                    let name = named.take().expect("an id was sent");
+                    let name = id_guard.take().expect("an id was sent");
                     name.state.wait_ids.retire(name.id);
-                    self.after(again(failure), &mut attempts, &place, deadline).await?;
+                    self.after(retry_now(failure), &mut attempts, &route, deadline).await?;
                 }
                 // Only this attempt timed out; the request keeps its queue position.
                 Code::DeadlineExceeded if until <= Instant::now() && until < deadline => {
                     attempts = Attempts::NONE;
                 }
                 Code::DeadlineExceeded if failure.happened == Happened::No => return Err(failure),
-                _ => self.after(failure, &mut attempts, &place, deadline).await?,
+                _ => self.after(failure, &mut attempts, &route, deadline).await?,
             }
         }
     }
 
     pub(crate) async fn attempt(
         &self,
-        place: &Place,
+        route: &Route,
         body: RequestBody,
         deadline: Instant,
     ) -> Result<ResponseBody, Failure> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let map = self.map.load();
         let mut deadline = deadline;
-        if place.protocol == Protocol::Leaderless {
+        if route.protocol == Protocol::Leaderless {
             let is_repeatable = match &body {
                 RequestBody::Leaderless(request) => request.op.is_repeatable(),
                 RequestBody::Members(_) | RequestBody::Status => true,
                 body => LeaderlessOp::of(body)
-                    .map_err(|what| unsupported(map.holder(place.shard), what))?
+                    .map_err(|what| unsupported(map.holder(route.shard), what))?
                     .is_repeatable(),
             };
             if is_repeatable {
@@ -242,12 +242,12 @@ impl Inner {
                 deadline = deadline.min(Instant::now() + REPLICA_TIMEOUT);
             }
         } else if let RequestBody::Leaderless(_) = body {
-            return Err(only_leaderless(map.holder(place.shard)));
+            return Err(only_leaderless(map.holder(route.shard)));
         }
-        let sessions = Arc::clone(map.node(place.node)?);
+        let sessions = Arc::clone(map.node(route.node)?);
         drop(map);
-        let ask = Ask { shard: place.shard, epoch: place.epoch, deadline, body };
-        sessions.session().call(ask).await
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        sessions.session().call(request).await
     }
 
     /// Sends a request to one node's replica, without retries.
@@ -259,34 +259,34 @@ impl Inner {
         deadline: Instant,
     ) -> Result<ResponseBody, Failure> {
         let sessions = Arc::clone(self.map.load().node(node)?);
-        sessions.session().call(Ask { shard, epoch: Epoch::ZERO, deadline, body }).await
+        sessions.session().call(CallSpec { shard, epoch: Epoch::ZERO, deadline, body }).await
     }
 
     /// Finds the shard and the node to contact. Refreshes the shard map on a miss.
     pub(crate) async fn locate(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         deadline: Instant,
-    ) -> Result<Place, Failure> {
-        let mut asked = 0_u32;
+    ) -> Result<Route, Failure> {
+        let mut refreshes = 0_u32;
         loop {
-            let failure = match self.look_up(whom) {
-                Ok(place) => return Ok(place),
+            let failure = match self.look_up(dest) {
+                Ok(route) => return Ok(route),
                 Err(failure) => failure,
             };
             // Retrying cannot help if the range was split or the shard was merged away.
-            let is_parted = matches!(whom, Where::Keys { .. } | Where::Shard(_))
+            let is_resharded = matches!(dest, Where::Keys { .. } | Where::Shard(_))
                 && failure.code == Code::StaleEpoch;
-            let patient = failure.code != Code::NotFound && !is_parted;
-            if asked > 0 && !patient {
+            let is_retryable = failure.code != Code::NotFound && !is_resharded;
+            if refreshes > 0 && !is_retryable {
                 return Err(failure);
             }
             match self.refresh_map(deadline).await {
                 Err(failure) if failure.code == Code::DeadlineExceeded => return Err(failure),
                 // The catalog is unavailable; the watcher keeps retrying.
-                Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
-                Ok(()) if asked > 0 => tokio::time::sleep(LOOK_AGAIN).await,
-                Ok(()) => asked += 1,
+                Err(_) => tokio::time::sleep(REFRESH_BACKOFF).await,
+                Ok(()) if refreshes > 0 => tokio::time::sleep(REFRESH_BACKOFF).await,
+                Ok(()) => refreshes += 1,
             }
         }
     }
@@ -307,34 +307,34 @@ impl Inner {
             .ok_or_else(|| Failure::new(Code::NotFound, format!("keyspace {name} does not exist")))
     }
 
-    fn look_up(&self, whom: Where<'_>) -> Result<Place, Failure> {
+    fn look_up(&self, dest: Where<'_>) -> Result<Route, Failure> {
         let map = self.map.load();
-        match whom {
-            Where::Key { keyspace, key } => map.place_of_keys(map.find(keyspace, key)?),
-            Where::Part(part) => map.place_of_keys(map.find_in(part.keyspace, &part.key)?),
-            Where::Owner(part) => map.place(map.find_in(part.keyspace, &part.key)?),
+        match dest {
+            Where::Key { keyspace, key } => map.route_for_keys(map.find(keyspace, key)?),
+            Where::Part(part) => map.route_for_keys(map.find_in(part.keyspace, &part.key)?),
+            Where::Owner(part) => map.route(map.find_in(part.keyspace, &part.key)?),
             Where::Keys { keyspace, keys } => {
                 let end = keys.end().map(|end| &end[..]);
                 match &map.find_range(keyspace, keys.start(), end)?[..] {
-                    [one] => map.place_of_keys(one),
+                    [one] => map.route_for_keys(one),
                     shards => {
                         let text = format!("the keys lie in {} shards now", shards.len());
                         Err(Failure::new(Code::StaleEpoch, text))
                     }
                 }
             }
-            Where::Shard(shard) => map.place(map.shard(shard)?),
+            Where::Shard(shard) => map.route(map.shard(shard)?),
         }
     }
 
     /// The number of refreshes requested so far.
-    pub(crate) fn refreshes_asked(&self) -> u64 {
-        self.asked.load(Ordering::Acquire)
+    pub(crate) fn refreshes_requested(&self) -> u64 {
+        self.refreshes.load(Ordering::Acquire)
     }
 
     /// Waits until the watcher has read the latest catalog, at most until the deadline.
     pub(crate) async fn refresh_map(&self, deadline: Instant) -> Result<(), Failure> {
-        let ticket = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
+        let ticket = self.refreshes.fetch_add(1, Ordering::AcqRel) + 1;
         self.refresh.notify_one();
         let mut outcome = self.outcome.clone();
         let served = outcome.wait_for(|o| o.served >= ticket);
@@ -351,7 +351,7 @@ impl Inner {
 
     /// As `refresh_map`, but retries while the catalog elects a leader or the client reconnects.
     pub(crate) async fn newest_map(&self, deadline: Instant) -> Result<(), Failure> {
-        let patience = deadline.min(Instant::now() + ELECTION_MAX);
+        let retry_until = deadline.min(Instant::now() + ELECTION_MAX);
         let was_connected = self.map.load().catalog.cluster().is_some();
         let is_transient = |code| {
             matches!(code, Code::NoLeader | Code::NotLeader)
@@ -359,8 +359,8 @@ impl Inner {
         };
         loop {
             match self.refresh_map(deadline).await {
-                Err(failure) if is_transient(failure.code) && Instant::now() < patience => {
-                    tokio::time::sleep(LOOK_AGAIN).await;
+                Err(failure) if is_transient(failure.code) && Instant::now() < retry_until => {
+                    tokio::time::sleep(REFRESH_BACKOFF).await;
                 }
                 other => return other,
             }
@@ -372,11 +372,11 @@ impl Inner {
         &self,
         failure: Failure,
         attempts: &mut Attempts,
-        place: &Place,
+        route: &Route,
         deadline: Instant,
     ) -> Result<(), Failure> {
         if failure.code == Code::StaleEpoch
-            && let Some(child) = &place.child
+            && let Some(child) = &route.child
         {
             child.leave_parent();
         }
@@ -392,14 +392,14 @@ impl Inner {
             Decision::GiveUp(failure) => return Err(failure),
             Decision::Retry { wait, target } => (wait, target),
         };
-        let (shard, node) = (place.shard, place.node);
+        let (shard, node) = (route.shard, route.node);
         tracing::trace!(%shard, %node, ?wait, ?target, %failure, "retry");
         match target {
             Target::Same => {}
-            Target::Node(node) => place.state.learn_leader(Some(node)),
-            Target::Another => place.state.learn_leader(self.another(place)),
+            Target::Node(node) => route.state.learn_leader(Some(node)),
+            Target::Another => route.state.learn_leader(self.another(route)),
             Target::Refreshed => {
-                place.state.learn_leader(None);
+                route.state.learn_leader(None);
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
                 // A failed refresh is not fatal: the retry may still succeed.
                 let _ = self.refresh_map(soon).await;
@@ -412,20 +412,20 @@ impl Inner {
     }
 
     /// The next replica to try, or the one that a concurrent call has already switched to.
-    pub(crate) fn another(&self, place: &Place) -> Option<NodeId> {
-        let current = place.state.leader();
-        if current.is_some_and(|leader| leader != place.node) {
+    pub(crate) fn another(&self, route: &Route) -> Option<NodeId> {
+        let current = route.state.leader();
+        if current.is_some_and(|leader| leader != route.node) {
             return current;
         }
         let map = self.map.load();
-        let descriptor: &Descriptor = map.shard(place.shard).ok()?;
-        routing::next_member(descriptor, place.node)
+        let descriptor: &Descriptor = map.shard(route.shard).ok()?;
+        routing::next_member(descriptor, route.node)
     }
 }
 
 /// Converts a routing error to `Indeterminate` if the command's keys were split across shards after
 /// an attempt with unknown outcome.
-fn parted(failure: Failure, attempts: Attempts) -> Failure {
+fn routing_error(failure: Failure, attempts: Attempts) -> Failure {
     match failure.code {
         Code::StaleEpoch if attempts.uncertain => {
             let text = format!("{}, and an earlier attempt got no response", failure.message);
@@ -436,20 +436,20 @@ fn parted(failure: Failure, attempts: Attempts) -> Failure {
 }
 
 /// Marks a failure as immediately retryable.
-fn again(failure: Failure) -> Failure {
+fn retry_now(failure: Failure) -> Failure {
     Failure { retry: Retry::Now, ..failure }
 }
 
 /// A command id in use. Dropping it acknowledges the id, also when the call is cancelled.
-pub(crate) struct Named {
+pub(crate) struct CommandIdGuard {
     pub(crate) id: CommandId,
     state: Arc<ShardState>,
     ids: fn(&ShardState) -> &CommandIds,
 }
 
-impl Named {
-    pub(crate) fn new(place: &Place) -> Result<Self, Failure> {
-        Self::from(place, |state| &state.ids)
+impl CommandIdGuard {
+    pub(crate) fn new(route: &Route) -> Result<Self, Failure> {
+        Self::from(route, |state| &state.ids)
     }
 
     /// Stops using this client id, whose session has expired on the shard.
@@ -457,23 +457,23 @@ impl Named {
         (self.ids)(&self.state).retire(self.id);
     }
 
-    fn for_wait(place: &Place) -> Result<Self, Failure> {
-        Self::from(place, |state| &state.wait_ids)
+    fn for_wait(route: &Route) -> Result<Self, Failure> {
+        Self::from(route, |state| &state.wait_ids)
     }
 
-    fn from(place: &Place, ids: fn(&ShardState) -> &CommandIds) -> Result<Self, Failure> {
-        let id = ids(&place.state).take()?;
-        Ok(Self { id, state: Arc::clone(&place.state), ids })
+    fn from(route: &Route, ids: fn(&ShardState) -> &CommandIds) -> Result<Self, Failure> {
+        let id = ids(&route.state).take()?;
+        Ok(Self { id, state: Arc::clone(&route.state), ids })
     }
 }
 
-impl Drop for Named {
+impl Drop for CommandIdGuard {
     fn drop(&mut self) {
         (self.ids)(&self.state).acknowledge(self.id);
     }
 }
 
 /// The error for a response of the wrong type.
-pub(crate) fn unexpected(request: &str, answer: &ResponseBody) -> Failure {
-    Failure::new(Code::Internal, format!("unexpected response to {request}: {answer:?}"))
+pub(crate) fn unexpected(request: &str, response: &ResponseBody) -> Failure {
+    Failure::new(Code::Internal, format!("unexpected response to {request}: {response:?}"))
 }

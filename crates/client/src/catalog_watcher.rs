@@ -26,10 +26,10 @@ use tokio::time::Instant;
 use crate::call::Inner;
 use crate::ids::random;
 use crate::map::{NodeSessions, Outcome, ShardMap};
-use crate::node_connection::{Ask, WatchItem, WatchStream};
+use crate::node_connection::{CallSpec, WatchItem, WatchStream};
 
 /// How long one node may take for one page of the catalog or for starting a watch.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum backoff while no node responds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -46,16 +46,16 @@ impl CatalogWatcher {
         let mut rng = Rng::new(random());
         let mut pause = Duration::from_millis(10);
         loop {
-            let asked = self.inner.refreshes_asked();
-            match self.look(asked).await {
+            let requested = self.inner.refreshes_requested();
+            match self.load_catalog(requested).await {
                 Ok(at) => {
-                    self.report(asked, None);
+                    self.report(requested, None);
                     pause = Duration::from_millis(10);
                     self.watch(&at).await;
                 }
                 Err(failure) => {
                     tracing::debug!(%failure, "catalog cannot be read");
-                    self.report(asked, Some(failure));
+                    self.report(requested, Some(failure));
                     let half = pause.as_millis() as u64 / 2;
                     tokio::time::sleep(Duration::from_millis(half + rng.below(half + 1))).await;
                     pause = (pause * 2).min(PAUSE_MAX);
@@ -66,11 +66,11 @@ impl CatalogWatcher {
 
     /// Reads the catalog. The first read is a stale one, which works without a leader and provides
     /// the node addresses. A requested refresh is linearizable.
-    async fn look(&self, asked: u64) -> Result<Arc<NodeSessions>, Failure> {
+    async fn load_catalog(&self, requested: u64) -> Result<Arc<NodeSessions>, Failure> {
         let is_known = self.inner.map.load().catalog.cluster().is_some();
-        if !is_known || asked == 0 {
+        if !is_known || requested == 0 {
             let node = self.read(Consistency::Stale { max: None }).await?;
-            if asked == 0 {
+            if requested == 0 {
                 return Ok(node);
             }
         }
@@ -86,7 +86,7 @@ impl CatalogWatcher {
         let map = self.inner.map.load();
         let mut candidates: Vec<Arc<NodeSessions>> = Vec::new();
         if let Ok(descriptor) = map.shard(ShardId::SYSTEM) {
-            let leader = map.place(descriptor).ok().map(|p| p.node);
+            let leader = map.route(descriptor).ok().map(|p| p.node);
             let members = descriptor.members.iter().map(|m| m.node);
             let nodes = leader.into_iter().chain(members);
             candidates.extend(nodes.filter_map(|n| map.node(n).ok()).cloned());
@@ -117,7 +117,7 @@ impl CatalogWatcher {
                     Err(failure) => {
                         let leader = failure.leader;
                         // An error from a node is more informative than a connection error.
-                        if is_silence(&last) || !is_silence(&failure) {
+                        if is_unreachable(&last) || !is_unreachable(&failure) {
                             last = failure;
                         }
                         let map = self.inner.map.load();
@@ -141,9 +141,9 @@ impl CatalogWatcher {
         let mut query = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
         loop {
             let body = RequestBody::Range { query: query.clone(), consistency };
-            let deadline = Instant::now() + ANSWER_TIMEOUT;
-            let ask = Ask { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
-            let page = match node.session().call(ask).await? {
+            let deadline = Instant::now() + RESPONSE_TIMEOUT;
+            let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
+            let page = match node.session().call(request).await? {
                 ResponseBody::Range { page, .. } => page,
                 other => return Err(crate::call::unexpected("a range", &other)),
             };
@@ -188,7 +188,7 @@ impl CatalogWatcher {
                 };
                 match item {
                     WatchItem::Started(_) => {}
-                    WatchItem::Batch(batch) => self.take(&batch),
+                    WatchItem::Batch(batch) => self.apply_events(&batch),
                     WatchItem::Lagging | WatchItem::Compacted(_) | WatchItem::Observed(_) => {
                         return;
                     }
@@ -215,14 +215,14 @@ impl CatalogWatcher {
             progress: Include::No,
             values: Include::Yes,
         };
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let body = RequestBody::Watch(spec);
         node.session()
-            .watch(Ask { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body })
+            .watch(CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body })
             .ok()
     }
 
-    fn take(&self, batch: &WatchEvents) {
+    fn apply_events(&self, batch: &WatchEvents) {
         let mut catalog = self.inner.map.load().catalog.clone();
         for event in &batch.events {
             if let Err(error) = catalog.apply(event) {
@@ -239,7 +239,7 @@ impl CatalogWatcher {
 }
 
 /// Whether the failure means that the node could not be reached.
-pub(crate) fn is_silence(failure: &Failure) -> bool {
+pub(crate) fn is_unreachable(failure: &Failure) -> bool {
     let was_never_sent = failure.happened == Happened::No;
     failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
 }

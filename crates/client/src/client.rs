@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use crate::address::{self, HasTls};
 use crate::admin::NodeInfo;
 use crate::call::{Inner, Where};
-use crate::catalog_watcher::{CatalogWatcher, is_silence};
+use crate::catalog_watcher::{CatalogWatcher, is_unreachable};
 use crate::link::{BoxFuture, Connector, Credentials, Link, RemoteLinks};
 use crate::locks::LeaseKeeper;
 use crate::map::{NodeSessions, Outcome};
@@ -39,14 +39,14 @@ pub(crate) struct Shared {
     lease_keeper: Arc<LeaseKeeper>,
     subjects: SubjectConnection,
     publishers: Publishers,
-    follower: JoinHandle<()>,
-    beating: JoinHandle<()>,
+    catalog_watcher: JoinHandle<()>,
+    keepalive_task: JoinHandle<()>,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        self.follower.abort();
-        self.beating.abort();
+        self.catalog_watcher.abort();
+        self.keepalive_task.abort();
     }
 }
 
@@ -215,10 +215,10 @@ impl ClientBuilder {
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
         let inner = Arc::new(Inner::new(options, links, self.addresses.clone(), outcome));
-        let follower = CatalogWatcher { inner: Arc::clone(&inner), seeds, outcome: sender };
-        let follower = tokio::spawn(follower.run());
+        let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), seeds, outcome: sender };
+        let catalog_watcher = tokio::spawn(catalog_watcher.run());
         let lease_keeper = Arc::new(LeaseKeeper::default());
-        let beating = tokio::spawn(Arc::clone(&lease_keeper).run(Arc::clone(&inner)));
+        let keepalive_task = tokio::spawn(Arc::clone(&lease_keeper).run(Arc::clone(&inner)));
         let subjects = SubjectConnection::new(Arc::clone(&inner), addresses);
         let publishers = Publishers::default();
         Ok(Client {
@@ -227,8 +227,8 @@ impl ClientBuilder {
                 lease_keeper,
                 subjects,
                 publishers,
-                follower,
-                beating,
+                catalog_watcher,
+                keepalive_task,
             }),
         })
     }
@@ -244,7 +244,7 @@ impl ClientBuilder {
             None => client.ready().await?,
             Some(max) => tokio::select! {
                 ready = client.ready() => ready?,
-                failure = client.silence(max) => return Err(failure),
+                failure = client.await_unreachable(max) => return Err(failure),
             },
         }
         Ok(client)
@@ -292,10 +292,10 @@ impl Client {
     }
 
     /// Resolves to the connection error once `max` has passed and no node is reachable.
-    async fn silence(&self, max: Duration) -> Failure {
+    async fn await_unreachable(&self, max: Duration) -> Failure {
         tokio::time::sleep(max).await;
         let mut outcome = self.inner().outcome.clone();
-        let silent = outcome.wait_for(|o| o.failure.as_ref().is_some_and(is_silence)).await;
+        let silent = outcome.wait_for(|o| o.failure.as_ref().is_some_and(is_unreachable)).await;
         match silent.map(|outcome| outcome.failure.clone()) {
             Ok(Some(failure)) => failure,
             _ => std::future::pending().await,
@@ -310,10 +310,10 @@ impl Client {
     pub async fn ask_leader(
         &self,
         shard: ShardId,
-        question: RequestBody,
+        request: RequestBody,
     ) -> Result<ResponseBody, Failure> {
         let deadline = self.default_deadline();
-        Ok(self.inner().read(Where::Shard(shard), question, deadline).await?.1)
+        Ok(self.inner().read(Where::Shard(shard), request, deadline).await?.1)
     }
 }
 

@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::call::{Inner, Named, Where, unexpected};
+use crate::call::{CommandIdGuard, Inner, Where, unexpected};
 use crate::client::Client;
-use crate::map::Place;
+use crate::map::Route;
 use crate::txn_ticket::with_ticket;
 
 /// Time allowed to finish a decided transaction. After that, the nodes finish it.
@@ -33,10 +33,10 @@ impl Inner {
         if anchor.shard != parts[0].shard {
             return Ok(Outcome::Repeat(moved()));
         }
-        let name = Named::new(&anchor)?;
+        let id_guard = CommandIdGuard::new(&anchor)?;
         let (sender, outcome) = oneshot::channel();
         let open = Open::new(self);
-        tokio::spawn(coordinate(open, name, parts, selected, deadline, sender));
+        tokio::spawn(coordinate(open, id_guard, parts, selected, deadline, sender));
         outcome.await.map_err(|_| {
             let text = "the runtime ended while a transaction was being committed";
             Failure::new(Code::Indeterminate, text)
@@ -81,29 +81,31 @@ impl Inner {
     ) -> Result<IntentReply, Failure> {
         let Message { to, shard, op, .. } = message;
         let mut attempts = Attempts::NONE;
-        let mut own: Option<Named> = None;
+        let mut own: Option<CommandIdGuard> = None;
         // An earlier attempt may still be applied.
         let maybe = |failure: Failure, attempts: Attempts| match attempts.uncertain {
             true => failure.with_happened(Happened::Maybe),
             false => failure,
         };
         loop {
-            let place = self.locate(Where::Part(&to), deadline).await;
-            if let Some(reply) = reply_without_shard(&op, &place) {
+            let route = self.locate(Where::Part(&to), deadline).await;
+            if let Some(reply) = reply_without_shard(&op, &route) {
                 return Ok(reply);
             }
-            let place = place.map_err(|failure| maybe(failure, attempts))?;
-            if shard.is_some_and(|shard| shard != place.shard) {
+            let route = route.map_err(|failure| maybe(failure, attempts))?;
+            if shard.is_some_and(|shard| shard != route.shard) {
                 break;
             }
             let id = match (&op, &own) {
-                (IntentOp::Prepare { .. }, None) => Some(own.insert(Named::new(&place)?).id),
+                (IntentOp::Prepare { .. }, None) => {
+                    Some(own.insert(CommandIdGuard::new(&route)?).id)
+                }
                 (IntentOp::Prepare { .. }, Some(own)) => Some(own.id),
                 (IntentOp::Commit { .. }, _) => txn,
                 _ => None,
             };
             let body = RequestBody::Command(Command { id, op: Op::Intent(op.clone()) });
-            let failure = match self.attempt(&place, body, deadline).await {
+            let failure = match self.attempt(&route, body, deadline).await {
                 Ok(ResponseBody::Command(Reply::Intent(reply))) => return Ok(reply),
                 Ok(other) => return Err(unexpected("a step of a transaction", &other)),
                 Err(failure) => failure,
@@ -116,11 +118,11 @@ impl Inner {
                 Code::Conflict if id.is_some() => return Err(failure),
                 Code::StaleEpoch if shard.is_some() => break,
                 Code::SessionExpired if id.is_some() => {
-                    own.iter().for_each(Named::retire);
+                    own.iter().for_each(CommandIdGuard::retire);
                     // This attempt was rejected before it was executed.
                     return Err(maybe(failure.with_happened(Happened::No), attempts));
                 }
-                _ => self.after(failure, &mut attempts, &place, deadline).await?,
+                _ => self.after(failure, &mut attempts, &route, deadline).await?,
             }
         }
         // The shard was split or merged. The reply to an earlier commit moved with its key.
@@ -140,7 +142,7 @@ impl Inner {
 /// the locks are released, so that the caller can retry.
 async fn coordinate(
     open: Open,
-    name: Named,
+    id_guard: CommandIdGuard,
     parts: Vec<Part>,
     selected: Option<bool>,
     deadline: Instant,
@@ -148,7 +150,7 @@ async fn coordinate(
 ) {
     let inner = &open.inner;
     let anchor = parts[0].key.clone();
-    let (mut attempt, mut messages) = Attempt::begin(name.id.into(), parts);
+    let (mut attempt, mut messages) = Attempt::begin(id_guard.id.into(), parts);
     let mut caller = Some(caller);
     while !messages.is_empty() {
         let deadline = match attempt.outcome() {
@@ -156,17 +158,17 @@ async fn coordinate(
             None => deadline,
         };
         let take = |number, reply| attempt.on_reply(number, reply);
-        messages = inner.exchange(messages, Some(name.id), deadline, take).await;
+        messages = inner.exchange(messages, Some(id_guard.id), deadline, take).await;
         let is_committed = matches!(attempt.outcome(), Some(Outcome::Done { succeeded: true, .. }));
         if let Some(outcome) = attempt.outcome().filter(|_| is_committed || messages.is_empty())
             && let Some(caller) = caller.take()
         {
             if matches!(outcome, Outcome::Repeat(failure) if failure.code == Code::SessionExpired) {
-                name.retire();
+                id_guard.retire();
             }
             let outcome = match outcome.clone() {
                 Outcome::Failed(failure) => {
-                    Outcome::Failed(with_ticket(failure, &name, &anchor, selected))
+                    Outcome::Failed(with_ticket(failure, &id_guard, &anchor, selected))
                 }
                 other => other,
             };
@@ -196,9 +198,9 @@ impl Drop for Open {
 
 /// The result of a recovery step for a keyspace that has neither intents nor decisions, because it
 /// is dropped or leaderless. `NotFound` comes from a linearizable read of the catalog (MAP-2).
-fn reply_without_shard(op: &IntentOp, place: &Result<Place, Failure>) -> Option<IntentReply> {
-    let is_empty = match place {
-        Ok(place) => place.protocol == Protocol::Leaderless,
+fn reply_without_shard(op: &IntentOp, route: &Result<Route, Failure>) -> Option<IntentReply> {
+    let is_empty = match route {
+        Ok(route) => route.protocol == Protocol::Leaderless,
         Err(failure) => failure.code == Code::NotFound,
     };
     match op {

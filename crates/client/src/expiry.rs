@@ -95,12 +95,12 @@ impl Keyspace {
     ) -> Result<LeaseId, Failure> {
         let deadline = self.deadline();
         let home = self.part_key(&op.key).await?;
-        let place = self.inner().locate(Where::Owner(&home), deadline).await?;
+        let route = self.inner().locate(Where::Owner(&home), deadline).await?;
         let bytes = (op.key.len() + op.value.len()).max(PAIR_BYTES_MIN);
         let now = Instant::now();
-        if let Some(lease) = place.state.ttl_leases.lock().get_mut(&ttl)
+        if let Some(lease) = route.state.ttl_leases.lock().get_mut(&ttl)
             && Some(lease.id) != ended
-            && lease.epoch == place.epoch
+            && lease.epoch == route.epoch
             && now < lease.window_end
             && lease.bytes + bytes <= LEASE_BYTES_MAX
         {
@@ -116,12 +116,12 @@ impl Keyspace {
                 return Err(unexpected("a grant", &ResponseBody::Command(Reply::Lease(other))));
             }
         };
-        let mut shared = place.state.ttl_leases.lock();
+        let mut shared = route.state.ttl_leases.lock();
         shared.retain(|_, lease| now < lease.window_end);
         if shared.len() < SHARED_MAX {
             shared.insert(
                 ttl,
-                SharedLease { id, epoch: place.epoch, window_end: now + window, bytes },
+                SharedLease { id, epoch: route.epoch, window_end: now + window, bytes },
             );
         }
         Ok(id)

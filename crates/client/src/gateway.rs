@@ -21,8 +21,8 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
-        let whom = Where::Key { keyspace: &self.name, key: &FIRST };
-        Ok(self.inner().read(whom, body, self.deadline()).await?.1)
+        let dest = Where::Key { keyspace: &self.name, key: &FIRST };
+        Ok(self.inner().read(dest, body, self.deadline()).await?.1)
     }
 
     /// Applies a write to the keyspace's first shard, exactly once.
@@ -30,8 +30,8 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put`].
     pub async fn apply(&self, op: Op) -> Result<Reply, Failure> {
-        let whom = Where::Key { keyspace: &self.name, key: &FIRST };
-        let Applied { reply, .. } = self.inner().command(whom, op, self.deadline()).await?;
+        let dest = Where::Key { keyspace: &self.name, key: &FIRST };
+        let Applied { reply, .. } = self.inner().command(dest, op, self.deadline()).await?;
         Ok(reply)
     }
 }

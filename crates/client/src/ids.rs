@@ -35,12 +35,12 @@ struct Identity {
     /// The next sequence to assign.
     next: u64,
     /// Bit i is set if `first + i` is acknowledged.
-    answered: u128,
+    acknowledged: u128,
 }
 
 impl Identity {
     fn new() -> Self {
-        Self { client: random_client(), first: 1, next: 1, answered: 0 }
+        Self { client: random_client(), first: 1, next: 1, acknowledged: 0 }
     }
 
     fn take(&mut self) -> Option<CommandId> {
@@ -54,11 +54,11 @@ impl Identity {
     }
 
     fn acknowledge(&mut self, sequence: Sequence) {
-        let place = sequence.0 - self.first;
-        assert!(place < u64::from(WINDOW), "sequence {sequence} lies {place} above the first");
-        self.answered |= 1 << place;
-        let done = self.answered.trailing_ones();
-        self.answered = self.answered.checked_shr(done).unwrap_or(0);
+        let offset = sequence.0 - self.first;
+        assert!(offset < u64::from(WINDOW), "sequence {sequence} lies {offset} above the first");
+        self.acknowledged |= 1 << offset;
+        let done = self.acknowledged.trailing_ones();
+        self.acknowledged = self.acknowledged.checked_shr(done).unwrap_or(0);
         self.first += u64::from(done);
     }
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_open_sequence_follows_the_answers() {
+    fn first_unacknowledged_advances_with_replies() {
         let ids = CommandIds::default();
         let taken: Vec<CommandId> = (0..5).map(|_| ids.take().unwrap()).collect();
         assert!(taken.iter().all(|id| id.first_unacknowledged == Sequence(1)));
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_end_somewhere() {
+    fn full_windows_reject_new_ids() {
         let ids = CommandIds::default();
         let taken: Vec<CommandId> = std::iter::from_fn(|| ids.take().ok()).collect();
         assert_eq!(taken.len(), IDENTITIES_MAX * WINDOW as usize);

@@ -229,10 +229,10 @@ impl Keyspace {
         options: ReadOptions,
     ) -> Result<GetResponse, Failure> {
         let key = key.into();
-        let whom = Where::Key { keyspace: &self.name, key: &key };
+        let dest = Where::Key { keyspace: &self.name, key: &key };
         let ReadOptions { at, consistency } = options;
         let body = RequestBody::Get { key: key.clone(), at, consistency };
-        match self.send(whom, body, self.deadline()).await? {
+        match self.send(dest, body, self.deadline()).await? {
             (shard, ResponseBody::Get { kv, revision, staleness }) => {
                 Ok(GetResponse { kv, shard, revision, staleness })
             }
@@ -285,14 +285,14 @@ impl Keyspace {
             if shard.protocol.is_hashed() {
                 // Each shard may hold any of the keys.
                 for shard in self.hashed_shards(&keys).await? {
-                    let whom = Where::Shard(shard);
-                    all.add(self.send_command(whom, delete(&keys), deadline).await?)?;
+                    let dest = Where::Shard(shard);
+                    all.add(self.send_command(dest, delete(&keys), deadline).await?)?;
                 }
                 break;
             }
             let part = keys.clip(&shard.start, shard.end.as_ref());
-            let whom = Where::Keys { keyspace: &self.name, keys: &part };
-            match self.send_command(whom, delete(&part), deadline).await {
+            let dest = Where::Keys { keyspace: &self.name, keys: &part };
+            match self.send_command(dest, delete(&part), deadline).await {
                 Ok(applied) => all.add(applied)?,
                 // The shard was split meanwhile.
                 Err(failure) if failure.code == Code::StaleEpoch => {
@@ -335,8 +335,8 @@ impl Keyspace {
                 done.push((shard.shard, revision));
                 continue;
             }
-            let whom = Where::Shard(shard.shard);
-            match self.inner().command(whom, Op::Compact { revision }, deadline).await {
+            let dest = Where::Shard(shard.shard);
+            match self.inner().command(dest, Op::Compact { revision }, deadline).await {
                 Ok(Applied { reply: Reply::Compact { compacted, .. }, .. }) => {
                     done.push((shard.shard, compacted));
                 }
@@ -379,8 +379,8 @@ impl Keyspace {
             return Ok(Vec::new());
         }
         // Finding the first key's shard makes sure that the map knows the keyspace.
-        let whom = Where::Key { keyspace: &self.name, key: keys.start() };
-        self.inner().locate(whom, deadline).await?;
+        let dest = Where::Key { keyspace: &self.name, key: keys.start() };
+        self.inner().locate(dest, deadline).await?;
         let map = self.inner().map.load();
         map.find_range(&self.name, keys.start(), keys.end().map(|e| &e[..]))
     }
@@ -391,7 +391,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put`]; `SessionExpired` if the shard has dropped the id's session.
     pub async fn carry_out(&self, key: &Bytes, command: Command) -> Result<Reply, Failure> {
-        let whom = Where::Key { keyspace: &self.name, key };
+        let dest = Where::Key { keyspace: &self.name, key };
         let Command { id, op } = command;
         let op = match op {
             op @ (Op::Put(_) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
@@ -402,7 +402,7 @@ impl Keyspace {
             op => op,
         };
         let body = RequestBody::Command(Command { id, op });
-        match self.inner().read(whom, body, self.deadline()).await? {
+        match self.inner().read(dest, body, self.deadline()).await? {
             (_, ResponseBody::Command(Reply::Failed(failure))) => Err(failure),
             (_, ResponseBody::Command(reply)) => Ok(reply),
             (_, other) => Err(unexpected("a command", &other)),
@@ -410,8 +410,8 @@ impl Keyspace {
     }
 
     async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {
-        let whom = Where::Key { keyspace: &self.name, key };
-        self.send_command(whom, self.guard(op), self.deadline()).await
+        let dest = Where::Key { keyspace: &self.name, key };
+        self.send_command(dest, self.guard(op), self.deadline()).await
     }
 }
 

@@ -80,11 +80,11 @@ impl Inner {
     pub(crate) async fn lease_command(
         &self,
         home: &PartKey,
-        (name, op): (Option<CommandId>, LeaseOp),
+        (command_id, op): (Option<CommandId>, LeaseOp),
         deadline: Instant,
     ) -> Result<Reply, Failure> {
         let LeaseOp::Revoke { id } = op else {
-            return self.lease_command_at(home, (name, op), deadline).await;
+            return self.lease_command_at(home, (command_id, op), deadline).await;
         };
         let shard = self.map.load().find_in(home.keyspace, &home.key).map(|shard| shard.range());
         let mut walk = LeaseWalk::new(home.key.clone(), vec![id]);
@@ -99,14 +99,14 @@ impl Inner {
             }
         };
         let Some(range) = range else {
-            return self.lease_command_at(home, (name, op), deadline).await;
+            return self.lease_command_at(home, (command_id, op), deadline).await;
         };
         let (mut ended, mut missing) = (None::<(Revision, u64)>, None);
         let mut next = Some(range.start.clone());
         while let Some(key) = next.filter(|key| range.contains(key)) {
             let at = PartKey { keyspace: home.keyspace, key };
             let before = self.end_of_shard(&at)?;
-            match self.lease_command_at(&at, (name, op.clone()), deadline).await {
+            match self.lease_command_at(&at, (command_id, op.clone()), deadline).await {
                 Ok(Reply::Lease(LeaseReply::Ended { revision, deleted })) => {
                     let (newest, sum) = ended.unwrap_or_default();
                     ended = Some((newest.max(revision), sum + deleted));
@@ -135,11 +135,11 @@ impl Inner {
         (id, op): (Option<CommandId>, LeaseOp),
         deadline: Instant,
     ) -> Result<Reply, Failure> {
-        let (whom, op) = (Where::Owner(at), Op::Lease(op));
+        let (dest, op) = (Where::Owner(at), Op::Lease(op));
         if id.is_none() {
-            return Ok(self.command(whom, op, deadline).await?.reply);
+            return Ok(self.command(dest, op, deadline).await?.reply);
         }
-        match self.read(whom, RequestBody::Command(Command { id, op }), deadline).await?.1 {
+        match self.read(dest, RequestBody::Command(Command { id, op }), deadline).await?.1 {
             ResponseBody::Command(Reply::Failed(failure)) => Err(failure),
             ResponseBody::Command(reply) => Ok(reply),
             other => Err(unexpected("a command on a lease", &other)),
@@ -159,15 +159,15 @@ impl Inner {
             let next = walk.next(&self.map.load().catalog, home.keyspace);
             let Some((key, leases)) = next else { return Ok(None) };
             let (at, body) = (PartKey { keyspace: home.keyspace, key }, request(leases));
-            let whom = match body {
+            let dest = match body {
                 RequestBody::KeepAlive { .. } => Where::Part(&at),
                 _ => Where::Owner(&at),
             };
-            let place = self.locate(whom, deadline).await?;
-            let response = self.attempt(&place, body, deadline).await;
+            let route = self.locate(dest, deadline).await?;
+            let response = self.attempt(&route, body, deadline).await;
             match response.and_then(|response| walk.on_response(response)) {
                 Ok(response) => return Ok(Some(response)),
-                Err(failure) => self.after(failure, &mut attempts, &place, deadline).await?,
+                Err(failure) => self.after(failure, &mut attempts, &route, deadline).await?,
             }
         }
     }

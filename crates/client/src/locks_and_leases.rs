@@ -15,7 +15,7 @@ use crate::call::{Where, unexpected};
 use crate::keyspace::Keyspace;
 
 /// An effectively infinite wait that does not overflow an `Instant`.
-pub(crate) const PATIENCE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 impl Keyspace {
     /// Returns the keyspace id, as used in a [`Guard`](crate::Guard).
@@ -91,7 +91,7 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn lock_info(&self, lock: &Bytes) -> Result<Option<LockInfo>, Failure> {
-        match self.ask_about(lock, RequestBody::Lock { lock: lock.clone() }).await? {
+        match self.read_at_key(lock, RequestBody::Lock { lock: lock.clone() }).await? {
             ResponseBody::Lock(info) => Ok(info),
             other => Err(unexpected("a lock info request", &other)),
         }
@@ -107,8 +107,8 @@ impl Keyspace {
             let text = "the command does not name a lock";
             return Err(Failure::new(Code::InvalidArgument, text));
         };
-        let whom = Where::Key { keyspace: &self.name, key: &lock };
-        let applied = self.inner().command(whom, Op::Lock(op), self.deadline()).await?;
+        let dest = Where::Key { keyspace: &self.name, key: &lock };
+        let applied = self.inner().command(dest, Op::Lock(op), self.deadline()).await?;
         match applied.reply {
             Reply::Lock(reply) => Ok(reply),
             other => Err(unexpected("a command on a lock", &ResponseBody::Command(other))),
@@ -117,28 +117,28 @@ impl Keyspace {
 
     /// Requests a lock with a caller-supplied session and request number. Repeating both, from any
     /// client, keeps the queue position. With an unlimited wait, the call fails with
-    /// `DeadlineExceeded` after `patience`, and the request stays queued.
+    /// `DeadlineExceeded` after `timeout`, and the request stays queued.
     ///
     /// # Errors
     /// `NotFound` if the session has ended; `DeadlineExceeded` with `Happened::No` if the request's
     /// own wait limit passed; otherwise as [`Keyspace::put`].
-    pub async fn claim(&self, op: &AcquireOp, patience: Duration) -> Result<LockReply, Failure> {
+    pub async fn claim(&self, op: &AcquireOp, timeout: Duration) -> Result<LockReply, Failure> {
         let now = Instant::now();
-        let deadline = now + patience.min(PATIENCE_MAX);
+        let deadline = now + timeout.min(WAIT_MAX);
         let (wait_ends, deadline) = match op.wait {
             Wait::No => (now, self.deadline().min(deadline)),
             Wait::For(ms) => {
-                let ends = now + Duration::from_millis(ms).min(PATIENCE_MAX);
+                let ends = now + Duration::from_millis(ms).min(WAIT_MAX);
                 (ends, deadline.min(ends))
             }
             Wait::Forever => (deadline, deadline),
         };
-        let whom = Where::Key { keyspace: &self.name, key: &op.claim.lock };
-        self.inner().acquire(whom, op, wait_ends, deadline).await
+        let dest = Where::Key { keyspace: &self.name, key: &op.claim.lock };
+        self.inner().acquire(dest, op, wait_ends, deadline).await
     }
 
-    async fn ask_about(&self, key: &Bytes, body: RequestBody) -> Result<ResponseBody, Failure> {
-        let whom = Where::Key { keyspace: &self.name, key };
-        Ok(self.inner().read(whom, body, self.deadline()).await?.1)
+    async fn read_at_key(&self, key: &Bytes, body: RequestBody) -> Result<ResponseBody, Failure> {
+        let dest = Where::Key { keyspace: &self.name, key };
+        Ok(self.inner().read(dest, body, self.deadline()).await?.1)
     }
 }

@@ -21,7 +21,7 @@ use crate::node_connection::NodeConnection;
 use crate::options::Options;
 
 /// How long to avoid an unresponsive replica of a leaderless shard.
-const DETOUR: Duration = Duration::from_secs(30);
+const FALLBACK_DURATION: Duration = Duration::from_secs(30);
 
 /// The client's mutable state for one shard.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct ShardState {
     /// When `leader` was last set.
     learned: Mutex<Option<Instant>>,
     /// Whether the parent shard has stopped serving this shard's keys.
-    is_apart: AtomicBool,
+    is_split_off: AtomicBool,
     /// Command ids for writes.
     pub(crate) ids: CommandIds,
     /// Command ids for lock requests. Separate, because a long wait blocks its window.
@@ -42,7 +42,7 @@ pub(crate) struct ShardState {
 
 impl ShardState {
     pub(crate) fn leave_parent(&self) {
-        self.is_apart.store(true, Ordering::Relaxed);
+        self.is_split_off.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn leader(&self) -> Option<NodeId> {
@@ -58,9 +58,9 @@ impl ShardState {
     }
 
     /// The replica to use instead of the nearest one, if that failed recently.
-    fn detour(&self) -> Option<NodeId> {
+    fn fallback(&self) -> Option<NodeId> {
         let learned = *self.learned.lock().unwrap_or_else(PoisonError::into_inner);
-        self.leader().filter(|_| learned.is_some_and(|at| at.elapsed() < DETOUR))
+        self.leader().filter(|_| learned.is_some_and(|at| at.elapsed() < FALLBACK_DURATION))
     }
 }
 
@@ -95,7 +95,7 @@ impl NodeSessions {
 
 /// The shard and node that a request is sent to.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct Route {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) node: NodeId,
@@ -216,7 +216,7 @@ impl ShardMap {
     }
 
     /// Routes a request for a shard.
-    pub(crate) fn place(&self, descriptor: &Descriptor) -> Result<Place, Failure> {
+    pub(crate) fn route(&self, descriptor: &Descriptor) -> Result<Route, Failure> {
         let shard = descriptor.shard;
         let state = self.shards.get(&shard).ok_or_else(|| no_shard(shard))?;
         // A leader that is missing from the catalog has no known address.
@@ -224,13 +224,13 @@ impl ShardMap {
         let hint = match descriptor.protocol {
             Protocol::Raft | Protocol::PrimaryBackup => state.leader().filter(is_known),
             Protocol::Leaderless => {
-                state.detour().filter(is_known).or_else(|| self.nearest(descriptor))
+                state.fallback().filter(is_known).or_else(|| self.nearest(descriptor))
             }
         };
         let route = routing::route(descriptor, hint).ok_or_else(|| {
             Failure::new(Code::NoLeader, format!("the catalog names no voter of shard {shard}"))
         })?;
-        Ok(Place {
+        Ok(Route {
             shard,
             epoch: route.epoch,
             node: route.node,
@@ -242,17 +242,17 @@ impl ShardMap {
 
     /// Routes a request for keys of a shard. During a split it goes to the parent, until the parent
     /// rejects it.
-    pub(crate) fn place_of_keys(&self, descriptor: &Descriptor) -> Result<Place, Failure> {
+    pub(crate) fn route_for_keys(&self, descriptor: &Descriptor) -> Result<Route, Failure> {
         let parent = descriptor.parent.and_then(|parent| self.shard(parent).ok());
         let parent = parent.filter(|parent| parent.child == Some(descriptor.shard));
         let state = self.shards.get(&descriptor.shard);
-        match (parent, state.filter(|state| !state.is_apart.load(Ordering::Relaxed))) {
+        match (parent, state.filter(|state| !state.is_split_off.load(Ordering::Relaxed))) {
             (Some(parent), Some(state)) => {
                 // The parent's descriptor excludes these keys, so skip the epoch check.
                 let child = Some(Arc::clone(state));
-                Ok(Place { epoch: Epoch::ZERO, child, ..self.place(parent)? })
+                Ok(Route { epoch: Epoch::ZERO, child, ..self.route(parent)? })
             }
-            _ => self.place(descriptor),
+            _ => self.route(descriptor),
         }
     }
 

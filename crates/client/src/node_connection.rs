@@ -36,7 +36,7 @@ use crate::ids::random;
 use crate::link::{Call, CallSink, Connection, Link, Reply};
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
-const SWEEP: Duration = Duration::from_millis(10);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum calls per batch.
 const BATCH_MAX: usize = 1024;
 
@@ -91,7 +91,7 @@ enum Status {
 }
 
 /// A request with its target shard and deadline.
-pub(crate) struct Ask {
+pub(crate) struct CallSpec {
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) deadline: Instant,
@@ -121,32 +121,32 @@ impl NodeConnection {
     /// Sends a request and waits for the response until the deadline.
     ///
     /// Cancel safe: other calls are unaffected, but the outcome of this one is unknown.
-    pub(crate) async fn call(&self, ask: Ask) -> Result<ResponseBody, Failure> {
-        let _permit = self.admit(&ask).await?;
+    pub(crate) async fn call(&self, request: CallSpec) -> Result<ResponseBody, Failure> {
+        let _permit = self.admit(&request).await?;
         let (tx, rx) = oneshot::channel();
-        let deadline = ask.deadline;
-        let id = self.shared.enqueue(ask, Slot::Call { deadline, sent: false, tx })?;
+        let deadline = request.deadline;
+        let id = self.shared.enqueue(request, Slot::Call { deadline, sent: false, tx })?;
         let abandon = Abandon { shared: &self.shared, id };
-        let answer = rx.await;
+        let response = rx.await;
         std::mem::forget(abandon); // the slot is free already
-        answer.unwrap_or_else(|_| Err(self.shared.gone(Happened::Maybe)))
+        response.unwrap_or_else(|_| Err(self.shared.closed(Happened::Maybe)))
     }
 
     /// Starts a watch or an election observation. The first item reports its start or an error.
-    pub(crate) fn watch(&self, ask: Ask) -> Result<WatchStream, Failure> {
+    pub(crate) fn watch(&self, request: CallSpec) -> Result<WatchStream, Failure> {
         let (feed, buffer) = watch::pair(self.shared.limits.watch_bytes_max);
-        let shard = ask.shard;
-        let id = self.shared.enqueue(ask, Slot::Watch { feed, shard })?;
+        let shard = request.shard;
+        let id = self.shared.enqueue(request, Slot::Watch { feed, shard })?;
         Ok(WatchStream::new(buffer, WatchHandle { shared: Arc::clone(&self.shared), id, shard }))
     }
 
-    async fn admit(&self, ask: &Ask) -> Result<SemaphorePermit<'_>, Failure> {
+    async fn admit(&self, request: &CallSpec) -> Result<SemaphorePermit<'_>, Failure> {
         let limits = &self.shared.limits;
-        let (room, max) = match ask.body.may_wait() {
+        let (permits, max) = match request.body.may_wait() {
             true => (&self.shared.waiting, limits.waiting_max),
             false => (&self.shared.in_flight, limits.in_flight_max),
         };
-        if let Ok(permit) = room.try_acquire() {
+        if let Ok(permit) = permits.try_acquire() {
             return Ok(permit);
         }
         let full = || {
@@ -160,16 +160,16 @@ impl NodeConnection {
             )
             .with_happened(Happened::No)
         };
-        let permit = tokio::time::timeout_at(ask.deadline, room.acquire()).await;
-        permit.map_err(|_| full())?.map_err(|_| self.shared.gone(Happened::No))
+        let permit = tokio::time::timeout_at(request.deadline, permits.acquire()).await;
+        permit.map_err(|_| full())?.map_err(|_| self.shared.closed(Happened::No))
     }
 }
 
 impl Drop for NodeConnection {
     fn drop(&mut self) {
         self.task.abort();
-        let gone = self.shared.gone(Happened::No);
-        self.shared.fail_all(&gone);
+        let closed = self.shared.closed(Happened::No);
+        self.shared.fail_all(&closed);
     }
 }
 
@@ -218,7 +218,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn enqueue(&self, ask: Ask, slot: Slot) -> Result<u64, Failure> {
+    fn enqueue(&self, request: CallSpec, slot: Slot) -> Result<u64, Failure> {
         let mut state = self.lock();
         if let Status::Down { failure, until } = &state.status {
             if Instant::now() < *until {
@@ -229,7 +229,7 @@ impl Shared {
         let id = state.slots.insert(slot);
         let wake = state.queue.is_empty();
         let first = state.slots.calls() == 1;
-        let Ask { shard, epoch, deadline, body } = ask;
+        let CallSpec { shard, epoch, deadline, body } = request;
         state.queue.push(Call { id, shard, epoch, deadline, body });
         drop(state);
         if wake {
@@ -312,7 +312,7 @@ impl Shared {
         }
     }
 
-    fn gone(&self, happened: Happened) -> Failure {
+    fn closed(&self, happened: Happened) -> Failure {
         let text = format!("the connection to {} is closed", self.address);
         Failure::new(Code::Unreachable, text).with_happened(happened)
     }
@@ -414,7 +414,7 @@ async fn sweep_while_busy(shared: &Shared) -> Failure {
         if shared.lock().slots.calls() == 0 {
             shared.busy.notified().await;
         }
-        tokio::time::sleep(SWEEP).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         shared.sweep(Instant::now());
     }
 }

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn positions_are_read_as_they_are_written() {
+    fn positions_round_trip() {
         let position: WatchPosition = "5:4, 2:17".parse().unwrap();
         assert_eq!(position.to_string(), "2:17,5:4");
         assert_eq!(position.get(ShardId(5)), Some(Revision(4)));

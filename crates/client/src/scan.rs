@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::call::{Where, unexpected};
 use crate::keys::Keys;
 use crate::keyspace::Keyspace;
-use crate::snapshot::{Held, check_not_replaced};
-use crate::versions::behind;
+use crate::snapshot::{HistoryPin, check_not_replaced};
+use crate::versions::remaining_after;
 
 /// The default page size in keys.
 const PAGE_KEYS: u64 = 1000;
@@ -50,7 +50,7 @@ pub struct Scan {
     /// The range and revision of the most recently read shard, as of its first page.
     pinned: Option<(KeyspaceId, Keys, Revision)>,
     /// The keyspace id and the snapshot to read from.
-    pub(crate) snapshot: Option<(KeyspaceId, Arc<Held>)>,
+    pub(crate) snapshot: Option<(KeyspaceId, Arc<HistoryPin>)>,
     buffer: VecDeque<KeyValue>,
 }
 
@@ -205,11 +205,12 @@ impl Scan {
         if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
             let (page, more) = self.merged_page(query, (shards, limit), deadline).await?;
             self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
-            self.rest = behind(&rest, self.direction, more).filter(|keys| !keys.is_empty());
+            self.rest =
+                remaining_after(&rest, self.direction, more).filter(|keys| !keys.is_empty());
             return Ok(Some(page));
         }
         let change = |query: RangeQuery| RangeQuery { limit: Some(limit), ..query };
-        let Some((section, page, staleness)) = self.ask(&rest, change, deadline).await? else {
+        let Some((section, page, staleness)) = self.fetch(&rest, change, deadline).await? else {
             self.rest = None;
             return Ok(None);
         };
@@ -244,8 +245,8 @@ impl Scan {
                 return Ok(count + self.merged_count(query, &shards).await?);
             }
             let change = |query: RangeQuery| RangeQuery { count_only: true, ..query };
-            let asked = self.ask(&rest, change, deadline).await?;
-            let Some((section, mut page, _)) = asked else { break };
+            let fetched = self.fetch(&rest, change, deadline).await?;
+            let Some((section, mut page, _)) = fetched else { break };
             count += page.count;
             page.more = page.uncounted.take();
             self.advance(&rest, &section, &page);
@@ -343,7 +344,7 @@ impl Scan {
     }
 
     /// Requests the next page; `None` after the last shard.
-    async fn ask(
+    async fn fetch(
         &self,
         rest: &Keys,
         change: impl Fn(RangeQuery) -> RangeQuery,
@@ -354,8 +355,8 @@ impl Scan {
             let query = change(self.query(rest, &section));
             let part = rest.clip(section.keys.start(), section.keys.end());
             let body = RequestBody::Range { query, consistency: self.consistency };
-            let whom = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
-            let response = self.keyspace.inner().read(whom, body, deadline).await;
+            let dest = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
+            let response = self.keyspace.inner().read(dest, body, deadline).await;
             if let Some((id, _)) = self.snapshot {
                 check_not_replaced(&self.keyspace, id)?;
             }

@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::keys::Keys;
 use crate::keyspace::{Keyspace, ReadOptions};
 use crate::scan::Scan;
-use crate::txn::Pauses;
+use crate::txn::Backoff;
 
 /// Interval for renewing a snapshot's history pins, which shards keep for one minute.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Snapshot {
     client: Client,
-    held: Arc<Held>,
+    held: Arc<HistoryPin>,
 }
 
 /// A range of keys that was one shard when the snapshot was taken.
@@ -59,13 +59,13 @@ pub struct SnapshotPart {
 }
 
 /// Prevents compaction of the snapshot's revisions until dropped.
-pub(crate) struct Held {
+pub(crate) struct HistoryPin {
     /// By keyspace, in key order.
     parts: Vec<(KeyspaceId, SnapshotPart)>,
     renewing: JoinHandle<()>,
 }
 
-impl Drop for Held {
+impl Drop for HistoryPin {
     fn drop(&mut self) {
         self.renewing.abort();
     }
@@ -75,7 +75,7 @@ impl Drop for Held {
 #[derive(Clone)]
 pub struct SnapshotKeyspace {
     keyspace: Keyspace,
-    held: Arc<Held>,
+    held: Arc<HistoryPin>,
     id: KeyspaceId,
 }
 
@@ -95,7 +95,7 @@ impl Client {
         if names.is_empty() {
             return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
         }
-        let mut pauses = Pauses::new();
+        let mut backoff = Backoff::new();
         loop {
             let shards = self.shards_of(&names, deadline).await?;
             let failure = match take(self.inner(), &shards, deadline).await {
@@ -105,7 +105,7 @@ impl Client {
             if failure.code != Code::StaleEpoch {
                 return Err(failure);
             }
-            pauses.pause(self.inner(), failure, deadline).await?;
+            backoff.pause(self.inner(), failure, deadline).await?;
         }
     }
 
@@ -121,7 +121,7 @@ impl Client {
             parts.push((self.inner().keyspace_id(&part.keyspace, deadline).await?, part));
         }
         let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
-        Ok(Snapshot { client: self.clone(), held: Arc::new(Held { parts, renewing }) })
+        Ok(Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) })
     }
 
     /// Asks the leaders of these keyspaces to delay new writes, for 200 ms at most; zero ends the
@@ -134,7 +134,7 @@ impl Client {
         let mut requests = JoinSet::new();
         for (_, shard) in self.shards_of(&keyspaces.iter().cloned().collect(), deadline).await? {
             let (inner, body) = (Arc::clone(self.inner()), RequestBody::DelayWrites { time });
-            requests.spawn(async move { ask(&inner, shard.shard, body, deadline).await });
+            requests.spawn(async move { send(&inner, shard.shard, body, deadline).await });
         }
         while requests.join_next().await.is_some() {}
         Ok(())
@@ -160,7 +160,7 @@ impl Client {
         };
         let parts: Vec<_> = shards.into_iter().zip(revisions).map(part).collect();
         let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
-        Snapshot { client: self.clone(), held: Arc::new(Held { parts, renewing }) }
+        Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) }
     }
 }
 
@@ -173,20 +173,20 @@ async fn take(
     let range =
         |shard: &Descriptor| KeyRange { start: shard.start.clone(), end: shard.end.clone() };
     let ranges = shards.iter().map(|(_, shard)| range(shard)).collect();
-    let (mut rounds, mut questions) = SnapshotRounds::begin(ranges);
+    let (mut rounds, mut requests) = SnapshotRounds::begin(ranges);
     loop {
-        let mut asking = JoinSet::new();
-        for (at, body) in questions {
+        let mut tasks = JoinSet::new();
+        for (at, body) in requests {
             let (inner, shard) = (Arc::clone(inner), shards[at].1.shard);
-            asking.spawn(async move { (at, ask(&inner, shard, body, deadline).await) });
+            tasks.spawn(async move { (at, send(&inner, shard, body, deadline).await) });
         }
         let mut progress = Progress::Waiting;
-        while let Some(answer) = asking.join_next().await {
-            let (at, answer) = answer.expect("a request neither panics nor is aborted");
-            progress = rounds.on_answer(at, answer);
+        while let Some(response) = tasks.join_next().await {
+            let (at, response) = response.expect("a request neither panics nor is aborted");
+            progress = rounds.on_answer(at, response);
         }
         match progress {
-            Progress::Ask(next) => questions = next,
+            Progress::Ask(next) => requests = next,
             Progress::Taken(revisions) => {
                 if rounds.has_delayed() {
                     let shards: Vec<ShardId> = shards.iter().map(|(_, s)| s.shard).collect();
@@ -204,7 +204,7 @@ async fn take(
 }
 
 /// Sends a request to a shard's leader. Does not retry `StaleEpoch`, which restarts the snapshot.
-async fn ask(
+async fn send(
     inner: &Inner,
     shard: ShardId,
     body: RequestBody,
@@ -212,27 +212,27 @@ async fn ask(
 ) -> Result<ResponseBody, Failure> {
     let mut attempts = Attempts::NONE;
     loop {
-        let place = inner.locate(Where::Shard(shard), deadline).await?;
-        let failure = match inner.attempt(&place, body.clone(), deadline).await {
-            Ok(answer) => return Ok(answer),
+        let route = inner.locate(Where::Shard(shard), deadline).await?;
+        let failure = match inner.attempt(&route, body.clone(), deadline).await {
+            Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
         let is_delay = matches!(body, RequestBody::DelayWrites { .. });
         if failure.code == Code::StaleEpoch || is_delay && failure.code == Code::Overloaded {
             return Err(failure);
         }
-        inner.after(failure, &mut attempts, &place, deadline).await?;
+        inner.after(failure, &mut attempts, &route, deadline).await?;
     }
 }
 
 /// Ends the write delay early. If a request is lost, the delay expires.
 async fn end_delay(inner: Arc<Inner>, shards: Vec<ShardId>, deadline: Instant) {
-    let mut asking = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for shard in shards {
         let (inner, body) = (Arc::clone(&inner), RequestBody::DelayWrites { time: Duration::ZERO });
-        asking.spawn(async move { ask(&inner, shard, body, deadline).await });
+        tasks.spawn(async move { send(&inner, shard, body, deadline).await });
     }
-    while asking.join_next().await.is_some() {}
+    while tasks.join_next().await.is_some() {}
 }
 
 /// Periodically renews the history pins on the shards that currently hold the parts.
@@ -252,7 +252,7 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
                 let keys = keys.clip(&shard.start, shard.end.as_ref());
                 let range = KeyRange { start: keys.start().clone(), end: keys.end().cloned() };
                 let body = keep_history(&range, part.revision);
-                if let Err(failure) = ask(&inner, shard.shard, body, deadline).await {
+                if let Err(failure) = send(&inner, shard.shard, body, deadline).await {
                     tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
                 }
             }
@@ -260,7 +260,7 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
     }
 }
 
-impl Held {
+impl HistoryPin {
     /// The part of a keyspace that holds a key.
     pub(crate) fn part(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&SnapshotPart> {
         let mut parts = self.parts.iter().filter(|(id, _)| *id == keyspace);
@@ -302,7 +302,7 @@ impl Snapshot {
 
 impl Scan {
     /// Makes the scan read at the snapshot's revisions.
-    fn of_snapshot(mut self, keyspace: KeyspaceId, held: Arc<Held>) -> Self {
+    fn of_snapshot(mut self, keyspace: KeyspaceId, held: Arc<HistoryPin>) -> Self {
         self.snapshot = Some((keyspace, held));
         self
     }

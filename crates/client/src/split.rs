@@ -97,7 +97,7 @@ impl Client {
         let catalog = self.newest_catalog().await?;
         for child in catalog.descriptors().filter(|d| !d.dropped).filter_map(|d| d.child) {
             let Some(at) = catalog.shard(child) else { continue };
-            if self.kept_by(&at.record.descriptor).await.is_ok() {
+            if self.check_persisted(&at.record.descriptor).await.is_ok() {
                 self.finish_split(child, self.default_deadline()).await?;
             }
         }
@@ -121,7 +121,7 @@ impl Client {
             if left.child != Some(right.shard) {
                 return Ok([left, right]);
             }
-            match self.kept_by(&right).await {
+            match self.check_persisted(&right).await {
                 Ok(()) => self.finish_split(right.shard, deadline).await?,
                 Err(waits_for) if Instant::now() >= deadline => {
                     let text = format!(
@@ -176,7 +176,7 @@ impl Client {
     }
 
     /// Checks that a majority has persisted the child. The error lists the missing nodes.
-    async fn kept_by(&self, child: &Descriptor) -> Result<(), String> {
+    async fn check_persisted(&self, child: &Descriptor) -> Result<(), String> {
         let statuses =
             self.statuses(child.members.iter().map(|m| (child.shard, m.node)).collect()).await;
         match &plan::split_waits_for(child, &statuses)[..] {

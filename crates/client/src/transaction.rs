@@ -21,7 +21,7 @@ use crate::call::{Where, unexpected};
 use crate::client::Client;
 use crate::keys::Keys;
 use crate::stream::Delivery;
-use crate::txn::{Pauses, span};
+use crate::txn::{Backoff, span};
 use crate::txn_ticket::without_effect;
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
@@ -84,7 +84,7 @@ impl Client {
         F: Future<Output = Result<T, Failure>>,
     {
         let deadline = self.default_deadline();
-        let mut pauses = Pauses::new();
+        let mut backoff = Backoff::new();
         loop {
             let transaction = Transaction { client: self.clone(), deadline, state: Arc::default() };
             let result = run(transaction.clone()).await;
@@ -96,7 +96,7 @@ impl Client {
             };
             match outcome {
                 None => return result,
-                Some(failure) => pauses.pause(self.inner(), failure, deadline).await?,
+                Some(failure) => backoff.pause(self.inner(), failure, deadline).await?,
             }
         }
     }

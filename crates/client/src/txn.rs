@@ -204,7 +204,7 @@ impl Txn {
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
-        let mut pauses = Pauses::new();
+        let mut backoff = Backoff::new();
         loop {
             let failure = match self.home.inner().attempt_plan(&plan, None, deadline).await? {
                 Outcome::Done { shard, revision, succeeded, results } => {
@@ -214,7 +214,7 @@ impl Txn {
                 Outcome::Failed(failure) => return Err(failure),
                 Outcome::Repeat(failure) => failure,
             };
-            pauses.pause(self.home.inner(), failure, deadline).await?;
+            backoff.pause(self.home.inner(), failure, deadline).await?;
         }
     }
 
@@ -245,12 +245,12 @@ pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
 }
 
 /// Exponential backoff with jitter between the attempts of one transaction.
-pub(crate) struct Pauses {
+pub(crate) struct Backoff {
     attempts: u32,
     rng: Rng,
 }
 
-impl Pauses {
+impl Backoff {
     pub(crate) fn new() -> Self {
         Self { attempts: 0, rng: Rng::new(random()) }
     }

@@ -9,7 +9,7 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, GuardedOp, Op, PartKey, Reply};
 use tokio::time::Instant;
 
-use crate::call::{Inner, Named, Where, unexpected};
+use crate::call::{CommandIdGuard, Inner, Where, unexpected};
 use crate::txn_ticket::with_ticket;
 
 impl Inner {
@@ -31,9 +31,10 @@ impl Inner {
                     guards if guards.is_empty() => Op::Txn(op),
                     guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
                 };
-                let name = Named::new(&self.locate(Where::Part(&key), deadline).await?)?;
-                let outcome = self.commit_in_one(&name, &key, op, selected, deadline).await;
-                outcome.map_err(|failure| with_ticket(failure, &name, &key, selected))
+                let id_guard =
+                    CommandIdGuard::new(&self.locate(Where::Part(&key), deadline).await?)?;
+                let outcome = self.commit_in_one(&id_guard, &key, op, selected, deadline).await;
+                outcome.map_err(|failure| with_ticket(failure, &id_guard, &key, selected))
             }
             Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, deadline).await,
             // A range that was read lies in several shards now.
@@ -53,7 +54,7 @@ impl Inner {
 
     async fn commit_in_one(
         &self,
-        name: &Named,
+        id_guard: &CommandIdGuard,
         key: &PartKey,
         op: Op,
         selected: Option<bool>,
@@ -61,28 +62,28 @@ impl Inner {
     ) -> Result<Outcome, Failure> {
         let mut attempts = Attempts::NONE;
         loop {
-            let place = match self.locate(Where::Part(key), deadline).await {
+            let route = match self.locate(Where::Part(key), deadline).await {
                 Err(failure) if attempts.uncertain => {
                     return Err(failure.with_happened(Happened::Maybe));
                 }
-                place => place?,
+                route => route?,
             };
-            let body = RequestBody::Command(Command { id: Some(name.id), op: op.clone() });
-            let failure = match self.attempt(&place, body, deadline).await {
+            let body = RequestBody::Command(Command { id: Some(id_guard.id), op: op.clone() });
+            let failure = match self.attempt(&route, body, deadline).await {
                 Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
-                Ok(ResponseBody::Command(reply)) => return done(place.shard, reply),
+                Ok(ResponseBody::Command(reply)) => return done(route.shard, reply),
                 Ok(other) => return Err(unexpected("a transaction", &other)),
             };
             if failure.code == Code::SessionExpired && !attempts.uncertain {
                 // No attempt was applied, so a retry with a new client id is safe.
-                name.retire();
+                id_guard.retire();
                 return Ok(Outcome::Repeat(failure));
             }
             if failure.code == Code::Conflict && selected.is_some() && !attempts.uncertain {
                 // The lock's holder most likely changes what was read, so read again first.
                 return Ok(Outcome::Repeat(failure));
             }
-            self.after(failure.clone(), &mut attempts, &place, deadline).await?;
+            self.after(failure.clone(), &mut attempts, &route, deadline).await?;
             if failure.code != Code::StaleEpoch {
                 continue;
             }
@@ -91,8 +92,8 @@ impl Inner {
                 return Ok(Outcome::Repeat(failure));
             }
             if self.map.load().catalog.format() >= ClusterFormat::V2 {
-                return match self.recorded_reply(name.id.into(), key, deadline).await? {
-                    Some(reply) => done(place.shard, reply),
+                return match self.recorded_reply(id_guard.id.into(), key, deadline).await? {
+                    Some(reply) => done(route.shard, reply),
                     None => Ok(Outcome::Repeat(failure)),
                 };
             }
@@ -145,13 +146,13 @@ impl Inner {
         deadline: Instant,
     ) -> Result<Option<ResponseBody>, Failure> {
         loop {
-            let place = self.locate(Where::Part(key), deadline).await?;
-            let failure = match self.attempt(&place, body.clone(), deadline).await {
+            let route = self.locate(Where::Part(key), deadline).await?;
+            let failure = match self.attempt(&route, body.clone(), deadline).await {
                 Ok(response) => return Ok(Some(response)),
                 Err(failure) => failure.with_happened(Happened::No),
             };
             let has_moved = failure.code == Code::StaleEpoch;
-            self.after(failure, attempts, &place, deadline).await?;
+            self.after(failure, attempts, &route, deadline).await?;
             if has_moved {
                 return Ok(None);
             }

@@ -11,7 +11,7 @@ use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{Command, CommandId, IntentOp, IntentReply, Op, PartKey, Reply, TxnId};
 use tokio::time::Instant;
 
-use crate::call::{Inner, Named, Where, unexpected};
+use crate::call::{CommandIdGuard, Inner, Where, unexpected};
 use crate::client::Client;
 
 /// The text before the ticket in a failure's message.
@@ -51,13 +51,13 @@ impl TxnTicket {
 /// Appends the ticket to a failure whose outcome is unknown.
 pub(crate) fn with_ticket(
     mut failure: Failure,
-    name: &Named,
+    id_guard: &CommandIdGuard,
     anchor: &PartKey,
     selected: Option<bool>,
 ) -> Failure {
     if failure.happened == Happened::Maybe {
-        name.retire();
-        let ticket = TxnTicket { txn: name.id.into(), anchor: anchor.clone(), selected };
+        id_guard.retire();
+        let ticket = TxnTicket { txn: id_guard.id.into(), anchor: anchor.clone(), selected };
         failure.message += &format!("{MARKER}{ticket}");
     }
     failure

@@ -49,7 +49,7 @@ impl Client {
             });
             let Some(behind) = behind.map(|n| n.node.id) else { return Ok(wanted) };
             if Instant::now() >= deadline {
-                return Err(not_followed(behind, wanted));
+                return Err(not_confirmed(behind, wanted));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -83,7 +83,7 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
     }
 }
 
-fn not_followed(node: NodeId, format: ClusterFormat) -> Failure {
+fn not_confirmed(node: NodeId, format: ClusterFormat) -> Failure {
     let text = format!(
         "the cluster has format {format}, but node {node} has not confirmed it; repeat the \
          command to keep waiting"

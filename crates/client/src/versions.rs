@@ -171,16 +171,16 @@ impl Scan {
         shards: &[Descriptor],
         deadline: Instant,
     ) -> Result<Vec<RangePage>, Failure> {
-        let mut asked = JoinSet::new();
+        let mut requests = JoinSet::new();
         for shard in shards {
             let keyspace = self.keyspace().clone();
-            let whom = Where::Shard(shard.shard);
+            let dest = Where::Shard(shard.shard);
             let consistency = Consistency::Stale { max: None };
             let body = RequestBody::Range { query: query.clone(), consistency };
-            asked.spawn(async move { keyspace.send(whom, body, deadline).await });
+            requests.spawn(async move { keyspace.send(dest, body, deadline).await });
         }
         let mut pages = Vec::with_capacity(shards.len());
-        while let Some(page) = asked.join_next().await {
+        while let Some(page) = requests.join_next().await {
             let page = page.map_err(|panic| {
                 Failure::new(atoll_base::Code::Internal, format!("a page failed: {panic}"))
             })?;
@@ -218,7 +218,11 @@ impl Scan {
 }
 
 /// The part of `rest` that remains after a page that ended before `more`.
-pub(crate) fn behind(rest: &Keys, direction: Direction, more: Option<Bytes>) -> Option<Keys> {
+pub(crate) fn remaining_after(
+    rest: &Keys,
+    direction: Direction,
+    more: Option<Bytes>,
+) -> Option<Keys> {
     let more = more?;
     Some(match (direction, rest.end()) {
         (Direction::Forward, Some(end)) => Keys::between(more, end.clone()),

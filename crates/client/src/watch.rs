@@ -26,14 +26,14 @@ use crate::call::Where;
 use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::link::BoxFuture;
-use crate::map::Place;
-use crate::node_connection::{Ask, WatchItem, WatchStream};
+use crate::map::Route;
+use crate::node_connection::{CallSpec, WatchItem, WatchStream};
 use crate::position::WatchPosition;
 
 /// Batches queued for the consumer. Further ones wait in the connections' watch buffers.
 const BATCHES_QUEUED: usize = 16;
 /// Deadline for reconnecting an established watch. Renewed on every attempt, so it never passes.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Configures a [`Watch`].
 pub struct WatchBuilder {
@@ -234,11 +234,11 @@ impl WatchBuilder {
         let shards = self.keyspace.shards(&self.keys, deadline).await?;
         let (sender, receiver) = mpsc::channel(BATCHES_QUEUED);
         let mut tasks = JoinSet::new();
-        let mut standing = Vec::new();
+        let mut starting = Vec::new();
         let catalog = self.keyspace.client().catalog();
         for (shard, part, from) in self.from.parts(&self.keys, &shards, &catalog)? {
             let (start, end) = (part.start().clone(), part.key_end());
-            let (stands, stood) = oneshot::channel();
+            let (on_started, started) = oneshot::channel();
             let task = ShardWatch {
                 keyspace: self.keyspace.clone(),
                 id: shards[0].keyspace,
@@ -246,16 +246,16 @@ impl WatchBuilder {
                 keys: part,
                 spec: WatchSpec { start, end, from, ..self.spec.clone() },
                 sender: sender.clone(),
-                stands: Some(stands),
+                on_started: Some(on_started),
                 deadline,
             };
             tasks.spawn(task.run());
-            standing.push((shard, stood));
+            starting.push((shard, started));
         }
         let mut from = BTreeMap::new();
-        for (shard, stood) in standing {
-            let gone = |_| Err(Failure::new(Code::Internal, "a watch ended before it started"));
-            from.insert(shard, stood.await.unwrap_or_else(gone)?);
+        for (shard, started) in starting {
+            let ended = |_| Err(Failure::new(Code::Internal, "a watch ended before it started"));
+            from.insert(shard, started.await.unwrap_or_else(ended)?);
         }
         let position = from.iter().map(|(shard, revision)| (*shard, *revision)).collect();
         Ok(Watch { receiver, from, position, _tasks: tasks })
@@ -310,7 +310,7 @@ struct ShardWatch {
     spec: WatchSpec,
     sender: mpsc::Sender<Result<WatchResponse, Failure>>,
     /// Reports the result of the first start; `None` afterwards.
-    stands: Option<oneshot::Sender<Result<Revision, Failure>>>,
+    on_started: Option<oneshot::Sender<Result<Revision, Failure>>>,
     deadline: Instant,
 }
 
@@ -332,8 +332,8 @@ impl ShardWatch {
 
     async fn run(mut self) {
         if let Err(failure) = self.follow().await {
-            match self.stands.take() {
-                Some(stands) => drop(stands.send(Err(failure))),
+            match self.on_started.take() {
+                Some(on_started) => drop(on_started.send(Err(failure))),
                 None => drop(self.sender.send(Err(failure)).await),
             }
         }
@@ -342,19 +342,19 @@ impl ShardWatch {
     async fn follow(&mut self) -> Result<(), Failure> {
         let mut attempts = Attempts::NONE;
         loop {
-            let deadline = match self.stands {
+            let deadline = match self.on_started {
                 Some(_) => self.deadline,
-                None => Instant::now() + PATIENCE,
+                None => Instant::now() + RECONNECT_TIMEOUT,
             };
             let parts = self.divided();
             if parts.len() > 1 {
                 return self.follow_parts(parts).await;
             }
             let first = PartKey { keyspace: self.id, key: self.keys.start().clone() };
-            let whom = Where::Part(&first);
-            let place = self.keyspace.inner().locate(whom, deadline).await?;
+            let dest = Where::Part(&first);
+            let route = self.keyspace.inner().locate(dest, deadline).await?;
             let before = self.spec.from;
-            let end = match self.connect(&place, deadline) {
+            let end = match self.connect(&route, deadline) {
                 Ok(stream) => self.drain(stream, deadline).await,
                 Err(failure) => End::Failed(failure),
             };
@@ -366,7 +366,7 @@ impl ShardWatch {
                 End::Again => {}
                 End::Failed(failure) => {
                     let inner = self.keyspace.inner();
-                    inner.after(failure, &mut attempts, &place, deadline).await?;
+                    inner.after(failure, &mut attempts, &route, deadline).await?;
                 }
             }
         }
@@ -382,7 +382,7 @@ impl ShardWatch {
 
     /// Continues with one task per shard, from the next undelivered revision.
     async fn follow_parts(&mut self, mut parts: Vec<(ShardId, Keys)>) -> Result<(), Failure> {
-        let (None, Some(from)) = (&self.stands, self.spec.from) else {
+        let (None, Some(from)) = (&self.on_started, self.spec.from) else {
             let text = format!("shard {} was split while a watch started", self.shard);
             return Err(Failure::new(Code::StaleEpoch, text));
         };
@@ -403,7 +403,7 @@ impl ShardWatch {
                 keys,
                 spec: WatchSpec { start, end, ..self.spec.clone() },
                 sender: self.sender.clone(),
-                stands: None,
+                on_started: None,
                 ..*self
             };
             tasks.spawn(part.run_boxed());
@@ -412,16 +412,16 @@ impl ShardWatch {
         Ok(())
     }
 
-    fn connect(&self, place: &Place, deadline: Instant) -> Result<WatchStream, Failure> {
+    fn connect(&self, route: &Route, deadline: Instant) -> Result<WatchStream, Failure> {
         let map = self.keyspace.inner().map.load();
         let body = RequestBody::Watch(self.spec.clone());
-        let ask = Ask { shard: place.shard, epoch: place.epoch, deadline, body };
-        map.node(place.node)?.session().watch(ask)
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        map.node(route.node)?.session().watch(request)
     }
 
     async fn drain(&mut self, mut stream: WatchStream, deadline: Instant) -> End {
         loop {
-            let item = match self.stands {
+            let item = match self.on_started {
                 None => stream.next().await,
                 Some(_) => match tokio::time::timeout_at(deadline, stream.next()).await {
                     Ok(item) => item,
@@ -437,8 +437,8 @@ impl ShardWatch {
             match item {
                 WatchItem::Started(from) => {
                     let from = *self.spec.from.get_or_insert(from);
-                    if let Some(stands) = self.stands.take() {
-                        let _ = stands.send(Ok(from));
+                    if let Some(on_started) = self.on_started.take() {
+                        let _ = on_started.send(Ok(from));
                     }
                 }
                 WatchItem::Batch(batch) => {

@@ -46,7 +46,7 @@ async fn keys_are_written_read_and_deleted() {
 }
 
 #[tokio::test]
-async fn an_unknown_keyspace_is_not_found_and_a_new_one_is() {
+async fn keyspace_lookup_follows_create_and_drop() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let failure = client.keyspace("nope").get("a").await.unwrap_err();
@@ -64,18 +64,18 @@ async fn an_unknown_keyspace_is_not_found_and_a_new_one_is() {
 }
 
 #[tokio::test]
-async fn a_moved_leader_is_found_by_redirection_and_remembered() {
+async fn redirect_updates_the_cached_leader() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let keys = client.keyspace("default");
     for leader in [3, 1, 2] {
         fake.move_leader(2, leader);
         keys.put("a", "1").await.unwrap();
-        let before: Vec<u64> = (1..=3).map(|n| fake.asked(n)).collect();
+        let before: Vec<u64> = (1..=3).map(|n| fake.requests(n)).collect();
         keys.put("a", "2").await.unwrap();
-        let after: Vec<u64> = (1..=3).map(|n| fake.asked(n)).collect();
-        let asked: u64 = after.iter().sum::<u64>() - before.iter().sum::<u64>();
-        assert_eq!(asked, 1, "leader {leader} is known");
+        let after: Vec<u64> = (1..=3).map(|n| fake.requests(n)).collect();
+        let requests: u64 = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+        assert_eq!(requests, 1, "leader {leader} is known");
     }
 }
 
@@ -85,7 +85,7 @@ async fn lost_response_is_retried_exactly_once() {
     let client = fake.client_with(short()).await;
     let keys = client.keyspace("default");
     keys.put("a", "0").await.unwrap();
-    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Disconnect);
     let put = keys.put("a", "1").await.unwrap();
     let kv = keys.get("a").await.unwrap().unwrap();
     assert_eq!((kv.version, kv.mod_revision), (2, put.revision), "applied once");
@@ -96,7 +96,7 @@ async fn lost_response_is_retried_exactly_once() {
 }
 
 #[tokio::test]
-async fn refusals_that_pass_are_waited_out() {
+async fn transient_errors_are_retried() {
     let fake = Fake::new(1);
     let keys = fake.client_with(short()).await.keyspace("default");
     for code in [Code::NoLeader, Code::Overloaded, Code::NotLeader, Code::Indeterminate] {
@@ -113,7 +113,7 @@ async fn refusals_that_pass_are_waited_out() {
 async fn timeout_reports_whether_the_write_happened() {
     let fake = Fake::new(1);
     let keys = fake.client().await.keyspace("default").with_timeout(Duration::from_millis(60));
-    fake.fault(Fault::SwallowAnswer);
+    fake.fault(Fault::DropResponse);
     let failure = keys.put("a", "1").await.unwrap_err();
     assert_eq!((failure.code, failure.happened), (Code::DeadlineExceeded, Happened::Maybe));
     fake.down(1);
@@ -138,7 +138,7 @@ async fn shared_connections_apply_each_write_once() {
             Ok::<(), Failure>(())
         });
         if task % 10 == 0 {
-            fake.fault(Fault::LoseAnswer);
+            fake.fault(Fault::Disconnect);
         }
     }
     while let Some(done) = tasks.join_next().await {
@@ -150,12 +150,12 @@ async fn shared_connections_apply_each_write_once() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_gives_its_name_back() {
+async fn dropped_call_acknowledges_its_id() {
     let fake = Fake::new(1);
     let keys = fake.client().await.keyspace("default");
     keys.put("a", "0").await.unwrap();
     for _ in 0..300 {
-        fake.fault(Fault::SwallowAnswer);
+        fake.fault(Fault::DropResponse);
         let call = keys.put("a", "1");
         assert!(tokio::time::timeout(Duration::from_millis(1), call).await.is_err());
     }
@@ -241,7 +241,7 @@ async fn watch_survives_reconnects_and_leader_changes() {
                 keys.put(format!("{first}{round}"), "v").await.unwrap();
             }
             if round % 8 == 3 {
-                fake.hang_up();
+                fake.disconnect();
             }
             if round % 8 == 5 {
                 for shard in 3..=6 {
@@ -275,7 +275,7 @@ async fn watch_survives_reconnects_and_leader_changes() {
 }
 
 #[tokio::test]
-async fn a_slow_watch_starts_over_and_loses_nothing() {
+async fn slow_watch_restarts_without_losing_events() {
     let fake = Fake::new(1);
     let options = Options { watch_bytes_max: 500, ..short() };
     let keys = fake.client_with(options).await.keyspace("default");

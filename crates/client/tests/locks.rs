@@ -78,26 +78,26 @@ async fn shared_holders_queue_behind_an_exclusive_one() {
 /// Without keepalive responses a lock is suspended after a third of its TTL, and is lost
 /// permanently before the TTL ends (HOLD-1).
 #[tokio::test(start_paused = true)]
-async fn a_holder_believes_no_longer_than_it_may() {
+async fn unrenewed_lock_is_lost_before_its_ttl() {
     let fake = Fake::new(1);
     let client = fake.client().await;
     let held = client.lock("m").ttl(TTL).acquire().await.unwrap();
     pass(Duration::from_secs(120)).await;
     assert_eq!(held.lease_state(), LeaseState::Held);
-    fake.deafen();
+    fake.drop_keepalives();
     let silent = tokio::time::Instant::now();
     assert_eq!(held.changed(LeaseState::Held).await, LeaseState::Suspended);
     let after = silent.elapsed();
     assert!(after > TTL / 3 - TTL / 5 && after <= TTL / 3 + TTL / 50, "suspended after {after:?}");
-    fake.hear();
+    fake.resume_keepalives();
     assert_eq!(held.changed(LeaseState::Suspended).await, LeaseState::Held, "renewed");
-    fake.deafen();
+    fake.drop_keepalives();
     let silent = tokio::time::Instant::now();
     held.lost().await;
     let after = silent.elapsed();
     assert!(after > TTL / 2 && after <= TTL / 10 * 9, "lost after {after:?}");
     assert_eq!(held.valid_for(), Duration::ZERO);
-    fake.hear();
+    fake.resume_keepalives();
     pass(Duration::from_secs(60)).await;
     assert_eq!(held.lease_state(), LeaseState::Lost);
     // A new acquisition uses a new session; the old lease was not renewed.
@@ -111,7 +111,7 @@ async fn a_holder_believes_no_longer_than_it_may() {
 
 /// T26: the server rejects writes from a holder that has not noticed its expiry.
 #[tokio::test(start_paused = true)]
-async fn a_guard_outlives_no_session() {
+async fn guard_fails_after_session_expiry() {
     let fake = Fake::new(1);
     let client = fake.client().await;
     let held = client.lock("m").acquire().await.unwrap();
@@ -149,10 +149,10 @@ async fn waiters_keep_their_place() {
         clients.push(client);
         settle().await;
         match n {
-            2 => fake.hang_up(),
+            2 => fake.disconnect(),
             3 => fake.move_leader(SHARD, 2),
             4 => fake.move_leader(SHARD, 3),
-            5 => fake.hang_up(),
+            5 => fake.disconnect(),
             _ => {}
         }
         pass(Duration::from_secs(1)).await;
@@ -170,16 +170,16 @@ async fn waiters_keep_their_place() {
 
 /// A retry after a lost response gets the original reply.
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_is_no_second_claim() {
+async fn retried_acquire_is_granted_once() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     client.lock("warm").acquire().await.unwrap().release().await.unwrap();
-    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Disconnect);
     let held = client.lock("m").acquire().await.unwrap();
     let info = client.lock("m").info().await.unwrap().unwrap();
     assert_eq!((info.busy.held, info.busy.waiting), (1, 0));
     assert_eq!(info.busy.holders[0].token, held.token());
-    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Disconnect);
     held.release().await.unwrap();
 }
 
@@ -254,7 +254,7 @@ async fn many_may_wait_on_one_connection() {
 
 /// All leases of a shard share one keepalive, and an idle session is revoked.
 #[tokio::test(start_paused = true)]
-async fn heartbeats_travel_together() {
+async fn keepalives_are_batched_per_shard() {
     let fake = Fake::new(1);
     let client = fake.client().await;
     let leases = client.keyspace("default").leases();
@@ -302,8 +302,8 @@ async fn an_election_is_observed_over_changes_of_leaders() {
     let mut observation = election.observe();
     assert_eq!(observation.next().await.unwrap(), None);
     let first = election.campaign("one").await.unwrap();
-    let news = observation.next().await.unwrap().unwrap();
-    assert_eq!((&news.value[..], news.token), (&b"one"[..], first.holding().token()));
+    let leader = observation.next().await.unwrap().unwrap();
+    assert_eq!((&leader.value[..], leader.token), (&b"one"[..], first.holding().token()));
     fake.move_leader(SHARD, 2);
     settle().await;
     first.proclaim("here").await.unwrap();
@@ -311,21 +311,21 @@ async fn an_election_is_observed_over_changes_of_leaders() {
     let other = fake.client().await;
     let next = tokio::spawn(async move { other.election("e").campaign("two").await });
     settle().await;
-    fake.hang_up();
+    fake.disconnect();
     first.resign().await.unwrap();
     let second = next.await.unwrap().unwrap();
-    let told = loop {
+    let observed = loop {
         // The observer may or may not see the interval without a leader.
-        if let Some(news) = observation.next().await.unwrap() {
-            break news;
+        if let Some(leader) = observation.next().await.unwrap() {
+            break leader;
         }
     };
-    assert_eq!((&told.value[..], told.token), (&b"two"[..], second.holding().token()));
-    assert_eq!(election.leader().await.unwrap(), Some(told));
+    assert_eq!((&observed.value[..], observed.token), (&b"two"[..], second.holding().token()));
+    assert_eq!(election.leader().await.unwrap(), Some(observed));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_takes_its_keys_along() {
+async fn revoked_lease_deletes_its_keys() {
     let fake = Fake::new(1);
     let client = fake.client().await;
     let keys = client.keyspace("default");
@@ -374,7 +374,7 @@ async fn barrier_opens_at_its_count() {
         let (one, two) = (arrive(0), arrive(1));
         settle().await;
         assert!(!one.is_finished() && !two.is_finished(), "opened with two of three");
-        fake.hang_up();
+        fake.disconnect();
         let three = arrive(2);
         for arrived in [one, two, three] {
             assert_eq!(arrived.await.unwrap().unwrap(), generation);
@@ -399,7 +399,7 @@ async fn a_latch_opens_at_zero_and_stays_open() {
         async move { latch.opened().await }
     });
     settle().await;
-    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Disconnect);
     assert_eq!(latch.count_down().await.unwrap(), 1, "counted once");
     settle().await;
     assert!(!waits.is_finished());

@@ -74,7 +74,7 @@ async fn failed_condition_changes_no_shard() {
 }
 
 #[tokio::test]
-async fn one_of_two_branches_is_carried_out() {
+async fn exactly_one_branch_runs() {
     let (_fake, client) = cluster().await;
     let split = client.keyspace("split");
     let create = || {
@@ -91,9 +91,9 @@ async fn one_of_two_branches_is_carried_out() {
 }
 
 #[tokio::test]
-async fn a_transaction_happens_once_whatever_answer_is_lost() {
+async fn transaction_applies_once_despite_lost_responses() {
     for lost in 0..4 {
-        for fault in [Fault::LoseAnswer, Fault::Refuse(Code::Overloaded)] {
+        for fault in [Fault::Disconnect, Fault::Refuse(Code::Overloaded)] {
             let (fake, client) = cluster().await;
             let split = client.keyspace("split");
             (0..lost).for_each(|_| fake.fault(Fault::Refuse(Code::Overloaded)));
@@ -110,7 +110,7 @@ async fn a_transaction_happens_once_whatever_answer_is_lost() {
 }
 
 #[tokio::test]
-async fn transactions_in_each_others_way_all_happen() {
+async fn conflicting_transactions_all_commit() {
     let (_fake, client) = cluster().await;
     let split = client.keyspace("split");
     split.txn().put("a", "0").put("z", "0").commit().await.unwrap();
@@ -137,7 +137,7 @@ async fn transactions_in_each_others_way_all_happen() {
 }
 
 #[tokio::test]
-async fn what_must_lie_in_one_shard_is_refused_by_name() {
+async fn unsupported_cross_shard_steps_are_rejected() {
     let (_fake, client) = cluster().await;
     let split = client.keyspace("split");
     let past = RangeQuery { at: Some(Revision(1)), ..RangeQuery::new("a".into(), KeyEnd::ToEnd) };
@@ -170,7 +170,7 @@ async fn transfer(client: &Client, from: &'static str, to: &'static str) {
 }
 
 #[tokio::test]
-async fn closures_run_again_until_they_fit() {
+async fn closures_retry_on_conflict() {
     let (_fake, client) = cluster().await;
     client.keyspace("split").txn().put("a", "100").put("z", "100").commit().await.unwrap();
     let mut running = tokio::task::JoinSet::new();
@@ -206,7 +206,7 @@ async fn a_closure_that_fails_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_one_moment_while_money_moves() {
+async fn snapshot_is_consistent_during_transfers() {
     let (_fake, client) = cluster().await;
     client.keyspace("split").txn().put("a", "100").put("z", "100").commit().await.unwrap();
     let moving = client.clone();
@@ -314,8 +314,8 @@ async fn unknown_outcome_is_found_by_its_ticket() {
     let (split, other) = (client.keyspace("split"), fake.client().await);
     for (fault, expected) in [
         (Fault::Refuse(Code::Indeterminate), TxnOutcome::Aborted),
-        (Fault::SwallowAnswer, TxnOutcome::Applied { succeeded: true }),
-        (Fault::SwallowAnswer, TxnOutcome::Applied { succeeded: false }),
+        (Fault::DropResponse, TxnOutcome::Applied { succeeded: true }),
+        (Fault::DropResponse, TxnOutcome::Applied { succeeded: false }),
     ] {
         (0..10_000).for_each(|_| fake.fault(fault));
         let failure =
@@ -375,7 +375,7 @@ async fn decision_with_a_dropped_participant_is_deleted() {
 #[tokio::test(start_paused = true)]
 async fn prepare_that_is_applied_and_then_rejected_is_released() {
     let (fake, client) = cluster().await;
-    fake.fault(Fault::LoseAnswer);
+    fake.fault(Fault::Disconnect);
     fake.fault(Fault::Refuse(Code::Conflict));
     client.keyspace("split").txn().put("a", "1").put("z", "1").commit().await.unwrap();
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say};
+use super::output::{Format, note, print_line};
 use super::password;
 
 /// `atoll auth`.
@@ -73,10 +73,10 @@ impl AuthArgs {
             AuthCommand::Status(connect) => {
                 let mode = connect.client().await?.auth_mode().await?.name();
                 match connect.output {
-                    Format::Table => say(mode)?,
-                    Format::Json => say(json!({ "mode": mode }))?,
+                    Format::Table => print_line(mode)?,
+                    Format::Json => print_line(json!({ "mode": mode }))?,
                 }
-                return Ok(Ended::Well);
+                return Ok(Ended::Success);
             }
         };
         report(done, &client.set_auth_mode(mode).await?, connect.output)
@@ -120,13 +120,13 @@ fn report(done: &str, response: &AuthResponse, format: Format) -> Result<Ended, 
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<_>>();
     let all = applied.len() + pending.len();
     match format {
-        Format::Table => say(format!("{done} on {} of {all} nodes", applied.len()))?,
-        Format::Json => say(json!({ "applied": ids(applied), "pending": ids(pending) }))?,
+        Format::Table => print_line(format!("{done} on {} of {all} nodes", applied.len()))?,
+        Format::Json => print_line(json!({ "applied": ids(applied), "pending": ids(pending) }))?,
     }
     for node in pending {
         note!(
             "warning: node {node} did not confirm; it has the previous rights until it catches up"
         );
     }
-    Ok(Ended::Well)
+    Ok(Ended::Success)
 }

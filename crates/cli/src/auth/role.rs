@@ -10,7 +10,7 @@ use super::{apply, report};
 use crate::connect::{ConnectArgs, DataArgs};
 use crate::data::RangeArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, say, table};
+use crate::output::{Format, print_line, table};
 use crate::text::{Encoding, TextArgs};
 
 /// `atoll role`.
@@ -104,7 +104,7 @@ impl RoleArgs {
                 apply(&connect, done, AuthChange::Revoke { role, keyspace, start, end }).await
             }
             RoleCommand::List { text, connect } => {
-                list(&connect, text.encoding()).await.map(|()| Ended::Well)
+                list(&connect, text.encoding()).await.map(|()| Ended::Success)
             }
         }
     }
@@ -136,7 +136,7 @@ async fn list(connect: &ConnectArgs, encoding: Encoding) -> Result<(), Problem> 
     for (name, role) in &connect.client().await?.auth().await?.roles {
         if connect.output == Format::Json {
             let all: Vec<_> = role.permissions.iter().map(|one| to_json(one, encoding)).collect();
-            say(json!({ "role": name, "permissions": all }))?;
+            print_line(json!({ "role": name, "permissions": all }))?;
         }
         if name == ROOT || role.permissions.is_empty() {
             rows.add_row([name.as_str(), if name == ROOT { "all" } else { "none" }, "", ""]);
@@ -153,7 +153,7 @@ async fn list(connect: &ConnectArgs, encoding: Encoding) -> Result<(), Problem> 
             rows.add_row([name.as_str(), action.name(), keyspace, &keys]);
         }
     }
-    if connect.output == Format::Table { say(rows) } else { Ok(()) }
+    if connect.output == Format::Table { print_line(rows) } else { Ok(()) }
 }
 
 fn to_json(permission: &Permission, encoding: Encoding) -> Value {

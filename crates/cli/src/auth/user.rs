@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use super::{NewPasswordArgs, apply};
 use crate::connect::{ConnectArgs, check_user_name};
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, say, table};
+use crate::output::{Format, print_line, table};
 
 /// `atoll user`.
 #[derive(Args)]
@@ -85,7 +85,7 @@ impl UserArgs {
                 let done = format!("user {user} deleted");
                 apply(&connect, done, AuthChange::DeleteUser { user }).await
             }
-            UserCommand::List(connect) => list(&connect).await.map(|()| Ended::Well),
+            UserCommand::List(connect) => list(&connect).await.map(|()| Ended::Success),
         }
     }
 }
@@ -96,9 +96,11 @@ async fn list(connect: &ConnectArgs) -> Result<(), Problem> {
         let has_password = !user.password.hash.expose().is_empty();
         let roles: Vec<&str> = user.roles.iter().map(String::as_str).collect();
         if connect.output == Format::Json {
-            say(serde_json::json!({ "user": name, "has_password": has_password, "roles": roles }))?;
+            print_line(
+                serde_json::json!({ "user": name, "has_password": has_password, "roles": roles }),
+            )?;
         }
         rows.add_row([name.as_str(), if has_password { "yes" } else { "no" }, &roles.join(", ")]);
     }
-    if connect.output == Format::Table { say(rows) } else { Ok(()) }
+    if connect.output == Format::Table { print_line(rows) } else { Ok(()) }
 }

@@ -102,7 +102,7 @@ impl BackupArgs {
                 restore::abort(&transfer.connect.client().await?).await?;
             }
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, say, table};
+use super::output::{Format, note, print_line, table};
 
 /// Keys that a range call reads.
 const RANGE_KEYS: u64 = 100;
@@ -21,7 +21,7 @@ const FILL_BATCH: u64 = 500;
 
 /// The workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-enum Work {
+enum Workload {
     /// Write random keys
     Put,
     /// Read random keys, linearizable
@@ -39,7 +39,7 @@ pub struct BenchArgs {
     data: DataArgs,
     /// Workload
     #[arg(value_enum)]
-    work: Work,
+    work: Workload,
     /// Number of concurrent clients
     #[arg(long, short = 'c', default_value_t = 64, value_parser = client_count())]
     clients: u32,
@@ -74,7 +74,7 @@ fn client_count() -> clap::builder::RangedI64ValueParser<u32> {
 }
 
 /// Latencies and errors of one client.
-struct Seen {
+struct Stats {
     times: Histogram,
     errors: u64,
     first_error: Option<Failure>,
@@ -95,14 +95,16 @@ impl BenchArgs {
             keyspace = keyspace.copies(copies);
         }
         let cached = match (self.cached, self.work) {
-            (true, Work::Range) => return Err(Problem::usage("--cached does not cache ranges")),
+            (true, Workload::Range) => {
+                return Err(Problem::usage("--cached does not cache ranges"));
+            }
             (true, _) => Some(client.cached(keyspace.name()).start().await?),
             (false, _) => None,
         };
         if self.fill {
             self.fill_keys(&keyspace).await?;
         }
-        if self.work != Work::Put {
+        if self.work != Workload::Put {
             self.check_keys(&keyspace).await?;
         }
         if let Some(cached) = &cached {
@@ -128,12 +130,12 @@ impl BenchArgs {
             _ = tokio::signal::ctrl_c() => {}
         }
         stop.store(true, Ordering::Relaxed);
-        let mut all = Seen { times: Histogram::default(), errors: 0, first_error: None };
-        while let Some(seen) = clients.join_next().await {
-            let seen = seen.map_err(|e| Problem::local("a client's task", &e))?;
-            all.times.merge(&seen.times);
-            all.errors += seen.errors;
-            all.first_error = all.first_error.or(seen.first_error);
+        let mut all = Stats { times: Histogram::default(), errors: 0, first_error: None };
+        while let Some(stats) = clients.join_next().await {
+            let stats = stats.map_err(|e| Problem::local("a client's task", &e))?;
+            all.times.merge(&stats.times);
+            all.errors += stats.errors;
+            all.first_error = all.first_error.or(stats.first_error);
         }
         self.report(&all, started.elapsed())?;
         if let Some(cached) = cached {
@@ -141,22 +143,22 @@ impl BenchArgs {
         }
         match (all.times.total(), all.first_error) {
             (0, Some(failure)) => Err(failure.into()),
-            _ => Ok(Ended::Well),
+            _ => Ok(Ended::Success),
         }
     }
 
     /// Checks that the keys exist: reads of missing keys are faster and would skew the result.
     async fn check_keys(&self, keyspace: &Keyspace) -> Result<(), Problem> {
         let all = Keys::between(key(0), key(self.keys));
-        let there = keyspace.scan(all).count().await?;
-        if there == 0 {
+        let existing = keyspace.scan(all).count().await?;
+        if existing == 0 {
             let name = keyspace.name();
             return Err(Problem::usage(format!(
                 "keyspace {name} has no keys to read: use --fill to write them first"
             )));
         }
-        if there < self.keys {
-            note!("{there} of {} keys exist; use --fill to write all of them", self.keys);
+        if existing < self.keys {
+            note!("{existing} of {} keys exist; use --fill to write all of them", self.keys);
         }
         Ok(())
     }
@@ -192,30 +194,30 @@ impl BenchArgs {
         Ok(())
     }
 
-    fn report(&self, seen: &Seen, elapsed: Duration) -> Result<(), Problem> {
-        let (total, seconds) = (seen.times.total(), elapsed.as_secs_f64());
+    fn report(&self, stats: &Stats, elapsed: Duration) -> Result<(), Problem> {
+        let (total, seconds) = (stats.times.total(), elapsed.as_secs_f64());
         let rate = total as f64 / seconds;
         let millis = |time: Duration| time.as_secs_f64() * 1e3;
-        let quantile = |per_mille| millis(seen.times.quantile(per_mille));
-        if let Some(failure) = &seen.first_error {
+        let quantile = |per_mille| millis(stats.times.quantile(per_mille));
+        if let Some(failure) = &stats.first_error {
             note!("first error: {failure}");
         }
         let work = self.work.to_possible_value();
         let work = work.map_or(String::new(), |w| w.get_name().to_owned());
         if self.data.format() == Format::Json {
-            return say(json!({
+            return print_line(json!({
                 "work": work,
                 "clients": self.clients,
                 "value_size": self.value_size,
                 "keys": self.keys,
                 "seconds": seconds,
                 "calls": total,
-                "errors": seen.errors,
+                "errors": stats.errors,
                 "calls_per_second": rate,
                 "p50_ms": quantile(500),
                 "p99_ms": quantile(990),
                 "p999_ms": quantile(999),
-                "max_ms": millis(seen.times.max()),
+                "max_ms": millis(stats.times.max()),
             }));
         }
         let mut rows = table([
@@ -228,10 +230,10 @@ impl BenchArgs {
             format!("{:.*}", if self.cached { 5 } else { 2 }, quantile(500)),
             format!("{:.2}", quantile(990)),
             format!("{:.2}", quantile(999)),
-            format!("{:.2}", millis(seen.times.max())),
-            seen.errors.to_string(),
+            format!("{:.2}", millis(stats.times.max())),
+            stats.errors.to_string(),
         ]);
-        say(rows)
+        print_line(rows)
     }
 }
 
@@ -252,48 +254,48 @@ fn key(i: u64) -> Bytes {
 struct Load {
     keyspace: Keyspace,
     cached: Option<Cached>,
-    work: Work,
+    work: Workload,
     keys: u64,
     value: Bytes,
     rng: Rng,
 }
 
 impl Load {
-    async fn run(mut self, stop: Arc<AtomicBool>) -> Seen {
-        let mut seen = Seen { times: Histogram::default(), errors: 0, first_error: None };
+    async fn run(mut self, stop: Arc<AtomicBool>) -> Stats {
+        let mut stats = Stats { times: Histogram::default(), errors: 0, first_error: None };
         while !stop.load(Ordering::Relaxed) {
             let before = Instant::now();
             match self.call().await {
-                Ok(()) => seen.times.record(before.elapsed()),
+                Ok(()) => stats.times.record(before.elapsed()),
                 Err(failure) => {
-                    seen.errors += 1;
-                    seen.first_error = seen.first_error.or(Some(failure));
+                    stats.errors += 1;
+                    stats.first_error = stats.first_error.or(Some(failure));
                 }
             }
         }
-        seen
+        stats
     }
 
     async fn call(&mut self) -> Result<(), Failure> {
         let i = self.rng.below(self.keys);
         let work = match self.work {
-            Work::Mixed if self.rng.chance(1, 10) => Work::Put,
-            Work::Mixed => Work::Get,
+            Workload::Mixed if self.rng.chance(1, 10) => Workload::Put,
+            Workload::Mixed => Workload::Get,
             other => other,
         };
         if let Some(cached) = &self.cached {
             return match work {
-                Work::Put => cached.put(key(i), self.value.clone()).await.map(drop),
+                Workload::Put => cached.put(key(i), self.value.clone()).await.map(drop),
                 _ => cached.get(key(i)).await.map(drop),
             };
         }
         match work {
-            Work::Put => self.keyspace.put(key(i), self.value.clone()).await.map(drop),
-            Work::Range => {
+            Workload::Put => self.keyspace.put(key(i), self.value.clone()).await.map(drop),
+            Workload::Range => {
                 let keys = Keys::between(key(i), key(i + RANGE_KEYS));
                 self.keyspace.scan(keys).collect().await.map(drop)
             }
-            Work::Get | Work::Mixed => self.keyspace.get(key(i)).await.map(drop),
+            Workload::Get | Workload::Mixed => self.keyspace.get(key(i)).await.map(drop),
         }
     }
 }

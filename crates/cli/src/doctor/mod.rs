@@ -60,7 +60,7 @@ impl DoctorArgs {
             }
         }
         let is_bad = findings.iter().any(|finding| finding.level == Level::Bad);
-        if is_bad { Ended::ConditionsFailed } else { Ended::Well }.code()
+        if is_bad { Ended::ConditionsFailed } else { Ended::Success }.code()
     }
 
     fn check_cluster(&self) -> Result<Vec<Finding>, Problem> {

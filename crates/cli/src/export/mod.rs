@@ -37,7 +37,7 @@ pub struct ExportArgs {
 }
 
 /// Replaced by the keyspace name in a file name.
-const PLACE: &str = "{keyspace}";
+const PLACEHOLDER: &str = "{keyspace}";
 
 /// Writes records, and counts them.
 struct Sink {
@@ -67,7 +67,7 @@ impl ExportArgs {
                 note!("{binary} of them are not UTF-8: import them with --encoding bytes");
             }
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     /// The keyspaces to export and their output files.
@@ -77,15 +77,16 @@ impl ExportArgs {
             return Ok(vec![(name.to_owned(), self.file.clone())]);
         }
         let path = self.file.as_ref().and_then(|path| path.to_str());
-        let Some(path) = path.filter(|path| path.contains(PLACE)) else {
+        let Some(path) = path.filter(|path| path.contains(PLACEHOLDER)) else {
             return Err(Problem::usage(format!(
-                "an export of {} keyspaces needs a file name with {PLACE} in it, for example \
-                 backup-{PLACE}.jsonl",
+                "an export of {} keyspaces needs a file name with {PLACEHOLDER} in it, for example \
+                 backup-{PLACEHOLDER}.jsonl",
                 names.len()
             )));
         };
-        let file =
-            |name: &&str| ((*name).to_owned(), Some(PathBuf::from(path.replace(PLACE, name))));
+        let file = |name: &&str| {
+            ((*name).to_owned(), Some(PathBuf::from(path.replace(PLACEHOLDER, name))))
+        };
         Ok(names.iter().map(file).collect())
     }
 

@@ -56,7 +56,7 @@ impl Target {
         if is_open_already || old.as_ref().is_some_and(|old| !old.is_file()) {
             return stream(File::options().append(true).open(path)?);
         }
-        let path = behind_links(path)?;
+        let path = resolve_links(path)?;
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
         let mode = old.as_ref().map_or(NEW_FILE_MODE, |old| old.mode() & 0o777);
@@ -130,7 +130,7 @@ fn failed(path: &Path, error: &io::Error) -> Problem {
 }
 
 /// Follows symbolic links. The target need not exist.
-fn behind_links(path: &Path) -> io::Result<PathBuf> {
+fn resolve_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
         match fs::read_link(&path) {
@@ -148,9 +148,9 @@ fn put_in_place(mut file: NamedTempFile, path: &Path, old: Option<&Metadata>) ->
     let is_kept =
         |old: &&Metadata| old.nlink() > 1 || (old.uid(), old.gid()) != (new.uid(), new.gid());
     if old.filter(is_kept).is_some() {
-        let mut there = File::create(path)?;
-        io::copy(&mut file.reopen()?, &mut there)?;
-        return there.sync_all();
+        let mut existing = File::create(path)?;
+        io::copy(&mut file.reopen()?, &mut existing)?;
+        return existing.sync_all();
     }
     if let Some(old) = old {
         file.as_file_mut().set_permissions(old.permissions())?;

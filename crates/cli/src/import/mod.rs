@@ -39,8 +39,8 @@ use self::read_ahead::read_ahead;
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::{Format, note, say};
-use super::record::{Charset, Fields, FileFormat, Pair, Place, Quotes, RecordReader, Spaces};
+use super::output::{Format, note, print_line};
+use super::record::{Charset, Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use super::supervised_command::interrupted;
 use super::text::TextArgs;
 
@@ -94,7 +94,7 @@ pub struct ImportArgs {
 }
 
 /// The result of writing one record.
-struct Stored {
+struct WriteResult {
     key: Bytes,
     line: u64,
     end: u64,
@@ -103,8 +103,8 @@ struct Stored {
 
 /// An input position and the number of records before it.
 #[derive(Clone, Copy)]
-struct Reached {
-    place: Place,
+struct Checkpoint {
+    position: Position,
     records: u64,
 }
 
@@ -115,14 +115,14 @@ struct Import {
     parallel: usize,
     key_prefix: Bytes,
     bar: ProgressBar,
-    running: JoinSet<Stored>,
+    running: JoinSet<WriteResult>,
     /// Start position of each unacknowledged record, keyed by its end offset.
-    open: BTreeMap<u64, Reached>,
+    open: BTreeMap<u64, Checkpoint>,
     keys: BTreeSet<Bytes>,
     /// End of the last record sent.
-    sent: Reached,
+    sent: Checkpoint,
     /// Offset up to which an earlier run may have sent records.
-    doubtful: u64,
+    maybe_sent: u64,
     /// Number of acknowledged records.
     stored: u64,
     saved: Instant,
@@ -152,7 +152,7 @@ impl ImportArgs {
         let from = file.progress();
         let (reader, bar) = match self.reader(format, from) {
             Ok(opened) => opened,
-            Err(problem) => return Err(give_up(file, problem)),
+            Err(problem) => return Err(abort(file, problem)),
         };
         if from.records > 0 {
             note!("resuming at line {}, after {} records", from.line, from.records);
@@ -168,8 +168,8 @@ impl ImportArgs {
             running: JoinSet::new(),
             open: BTreeMap::new(),
             keys: BTreeSet::new(),
-            sent: Reached { place: place_of(from), records: from.records },
-            doubtful: from.claimed,
+            sent: Checkpoint { position: position_of(from), records: from.records },
+            maybe_sent: from.claimed,
             stored: from.records,
             saved: Instant::now(),
         };
@@ -178,17 +178,17 @@ impl ImportArgs {
         let (records, seconds) = (import.stored, started.elapsed().as_secs_f64());
         if let Err(problem) = done {
             let problem = problem.with(&format!("; {records} records are stored"));
-            return Err(give_up(import.file, problem));
+            return Err(abort(import.file, problem));
         }
         import.file.remove()?;
         if let Err(failure) = import.keyspace.client().spread(import.keyspace.name()).await {
             tracing::debug!(%failure, "the balancer spreads the keyspace later");
         }
         match self.data.format() {
-            Format::Json => say(json!({ "records": records, "seconds": seconds }))?,
+            Format::Json => print_line(json!({ "records": records, "seconds": seconds }))?,
             Format::Table => note!("{records} records imported in {seconds:.1} s"),
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     fn reader(
@@ -207,7 +207,7 @@ impl ImportArgs {
         if self.is_standard_input() {
             return Ok((RecordReader::of_stream(std::io::stdin(), format, fields)?, spinner()));
         }
-        let reader = RecordReader::open(&self.file, format, fields, place_of(from))?;
+        let reader = RecordReader::open(&self.file, format, fields, position_of(from))?;
         let bar = match std::fs::metadata(&self.file) {
             Ok(found) if found.is_file() => progress_bar(found.len(), from.done),
             _ => spinner(),
@@ -239,8 +239,8 @@ impl ImportArgs {
     }
 }
 
-fn place_of(progress: Progress) -> Place {
-    Place { offset: progress.done, line: progress.line.max(1) }
+fn position_of(progress: Progress) -> Position {
+    Position { offset: progress.done, line: progress.line.max(1) }
 }
 
 /// Refuses to resume if the keyspace no longer has the first record of the earlier run.
@@ -256,7 +256,7 @@ async fn check_witness(keyspace: &Keyspace, file: &ProgressFile) -> Result<(), P
 }
 
 /// Removes the progress file if no record was sent, and returns the error.
-fn give_up(file: ProgressFile, problem: Problem) -> Problem {
+fn abort(file: ProgressFile, problem: Problem) -> Problem {
     if file.progress().claimed > 0 {
         return problem;
     }
@@ -341,13 +341,14 @@ impl Import {
     }
 
     fn start(&mut self, pair: Pair) {
-        let (keyspace, doubtful) = (self.keyspace.clone(), self.sent.place.offset < self.doubtful);
+        let (keyspace, maybe_sent) =
+            (self.keyspace.clone(), self.sent.position.offset < self.maybe_sent);
         let Pair { key, value, line, end } = pair;
         self.open.insert(end.offset, self.sent);
-        self.sent = Reached { place: end, records: self.sent.records + 1 };
+        self.sent = Checkpoint { position: end, records: self.sent.records + 1 };
         self.keys.insert(key.clone());
         self.running.spawn(async move {
-            let result = match doubtful {
+            let result = match maybe_sent {
                 false => keyspace.put(key.clone(), value).await.map(|put| put.revision),
                 true => {
                     let same = when::value_is(key.clone(), value.clone());
@@ -355,7 +356,7 @@ impl Import {
                     txn.commit().await.map(|done| done.revision)
                 }
             };
-            Stored { key, line, end: end.offset, result }
+            WriteResult { key, line, end: end.offset, result }
         });
     }
 
@@ -366,9 +367,12 @@ impl Import {
         }
     }
 
-    fn finished(&mut self, done: Result<Stored, tokio::task::JoinError>) -> Result<(), Problem> {
+    fn finished(
+        &mut self,
+        done: Result<WriteResult, tokio::task::JoinError>,
+    ) -> Result<(), Problem> {
         let done = done.map_err(|e| Problem::local("a record's task", &e))?;
-        let Stored { key, line, end, result } = done;
+        let WriteResult { key, line, end, result } = done;
         self.keys.remove(&key);
         // A failed record stays in `open`, so that `done` never passes it (IMPORT-1).
         let revision = result.map_err(|mut failure| {
@@ -378,7 +382,7 @@ impl Import {
         self.open.remove(&end);
         self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
         self.stored += 1;
-        self.bar.set_position(self.done().place.offset);
+        self.bar.set_position(self.done().position.offset);
         if self.stored.is_multiple_of(1000) {
             self.bar.set_message(format!("{} records", self.stored));
         }
@@ -386,7 +390,7 @@ impl Import {
     }
 
     /// The position before which all records are acknowledged.
-    fn done(&self) -> Reached {
+    fn done(&self) -> Checkpoint {
         self.open.values().next().copied().unwrap_or(self.sent)
     }
 
@@ -396,7 +400,7 @@ impl Import {
 
     fn save_claim(&mut self, claimed: u64) -> Result<(), Problem> {
         self.saved = Instant::now();
-        let Reached { place: Place { offset: done, line }, records } = self.done();
+        let Checkpoint { position: Position { offset: done, line }, records } = self.done();
         self.file.save(Progress { done, line, claimed, records })
     }
 }

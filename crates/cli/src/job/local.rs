@@ -73,7 +73,7 @@ impl LocalArgs {
             skipped: progress.report().skipped,
         };
         summary.print(since);
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 

@@ -8,7 +8,7 @@ use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, table};
 
-use super::run::{Progress, why_it_waits};
+use super::run::{Progress, wait_reason};
 
 /// List jobs
 #[derive(Args)]
@@ -55,7 +55,7 @@ impl ListArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let jobs = self.connect.client().await?.jobs().list().await?;
         show(&jobs, self.connect.output);
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -64,7 +64,7 @@ impl StatusArgs {
         let id = JobId(self.job);
         let job = self.connect.client().await?.jobs().get(id).state().await?;
         if self.connect.output == Format::Table {
-            if let Some(why) = why_it_waits(&job) {
+            if let Some(why) = wait_reason(&job) {
                 eprintln!("waiting: {why}");
             }
             for (name, total) in job.counters() {
@@ -75,20 +75,20 @@ impl StatusArgs {
             }
         }
         show(&[(id, job)], self.connect.output);
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
 impl LogsArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let job = self.connect.client().await?.jobs().get(JobId(self.job)).state().await?;
-        let is_asked = |task: Task| self.task.is_none_or(|asked| asked == task);
-        for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_asked(*task)) {
+        let is_selected = |task: Task| self.task.is_none_or(|selected| selected == task);
+        for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_selected(*task)) {
             let (node, error) = (fail.node, &fail.error);
             println!("{task}, failure {} on node {node}: {error}", number + 1);
             print!("{}", fail.log);
         }
-        for (task, (done, _)) in job.done.iter().filter(|(task, _)| is_asked(**task)) {
+        for (task, (done, _)) in job.done.iter().filter(|(task, _)| is_selected(**task)) {
             for record in &done.skipped {
                 println!("{task} skipped a {record}");
             }
@@ -97,7 +97,7 @@ impl LogsArgs {
                 print!("{}", done.log);
             }
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -106,7 +106,7 @@ impl CancelArgs {
         let was_running = self.connect.client().await?.jobs().get(JobId(self.job)).cancel().await?;
         let state = if was_running { "is cancelled" } else { "was finished before" };
         println!("job {} {state}", self.job);
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -149,7 +149,7 @@ pub fn in_json(id: JobId, job: &JobState) -> Value {
         "reduces_done": reduces.0,
         "output": job.record.job.output,
         "error": Some(&job.record.error).filter(|error| !error.is_empty()),
-        "waits": why_it_waits(job),
+        "waits": wait_reason(job),
         "counters": counters.collect::<serde_json::Map<_, _>>(),
     })
 }

@@ -39,7 +39,7 @@ impl RunArgs {
         let handle = client.jobs().run_with(job, self.attempts).await?;
         if self.detach {
             println!("{}", handle.id());
-            return Ok(Ended::Well);
+            return Ok(Ended::Success);
         }
         let job = tokio::select! {
             done = follow(&handle) => done?,
@@ -54,7 +54,7 @@ impl RunArgs {
             print_output(&handle, &job).await?;
         }
         summary(&job).print(since);
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 }
 
@@ -64,17 +64,17 @@ async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
     let style = ProgressStyle::with_template("{bar:30} {msg}  {elapsed}");
     bar.set_style(style.expect("the template is constant"));
     let mut feed = handle.feed();
-    let mut told = String::new();
+    let mut last_printed = String::new();
     loop {
         // Nothing changes while all nodes wait.
         let changed = tokio::time::timeout(WAITING, feed.changed()).await;
         let job = feed.jobs().get(handle.id());
         if changed.is_err()
-            && let Some(why) = job.and_then(why_it_waits)
-            && why != told
+            && let Some(why) = job.and_then(wait_reason)
+            && why != last_printed
         {
             bar.suspend(|| eprintln!("job {} waits: {why}", handle.id()));
-            told = why;
+            last_printed = why;
         }
         changed.unwrap_or(Ok(()))?;
         let Some(job) = job else { continue };
@@ -105,7 +105,7 @@ impl Progress {
 }
 
 /// The reason why an unfinished job has no running task.
-pub(super) fn why_it_waits(job: &JobState) -> Option<String> {
+pub(super) fn wait_reason(job: &JobState) -> Option<String> {
     if job.record.phase.is_final() || !job.claims.is_empty() {
         return None;
     }

@@ -32,7 +32,7 @@ pub(crate) enum Quotes {
 
 /// Separator and quoting rules of a file.
 #[derive(Clone, Copy, Debug)]
-struct Rules {
+struct Dialect {
     separator: u8,
     /// `None`: detected per value; an ambiguous value is an error.
     quotes: Option<Quotes>,
@@ -71,7 +71,7 @@ impl Row {
 
 /// The column layout, taken from the header.
 pub(super) struct Columns {
-    rules: Rules,
+    dialect: Dialect,
     names: Vec<String>,
     key: usize,
     /// None: the whole row.
@@ -98,10 +98,10 @@ impl Columns {
             }
         }
         input.back_to(0);
-        let rules = Rules { separator: usual, quotes: Some(Quotes::Text), skips_spaces: false };
+        let dialect = Dialect { separator: usual, quotes: Some(Quotes::Text), skips_spaces: false };
         let mut first = Row::default();
         while first.filled() == 0 {
-            match read_row(input, rules)? {
+            match read_row(input, dialect)? {
                 Some(row) => first = row,
                 None => return Err(Problem::usage("the input is empty: it has no header")),
             }
@@ -150,12 +150,12 @@ impl Columns {
             }
             let is_csv = format != FileFormat::Tsv || separator != b'\t';
             let is_quoted = row.values().any(|(_, is_quoted)| is_quoted);
-            let seen = (is_csv || is_quoted).then_some(Quotes::Csv);
+            let detected = (is_csv || is_quoted).then_some(Quotes::Csv);
             let mut others = row.values().skip(1);
             let skips_spaces = names.len() > 1
                 && others.all(|(name, is_quoted)| name.starts_with(b" ") && !is_quoted);
-            let rules = Rules { separator, quotes: fields.quotes.or(seen), skips_spaces };
-            return Ok(Some(Self { rules, names, key, value: value.flatten() }));
+            let dialect = Dialect { separator, quotes: fields.quotes.or(detected), skips_spaces };
+            return Ok(Some(Self { dialect, names, key, value: value.flatten() }));
         }
         Ok(None)
     }
@@ -168,7 +168,7 @@ impl Columns {
     ) -> Result<Option<(Bytes, Bytes)>, Problem> {
         let row = loop {
             input.begin();
-            match read_row(input, self.rules)? {
+            match read_row(input, self.dialect)? {
                 None => return Ok(None),
                 Some(row) if row.filled() == 0 => {}
                 Some(row) => break row,
@@ -244,12 +244,12 @@ fn is_same(known: &str, wanted: &str) -> bool {
 fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, Problem> {
     loop {
         let mark = input.mark();
-        let rules = |quotes| Rules { separator, quotes: Some(quotes), skips_spaces: false };
-        let row = match read_row(input, rules(Quotes::Csv)) {
+        let dialect = |quotes| Dialect { separator, quotes: Some(quotes), skips_spaces: false };
+        let row = match read_row(input, dialect(Quotes::Csv)) {
             Ok(row) => row,
             Err(_) => {
                 input.back_to(mark);
-                read_row(input, rules(Quotes::Text))?
+                read_row(input, dialect(Quotes::Text))?
             }
         };
         if row.as_ref().is_none_or(|row| row.filled() > 0) {
@@ -259,16 +259,16 @@ fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, Prob
 }
 
 /// The next row; none at the end.
-fn read_row(input: &mut TextInput, rules: Rules) -> Result<Option<Row>, Problem> {
+fn read_row(input: &mut TextInput, dialect: Dialect) -> Result<Option<Row>, Problem> {
     if input.peek()?.is_none() {
         return Ok(None);
     }
-    let mut row = Row { line: input.place().line, ..Row::default() };
+    let mut row = Row { line: input.position().line, ..Row::default() };
     loop {
-        let is_quoted = read_value(input, rules, &mut row.text)?;
+        let is_quoted = read_value(input, dialect, &mut row.text)?;
         row.ends.push((row.text.len(), is_quoted));
         match input.peek()? {
-            Some(byte) if byte == rules.separator => input.advance(),
+            Some(byte) if byte == dialect.separator => input.advance(),
             _ => break,
         }
     }
@@ -284,36 +284,40 @@ fn read_row(input: &mut TextInput, rules: Rules) -> Result<Option<Row>, Problem>
 }
 
 /// Appends the next value to `text` and returns whether it was quoted.
-fn read_value(input: &mut TextInput, rules: Rules, text: &mut Vec<u8>) -> Result<bool, Problem> {
-    while rules.skips_spaces && input.peek()? == Some(b' ') {
+fn read_value(
+    input: &mut TextInput,
+    dialect: Dialect,
+    text: &mut Vec<u8>,
+) -> Result<bool, Problem> {
+    while dialect.skips_spaces && input.peek()? == Some(b' ') {
         input.advance();
     }
     let (mark, start) = (input.mark(), text.len());
-    if input.peek()? == Some(b'"') && rules.quotes != Some(Quotes::Text) {
-        let quoted = read_quoted(input, rules.separator, text)?;
+    if input.peek()? == Some(b'"') && dialect.quotes != Some(Quotes::Text) {
+        let quoted = read_quoted(input, dialect.separator, text)?;
         let refuse =
             |why: String| Err(Problem::usage(format!("line {}: {why}", input.line_at(mark))));
-        match (quoted, rules.quotes) {
-            (Quoted::Needed, _) | (Quoted::Needless, Some(_)) => return Ok(true),
-            (Quoted::Needless, None) => {
+        match (quoted, dialect.quotes) {
+            (Quoted::Needed, _) | (Quoted::Optional, Some(_)) => return Ok(true),
+            (Quoted::Optional, None) => {
                 let value = Encoding::Plain.show(&text[start..]);
                 return refuse(format!(
                     "the quotes of \"{value}\" may belong to the value or only enclose it: --quotes \
                      text keeps them, --quotes csv removes them"
                 ));
             }
-            (Quoted::Wrong(why), Some(_)) => {
+            (Quoted::Malformed(why), Some(_)) => {
                 return refuse(format!(
                     "{why}; double each quote inside a quoted value, or use --quotes text to \
                      treat all quotes as literal"
                 ));
             }
-            (Quoted::Wrong(_), None) => {}
+            (Quoted::Malformed(_), None) => {}
         }
         text.truncate(start);
         input.back_to(mark);
     }
-    while let Some(byte) = input.peek()?.filter(|byte| !is_end(*byte, rules.separator)) {
+    while let Some(byte) = input.peek()?.filter(|byte| !is_end(*byte, dialect.separator)) {
         input.advance();
         text.push(byte);
     }
@@ -329,9 +333,9 @@ enum Quoted {
     /// The value requires quoting.
     Needed,
     /// The value could be written without quotes.
-    Needless,
+    Optional,
     /// The quoting is malformed, for this reason.
-    Wrong(&'static str),
+    Malformed(&'static str),
 }
 
 /// Reads a quoted value and appends its unescaped content to `text`.
@@ -344,7 +348,7 @@ fn read_quoted(
     input.advance();
     loop {
         let Some(byte) = input.peek()? else {
-            return Ok(Quoted::Wrong("a quote begins a value and is never closed"));
+            return Ok(Quoted::Malformed("a quote begins a value and is never closed"));
         };
         input.advance();
         if byte != b'"' {
@@ -361,9 +365,9 @@ fn read_quoted(
         input.advance();
     }
     if input.peek()?.is_some_and(|byte| !is_end(byte, separator)) {
-        return Ok(Quoted::Wrong("text follows the quote that closes a value"));
+        return Ok(Quoted::Malformed("text follows the quote that closes a value"));
     }
-    Ok(if needs_quotes(&text[start..], separator) { Quoted::Needed } else { Quoted::Needless })
+    Ok(if needs_quotes(&text[start..], separator) { Quoted::Needed } else { Quoted::Optional })
 }
 
 /// Whether a value must be quoted to round-trip.

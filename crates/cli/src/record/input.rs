@@ -19,7 +19,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub(crate) enum Charset {
     /// UTF-8 or UTF-16, detected from the first bytes.
     #[default]
-    Seen,
+    Detect,
     /// Raw bytes, neither decoded nor validated.
     Bytes,
     /// An explicit encoding.
@@ -44,14 +44,14 @@ impl FromStr for Charset {
 
 /// A position between two records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     /// Byte offset in the decoded text, excluding the byte order mark.
     pub(crate) offset: u64,
     /// Line number, from 1.
     pub(crate) line: u64,
 }
 
-impl Place {
+impl Position {
     pub(crate) const START: Self = Self { offset: 0, line: 1 };
 }
 
@@ -78,8 +78,8 @@ pub(super) struct TextInput {
     record: usize,
     next: usize,
     /// Start of the current record in the whole input.
-    begins: Place,
-    is_over: bool,
+    begins: Position,
+    is_eof: bool,
 }
 
 impl TextInput {
@@ -106,13 +106,13 @@ impl TextInput {
             text: Vec::new(),
             record: 0,
             next: 0,
-            begins: Place::START,
-            is_over: false,
+            begins: Position::START,
+            is_eof: false,
         };
         while this.raw.len() < 4 && this.read()? > 0 {}
         let (encoding, mark) = match charset {
             Charset::Bytes => (UTF_8, 0),
-            Charset::Seen => encoding_of(&this.raw),
+            Charset::Detect => encoding_of(&this.raw),
             Charset::Named(encoding) => match Encoding::for_bom(&this.raw) {
                 Some((marked, bytes)) if marked == encoding => (encoding, bytes),
                 _ => (encoding, 0),
@@ -127,7 +127,7 @@ impl TextInput {
     /// The next byte of the text.
     pub(super) fn peek(&mut self) -> Result<Option<u8>, Problem> {
         while self.next == self.text.len() {
-            if self.is_over {
+            if self.is_eof {
                 return Ok(None);
             }
             self.fill()?;
@@ -142,7 +142,7 @@ impl TextInput {
 
     /// Starts a new record at the cursor.
     pub(super) fn begin(&mut self) {
-        self.begins = self.place();
+        self.begins = self.position();
         self.record = self.next;
     }
 
@@ -152,10 +152,10 @@ impl TextInput {
     }
 
     /// The position of the cursor.
-    pub(super) fn place(&self) -> Place {
-        let Place { offset, line } = self.begins;
+    pub(super) fn position(&self) -> Position {
+        let Position { offset, line } = self.begins;
         let record = self.record();
-        Place { offset: offset + record.len() as u64, line: line + line_ends(record) }
+        Position { offset: offset + record.len() as u64, line: line + line_ends(record) }
     }
 
     /// The line in which the record begins.
@@ -179,26 +179,26 @@ impl TextInput {
     }
 
     /// Seeks forward to a position recorded by an earlier reader of the same input.
-    pub(super) fn go_to(&mut self, place: Place) -> Result<(), Problem> {
-        if place.offset < self.begins.offset {
+    pub(super) fn go_to(&mut self, position: Position) -> Result<(), Problem> {
+        if position.offset < self.begins.offset {
             return Err(Problem::usage("cannot seek backwards in the input"));
         }
         if let (Source::File(file), None) = (&mut self.source, &self.decoder) {
-            let at = SeekFrom::Start(self.mark + place.offset);
+            let at = SeekFrom::Start(self.mark + position.offset);
             file.seek(at).map_err(|e| Problem::local("read of the input", &e))?;
             self.raw.clear();
             self.text.clear();
-            (self.record, self.next, self.is_over) = (0, 0, false);
+            (self.record, self.next, self.is_eof) = (0, 0, false);
         } else {
             self.begin();
-            while self.begins.offset < place.offset && self.peek()?.is_some() {
-                let missing = place.offset - self.begins.offset;
-                let there = self.text.len() - self.next;
-                self.next += usize::try_from(missing).unwrap_or(usize::MAX).min(there);
+            while self.begins.offset < position.offset && self.peek()?.is_some() {
+                let missing = position.offset - self.begins.offset;
+                let available = self.text.len() - self.next;
+                self.next += usize::try_from(missing).unwrap_or(usize::MAX).min(available);
                 self.begin();
             }
         }
-        self.begins = place;
+        self.begins = position;
         Ok(())
     }
 
@@ -228,12 +228,12 @@ impl TextInput {
                 self.raw.clear();
                 if let DecoderResult::Malformed(..) = result {
                     let name = decoder.encoding().name();
-                    let place = self.begins.line + line_ends(&self.text);
-                    return Err(Problem::usage(format!("line {place} is not valid {name}")));
+                    let position = self.begins.line + line_ends(&self.text);
+                    return Err(Problem::usage(format!("line {position} is not valid {name}")));
                 }
             }
         }
-        self.is_over = is_last;
+        self.is_eof = is_last;
         Ok(())
     }
 

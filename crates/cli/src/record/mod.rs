@@ -15,7 +15,7 @@ use clap::ValueEnum;
 use self::columns::Columns;
 pub(crate) use self::columns::{Quotes, write_row};
 use self::input::TextInput;
-pub(crate) use self::input::{Charset, Place};
+pub(crate) use self::input::{Charset, Position};
 use self::objects::Objects;
 use super::exit::Problem;
 use super::text::Encoding;
@@ -80,7 +80,7 @@ pub(crate) struct Pair {
     /// The line in which the record begins.
     pub(crate) line: u64,
     /// The position after the record.
-    pub(crate) end: Place,
+    pub(crate) end: Position,
 }
 
 /// Reads records sequentially.
@@ -101,10 +101,10 @@ impl RecordReader {
         path: &Path,
         (format, charset): (FileFormat, Charset),
         fields: Fields,
-        from: Place,
+        from: Position,
     ) -> Result<Self, Problem> {
         let mut this = Self::new(TextInput::open(path, charset)?, format, fields)?;
-        if from != Place::START {
+        if from != Position::START {
             this.input.go_to(from)?;
         }
         Ok(this)
@@ -134,7 +134,7 @@ impl RecordReader {
             Source::Objects(objects) => objects.next(input, fields)?,
             Source::Columns(columns) => columns.next(input, fields)?,
         };
-        let (line, end) = (input.line(), input.place());
+        let (line, end) = (input.line(), input.position());
         Ok(found.map(|(key, value)| Pair { key, value, line, end }))
     }
 }
@@ -148,7 +148,7 @@ fn find_name<'a>(
     let simple = |name: &str| name.trim().to_lowercase();
     let places = |is_it: &dyn Fn(&str) -> bool| {
         let all = names.clone().enumerate().filter(|(_, name)| is_it(name));
-        all.map(|(place, _)| place).collect::<Vec<usize>>()
+        all.map(|(position, _)| position).collect::<Vec<usize>>()
     };
     let mut found = places(&|name| name == wanted);
     if found.is_empty() {

@@ -68,7 +68,8 @@ impl Objects {
         read_object(input)?;
         let text = input.record();
         input.check_text(text)?;
-        let members: Members<'_> = serde_json::from_slice(text).map_err(|e| wrong(input, &e))?;
+        let members: Members<'_> =
+            serde_json::from_slice(text).map_err(|e| syntax_error(input, &e))?;
         let key = member(&members, &fields.key).map_err(|why| input.refuse(why))?;
         if key.is_empty() {
             return Err(input.refuse("the key is empty"));
@@ -123,13 +124,13 @@ fn read_object(input: &mut TextInput) -> Result<(), Problem> {
         }
     }
     match serde_json::from_slice::<IgnoredAny>(input.record()) {
-        Err(error) => Err(wrong(input, &error)),
+        Err(error) => Err(syntax_error(input, &error)),
         Ok(_) => Err(input.refuse("the object is not closed")),
     }
 }
 
 /// Converts a JSON error to one with the line number in the input.
-fn wrong(input: &TextInput, error: &serde_json::Error) -> Problem {
+fn syntax_error(input: &TextInput, error: &serde_json::Error) -> Problem {
     if error.is_eof() {
         return input.refuse("an object begins here and is not closed");
     }

@@ -32,7 +32,7 @@ fn read_with(
 }
 
 fn read(bytes: &[u8], format: FileFormat) -> Result<Vec<(String, String)>, String> {
-    read_with(bytes, (format, Charset::Seen), fields(Some("value")))
+    read_with(bytes, (format, Charset::Detect), fields(Some("value")))
 }
 
 fn pairs(wanted: &[(&str, &str)]) -> Result<Vec<(String, String)>, String> {
@@ -47,7 +47,7 @@ fn refused(bytes: &[u8], format: FileFormat, words: &[&str]) {
 }
 
 #[test]
-fn files_go_on_behind_any_record() {
+fn reader_resumes_after_any_record() {
     let json =
         "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key_base64\":\"/w==\",\"value\":{\"x\": 2}}\n";
     let list = "[{\"key\":\"a\",\"value\":1},\n {\"key\":\"b\",\"value\":2} , {\"key\":\"c\",\"value\":3}]";
@@ -67,13 +67,13 @@ fn files_go_on_behind_any_record() {
         let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
         file.write_all(bytes).expect("it is written");
         let open = |from| {
-            let format = (format, Charset::Seen);
+            let format = (format, Charset::Detect);
             RecordReader::open(file.path(), format, fields(Some("value")), from).expect("it opens")
         };
         let all = |mut reader: RecordReader| -> Vec<Pair> {
             std::iter::from_fn(|| reader.next().expect("it can be read")).collect()
         };
-        let pairs = all(open(Place::START));
+        let pairs = all(open(Position::START));
         assert!(pairs.len() >= 2, "{format:?}");
         for (i, pair) in pairs.iter().enumerate() {
             assert_eq!(all(open(pair.end)), pairs[i + 1..], "{format:?} from {:?}", pair.end);
@@ -108,12 +108,12 @@ fn tables_of_spreadsheets_are_read() {
     refused(b"key,value\na,1\n b,2\n", CSV, &["line 3", "\" b\"", "--spaces trim"]);
     let spaces = Some(Spaces::Trim);
     let trimmed = Fields { spaces, ..fields(Some("value")) };
-    let found = read_with(b"key,value\n b, 2\n\" c\",3\n", (CSV, Charset::Seen), trimmed);
+    let found = read_with(b"key,value\n b, 2\n\" c\",3\n", (CSV, Charset::Detect), trimmed);
     assert_eq!(found, pairs(&[("b", "2"), (" c", "3")]));
 }
 
 #[test]
-fn quotes_swallow_no_rows() {
+fn stray_quotes_never_merge_rows() {
     refused(
         b"key,value\nbed,\"1.4 m\ndesk,2 m\n",
         CSV,
@@ -122,7 +122,7 @@ fn quotes_swallow_no_rows() {
     refused(b"key,value\nbed,\"1 m\ndesk,\"2 m\nx,y\n", CSV, &["line 2", "text follows the quote"]);
     let quotes = Some(Quotes::Text);
     let as_text = Fields { quotes, ..fields(Some("value")) };
-    let found = read_with(b"key,value\nbed,\"1.4 m\nx,y\n", (CSV, Charset::Seen), as_text);
+    let found = read_with(b"key,value\nbed,\"1.4 m\nx,y\n", (CSV, Charset::Detect), as_text);
     assert_eq!(found, pairs(&[("bed", "\\\"1.4 m"), ("x", "y")]));
 
     let tsv = "key\tvalue\na\t5\"\nb\t\"5 inch\nc\t\"one\" and more\nd\t\"say \"\"hi\"\"\"\ne\t\"x\ty\"\n";
@@ -142,7 +142,7 @@ fn quotes_swallow_no_rows() {
 }
 
 #[test]
-fn rows_are_read_as_they_are_written() {
+fn rows_round_trip() {
     let mut rng = atoll_base::Rng::new(5);
     let parts = ["a", "\"", " ", ",", "\t", "\n", "\r", ";", "ü", "\"\"", "key"];
     let mut random = |least: u64| -> String {
@@ -161,7 +161,7 @@ fn rows_are_read_as_they_are_written() {
                 .expect("write to a Vec");
         }
         let stream = Cursor::new(bytes);
-        let format = (format, Charset::Seen);
+        let format = (format, Charset::Detect);
         let mut reader =
             RecordReader::of_stream(stream, format, fields(Some("value"))).expect("it opens");
         for (key, value) in &wanted {
@@ -173,7 +173,7 @@ fn rows_are_read_as_they_are_written() {
 }
 
 #[test]
-fn text_is_read_whatever_it_was_saved_as() {
+fn character_encodings_are_decoded() {
     let text = "key,value\nMüller,5 €\n";
     let wanted = read(text.as_bytes(), CSV);
     assert!(wanted.is_ok());
@@ -186,17 +186,17 @@ fn text_is_read_whatever_it_was_saved_as() {
     }
     let legacy = b"key,value\nM\xfcller,5 \x80\n";
     refused(legacy, CSV, &["line 2", "M\\xfcller", "--encoding windows-1252"]);
-    let as_said = |name: &str| {
+    let read_as = |name: &str| {
         let charset = name.parse().expect("it is known");
         read_with(legacy, (CSV, charset), fields(Some("value")))
     };
-    assert_eq!(as_said("windows-1252"), wanted);
-    assert_eq!(as_said("bytes"), pairs(&[("M\\xfcller", "5 \\x80")]));
+    assert_eq!(read_as("windows-1252"), wanted);
+    assert_eq!(read_as("bytes"), pairs(&[("M\\xfcller", "5 \\x80")]));
     assert!("latin-99".parse::<Charset>().is_err());
 }
 
 #[test]
-fn json_is_stored_as_it_is_written() {
+fn json_values_are_stored_verbatim() {
     let wanted = pairs(&[
         ("price", "0.10"),
         ("number", "12345678901234567890123"),
@@ -226,8 +226,8 @@ fn json_is_stored_as_it_is_written() {
 }
 
 #[test]
-fn whole_records_are_values_too() {
-    let read = |bytes: &[u8], format| read_with(bytes, (format, Charset::Seen), fields(None));
+fn whole_record_is_stored_as_json() {
+    let read = |bytes: &[u8], format| read_with(bytes, (format, Charset::Detect), fields(None));
     assert_eq!(read(b"key,n,\na,1,\n", CSV), pairs(&[("a", r#"{\"key\":\"a\",\"n\":\"1\"}"#)]));
     let json = b" {\"key\":\"a\", \"n\":1.0} \n";
     assert_eq!(read(json, JSONL), pairs(&[("a", r#"{\"key\":\"a\", \"n\":1.0}"#)]));

@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::shared::{Checks, Shared, now};
 use crate::call::{Where, unexpected};
 use crate::keys::Keys;
-use crate::map::Place;
-use crate::node_connection::{Ask, WatchItem, WatchStream};
+use crate::map::Route;
+use crate::node_connection::{CallSpec, WatchItem, WatchStream};
 
 /// How long a node may take to start a watch or to confirm a check.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,12 +87,12 @@ impl RangeWatch {
         let first = PartKey { keyspace: self.shared.id, key: self.keys.start().clone() };
         let (mut from, mut attempts) = (None, Attempts::NONE);
         loop {
-            let place = inner.locate(Where::Part(&first), Instant::now() + ATTEMPT_TIMEOUT).await?;
+            let route = inner.locate(Where::Part(&first), Instant::now() + ATTEMPT_TIMEOUT).await?;
             // The node checks the range; changes of members don't matter.
-            let place = Place { epoch: Epoch::ZERO, ..place };
-            let Err(failure) = self.attempt(&place, &mut from, starting).await;
+            let route = Route { epoch: Epoch::ZERO, ..route };
+            let Err(failure) = self.attempt(&route, &mut from, starting).await;
             let has_moved = (failure.code == Code::StaleEpoch).then(|| failure.clone());
-            inner.after(failure, &mut attempts, &place, Instant::now() + ATTEMPT_TIMEOUT).await?;
+            inner.after(failure, &mut attempts, &route, Instant::now() + ATTEMPT_TIMEOUT).await?;
             has_moved.map_or(Ok(()), Err)?;
         }
     }
@@ -100,11 +100,11 @@ impl RangeWatch {
     /// Watches and checks at one node. `from` is the next revision to deliver.
     async fn attempt(
         &self,
-        place: &Place,
+        route: &Route,
         from: &mut Option<Revision>,
         starting: &mut Starting,
     ) -> Result<Infallible, Failure> {
-        let mut stream = self.connect(place, *from)?;
+        let mut stream = self.connect(route, *from)?;
         let item = timeout(ATTEMPT_TIMEOUT, stream.next()).await;
         self.on_item(item.map_err(|_| late("the watch started"))?, from)?;
         *starting = None;
@@ -115,11 +115,11 @@ impl RangeWatch {
         };
         tokio::select! {
             failed = receive => failed,
-            failed = self.check(place) => failed,
+            failed = self.check(route) => failed,
         }
     }
 
-    fn connect(&self, place: &Place, from: Option<Revision>) -> Result<WatchStream, Failure> {
+    fn connect(&self, route: &Route, from: Option<Revision>) -> Result<WatchStream, Failure> {
         let body = RequestBody::Watch(WatchSpec {
             start: self.keys.start().clone(),
             end: self.keys.key_end(),
@@ -131,8 +131,8 @@ impl RangeWatch {
             values: Include::No,
         });
         let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        let ask = Ask { shard: place.shard, epoch: place.epoch, deadline, body };
-        self.shared.keyspace.inner().map.load().node(place.node)?.session().watch(ask)
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        self.shared.keyspace.inner().map.load().node(route.node)?.session().watch(request)
     }
 
     fn on_item(&self, item: WatchItem, from: &mut Option<Revision>) -> Result<(), Failure> {
@@ -160,13 +160,13 @@ impl RangeWatch {
     }
 
     /// Sends one check at once, then one at a time when gets need them.
-    async fn check(&self, place: &Place) -> Result<Infallible, Failure> {
+    async fn check(&self, route: &Route) -> Result<Infallible, Failure> {
         let mut confirmed = self.checks.confirmed.subscribe();
         loop {
             let (sent, deadline) = (now(), Instant::now() + ATTEMPT_TIMEOUT);
             self.checks.sent.store(sent.0, Ordering::Relaxed);
             let body = RequestBody::Revision { range: self.range() };
-            let revision = match self.shared.keyspace.inner().attempt(place, body, deadline).await?
+            let revision = match self.shared.keyspace.inner().attempt(route, body, deadline).await?
             {
                 ResponseBody::Revision(revision) => revision,
                 other => return Err(unexpected("a revision", &other)),

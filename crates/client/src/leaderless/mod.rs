@@ -72,8 +72,8 @@ impl Keyspace {
                 let text = "write_all takes single keys: use delete_range for a range";
                 return Err(Failure::new(Code::InvalidArgument, text));
             }
-            let whom = Where::Key { keyspace: &self.name, key: write.key() };
-            let parts = shards.entry(self.inner().locate(whom, deadline).await?.shard).or_default();
+            let dest = Where::Key { keyspace: &self.name, key: write.key() };
+            let parts = shards.entry(self.inner().locate(dest, deadline).await?.shard).or_default();
             match parts.last_mut() {
                 Some((bytes, part))
                     if part.len() < STEPS_MAX && *bytes + write.cost() <= BYTES_MAX =>
@@ -117,8 +117,8 @@ impl Keyspace {
                 "the request must name exactly one key",
             ));
         };
-        let whom = Where::Key { keyspace: &self.name, key };
-        Ok(self.request(whom, op, self.deadline()).await?.1)
+        let dest = Where::Key { keyspace: &self.name, key };
+        Ok(self.request(dest, op, self.deadline()).await?.1)
     }
 
     /// Applies one write. Also returns whether it removed a version.
@@ -134,31 +134,31 @@ impl Keyspace {
     /// Sends a request that all keyspaces share, with the handle's copies and session.
     pub(crate) async fn send(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         body: RequestBody,
         deadline: Instant,
     ) -> Result<(ShardId, ResponseBody), Failure> {
         if !self.leaderless.is_set() {
-            return self.inner().read(whom, body, deadline).await;
+            return self.inner().read(dest, body, deadline).await;
         }
         let op = LeaderlessOp::of(&body)
             .map_err(|what| unsupported("a request with copies or a session", what))?;
-        let (shard, response) = Box::pin(self.request(whom, op, deadline)).await?;
+        let (shard, response) = Box::pin(self.request(dest, op, deadline)).await?;
         Ok((shard, response.in_form(AnswerForm::of(&body))))
     }
 
     /// As `send`, for a put or delete.
     pub(crate) async fn send_command(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         op: Op,
         deadline: Instant,
     ) -> Result<Applied, Failure> {
         if !self.leaderless.is_set() {
-            return self.inner().command(whom, op, deadline).await;
+            return self.inner().command(dest, op, deadline).await;
         }
         let body = RequestBody::Command(Command::anonymous(op));
-        match Box::pin(self.send(whom, body, deadline)).await? {
+        match Box::pin(self.send(dest, body, deadline)).await? {
             (shard, ResponseBody::Command(reply)) => Ok(Applied { shard, reply }),
             (_, other) => Err(unexpected("a command", &other)),
         }
@@ -167,7 +167,7 @@ impl Keyspace {
     /// Tries one replica after the other until the deadline.
     async fn request(
         &self,
-        whom: Where<'_>,
+        dest: Where<'_>,
         op: LeaderlessOp,
         deadline: Instant,
     ) -> Result<(ShardId, LeaderlessResponse), Failure> {
@@ -178,22 +178,22 @@ impl Keyspace {
         let copies = self.leaderless.copies.unwrap_or_default();
         let mut attempts = Attempts::NONE;
         loop {
-            let place = inner.locate(whom, deadline).await?;
-            let after = session.map(|session| session.seen(place.shard)).unwrap_or_default();
+            let route = inner.locate(dest, deadline).await?;
+            let after = session.map(|session| session.seen(route.shard)).unwrap_or_default();
             let body = RequestBody::Leaderless(LeaderlessRequest { op: op.clone(), copies, after });
-            match inner.attempt(&place, body, deadline).await {
+            match inner.attempt(&route, body, deadline).await {
                 Ok(ResponseBody::Leaderless(response)) => {
                     if let Some(session) = session {
-                        session.observe(place.shard, &response.seen);
+                        session.observe(route.shard, &response.seen);
                     }
-                    return Ok((place.shard, response));
+                    return Ok((route.shard, response));
                 }
                 Ok(other) => return Err(unexpected("a leaderless request", &other)),
                 Err(failure) if failure.happened != Happened::No && !op.is_repeatable() => {
-                    place.state.learn_leader(inner.another(&place));
+                    route.state.learn_leader(inner.another(&route));
                     return Err(Failure { retry: atoll_base::Retry::Never, ..failure });
                 }
-                Err(failure) => inner.after(failure, &mut attempts, &place, deadline).await?,
+                Err(failure) => inner.after(failure, &mut attempts, &route, deadline).await?,
             }
         }
     }

@@ -36,23 +36,23 @@ pub trait InProcessNode: Send + Sync + 'static {
 
 /// Calls a node in the same process.
 pub struct LocalLink {
-    port: Arc<dyn InProcessNode>,
+    node: Arc<dyn InProcessNode>,
 }
 
 impl LocalLink {
     /// Creates a link to an in-process node.
     #[must_use]
-    pub fn new(port: Arc<dyn InProcessNode>) -> Self {
-        Self { port }
+    pub fn new(node: Arc<dyn InProcessNode>) -> Self {
+        Self { node }
     }
 }
 
 impl Link for LocalLink {
     fn connect(&self) -> BoxFuture<'_, Result<Connection, Failure>> {
-        let (origin, answers) = self.port.attach();
-        let attached = Arc::new(Attached { port: Arc::clone(&self.port), origin });
+        let (origin, answers) = self.node.attach();
+        let attached = Arc::new(Attached { node: Arc::clone(&self.node), origin });
         let calls = LocalCalls { attached: Arc::clone(&attached) };
-        let answers = LocalAnswers { answers, _attached: attached };
+        let answers = LocalResponses { answers, _attached: attached };
         let connection = Connection { calls: Box::new(calls), answers: Box::new(answers) };
         Box::pin(async { Ok(connection) })
     }
@@ -60,13 +60,13 @@ impl Link for LocalLink {
 
 /// Detaches the origin when the last half of the connection is dropped.
 struct Attached {
-    port: Arc<dyn InProcessNode>,
+    node: Arc<dyn InProcessNode>,
     origin: CallerId,
 }
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        self.port.detach(self.origin);
+        self.node.detach(self.origin);
     }
 }
 
@@ -80,8 +80,8 @@ impl CallSink for LocalCalls {
         calls: &'a mut Vec<Call>,
         refused: &'a mut Vec<Reply>,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        let Attached { port, origin } = &*self.attached;
-        let (now, clock) = (port.now(), Instant::now());
+        let Attached { node, origin } = &*self.attached;
+        let (now, clock) = (node.now(), Instant::now());
         let ids: Vec<u64> = calls.iter().map(|c| c.id).collect();
         let request = |call: Call| ShardRequest {
             origin: *origin,
@@ -91,19 +91,19 @@ impl CallSink for LocalCalls {
             deadline: now.after(call.deadline.saturating_duration_since(clock)),
             body: call.body,
         };
-        if let Err(failure) = port.submit(calls.drain(..).map(request).collect()) {
+        if let Err(failure) = node.submit(calls.drain(..).map(request).collect()) {
             refused.extend(ids.into_iter().map(|id| (id, Err(failure.clone()))));
         }
         Box::pin(async { Ok(()) })
     }
 }
 
-struct LocalAnswers {
+struct LocalResponses {
     answers: Answers,
     _attached: Arc<Attached>,
 }
 
-impl AnswerSource for LocalAnswers {
+impl AnswerSource for LocalResponses {
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(poll_fn(|cx| {
             let had = out.len();

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::lock_session::{LockSession, lock_session};
 use super::tracked_lease::LeaseState;
 use crate::keyspace::Keyspace;
-use crate::locks_and_leases::PATIENCE_MAX;
+use crate::locks_and_leases::WAIT_MAX;
 
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(15);
@@ -58,22 +58,22 @@ impl AcquireSpec {
     /// Waits until the lock is granted or the wait limit passes. If the session expires meanwhile,
     /// queues again at the back with a new session.
     pub(crate) async fn acquire(&self) -> Result<Outcome, Failure> {
-        let deadline = self.wait.map(|wait| Instant::now() + wait.min(PATIENCE_MAX));
+        let deadline = self.wait.map(|wait| Instant::now() + wait.min(WAIT_MAX));
         loop {
             let soon = self.keyspace.deadline();
             let until = match deadline {
-                Some(deadline) if !self.is_attempt() => deadline.min(soon),
+                Some(deadline) if !self.is_try() => deadline.min(soon),
                 _ => soon,
             };
-            let terms = (self.ttl, self.lock_delay);
-            let lock_session = lock_session(&self.keyspace, &self.name, terms, until).await?;
+            let timing = (self.ttl, self.lock_delay);
+            let lock_session = lock_session(&self.keyspace, &self.name, timing, until).await?;
             let claim = LockRequestId {
                 lock: self.name.clone(),
                 session: lock_session.session(),
                 request: lock_session.next_request(),
             };
-            let patience = deadline.map(|at| at.saturating_duration_since(Instant::now()));
-            let failure = match self.ask(claim, patience).await {
+            let timeout = deadline.map(|at| at.saturating_duration_since(Instant::now()));
+            let failure = match self.send(claim, timeout).await {
                 Ok(LockReply::Acquired { token }) => {
                     if lock_session.tracked_lease.lease_state() != LeaseState::Lost {
                         return Ok(Outcome::Granted { lock_session, token });
@@ -93,7 +93,7 @@ impl AcquireSpec {
                 return Err(failure);
             }
             // `NotFound` may refer to the session, the semaphore or the keyspace.
-            if self.lives(&lock_session).await? {
+            if self.is_alive(&lock_session).await? {
                 return Err(failure);
             }
             let session = lock_session.session();
@@ -106,7 +106,7 @@ impl AcquireSpec {
     }
 
     /// Whether the request fails instead of waiting.
-    fn is_attempt(&self) -> bool {
+    fn is_try(&self) -> bool {
         self.wait == Some(Duration::ZERO)
     }
 
@@ -116,36 +116,36 @@ impl AcquireSpec {
         Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No)
     }
 
-    async fn ask(
+    async fn send(
         &self,
         claim: LockRequestId,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<LockReply, Failure> {
-        let wait = match patience {
-            _ if self.is_attempt() => Wait::No,
+        let wait = match timeout {
+            _ if self.is_try() => Wait::No,
             Some(left) => Wait::For(u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)),
             None => Wait::Forever,
         };
         let op =
             AcquireOp { claim: claim.clone(), mode: self.mode, wait, value: self.value.clone() };
-        let patience = match wait {
+        let timeout = match wait {
             Wait::No => self.keyspace.deadline().saturating_duration_since(Instant::now()),
             Wait::For(ms) => Duration::from_millis(ms),
-            Wait::Forever => PATIENCE_MAX,
+            Wait::Forever => WAIT_MAX,
         };
         let pending = Pending { keyspace: &self.keyspace, claim: Some(claim) };
-        let answer = self.keyspace.claim(&op, patience).await;
-        match &answer {
+        let reply = self.keyspace.claim(&op, timeout).await;
+        match &reply {
             Ok(_) => pending.disarm(),
             // The request has left the queue or never entered it.
             Err(failure) if failure.happened == Happened::No => pending.disarm(),
             Err(_) => drop(pending),
         }
-        answer
+        reply
     }
 
     /// Checks with the shard whether the session is still alive.
-    async fn lives(&self, lock_session: &LockSession) -> Result<bool, Failure> {
+    async fn is_alive(&self, lock_session: &LockSession) -> Result<bool, Failure> {
         if lock_session.tracked_lease.lease_state() == LeaseState::Lost {
             return Ok(false);
         }
@@ -174,13 +174,13 @@ impl Drop for Pending<'_> {
         let keyspace = self.keyspace.clone().with_timeout(CANCEL_TIMEOUT);
         runtime.spawn(async move {
             let (lock, session) = (claim.lock.clone(), claim.session);
-            let answer = match keyspace.lock_command(LockOp::Cancel(claim)).await {
+            let reply = match keyspace.lock_command(LockOp::Cancel(claim)).await {
                 Ok(LockReply::Acquired { token }) => {
                     keyspace.lock_command(LockOp::Release { lock, session, token }).await
                 }
                 other => other,
             };
-            if let Err(failure) = answer {
+            if let Err(failure) = reply {
                 tracing::debug!(%session, %failure, "failed to cancel a lock request");
             }
         });

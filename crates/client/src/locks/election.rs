@@ -15,9 +15,9 @@ use super::lock::busy_failure;
 use crate::call::Where;
 use crate::client::Client;
 use crate::keyspace::Keyspace;
-use crate::locks_and_leases::PATIENCE_MAX;
-use crate::map::Place;
-use crate::node_connection::{Ask, WatchItem, WatchStream};
+use crate::locks_and_leases::WAIT_MAX;
+use crate::map::Route;
+use crate::node_connection::{CallSpec, WatchItem, WatchStream};
 
 /// A handle to a leader election.
 ///
@@ -34,7 +34,7 @@ use crate::node_connection::{Ask, WatchItem, WatchStream};
 #[derive(Clone)]
 #[must_use = "creating the handle sends no request"]
 pub struct Election {
-    wish: AcquireSpec,
+    spec: AcquireSpec,
 }
 
 /// The value that a leader publishes, such as its address.
@@ -50,21 +50,21 @@ impl Client {
 impl Keyspace {
     /// Returns an election. Elections and locks share one namespace.
     pub fn election(&self, name: impl Into<Bytes>) -> Election {
-        Election { wish: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
+        Election { spec: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
     }
 }
 
 impl Election {
     /// Limits how long a campaign waits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.wish.wait_at_most(at_most);
+        self.spec.wait_at_most(at_most);
         self
     }
 
     /// Sets the time without a keepalive after which the next candidate is elected: 15 seconds by
     /// default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.wish.ttl = ttl;
+        self.spec.ttl = ttl;
         self
     }
 
@@ -75,10 +75,10 @@ impl Election {
     /// # Errors
     /// As [`Lock::acquire`](crate::Lock::acquire).
     pub async fn campaign(&self, value: impl Into<Candidacy>) -> Result<Leader, Failure> {
-        let wish = AcquireSpec { value: value.into(), ..self.wish.clone() };
-        match HeldLock::acquire(&wish).await? {
+        let spec = AcquireSpec { value: value.into(), ..self.spec.clone() };
+        match HeldLock::acquire(&spec).await? {
             TryAcquireResult::Held(holding) => Ok(Leader { holding }),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&wish.name, &busy)),
+            TryAcquireResult::Busy(busy) => Err(busy_failure(&spec.name, &busy)),
         }
     }
 
@@ -87,18 +87,18 @@ impl Election {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn leader(&self) -> Result<Option<Leadership>, Failure> {
-        let info = self.wish.keyspace.lock_info(&self.wish.name).await?;
+        let info = self.spec.keyspace.lock_info(&self.spec.name).await?;
         Ok(info.and_then(|info| info.leadership))
     }
 
     /// Watches for leader changes.
     pub fn observe(&self) -> Observation {
         Observation {
-            keyspace: self.wish.keyspace.clone(),
-            name: self.wish.name.clone(),
+            keyspace: self.spec.keyspace.clone(),
+            name: self.spec.name.clone(),
             stream: None,
             attempts: Attempts::NONE,
-            told: None,
+            last: None,
         }
     }
 }
@@ -146,10 +146,10 @@ impl Leader {
 pub struct Observation {
     keyspace: Keyspace,
     name: Bytes,
-    stream: Option<(WatchStream, Place)>,
+    stream: Option<(WatchStream, Route)>,
     attempts: Attempts,
     /// The last value returned, to suppress duplicates.
-    told: Option<Option<Leadership>>,
+    last: Option<Option<Leadership>>,
 }
 
 impl Observation {
@@ -162,17 +162,17 @@ impl Observation {
     /// `NotFound` if the keyspace does not exist. The call may be repeated after an error.
     pub async fn next(&mut self) -> Result<Option<Leadership>, Failure> {
         loop {
-            let Some((stream, place)) = &mut self.stream else {
+            let Some((stream, route)) = &mut self.stream else {
                 self.connect().await?;
                 continue;
             };
             let failure = match stream.next().await {
                 WatchItem::Observed(leadership) => {
                     self.attempts = Attempts::NONE;
-                    if self.told.as_ref() == Some(&leadership) {
+                    if self.last.as_ref() == Some(&leadership) {
                         continue;
                     }
-                    self.told = Some(leadership.clone());
+                    self.last = Some(leadership.clone());
                     return Ok(leadership);
                 }
                 WatchItem::Lagging => None,
@@ -182,30 +182,30 @@ impl Observation {
                     Some(Failure::new(Code::Internal, text))
                 }
             };
-            let place = place.clone();
+            let route = route.clone();
             self.stream = None;
             if let Some(failure) = failure {
-                let deadline = Instant::now() + PATIENCE_MAX;
+                let deadline = Instant::now() + WAIT_MAX;
                 let inner = self.keyspace.inner();
-                inner.after(failure, &mut self.attempts, &place, deadline).await?;
+                inner.after(failure, &mut self.attempts, &route, deadline).await?;
             }
         }
     }
 
     async fn connect(&mut self) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE_MAX;
+        let deadline = Instant::now() + WAIT_MAX;
         let inner = self.keyspace.inner();
-        let whom = Where::Key { keyspace: &self.keyspace.name, key: &self.name };
-        let place = inner.locate(whom, deadline).await?;
+        let dest = Where::Key { keyspace: &self.keyspace.name, key: &self.name };
+        let route = inner.locate(dest, deadline).await?;
         let body = RequestBody::Observe { lock: self.name.clone() };
-        let ask = Ask { shard: place.shard, epoch: place.epoch, deadline, body };
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
         let map = inner.map.load();
-        let session = map.node(place.node).map(|node| node.session().watch(ask));
+        let session = map.node(route.node).map(|node| node.session().watch(request));
         match session.and_then(|stream| stream) {
-            Ok(stream) => self.stream = Some((stream, place)),
+            Ok(stream) => self.stream = Some((stream, route)),
             Err(failure) => {
                 drop(map);
-                inner.after(failure, &mut self.attempts, &place, deadline).await?;
+                inner.after(failure, &mut self.attempts, &route, deadline).await?;
             }
         }
         Ok(())

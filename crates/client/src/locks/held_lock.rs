@@ -67,17 +67,17 @@ impl std::fmt::Debug for HeldLock {
 }
 
 impl HeldLock {
-    pub(crate) async fn acquire(wish: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
-        let id = wish.keyspace.id().await?;
-        let (lock_session, token) = match wish.acquire().await? {
+    pub(crate) async fn acquire(spec: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
+        let id = spec.keyspace.id().await?;
+        let (lock_session, token) = match spec.acquire().await? {
             Outcome::Granted { lock_session, token } => (lock_session, token),
             Outcome::Busy(busy) => return Ok(TryAcquireResult::Busy(busy)),
         };
-        let guard = Guard { keyspace: id, lock: wish.name.clone(), token };
+        let guard = Guard { keyspace: id, lock: spec.name.clone(), token };
         Ok(TryAcquireResult::Held(Self {
-            keyspace: wish.keyspace.clone(),
-            name: wish.name.clone(),
-            mode: wish.mode,
+            keyspace: spec.keyspace.clone(),
+            name: spec.name.clone(),
+            mode: spec.mode,
             token,
             guard,
             lock_session,

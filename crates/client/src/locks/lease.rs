@@ -8,7 +8,7 @@ use atoll_cluster::{Include, LeaseStatus};
 use atoll_state_machine::{LeaseOp, LeaseReply};
 use bytes::Bytes;
 
-use super::lease_keeper::give_up;
+use super::lease_keeper::spawn_revoke;
 use super::lock_session::grant;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::keyspace::Keyspace;
@@ -204,7 +204,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         match self.at_drop {
             AtDrop::Revoke if self.tracked_lease.lease_state() != LeaseState::Lost => {
-                give_up(self.keyspace.inner(), Arc::clone(&self.tracked_lease));
+                spawn_revoke(self.keyspace.inner(), Arc::clone(&self.tracked_lease));
             }
             AtDrop::Revoke | AtDrop::Leave => self.tracked_lease.lose(),
         }

@@ -15,69 +15,69 @@ use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::call::Inner;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
-const IDLE_BEATS_MAX: u32 = 12;
+const IDLE_ROUNDS_MAX: u32 = 12;
 /// Timeout for revoking a lease, which otherwise expires.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The leases that a client renews, including its lock sessions.
 #[derive(Default)]
 pub(crate) struct LeaseKeeper {
-    beating: Mutex<Beating>,
+    state: Mutex<State>,
     wake: Notify,
 }
 
 #[derive(Default)]
-struct Beating {
-    pulses: Vec<Beat>,
-    tenures: BTreeMap<SessionKey, Arc<LockSession>>,
+struct State {
+    renewals: Vec<Renewal>,
+    sessions: BTreeMap<SessionKey, Arc<LockSession>>,
     /// Session grants in progress, so that concurrent callers share one.
     granting: BTreeMap<SessionKey, Arc<tokio::sync::Mutex<()>>>,
 }
 
-struct Beat {
+struct Renewal {
     tracked_lease: Arc<TrackedLease>,
     due: Instant,
 }
 
 impl LeaseKeeper {
-    fn lock(&self) -> MutexGuard<'_, Beating> {
-        self.beating.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps a lease alive from now on, until it is lost.
     pub(crate) fn keep(&self, tracked_lease: Arc<TrackedLease>) {
         let due = Instant::now() + tracked_lease.interval();
-        self.lock().pulses.push(Beat { tracked_lease, due });
+        self.lock().renewals.push(Renewal { tracked_lease, due });
         self.wake.notify_one();
     }
 
     /// The live session for this key, if any.
-    pub(super) fn lock_session(&self, terms: &SessionKey) -> Option<Arc<LockSession>> {
-        let found = self.lock().tenures.get(terms).cloned();
+    pub(super) fn lock_session(&self, key: &SessionKey) -> Option<Arc<LockSession>> {
+        let found = self.lock().sessions.get(key).cloned();
         found.filter(|lock_session| lock_session.tracked_lease.lease_state() != LeaseState::Lost)
     }
 
     /// The mutex that serializes session grants for this key.
-    pub(super) fn granting(&self, terms: &SessionKey) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.lock().granting.entry(*terms).or_default())
+    pub(super) fn granting(&self, key: &SessionKey) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.lock().granting.entry(*key).or_default())
     }
 
     /// Registers a session and keeps it alive.
-    pub(super) fn begin(&self, terms: SessionKey, lock_session: Arc<LockSession>) {
+    pub(super) fn begin(&self, key: SessionKey, lock_session: Arc<LockSession>) {
         self.keep(Arc::clone(&lock_session.tracked_lease));
-        let mut beating = self.lock();
-        beating.tenures.insert(terms, lock_session);
-        beating.granting.remove(&terms);
+        let mut state = self.lock();
+        state.sessions.insert(key, lock_session);
+        state.granting.remove(&key);
     }
 
     /// Revokes all sessions, which releases their locks and cancels their requests.
     pub(crate) async fn close(&self, inner: &Arc<Inner>) {
-        let tenures = std::mem::take(&mut self.lock().tenures);
+        let sessions = std::mem::take(&mut self.lock().sessions);
         let mut ending = JoinSet::new();
-        for lock_session in tenures.into_values() {
-            let lives = lock_session.tracked_lease.lease_state() != LeaseState::Lost;
+        for lock_session in sessions.into_values() {
+            let is_alive = lock_session.tracked_lease.lease_state() != LeaseState::Lost;
             lock_session.tracked_lease.lose();
-            if lives {
+            if is_alive {
                 ending.spawn(revoke(Arc::clone(inner), Arc::clone(&lock_session.tracked_lease)));
             }
         }
@@ -88,10 +88,10 @@ impl LeaseKeeper {
     pub(crate) async fn run(self: Arc<Self>, inner: Arc<Inner>) {
         let mut calls = JoinSet::new();
         loop {
-            for (shard, pulses) in self.take_due(&inner) {
-                calls.spawn(renew(Arc::clone(&inner), shard, pulses));
+            for (shard, renewals) in self.take_due(&inner) {
+                calls.spawn(renew(Arc::clone(&inner), shard, renewals));
             }
-            let next = self.lock().pulses.iter().map(|beat| beat.due).min();
+            let next = self.lock().renewals.iter().map(|renewal| renewal.due).min();
             let sleep = async {
                 match next {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -109,35 +109,35 @@ impl LeaseKeeper {
     /// Returns the leases that are due or almost due, batched by shard, and revokes idle sessions.
     fn take_due(&self, inner: &Arc<Inner>) -> BTreeMap<ShardId, Vec<Arc<TrackedLease>>> {
         let now = Instant::now();
-        let mut beating = self.lock();
-        let beating = &mut *beating;
-        beating.pulses.retain(|beat| beat.tracked_lease.lease_state() != LeaseState::Lost);
+        let mut state = self.lock();
+        let state = &mut *state;
+        state.renewals.retain(|renewal| renewal.tracked_lease.lease_state() != LeaseState::Lost);
         let map = inner.map.load();
         // Leases of a dropped keyspace have no shard and eventually time out.
         let shard_of = |lease: &TrackedLease| {
             map.catalog.shard_of(lease.home.keyspace, &lease.home.key).map(|shard| shard.shard)
         };
         let mut due: BTreeMap<ShardId, Vec<Arc<TrackedLease>>> = BTreeMap::new();
-        for beat in &mut beating.pulses {
-            if beat.due <= now + beat.tracked_lease.interval() / 4 {
-                beat.due = now + beat.tracked_lease.interval();
-                let Some(shard) = shard_of(&beat.tracked_lease) else { continue };
-                due.entry(shard).or_default().push(Arc::clone(&beat.tracked_lease));
+        for renewal in &mut state.renewals {
+            if renewal.due <= now + renewal.tracked_lease.interval() / 4 {
+                renewal.due = now + renewal.tracked_lease.interval();
+                let Some(shard) = shard_of(&renewal.tracked_lease) else { continue };
+                due.entry(shard).or_default().push(Arc::clone(&renewal.tracked_lease));
             }
         }
-        beating.tenures.retain(|_, lock_session| {
+        state.sessions.retain(|_, lock_session| {
             if lock_session.tracked_lease.lease_state() == LeaseState::Lost {
                 return false;
             }
-            let beats = shard_of(&lock_session.tracked_lease).and_then(|shard| due.get(&shard));
-            if beats.is_some_and(|beats| {
-                beats.iter().any(|p| Arc::ptr_eq(p, &lock_session.tracked_lease))
+            let batch = shard_of(&lock_session.tracked_lease).and_then(|shard| due.get(&shard));
+            if batch.is_some_and(|batch| {
+                batch.iter().any(|p| Arc::ptr_eq(p, &lock_session.tracked_lease))
             }) {
                 // A count of 1 cannot rise concurrently: lookups need the mutex held here.
                 if Arc::strong_count(lock_session) > 1 {
                     lock_session.note_use();
-                } else if lock_session.note_idle() > IDLE_BEATS_MAX {
-                    give_up(inner, Arc::clone(&lock_session.tracked_lease));
+                } else if lock_session.note_idle() > IDLE_ROUNDS_MAX {
+                    spawn_revoke(inner, Arc::clone(&lock_session.tracked_lease));
                     return false;
                 }
             }
@@ -148,13 +148,13 @@ impl LeaseKeeper {
 }
 
 /// Sends one keepalive for leases of one shard.
-async fn renew(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>) {
-    let leases = pulses.iter().map(|tracked_lease| tracked_lease.lease).collect();
+async fn renew(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease>>) {
+    let leases = renewals.iter().map(|tracked_lease| tracked_lease.lease).collect();
     let interval =
-        pulses.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default();
+        renewals.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default();
     let deadline = Instant::now() + interval;
     let sent = Moment::now();
-    let Some(first) = pulses.first() else { return };
+    let Some(first) = renewals.first() else { return };
     let kept = match inner.keep_alive(&first.home, leases, deadline).await {
         Ok(kept) => kept,
         Err(failure) => {
@@ -163,7 +163,7 @@ async fn renew(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>
             return;
         }
     };
-    for (tracked_lease, kept) in pulses.iter().zip(kept) {
+    for (tracked_lease, kept) in renewals.iter().zip(kept) {
         debug_assert_eq!(tracked_lease.lease, kept.id, "leases are returned in request order");
         match kept.ttl {
             Some(_) => tracked_lease.acknowledged(sent),
@@ -173,7 +173,7 @@ async fn renew(inner: Arc<Inner>, shard: ShardId, pulses: Vec<Arc<TrackedLease>>
 }
 
 /// Revokes a lease in the background.
-pub(super) fn give_up(inner: &Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
+pub(super) fn spawn_revoke(inner: &Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
     tracked_lease.lose();
     let inner = Arc::clone(inner);
     let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };

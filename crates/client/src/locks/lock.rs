@@ -24,7 +24,7 @@ use crate::keyspace::Keyspace;
 #[derive(Clone)]
 #[must_use = "creating the handle sends no request"]
 pub struct Lock {
-    wish: AcquireSpec,
+    spec: AcquireSpec,
 }
 
 impl Client {
@@ -37,34 +37,34 @@ impl Client {
 impl Keyspace {
     /// Returns a lock. Locks and keys have separate namespaces.
     pub fn lock(&self, name: impl Into<Bytes>) -> Lock {
-        Lock { wish: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
+        Lock { spec: AcquireSpec::new(self, name.into(), Mode::Exclusive) }
     }
 }
 
 impl Lock {
     /// Requests the lock in shared mode, which allows other shared holders.
     pub fn shared(mut self) -> Self {
-        self.wish.mode = Mode::Shared;
+        self.spec.mode = Mode::Shared;
         self
     }
 
     /// Limits how long to wait for the lock. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.wish.wait_at_most(at_most);
+        self.spec.wait_at_most(at_most);
         self
     }
 
     /// Sets the time without a keepalive after which the cluster releases the lock: 15 seconds by
     /// default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.wish.ttl = ttl;
+        self.spec.ttl = ttl;
         self
     }
 
     /// Keeps the lock unavailable for `delay` after the holder's session expires, but not after a
     /// release. This gives the holder time to stop using resources that cannot check tokens.
     pub fn lock_delay(mut self, delay: Duration) -> Self {
-        self.wish.lock_delay = delay;
+        self.spec.lock_delay = delay;
         self
     }
 
@@ -76,9 +76,9 @@ impl Lock {
     /// `DeadlineExceeded` after [`Lock::wait`], `NotFound` if the keyspace does not exist, and
     /// errors from the shard.
     pub async fn acquire(&self) -> Result<HeldLock, Failure> {
-        match HeldLock::acquire(&self.wish).await? {
+        match HeldLock::acquire(&self.spec).await? {
             TryAcquireResult::Held(holding) => Ok(holding),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&self.wish.name, &busy)),
+            TryAcquireResult::Busy(busy) => Err(busy_failure(&self.spec.name, &busy)),
         }
     }
 
@@ -99,7 +99,7 @@ impl Lock {
     /// # }
     /// ```
     pub async fn try_acquire(&self) -> Result<TryAcquireResult, Failure> {
-        HeldLock::acquire(&AcquireSpec { wait: Some(Duration::ZERO), ..self.wish.clone() }).await
+        HeldLock::acquire(&AcquireSpec { wait: Some(Duration::ZERO), ..self.spec.clone() }).await
     }
 
     /// Returns the holders and waiters; `None` if there are none.
@@ -107,7 +107,7 @@ impl Lock {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn info(&self) -> Result<Option<LockInfo>, Failure> {
-        self.wish.keyspace.lock_info(&self.wish.name).await
+        self.spec.keyspace.lock_info(&self.spec.name).await
     }
 }
 

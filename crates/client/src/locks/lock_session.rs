@@ -27,7 +27,7 @@ pub(crate) struct SessionKey {
 pub(crate) struct LockSession {
     pub(crate) tracked_lease: Arc<TrackedLease>,
     requests: AtomicU64,
-    idle_beats: AtomicU32,
+    idle_rounds: AtomicU32,
 }
 
 impl LockSession {
@@ -45,18 +45,18 @@ impl LockSession {
     }
 
     /// Marks the session as lost after the shard reported that it ended.
-    pub(crate) fn end_here(&self) {
+    pub(crate) fn mark_lost(&self) {
         self.tracked_lease.lose();
     }
 
     /// Records that the session is in use in this keepalive round.
     pub(super) fn note_use(&self) {
-        self.idle_beats.store(0, Ordering::Relaxed);
+        self.idle_rounds.store(0, Ordering::Relaxed);
     }
 
     /// Records an idle round and returns the number of consecutive ones.
     pub(super) fn note_idle(&self) -> u32 {
-        self.idle_beats.fetch_add(1, Ordering::Relaxed) + 1
+        self.idle_rounds.fetch_add(1, Ordering::Relaxed) + 1
     }
 }
 
@@ -70,14 +70,14 @@ pub(crate) async fn lock_session(
     let id = keyspace.inner().keyspace_id(&keyspace.name, deadline).await?;
     let home = PartKey { keyspace: id, key: key.clone() };
     let shard = keyspace.inner().locate(Where::Owner(&home), deadline).await?.shard;
-    let terms = SessionKey { shard, ttl, lock_delay };
+    let session_key = SessionKey { shard, ttl, lock_delay };
     let lease_keeper = keyspace.client.lease_keeper();
-    if let Some(found) = lease_keeper.lock_session(&terms) {
+    if let Some(found) = lease_keeper.lock_session(&session_key) {
         return Ok(found);
     }
-    let granting = lease_keeper.granting(&terms);
+    let granting = lease_keeper.granting(&session_key);
     let _one = granting.lock().await;
-    if let Some(found) = lease_keeper.lock_session(&terms) {
+    if let Some(found) = lease_keeper.lock_session(&session_key) {
         return Ok(found);
     }
     let tracked_lease = grant(keyspace, home.clone(), None, (ttl, lock_delay), deadline).await?;
@@ -86,10 +86,10 @@ pub(crate) async fn lock_session(
         // expires.
         return Box::pin(lock_session(keyspace, key, (ttl, lock_delay), deadline)).await;
     }
-    let (requests, idle_beats) = (AtomicU64::new(1), AtomicU32::new(0));
+    let (requests, idle_rounds) = (AtomicU64::new(1), AtomicU32::new(0));
     let lock_session =
-        Arc::new(LockSession { tracked_lease: Arc::new(tracked_lease), requests, idle_beats });
-    lease_keeper.begin(terms, Arc::clone(&lock_session));
+        Arc::new(LockSession { tracked_lease: Arc::new(tracked_lease), requests, idle_rounds });
+    lease_keeper.begin(session_key, Arc::clone(&lock_session));
     Ok(lock_session)
 }
 

@@ -28,7 +28,7 @@ use crate::keyspace::Keyspace;
 #[derive(Clone)]
 #[must_use = "creating the handle sends no request"]
 pub struct Semaphore {
-    wish: AcquireSpec,
+    spec: AcquireSpec,
 }
 
 impl Client {
@@ -41,21 +41,21 @@ impl Client {
 impl Keyspace {
     /// Returns a semaphore. Semaphores and locks share one namespace.
     pub fn semaphore(&self, name: impl Into<Bytes>) -> Semaphore {
-        Semaphore { wish: AcquireSpec::new(self, name.into(), Mode::Permits(1)) }
+        Semaphore { spec: AcquireSpec::new(self, name.into(), Mode::Permits(1)) }
     }
 }
 
 impl Semaphore {
     /// Limits how long to wait for permits. There is no limit by default.
     pub fn wait(mut self, at_most: Duration) -> Self {
-        self.wish.wait_at_most(at_most);
+        self.spec.wait_at_most(at_most);
         self
     }
 
     /// Sets the time without a keepalive after which the cluster releases the permits: 15 seconds
     /// by default, at least 2.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.wish.ttl = ttl;
+        self.spec.ttl = ttl;
         self
     }
 
@@ -66,8 +66,8 @@ impl Semaphore {
     /// # Errors
     /// `AlreadyExists` for the name of a lock that is in use, and as [`Keyspace::put`].
     pub async fn set_limit(&self, permits: u64) -> Result<(), Failure> {
-        let op = LockOp::SetSemaphore { lock: self.wish.name.clone(), limit: permits };
-        self.wish.keyspace.lock_command(op).await.map(drop)
+        let op = LockOp::SetSemaphore { lock: self.spec.name.clone(), limit: permits };
+        self.spec.keyspace.lock_command(op).await.map(drop)
     }
 
     /// Waits in the queue for permits.
@@ -78,10 +78,10 @@ impl Semaphore {
     /// `NotFound` before a limit was set, `InvalidArgument` for more permits than there are, and as
     /// [`Lock::acquire`](crate::Lock::acquire).
     pub async fn acquire(&self, permits: u64) -> Result<HeldLock, Failure> {
-        let wish = AcquireSpec { mode: Mode::Permits(permits), ..self.wish.clone() };
-        match HeldLock::acquire(&wish).await? {
+        let spec = AcquireSpec { mode: Mode::Permits(permits), ..self.spec.clone() };
+        match HeldLock::acquire(&spec).await? {
             TryAcquireResult::Held(holding) => Ok(holding),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&wish.name, &busy)),
+            TryAcquireResult::Busy(busy) => Err(busy_failure(&spec.name, &busy)),
         }
     }
 
@@ -91,7 +91,7 @@ impl Semaphore {
     /// As [`Semaphore::acquire`].
     pub async fn try_acquire(&self, permits: u64) -> Result<TryAcquireResult, Failure> {
         let (mode, wait) = (Mode::Permits(permits), Some(Duration::ZERO));
-        HeldLock::acquire(&AcquireSpec { mode, wait, ..self.wish.clone() }).await
+        HeldLock::acquire(&AcquireSpec { mode, wait, ..self.spec.clone() }).await
     }
 
     /// Returns the limit, holders and waiters; `None` if no limit is set.
@@ -99,6 +99,6 @@ impl Semaphore {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn info(&self) -> Result<Option<LockInfo>, Failure> {
-        self.wish.keyspace.lock_info(&self.wish.name).await
+        self.spec.keyspace.lock_info(&self.spec.name).await
     }
 }

@@ -66,21 +66,21 @@ pub(crate) struct TrackedLease {
     pub(crate) ttl: Duration,
     state: Mutex<State>,
     /// Incremented when the state may have changed. The state itself is computed on demand.
-    news: watch::Sender<u64>,
+    updates: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 struct State {
     /// Send time of the last acknowledged keepalive.
-    sure: Moment,
+    renewed_at: Moment,
     lost: bool,
 }
 
 impl TrackedLease {
     /// Tracks a lease whose grant or renewal request was sent at `sent`.
     pub(crate) fn new(home: PartKey, lease: LeaseId, ttl: Duration, sent: Moment) -> Self {
-        let state = Mutex::new(State { sure: sent, lost: false });
-        Self { home, lease, ttl, state, news: watch::Sender::new(0) }
+        let state = Mutex::new(State { renewed_at: sent, lost: false });
+        Self { home, lease, ttl, state, updates: watch::Sender::new(0) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -95,11 +95,11 @@ impl TrackedLease {
     /// The current state. `Lost` is final (HOLD-1).
     pub(crate) fn lease_state(&self) -> LeaseState {
         let mut state = self.lock();
-        let silent = state.sure.elapsed();
-        state.lost |= silent >= self.ttl / 10 * 9;
+        let age = state.renewed_at.elapsed();
+        state.lost |= age >= self.ttl / 10 * 9;
         match state.lost {
             true => LeaseState::Lost,
-            false if silent >= self.ttl / 3 => LeaseState::Suspended,
+            false if age >= self.ttl / 3 => LeaseState::Suspended,
             false => LeaseState::Held,
         }
     }
@@ -109,7 +109,7 @@ impl TrackedLease {
         let state = self.lock();
         match state.lost {
             true => Duration::ZERO,
-            false => (self.ttl / 10 * 9).saturating_sub(state.sure.elapsed()),
+            false => (self.ttl / 10 * 9).saturating_sub(state.renewed_at.elapsed()),
         }
     }
 
@@ -119,22 +119,22 @@ impl TrackedLease {
             return;
         }
         let mut state = self.lock();
-        if sent.at > state.sure.at {
-            state.sure = sent;
+        if sent.at > state.renewed_at.at {
+            state.renewed_at = sent;
         }
         drop(state);
-        self.news.send_modify(|n| *n += 1);
+        self.updates.send_modify(|n| *n += 1);
     }
 
     /// Marks the lease as lost, because it ended on the shard or is no longer renewed.
     pub(crate) fn lose(&self) {
         self.lock().lost = true;
-        self.news.send_modify(|n| *n += 1);
+        self.updates.send_modify(|n| *n += 1);
     }
 
     /// Waits until the state differs from `from`. Cancel safe: yes.
     pub(crate) async fn changed(&self, from: LeaseState) -> LeaseState {
-        let mut news = self.news.subscribe();
+        let mut updates = self.updates.subscribe();
         loop {
             let now = self.lease_state();
             if now != from {
@@ -144,7 +144,7 @@ impl TrackedLease {
             let step = (self.ttl / 12).min(self.left().max(Duration::from_millis(1)));
             tokio::select! {
                 () = tokio::time::sleep(step) => {}
-                changed = news.changed() => {
+                changed = updates.changed() => {
                     // The sender lives in `self`.
                     debug_assert!(changed.is_ok(), "the sender outlives its receivers");
                 }
@@ -154,9 +154,9 @@ impl TrackedLease {
 
     /// Waits until it is lost. Cancel safe: yes.
     pub(crate) async fn lost(&self) {
-        let mut standing = self.lease_state();
-        while standing != LeaseState::Lost {
-            standing = self.changed(standing).await;
+        let mut state = self.lease_state();
+        while state != LeaseState::Lost {
+            state = self.changed(state).await;
         }
     }
 }

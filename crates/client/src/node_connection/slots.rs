@@ -22,10 +22,10 @@ pub(super) enum Slot {
 
 impl Slot {
     /// Delivers the final response.
-    pub(super) fn finish(self, answer: Result<ResponseBody, Failure>) {
+    pub(super) fn finish(self, response: Result<ResponseBody, Failure>) {
         match self {
-            Self::Call { tx, .. } => drop(tx.send(answer)), // the caller may be gone
-            Self::Watch { feed, .. } => drop(feed.push(answer)),
+            Self::Call { tx, .. } => drop(tx.send(response)), // the caller may be gone
+            Self::Watch { feed, .. } => drop(feed.push(response)),
         }
     }
 
@@ -39,7 +39,7 @@ impl Slot {
 }
 
 #[derive(Debug)]
-struct Place {
+struct Entry {
     generation: u32,
     slot: Option<Slot>,
 }
@@ -47,7 +47,7 @@ struct Place {
 /// The slab.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
-    places: Vec<Place>,
+    entries: Vec<Entry>,
     free: Vec<u32>,
     calls: usize,
     unattended: u32,
@@ -63,14 +63,14 @@ impl Slots {
     pub(super) fn insert(&mut self, slot: Slot) -> u64 {
         self.calls += usize::from(matches!(slot, Slot::Call { .. }));
         let index = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place { generation: 0, slot: None });
-            u32::try_from(self.places.len() - 1)
+            self.entries.push(Entry { generation: 0, slot: None });
+            u32::try_from(self.entries.len() - 1)
                 .expect("calls in flight are bounded far below 2^32")
         });
-        let place = &mut self.places[index as usize];
-        place.generation = place.generation.wrapping_add(1);
-        place.slot = Some(slot);
-        u64::from(place.generation) << 32 | u64::from(index)
+        let entry = &mut self.entries[index as usize];
+        entry.generation = entry.generation.wrapping_add(1);
+        entry.slot = Some(slot);
+        u64::from(entry.generation) << 32 | u64::from(index)
     }
 
     /// Returns an id for a call whose response is ignored.
@@ -79,17 +79,17 @@ impl Slots {
         u64::from(self.unattended) << 32 | u64::from(UNATTENDED)
     }
 
-    fn place(&mut self, id: u64) -> Option<&mut Place> {
-        let place = self.places.get_mut((id & u64::from(u32::MAX)) as usize)?;
-        (u64::from(place.generation) == id >> 32).then_some(place)
+    fn entry(&mut self, id: u64) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut((id & u64::from(u32::MAX)) as usize)?;
+        (u64::from(entry.generation) == id >> 32).then_some(entry)
     }
 
     pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Slot> {
-        self.place(id)?.slot.as_mut()
+        self.entry(id)?.slot.as_mut()
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Slot> {
-        let slot = self.place(id)?.slot.take()?;
+        let slot = self.entry(id)?.slot.take()?;
         self.free.push((id & u64::from(u32::MAX)) as u32);
         self.calls -= usize::from(matches!(slot, Slot::Call { .. }));
         Some(slot)
@@ -124,8 +124,8 @@ impl Slots {
 
     fn take_if(&mut self, condition: impl Fn(&Slot) -> bool) -> Vec<Slot> {
         let mut taken = Vec::new();
-        for (index, place) in self.places.iter_mut().enumerate() {
-            let Some(slot) = place.slot.take_if(|slot| condition(slot)) else { continue };
+        for (index, entry) in self.entries.iter_mut().enumerate() {
+            let Some(slot) = entry.slot.take_if(|slot| condition(slot)) else { continue };
             self.calls -= usize::from(matches!(slot, Slot::Call { .. }));
             self.free.push(index as u32);
             taken.push(slot);

@@ -92,9 +92,9 @@ pub(super) struct WatchBuffer {
 
 impl WatchFeed {
     /// Buffers a response. Must not be called again after it returned `Full`.
-    pub(super) fn push(&self, answer: Result<ResponseBody, Failure>) -> Fill {
+    pub(super) fn push(&self, response: Result<ResponseBody, Failure>) -> Fill {
         let mut buffer = self.shared.lock();
-        let (item, cost) = match answer {
+        let (item, cost) = match response {
             Ok(ResponseBody::WatchStarted { from }) => (WatchItem::Started(from), 0),
             Ok(ResponseBody::Watch(batch)) => {
                 let events: u64 = batch.events.iter().map(atoll_state_machine::Event::cost).sum();

@@ -25,9 +25,9 @@ use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
 /// The default limit of unacknowledged messages per worker.
 const PREFETCH: u64 = 16;
 /// Duration of one long poll.
-const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Backoff after a transient error.
-const TRY_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Configures a [`Consumer`].
 #[must_use = "call `start` to join the consumer"]
@@ -110,8 +110,8 @@ impl ConsumerBuilder {
         let (sender, receiver) = mpsc::channel(usize::try_from(self.prefetch).unwrap_or(1).max(1));
         let (stream, consumer) = (self.stream.clone(), self.consumer.clone());
         let current = Arc::new(std::sync::Mutex::new(Arc::clone(&membership)));
-        let taker = Taker { joining: self, current: Arc::clone(&current), sender };
-        let task = tokio::spawn(taker.run(membership));
+        let poller = Poller { builder: self, current: Arc::clone(&current), sender };
+        let task = tokio::spawn(poller.run(membership));
         Ok(Consumer { stream, consumer, receiver, current, task, has_left: false })
     }
 
@@ -142,7 +142,7 @@ impl ConsumerBuilder {
                     return Err(Failure::new(Code::Internal, text));
                 }
                 Err(failure) if failure.message.starts_with(LEASE_NOT_FOUND) => {
-                    session.end_here();
+                    session.mark_lost();
                 }
                 Err(failure) => return Err(failure),
             }
@@ -157,7 +157,7 @@ struct Membership {
 }
 
 impl Membership {
-    fn is_over(&self) -> bool {
+    fn is_expired(&self) -> bool {
         self.session.lease_state() == LeaseState::Lost
     }
 }
@@ -165,31 +165,31 @@ impl Membership {
 type Current = Arc<std::sync::Mutex<Arc<Membership>>>;
 
 /// The task that polls for deliveries.
-struct Taker {
-    joining: ConsumerBuilder,
+struct Poller {
+    builder: ConsumerBuilder,
     current: Current,
     sender: mpsc::Sender<Result<(Given, Arc<Membership>), Failure>>,
 }
 
-impl Taker {
+impl Poller {
     async fn run(self, mut membership: Arc<Membership>) {
         loop {
-            let failure = self.take(&membership).await;
+            let failure = self.poll(&membership).await;
             let mut outcome = match failure {
                 None => return,
                 // The lease expired or the stream was deleted. Rejoining shows which.
-                Some(failure) if failure.code == Code::NotFound => self.joining.join().await,
+                Some(failure) if failure.code == Code::NotFound => self.builder.join().await,
                 Some(failure) => Err(failure),
             };
             while let Err(failure) = outcome {
-                if !may_pass(&failure) {
+                if !is_transient(&failure) {
                     let _ = self.sender.send(Err(failure)).await;
                     return;
                 }
                 tracing::debug!(%failure, "retrying the delivery poll");
-                tokio::time::sleep(TRY_AGAIN).await;
-                outcome = match membership.is_over() {
-                    true => self.joining.join().await,
+                tokio::time::sleep(RETRY_BACKOFF).await;
+                outcome = match membership.is_expired() {
+                    true => self.builder.join().await,
                     false => Ok(Arc::clone(&membership)),
                 };
             }
@@ -203,17 +203,17 @@ impl Taker {
     }
 
     /// Forwards deliveries until an error occurs. Returns `None` if the consumer was dropped.
-    async fn take(&self, membership: &Arc<Membership>) -> Option<Failure> {
-        let stream = &self.joining.stream;
+    async fn poll(&self, membership: &Arc<Membership>) -> Option<Failure> {
+        let stream = &self.builder.stream;
         let mut after = Token(0);
         loop {
             let query = StreamQuery::Deliveries {
                 stream: stream.name.clone(),
-                consumer: self.joining.consumer.clone(),
+                consumer: self.builder.consumer.clone(),
                 worker: membership.worker,
                 after,
             };
-            match stream.ask_until(query, Instant::now() + WAIT_AT_ONCE).await {
+            match stream.query_until(query, Instant::now() + POLL_TIMEOUT).await {
                 Ok(StreamQueryResponse::Deliveries(all)) => {
                     for given in all {
                         after = given.token;
@@ -235,7 +235,7 @@ impl Taker {
 }
 
 /// Whether the worker should retry after this error.
-fn may_pass(failure: &Failure) -> bool {
+fn is_transient(failure: &Failure) -> bool {
     failure.retry != atoll_base::Retry::Never || failure.code == Code::DeadlineExceeded
 }
 
@@ -267,7 +267,7 @@ impl Consumer {
                 Ok(item) => item,
                 Err(failure) => return Some(Err(failure)),
             };
-            if membership.is_over() {
+            if membership.is_expired() {
                 // The session has ended, so the message is redelivered.
                 continue;
             }

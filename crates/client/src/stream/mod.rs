@@ -149,7 +149,7 @@ impl Stream {
     /// # Errors
     /// `NotFound` when there is no such stream, and as [`Keyspace::get`].
     pub async fn info(&self) -> Result<StreamInfo, Failure> {
-        match self.ask(StreamQuery::Info { stream: self.name.clone() }).await? {
+        match self.query(StreamQuery::Info { stream: self.name.clone() }).await? {
             StreamQueryResponse::Info(info) => Ok(info),
             other => Err(unexpected("a stream query", &ResponseBody::Stream(other))),
         }
@@ -162,28 +162,28 @@ impl Stream {
 
     async fn command(&self, op: StreamOp) -> Result<StreamReply, Failure> {
         let home = self.home();
-        let whom = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
         let deadline = self.keyspace.deadline();
-        match self.keyspace.inner().command(whom, Op::Stream(op), deadline).await?.reply {
+        match self.keyspace.inner().command(dest, Op::Stream(op), deadline).await?.reply {
             Reply::Stream(reply) => Ok(reply),
             other => Err(unexpected("a command on a stream", &ResponseBody::Command(other))),
         }
     }
 
-    async fn ask(&self, query: StreamQuery) -> Result<StreamQueryResponse, Failure> {
-        self.ask_until(query, self.keyspace.deadline()).await
+    async fn query(&self, query: StreamQuery) -> Result<StreamQueryResponse, Failure> {
+        self.query_until(query, self.keyspace.deadline()).await
     }
 
-    async fn ask_until(
+    async fn query_until(
         &self,
         query: StreamQuery,
         deadline: tokio::time::Instant,
     ) -> Result<StreamQueryResponse, Failure> {
         let home = self.home();
-        let whom = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
         let body = RequestBody::Stream(query);
-        match self.keyspace.inner().read(whom, body, deadline).await? {
-            (_, ResponseBody::Stream(answer)) => Ok(answer),
+        match self.keyspace.inner().read(dest, body, deadline).await? {
+            (_, ResponseBody::Stream(response)) => Ok(response),
             (_, other) => Err(unexpected("a stream query", &other)),
         }
     }

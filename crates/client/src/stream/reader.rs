@@ -14,7 +14,7 @@ use crate::call::unexpected;
 /// Messages in one page, at most.
 const PAGE: u64 = 1000;
 /// Duration of one long poll.
-const WAIT_AT_ONCE: Duration = Duration::from_secs(20);
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Configures a [`MessageReader`].
 #[must_use = "call `start` to get the reader"]
@@ -153,11 +153,11 @@ impl MessageReader {
     /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
     async fn fetch(&mut self) -> Result<Option<(MessagePage, u64)>, Failure> {
         let deadline = match self.query.waits {
-            true => Instant::now() + WAIT_AT_ONCE,
+            true => Instant::now() + POLL_TIMEOUT,
             false => self.stream.keyspace.deadline(),
         };
         let query = StreamQuery::Messages(self.query.clone());
-        match self.stream.ask_until(query, deadline).await {
+        match self.stream.query_until(query, deadline).await {
             Ok(StreamQueryResponse::Messages { page, resume }) => {
                 let first = page.messages.first().map_or(resume, |message| message.offset);
                 if let (ReadFrom::Offset(from), Some(_)) = (self.query.from, self.query.birth) {

@@ -11,7 +11,7 @@ use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;
 use atoll_wire::v1 as pb;
 use pb::subjects_request::{self as request, Frame};
-use pb::subjects_response::{self as response, Frame as Answer};
+use pb::subjects_response::{self as response, Frame as ResponseFrame};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -96,12 +96,12 @@ impl SubjectConnection {
     /// Sends a frame once there is a connection.
     async fn send(&self, frame: Frame, deadline: Instant) -> Result<(), Failure> {
         self.task.get_or_init(|| {
-            let owner = Owner {
+            let task = ConnectionTask {
                 inner: self.inner.clone(),
                 addresses: self.addresses.clone(),
                 shared: self.shared.clone(),
             };
-            tokio::spawn(owner.run())
+            tokio::spawn(task.run())
         });
         let mut link = self.shared.link.subscribe();
         let mut request = pb::SubjectsRequest { frame: Some(frame) };
@@ -209,7 +209,7 @@ impl SubjectConnection {
     pub(super) async fn flush(&self, deadline: Instant) -> Result<(), Failure> {
         let (sender, flushed) = oneshot::channel();
         let flush = self.begin_flush(sender);
-        let answered = async {
+        let result = async {
             self.send(Frame::Flush(request::Flush { flush }), deadline).await?;
             match timeout_at(deadline, flushed).await {
                 Ok(flushed) => flushed.unwrap_or_else(|_| Err(broken())),
@@ -218,9 +218,9 @@ impl SubjectConnection {
                 }
             }
         };
-        let answered = answered.await;
+        let result = result.await;
         self.lock().flushes.remove(&flush);
-        answered
+        result
     }
 }
 
@@ -266,10 +266,10 @@ impl Shared {
         inbox.into_iter().chain(all).collect()
     }
 
-    fn take(&self, answer: Answer) {
+    fn on_frame(&self, received: ResponseFrame) {
         let mut state = self.lock();
-        match answer {
-            Answer::Message(message) => {
+        match received {
+            ResponseFrame::Message(message) => {
                 let (number, message) = decode(message);
                 if number == INBOX {
                     if let Some(waiting) = state.requests.remove(&message.subject) {
@@ -279,17 +279,17 @@ impl Shared {
                     subscription.mailbox.deliver(message);
                 }
             }
-            Answer::Lost(response::Lost { subscription, count }) => {
+            ResponseFrame::Lost(response::Lost { subscription, count }) => {
                 if let Some(subscription) = state.subscriptions.get(&subscription) {
                     subscription.mailbox.lost(count);
                 }
             }
-            Answer::Flushed(response::Flushed { flush }) => {
+            ResponseFrame::Flushed(response::Flushed { flush }) => {
                 if let Some(waiting) = state.flushes.remove(&flush) {
                     let _ = waiting.send(Ok(()));
                 }
             }
-            Answer::NoResponders(response::NoResponders { reply, subject }) => {
+            ResponseFrame::NoResponders(response::NoResponders { reply, subject }) => {
                 if let Some(waiting) = state.requests.remove(&reply) {
                     let text = format!("no responders for subject {subject}");
                     let _ = waiting.send(Err(Failure::new(Code::NotFound, text)));
@@ -324,18 +324,18 @@ fn decode(message: response::Message) -> (u64, SubjectMessage) {
 }
 
 /// Keeps a connection to some node.
-struct Owner {
+struct ConnectionTask {
     inner: Arc<Inner>,
     addresses: Vec<String>,
     shared: Arc<Shared>,
 }
 
-impl Owner {
+impl ConnectionTask {
     async fn run(self) {
         loop {
             for address in self.nodes() {
                 let failure = match self.connect(&address).await {
-                    Ok(answers) => self.take_all(answers).await,
+                    Ok(responses) => self.receive_all(responses).await,
                     Err(failure) => failure,
                 };
                 tracing::debug!(address, %failure, "no connection for publish-subscribe");
@@ -363,19 +363,21 @@ impl Owner {
             let opened = client.clone().open(token.request(ReceiverStream::new(receiver))).await?;
             Ok((frames, opened.into_inner()))
         });
-        let (frames, answers) = call.await?;
+        let (frames, responses) = call.await?;
         for request in self.shared.subscriptions() {
             let frame = Some(Frame::Subscribe(request));
             frames.send(pb::SubjectsRequest { frame }).await.map_err(|_| broken())?;
         }
         self.shared.link.send_replace(LinkState::Up(frames));
-        Ok(answers)
+        Ok(responses)
     }
 
-    async fn take_all(&self, mut answers: Streaming<pb::SubjectsResponse>) -> Failure {
+    async fn receive_all(&self, mut responses: Streaming<pb::SubjectsResponse>) -> Failure {
         loop {
-            match answers.message().await {
-                Ok(Some(answer)) => answer.frame.into_iter().for_each(|a| self.shared.take(a)),
+            match responses.message().await {
+                Ok(Some(received)) => {
+                    received.frame.into_iter().for_each(|a| self.shared.on_frame(a))
+                }
                 Ok(None) => return broken(),
                 // The next connection logs in again.
                 Err(status) if status.code() == tonic::Code::Unauthenticated => return broken(),

@@ -6,7 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 #![allow(unreachable_pub, reason = "a module of test programs")]
 
-mod claims;
+mod waiters;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,7 +34,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Capacity of each caller's response queue.
-const ANSWERS_QUEUED: usize = 10_000;
+const RESPONSES_QUEUED: usize = 10_000;
 
 struct Shard {
     descriptor: Descriptor,
@@ -42,16 +42,16 @@ struct Shard {
     hub: WatchHub,
     leader: NodeId,
     watches: BTreeMap<WatchId, (NodeId, CallerId, u64)>,
-    claims: claims::Claims,
+    waiters: waiters::Waiters,
 }
 
 /// A fault to inject into the next command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
     /// Apply the command, then close the connection without responding.
-    LoseAnswer,
+    Disconnect,
     /// Apply the command and never respond.
-    SwallowAnswer,
+    DropResponse,
     /// Reject the command.
     Refuse(Code),
 }
@@ -66,9 +66,9 @@ struct State {
     down: Vec<NodeId>,
     faults: VecDeque<Fault>,
     applied: Vec<Command>,
-    asked: BTreeMap<NodeId, u64>,
+    requests: BTreeMap<NodeId, u64>,
     /// Whether keepalives are dropped.
-    is_deaf: bool,
+    drops_keepalives: bool,
     /// The leases that each heartbeat named.
     heartbeats: Vec<Vec<LeaseId>>,
 }
@@ -92,14 +92,14 @@ impl Fake {
             down: Vec::new(),
             faults: VecDeque::new(),
             applied: Vec::new(),
-            asked: BTreeMap::new(),
-            is_deaf: false,
+            requests: BTreeMap::new(),
+            drops_keepalives: false,
             heartbeats: Vec::new(),
         };
         let fake = Self { state: Arc::new(Mutex::new(state)), nodes };
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let mut state = fake.lock();
-        state.hold(Catalog::system_descriptor(&ids));
+        state.apply_descriptor(Catalog::system_descriptor(&ids));
         let node = |id: &NodeId| BootstrapNode {
             id: *id,
             client_address: address(*id),
@@ -147,7 +147,7 @@ impl Fake {
     pub fn down(&self, node: u64) {
         let mut state = self.lock();
         state.down.push(NodeId(node));
-        state.hang_up(NodeId(node));
+        state.disconnect(NodeId(node));
     }
 
     pub fn up(&self, node: u64) {
@@ -155,10 +155,10 @@ impl Fake {
     }
 
     /// Cuts every connection to every node, once.
-    pub fn hang_up(&self) {
+    pub fn disconnect(&self) {
         let mut state = self.lock();
         for node in 1..=self.nodes {
-            state.hang_up(NodeId(node));
+            state.disconnect(NodeId(node));
         }
     }
 
@@ -167,8 +167,8 @@ impl Fake {
         self.lock().applied.clone()
     }
 
-    pub fn asked(&self, node: u64) -> u64 {
-        self.lock().asked.get(&NodeId(node)).copied().unwrap_or(0)
+    pub fn requests(&self, node: u64) -> u64 {
+        self.lock().requests.get(&NodeId(node)).copied().unwrap_or(0)
     }
 
     /// Writes a key directly, without a client.
@@ -226,7 +226,7 @@ struct NodePort {
 
 impl InProcessNode for NodePort {
     fn attach(&self) -> (CallerId, Answers) {
-        let (sender, receiver) = mpsc::channel(ANSWERS_QUEUED);
+        let (sender, receiver) = mpsc::channel(RESPONSES_QUEUED);
         let mut state = self.fake.lock();
         state.next_origin += 1;
         let origin = CallerId(state.next_origin);
@@ -246,7 +246,7 @@ impl InProcessNode for NodePort {
             return Err(Failure::new(Code::Unreachable, "the node is down"));
         }
         for request in requests {
-            state.ask(self.node, request);
+            state.on_request(self.node, request);
         }
         Ok(())
     }
@@ -257,14 +257,14 @@ impl InProcessNode for NodePort {
 }
 
 impl State {
-    fn hang_up(&mut self, node: NodeId) {
+    fn disconnect(&mut self, node: NodeId) {
         self.origins.retain(|(n, _), _| *n != node);
         self.forget_watches(|n, _| n == node);
     }
 
     fn forget_watches(&mut self, gone: impl Fn(NodeId, CallerId) -> bool) {
         for shard in self.shards.values_mut() {
-            shard.claims.forget(&gone);
+            shard.waiters.forget(&gone);
             let (hub, watches) = (&mut shard.hub, &mut shard.watches);
             watches.retain(|id, (node, origin, _)| {
                 let gone = gone(*node, *origin);
@@ -276,7 +276,7 @@ impl State {
         }
     }
 
-    fn hold(&mut self, descriptor: Descriptor) {
+    fn apply_descriptor(&mut self, descriptor: Descriptor) {
         if descriptor.dropped {
             self.shards.remove(&descriptor.shard);
             return;
@@ -295,9 +295,9 @@ impl State {
             WatchLimits { ring_bytes_max: 300, ..WatchLimits::default() },
         );
         let leader = descriptor.members[0].node;
-        let (watches, claims) = (BTreeMap::new(), claims::Claims::default());
+        let (watches, waiters) = (BTreeMap::new(), waiters::Waiters::default());
         self.shards
-            .insert(shard, Shard { descriptor, state_machine, hub, leader, watches, claims });
+            .insert(shard, Shard { descriptor, state_machine, hub, leader, watches, waiters });
     }
 
     fn respond(
@@ -312,8 +312,8 @@ impl State {
         }
     }
 
-    fn ask(&mut self, node: NodeId, request: ShardRequest) {
-        *self.asked.entry(node).or_default() += 1;
+    fn on_request(&mut self, node: NodeId, request: ShardRequest) {
+        *self.requests.entry(node).or_default() += 1;
         let ShardRequest { origin, id, shard: shard_id, epoch, body, .. } = request;
         let Some(shard) = self.shards.get(&shard_id) else {
             let text = format!("node {node} has no replica of shard {shard_id}");
@@ -344,7 +344,7 @@ impl State {
             | RequestBody::Lease { .. }
             | RequestBody::Leases { .. }
             | RequestBody::Lock { .. }
-            | RequestBody::Observe { .. } => self.question((node, origin, id), shard_id, body),
+            | RequestBody::Observe { .. } => self.on_query((node, origin, id), shard_id, body),
             other => {
                 let body = self.read(node, origin, shard_id, other);
                 self.respond(node, origin, id, body);
@@ -370,8 +370,8 @@ impl State {
             Reply::Lock(LockReply::Queued { claim }) => {
                 self.wait(shard, claim, (node, origin, id));
                 match fault {
-                    Some(Fault::LoseAnswer) => self.hang_up(node),
-                    Some(Fault::SwallowAnswer) => self.stop_waiting(node, origin, id),
+                    Some(Fault::Disconnect) => self.disconnect(node),
+                    Some(Fault::DropResponse) => self.stop_waiting(node, origin, id),
                     _ => {}
                 }
                 return;
@@ -379,8 +379,8 @@ impl State {
             reply => Ok(ResponseBody::Command(reply)),
         };
         match fault {
-            Some(Fault::LoseAnswer) => self.hang_up(node),
-            Some(Fault::SwallowAnswer) => {}
+            Some(Fault::Disconnect) => self.disconnect(node),
+            Some(Fault::DropResponse) => {}
             _ => self.respond(node, origin, id, body),
         }
     }
@@ -474,11 +474,11 @@ impl State {
             fragment: false,
         };
         let registered = at.hub.register(watch, request, &at.state_machine);
-        let answer = registered.map(|()| {
+        let response = registered.map(|()| {
             at.watches.insert(watch, (node, origin, id));
             ResponseBody::WatchStarted { from }
         });
-        self.respond(node, origin, id, answer);
+        self.respond(node, origin, id, response);
         self.feed_watches(shard);
     }
 
@@ -517,7 +517,7 @@ impl State {
         apply.apply(&entry, &mut replies).unwrap();
         let Applied { writes, events, effects, .. } = apply.finish().unwrap();
         self.engine.write(writes).unwrap();
-        self.tell(shard, effects);
+        self.apply_effects(shard, effects);
         let at = self.shards.get_mut(&shard).unwrap();
         at.hub.feed(events.clone(), at.state_machine.revision());
         self.feed_watches(shard);
@@ -530,7 +530,7 @@ impl State {
     fn learn(&mut self, events: &[Event]) {
         for event in events {
             for descriptor in self.catalog.apply(event).unwrap() {
-                self.hold(descriptor);
+                self.apply_descriptor(descriptor);
             }
         }
     }

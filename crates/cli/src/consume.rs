@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::exit::{Ended, Problem};
-use super::message::{AtArgs, print};
+use super::message::{StreamName, print};
 use super::output::Printer;
 use super::supervised_command::{interrupted, seconds};
 use crate::quantity;
@@ -27,7 +27,7 @@ use crate::quantity;
 #[derive(Args)]
 pub(super) struct ConsumeArgs {
     #[command(flatten)]
-    at: AtArgs,
+    at: StreamName,
     /// Consumer name; each message is delivered to one worker of each consumer
     #[arg(long = "as", value_name = "CONSUMER")]
     consumer: OsString,
@@ -87,7 +87,7 @@ impl ConsumeArgs {
         let mut worker = consumer.start().await?;
         let ended = tokio::select! {
             ended = self.work(&mut worker) => ended,
-            () = interrupted() => Ok(Ended::Well),
+            () = interrupted() => Ok(Ended::Success),
         };
         worker.close().await?;
         ended
@@ -119,7 +119,7 @@ impl ConsumeArgs {
         while let Some(done) = tasks.join_next().await {
             done.map_err(|e| Problem::local("message processing", &e))??;
         }
-        Ok(Ended::Well)
+        Ok(Ended::Success)
     }
 
     fn print(&self, delivery: &Delivery) -> Result<(), Problem> {

@@ -15,12 +15,12 @@ use super::{Fake, State};
 type Caller = (NodeId, CallerId, u64);
 
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct Waiters {
     waiting: Vec<(LockRequestId, Caller)>,
     observers: Vec<(Bytes, Caller)>,
 }
 
-impl Claims {
+impl Waiters {
     pub(super) fn forget(&mut self, gone: impl Fn(NodeId, CallerId) -> bool) {
         self.waiting.retain(|(_, (node, origin, _))| !gone(*node, *origin));
         self.observers.retain(|(_, (node, origin, _))| !gone(*node, *origin));
@@ -28,13 +28,13 @@ impl Claims {
 }
 
 impl Fake {
-    /// Drops keepalives without a response until [`Fake::hear`].
-    pub fn deafen(&self) {
-        self.lock().is_deaf = true;
+    /// Drops keepalives without a response until [`Fake::resume_keepalives`].
+    pub fn drop_keepalives(&self) {
+        self.lock().drops_keepalives = true;
     }
 
-    pub fn hear(&self) {
-        self.lock().is_deaf = false;
+    pub fn resume_keepalives(&self) {
+        self.lock().drops_keepalives = false;
     }
 
     /// The leases that each heartbeat named.
@@ -82,7 +82,7 @@ impl State {
         let at = self.shards.get_mut(&shard).unwrap();
         let body = match at.state_machine.claim_place(&claim) {
             LockRequestState::Waits => {
-                at.claims.waiting.push((claim, caller));
+                at.waiters.waiting.push((claim, caller));
                 return;
             }
             LockRequestState::Holds(token) => {
@@ -98,23 +98,23 @@ impl State {
     /// Drops a caller but leaves its request queued.
     pub(super) fn stop_waiting(&mut self, node: NodeId, origin: CallerId, id: u64) {
         for shard in self.shards.values_mut() {
-            shard.claims.waiting.retain(|(_, caller)| *caller != (node, origin, id));
+            shard.waiters.waiting.retain(|(_, caller)| *caller != (node, origin, id));
         }
     }
 
     pub(super) fn leadership_lost(&mut self, shard: ShardId) {
-        let claims = std::mem::take(&mut self.shards.get_mut(&shard).unwrap().claims);
-        for (_, (node, origin, id)) in claims.waiting {
+        let waiters = std::mem::take(&mut self.shards.get_mut(&shard).unwrap().waiters);
+        for (_, (node, origin, id)) in waiters.waiting {
             let failure = Failure::new(Code::Indeterminate, "leadership changed");
             self.respond(node, origin, id, Err(failure));
         }
-        for (_, (node, origin, id)) in claims.observers {
+        for (_, (node, origin, id)) in waiters.observers {
             let failure = Failure::new(Code::NotLeader, "leadership changed");
             self.respond(node, origin, id, Err(failure));
         }
     }
 
-    pub(super) fn tell(&mut self, shard: ShardId, effects: Vec<Effect>) {
+    pub(super) fn apply_effects(&mut self, shard: ShardId, effects: Vec<Effect>) {
         for effect in effects {
             let (claim, body) = match effect {
                 Effect::Granted { claim, token, .. } => {
@@ -132,34 +132,34 @@ impl State {
                     (claim, Err(failure.with_happened(Happened::No)))
                 }
                 Effect::Leads { lock, leadership } => {
-                    let observers = &self.shards[&shard].claims.observers;
-                    let told: Vec<Caller> =
+                    let observers = &self.shards[&shard].waiters.observers;
+                    let callers: Vec<Caller> =
                         observers.iter().filter(|(l, _)| *l == lock).map(|(_, c)| *c).collect();
-                    for (node, origin, id) in told {
-                        let news = ResponseBody::Observed(leadership.clone());
-                        self.respond(node, origin, id, Ok(news));
+                    for (node, origin, id) in callers {
+                        let update = ResponseBody::Observed(leadership.clone());
+                        self.respond(node, origin, id, Ok(update));
                     }
                     continue;
                 }
                 _ => continue,
             };
-            let waiting = &mut self.shards.get_mut(&shard).unwrap().claims.waiting;
-            let told: Vec<(LockRequestId, Caller)> =
+            let waiting = &mut self.shards.get_mut(&shard).unwrap().waiters.waiting;
+            let callers: Vec<(LockRequestId, Caller)> =
                 waiting.extract_if(.., |(c, _)| *c == claim).collect();
-            for (_, (node, origin, id)) in told {
+            for (_, (node, origin, id)) in callers {
                 self.respond(node, origin, id, body.clone());
             }
         }
     }
 
-    pub(super) fn question(&mut self, caller: Caller, shard: ShardId, body: RequestBody) {
+    pub(super) fn on_query(&mut self, caller: Caller, shard: ShardId, body: RequestBody) {
         let at = self.shards.get_mut(&shard).unwrap();
         let state_machine = &at.state_machine;
         let ttl = |id| state_machine.lease(id).map(|lease| Duration::from_millis(lease.ttl_ms));
-        let answer = match body {
+        let response = match body {
             RequestBody::KeepAlive { leases } => {
                 self.heartbeats.push(leases.clone());
-                if self.is_deaf {
+                if self.drops_keepalives {
                     return;
                 }
                 let kept = |id| KeepAliveResponse { id, ttl: ttl(id) };
@@ -186,11 +186,11 @@ impl State {
             RequestBody::Lock { lock } => Ok(ResponseBody::Lock(state_machine.lock(&lock))),
             RequestBody::Observe { lock } => {
                 let leadership = state_machine.lock(&lock).and_then(|info| info.leadership);
-                at.claims.observers.push((lock, caller));
+                at.waiters.observers.push((lock, caller));
                 Ok(ResponseBody::Observed(leadership))
             }
             other => panic!("unexpected request: {other:?}"),
         };
-        self.respond(caller.0, caller.1, caller.2, answer);
+        self.respond(caller.0, caller.1, caller.2, response);
     }
 }
