@@ -136,6 +136,10 @@ pub enum InjectedBug {
     LeaseCopyForgotten,
     /// A merge drops the stored replies of the right shard.
     SessionsNotMerged,
+    /// A split drops the transaction decisions that belong to the child.
+    DecisionsNotSplit,
+    /// A merge drops the transaction decisions of the right shard.
+    DecisionsNotMerged,
     /// A merged shard continues with the fencing tokens of its left half.
     TokensNotMerged,
     /// A shard that is closed for a merge still accepts commands.
@@ -215,6 +219,8 @@ impl InjectedBug {
         Self::FloorsNotSplit,
         Self::LeaseCopyForgotten,
         Self::SessionsNotMerged,
+        Self::DecisionsNotSplit,
+        Self::DecisionsNotMerged,
         Self::TokensNotMerged,
         Self::ClosedShardWrites,
         Self::MergedUnpersisted,

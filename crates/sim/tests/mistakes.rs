@@ -122,6 +122,18 @@ fn reshape_lost_sessions_at_merge_is_caught() {
 }
 
 #[test]
+fn reshape_lost_decisions_at_split_is_caught() {
+    let script = "transactions_during_splits.txt";
+    is_caught_by_script(script, InjectedBug::DecisionsNotSplit, &["transfers", "serial"]);
+}
+
+#[test]
+fn reshape_lost_decisions_at_merge_is_caught() {
+    let script = "transactions_during_splits.txt";
+    is_caught_by_script(script, InjectedBug::DecisionsNotMerged, &["transfers", "serial"]);
+}
+
+#[test]
 fn reshape_lost_tokens_at_merge_is_caught() {
     is_caught_by_script(
         RESHAPES,

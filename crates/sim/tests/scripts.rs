@@ -68,9 +68,11 @@ scripts! {
     primary_backup_failover,
     primary_backup_lease,
     primary_backup_members,
+    primary_backup_splits,
     retired_and_power_lost,
     shards_split_and_merge,
     snapshot_outlives_its_sender,
     taken_out_and_in_again_as_a_witness,
+    transactions_during_splits,
     votes_and_power_loss,
 }

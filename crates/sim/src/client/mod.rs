@@ -13,6 +13,7 @@ use atoll_base::{NodeId, Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody, ShardRequest};
 use atoll_state_machine::{RangePage, Reply};
 
+pub(crate) mod account_group;
 pub(crate) mod agent;
 pub(crate) mod appender;
 mod balancing;

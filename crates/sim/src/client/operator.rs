@@ -414,15 +414,7 @@ impl Operator {
         let mut spec = KeyspaceSpec::new(SCRATCH);
         spec.replicas = Some(if self.rng.chance(1, 3) { 1 } else { 3 });
         spec.shards = Some(self.rng.range(1, 4) as u32);
-        let planned = match around.shell.shape.primary_backup {
-            None => plan::create_keyspace(catalog, &spec),
-            Some(it) => {
-                (spec.protocol, spec.replicas) =
-                    (Protocol::PrimaryBackup, Some(it.replicas as u32));
-                plan::in_sync::create_keyspace(catalog, &spec, it.min_in_sync)
-            }
-        };
-        if let Ok(planned) = planned {
+        if let Ok(planned) = create_scratch(spec, catalog, around) {
             // The first shard holds the scratch key or the next one does: either is tried.
             let holds = |d: &&Descriptor| d.contains(SCRATCH_KEY);
             let shard = planned.shards.iter().find(holds).map(|d| d.shard);
@@ -556,6 +548,21 @@ impl Caller for Operator {
             let most = if self.is_closing || is_busy { 50 } else { REST_MS };
             let rest = Duration::from_millis(self.rng.range(1, most));
             self.desk.set_timer(0, rest, around);
+        }
+    }
+}
+
+/// Plans the scratch keyspace with the run's replication protocol.
+pub(super) fn create_scratch(
+    mut spec: KeyspaceSpec,
+    catalog: &Catalog,
+    around: &Around<'_>,
+) -> Result<plan::CreatePlan, Failure> {
+    match around.shell.shape.primary_backup {
+        None => plan::create_keyspace(catalog, &spec),
+        Some(it) => {
+            (spec.protocol, spec.replicas) = (Protocol::PrimaryBackup, Some(it.replicas as u32));
+            plan::in_sync::create_keyspace(catalog, &spec, it.min_in_sync)
         }
     }
 }

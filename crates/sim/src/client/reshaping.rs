@@ -9,7 +9,7 @@ use atoll_cluster::{Catalog, Descriptor, ReplicaStatus, RequestBody, ResponseBod
 use atoll_raft::Role;
 
 use super::Around;
-use super::operator::{Next, Operator, SCRATCH, Step};
+use super::operator::{Next, Operator, SCRATCH, Step, create_scratch};
 use super::range_user::{USERS, key_of};
 use super::retrying_call::{End, RetryingCall};
 
@@ -30,7 +30,7 @@ impl Operator {
             // An odd number that survives as much damage as the other shards.
             spec.replicas = Some((around.shell.shape.replicas as u32 - 1) | 1);
             spec.split_keys.extend(self.rng.chance(1, 2).then(|| key_of(USERS / 2)));
-            let planned = plan::create_keyspace(catalog, &spec).expect("there are enough nodes");
+            let planned = create_scratch(spec, catalog, around).expect("there are enough nodes");
             return self.commit(planned.txn, Next::Rest, around);
         };
         let shards: Vec<_> = catalog.shards_in(keyspace.record.id, b"", None).collect();

@@ -2,19 +2,20 @@
 //! look at all accounts at once, in a transaction or in a snapshot. Each may stop anywhere; what it
 //! leaves is settled as nodes do it, when a shard's leader reports it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, KeyspaceId, Revision, Rng, ShardId};
+use atoll_base::{Code, Failure, KeyspaceId, Revision, Rng, ShardId, Time};
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
 use atoll_cluster::txn::{Attempt, Division, Message, Outcome, Plan, Settlement};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, IntentOp, IntentReply, KeyEnd, KeyRange, Op, PutOp,
-    RangeQuery, Relation, Reply, TxnId, TxnResult, TxnStep, Unsettled,
+    Command, Compare, CompareTarget, IntentOp, IntentReply, KeyEnd, Op, PartKey, PutOp, RangeQuery,
+    Relation, Reply, TxnId, TxnResult, TxnStep, Unsettled,
 };
 
 use super::Around;
+use super::account_group::{GROUPS_MAX, Group};
 use super::agent::Caller;
 use super::record::Pair;
 use super::request_slots::{RequestSlots, SlotOutcome};
@@ -23,18 +24,20 @@ use crate::check::bank::Bank;
 use crate::check::serial::{self, Access, Committed};
 use crate::check::transfers::{self, Look};
 use crate::history::KeyNumber;
-use crate::value::{TRADED_FROM, encode_key, encode_value};
+use crate::value::{TRADED_FROM, encode_value};
 
 /// Coordinators at work at once, besides the one that settles what others left.
 const COORDINATORS: usize = 3;
 /// Messages that one sends at once: one for each shard.
-const WIDTH: usize = 4;
-/// Accounts in each shard.
+const WIDTH: usize = GROUPS_MAX;
+/// Accounts in each group.
 const ACCOUNTS: u32 = 2;
 /// Money of one account at the start.
 const START_AMOUNT: u64 = 100;
 /// Time given to one call.
 const PATIENCE: Duration = Duration::from_secs(4);
+/// The same while shards split and merge: a merged shard never responds.
+const RESHAPING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Reports that wait to be settled; others come again.
 const REPORTS_MAX: usize = 64;
 
@@ -43,6 +46,8 @@ const REPORTS_MAX: usize = 64;
 pub(crate) struct Job {
     coordinator: usize,
     message: usize,
+    /// The child of a split, if the message was sent to its parent instead.
+    child: Option<ShardId>,
 }
 
 /// What a transaction is for.
@@ -70,7 +75,7 @@ enum Work {
     },
     /// Reads one.
     Read {
-        found: Vec<(ShardId, Pair)>,
+        found: Vec<(Group, Pair)>,
         acknowledged: u64,
     },
 }
@@ -88,17 +93,19 @@ struct Coordinator {
     accesses: Vec<(Account, u64, Access)>,
 }
 
-type Account = (ShardId, KeyNumber);
+type Account = (Group, KeyNumber);
 
 /// All coordinators of a run.
 pub(crate) struct Trader {
     desk: RequestSlots<Job>,
     rng: Rng,
-    shards: Vec<ShardId>,
+    groups: Vec<Group>,
+    /// Children whose keys the parent has refused.
+    split_off: BTreeSet<ShardId>,
     coordinators: Vec<Coordinator>,
     reports: VecDeque<Unsettled>,
     /// All accounts as they were last seen; `None` before a look, or when they are to be looked at.
-    seen: Option<Vec<(ShardId, Pair)>>,
+    seen: Option<Vec<(Group, Pair)>>,
     must_found: bool,
     history: Vec<Committed<Account>>,
     begun: u64,
@@ -108,12 +115,13 @@ pub(crate) struct Trader {
 }
 
 impl Trader {
-    pub(crate) fn new(number: u32, shards: &[ShardId], mut rng: Rng) -> Self {
+    pub(crate) fn new(number: u32, groups: Vec<Group>, mut rng: Rng) -> Self {
         let coordinators = (0..=COORDINATORS).map(|_| Coordinator::default()).collect();
         Self {
             desk: RequestSlots::new(number, (COORDINATORS + 1) * WIDTH, rng.fork()),
             rng,
-            shards: shards.to_vec(),
+            groups,
+            split_off: BTreeSet::new(),
             coordinators,
             reports: VecDeque::new(),
             seen: None,
@@ -170,6 +178,9 @@ impl Trader {
                 None => self.rest(at, 40, around),
             };
         }
+        if self.groups.iter().any(|group| !group.exists(around)) {
+            return self.rest(at, 40, around);
+        }
         let is_last = self.is_closing;
         if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.open > 0)) {
             return self.rest(at, 40, around);
@@ -188,13 +199,15 @@ impl Trader {
     }
 
     fn begin(&mut self, at: usize, goal: Goal, plan: &Plan, around: &mut Around<'_>) {
-        let shell = around.shell;
         let division = plan.divide(|keyspace, key| {
             let missing = || Failure::new(Code::StaleEpoch, "no shard holds the key");
-            shell.shard_of(keyspace, key).ok_or_else(missing)
+            around.shard_of(keyspace, key).ok_or_else(missing)
         });
         let parts = match division {
             Ok(Division::Several(parts)) => parts,
+            Ok(Division::One { .. }) if around.shell.shape.reshapes => {
+                return self.rest(at, 1, around);
+            }
             other => return around.record.report("transfers", format!("divided as {other:?}")),
         };
         self.begun += u64::from(goal == Goal::Transfer);
@@ -208,11 +221,10 @@ impl Trader {
     }
 
     fn send(&mut self, at: usize, messages: Vec<Message>, around: &mut Around<'_>) {
-        let deadline = around.fabric.now().after(PATIENCE);
+        let deadline = deadline(around);
         self.coordinators[at].open += messages.len();
         for Message { number, to, shard, op } in messages {
-            let home = || around.shell.shard_of(to.keyspace, &to.key).map(|d| d.shard);
-            let shard = shard.or_else(home).expect("the workload's shards stay");
+            let (shard, child) = shard.map_or_else(|| self.route(&to, around), |it| (it, None));
             let has_id = matches!(op, IntentOp::Prepare { .. } | IntentOp::Commit { .. });
             let is_commit = matches!(op, IntentOp::Commit { .. });
             let body = RequestBody::Command(Command::anonymous(Op::Intent(op)));
@@ -222,15 +234,33 @@ impl Trader {
                 pursuit.sequence = name.map(|name| (name.client, name.sequence));
             } else if !has_id {
                 pursuit = pursuit.anonymous();
+            } else if around.shell.shape.reshapes {
+                // Splits copy sessions, so an id must be unique across shards.
+                let id = self.desk.reserve(shard);
+                pursuit.sequence = Some((id.client, id.sequence));
             }
-            let job = Job { coordinator: at, message: number };
+            let job = Job { coordinator: at, message: number, child };
             self.desk.pursue(at * WIDTH + number, job, pursuit, around);
+        }
+    }
+
+    /// The shard for a key, and [`Job::child`]. Like the client library, it uses the parent of a
+    /// split until that refuses the key: the split waits for the parent's intents.
+    fn route(&self, to: &PartKey, around: &Around<'_>) -> (ShardId, Option<ShardId>) {
+        let home = around.shard_of(to.keyspace, &to.key).expect("every account has a shard").shard;
+        let parent = around.record.catalog.descriptors().find(|it| it.child == Some(home));
+        match parent.filter(|_| !self.split_off.contains(&home)) {
+            Some(parent) => (parent.shard, Some(home)),
+            None => (home, None),
         }
     }
 
     /// A message was answered, or nobody knows what became of it.
     fn answered(&mut self, job: Job, end: End, around: &mut Around<'_>) {
-        let Job { coordinator: at, message } = job;
+        let Job { coordinator: at, message, child } = job;
+        if matches!(&end, End::Refused(failure) if failure.code == Code::StaleEpoch) {
+            self.split_off.extend(child);
+        }
         match &self.coordinators[at].work {
             // A broken stream ends several calls at once, and the first has stopped the coordinator.
             None => return,
@@ -278,11 +308,8 @@ impl Trader {
     }
 
     fn begin_snapshot(&mut self, at: usize, around: &mut Around<'_>) {
-        let range = |shard: &ShardId| {
-            let home = around.shell.descriptor(*shard).expect("the workload's shards stay");
-            KeyRange { start: home.start.clone(), end: home.end.clone() }
-        };
-        let (rounds, questions) = SnapshotRounds::begin(self.shards.iter().map(range).collect());
+        let range = |group: &Group| group.range();
+        let (rounds, questions) = SnapshotRounds::begin(self.groups.iter().map(range).collect());
         let acknowledged = self.acknowledged;
         self.coordinators[at].work = Some(Work::Rounds { rounds, acknowledged });
         self.ask(at, questions, around);
@@ -290,17 +317,18 @@ impl Trader {
 
     /// Sends questions to the shards with these places.
     fn ask(&mut self, at: usize, questions: Vec<(usize, RequestBody)>, around: &mut Around<'_>) {
-        let deadline = around.fabric.now().after(PATIENCE);
+        let deadline = deadline(around);
         self.coordinators[at].open = questions.len();
         for (message, body) in questions {
-            let pursuit = RetryingCall::new(self.shards[message], body, deadline);
-            let job = Job { coordinator: at, message };
+            let pursuit =
+                RetryingCall::new(self.groups[message].shard(around).shard, body, deadline);
+            let job = Job { coordinator: at, message, child: None };
             self.desk.pursue(at * WIDTH + message, job, pursuit, around);
         }
     }
 
     fn snapshot_answered(&mut self, job: Job, end: End, around: &mut Around<'_>) {
-        let Job { coordinator: at, message } = job;
+        let Job { coordinator: at, message, .. } = job;
         let answer = match end {
             End::Answered(body) => Ok(*body),
             End::Refused(failure) => Err(failure),
@@ -325,14 +353,14 @@ impl Trader {
                     self.coordinators[at] = Coordinator::default();
                     return self.rest(at, 50, around);
                 };
-                let shard = self.shards[message];
+                let group = self.groups[message];
                 for kv in &page.kvs {
-                    found.extend(around.record.pair(shard, kv).map(|pair| (shard, pair)));
+                    found.extend(group.pair(kv, around).map(|pair| (group, pair)));
                 }
                 if is_last {
                     atoll_base::cov_mark!("a snapshot of several shards was read");
                     let (mut found, acknowledged) = (std::mem::take(found), *acknowledged);
-                    found.sort_by_key(|(shard, pair)| (*shard, pair.key));
+                    found.sort_by_key(|(group, pair)| (*group, pair.key));
                     self.judge(at, acknowledged, &found, around);
                     self.finish(at, around);
                 }
@@ -349,13 +377,13 @@ impl Trader {
         acknowledged: u64,
         around: &mut Around<'_>,
     ) {
-        let read = |(shard, revision): (&ShardId, Revision)| {
-            let start = encode_key(*shard, KeyNumber(TRADED_FROM));
-            let end = KeyEnd::Until(encode_key(*shard, KeyNumber(TRADED_FROM + ACCOUNTS)));
+        let read = |(group, revision): (&Group, Revision)| {
+            let start = group.key(KeyNumber(TRADED_FROM));
+            let end = KeyEnd::Until(group.key(KeyNumber(TRADED_FROM + ACCOUNTS)));
             let query = RangeQuery { at: Some(revision), ..RangeQuery::new(start, end) };
             RequestBody::Range { query, consistency: Consistency::Linearizable }
         };
-        let questions = self.shards.iter().zip(revisions).map(read).enumerate().collect();
+        let questions = self.groups.iter().zip(revisions).map(read).enumerate().collect();
         self.coordinators[at].work = Some(Work::Read { found: Vec::new(), acknowledged });
         self.ask(at, questions, around);
     }
@@ -398,10 +426,10 @@ impl Trader {
         around: &mut Around<'_>,
     ) {
         let mut seen = Vec::new();
-        for ((shard, _), result) in self.accounts().into_iter().zip(results) {
+        for ((group, _), result) in self.accounts().into_iter().zip(results) {
             let TxnResult::Range(page) = result else { continue };
             for kv in &page.kvs {
-                seen.extend(around.record.pair(shard, kv).map(|pair| (shard, pair)));
+                seen.extend(group.pair(kv, around).map(|pair| (group, pair)));
             }
         }
         if seen.is_empty() && self.acknowledged == 0 {
@@ -419,7 +447,7 @@ impl Trader {
         &mut self,
         at: usize,
         acknowledged: u64,
-        seen: &[(ShardId, Pair)],
+        seen: &[(Group, Pair)],
         around: &mut Around<'_>,
     ) {
         if seen.is_empty() && acknowledged == 0 {
@@ -427,13 +455,12 @@ impl Trader {
         }
         let numbered = (0..).map(KeyNumber).zip(seen);
         let accounts = numbered.map(|(key, (_, pair))| (key, pair.amount, pair.version)).collect();
-        let count = ACCOUNTS * self.shards.len() as u32;
+        let count = ACCOUNTS * self.groups.len() as u32;
         let bank = Bank { accounts: count, total: START_AMOUNT * u64::from(count) };
         let look = Look { accounts, acknowledged, begun: self.begun };
         around.record.note(transfers::check(&look, bank));
         let (began, ended) = (self.coordinators[at].began, self.history.len() as u64);
-        let read =
-            |(shard, pair): &(ShardId, Pair)| ((*shard, pair.key), pair.version, Access::Read);
+        let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
         if self.is_closing {
             around.record.note(serial::check(&self.history));
@@ -441,43 +468,38 @@ impl Trader {
     }
 
     /// Every account, in order.
-    fn accounts(&self) -> Vec<(ShardId, KeyNumber)> {
-        let of = |shard: &ShardId| {
-            let shard = *shard;
-            (0..ACCOUNTS).map(move |n| (shard, KeyNumber(TRADED_FROM + n)))
+    fn accounts(&self) -> Vec<(Group, KeyNumber)> {
+        let of = |group: &Group| {
+            let group = *group;
+            (0..ACCOUNTS).map(move |n| (group, KeyNumber(TRADED_FROM + n)))
         };
-        self.shards.iter().flat_map(of).collect()
+        self.groups.iter().flat_map(of).collect()
     }
 
     fn look(&self, around: &Around<'_>) -> Plan {
-        let read = |(shard, key)| {
-            let query = RangeQuery::new(encode_key(shard, key), KeyEnd::Single);
-            (around.shell.keyspace(shard), TxnStep::Range(query))
+        let read = |(group, key): Account| {
+            let query = RangeQuery::new(group.key(key), KeyEnd::Single);
+            (group.shard(around).keyspace, TxnStep::Range(query))
         };
         Plan { then: self.accounts().into_iter().map(read).collect(), ..Plan::default() }
     }
 
     fn found(&self, around: &mut Around<'_>) -> Plan {
         let mut plan = Plan::default();
-        for (shard, key) in self.accounts() {
-            plan.compares.push(unchanged((shard, key), Revision::ZERO, around));
-            plan.then.push(write((shard, key), START_AMOUNT, around));
+        for (group, key) in self.accounts() {
+            plan.compares.push(unchanged((group, key), Revision::ZERO, around));
+            plan.then.push(write((group, key), START_AMOUNT, around));
         }
         plan
     }
 
-    /// Moves money between accounts of two shards, as they were seen.
-    fn transfer(
-        &mut self,
-        at: usize,
-        accounts: &[(ShardId, Pair)],
-        around: &mut Around<'_>,
-    ) -> Plan {
-        let (from_shard, from) = *self.rng.pick(accounts).expect("a look found accounts");
-        let others: Vec<_> = accounts.iter().filter(|(shard, _)| *shard != from_shard).collect();
-        let (to_shard, to) = **self.rng.pick(&others).expect("there are several shards");
+    /// Moves money between accounts of two groups, as they were seen.
+    fn transfer(&mut self, at: usize, accounts: &[(Group, Pair)], around: &mut Around<'_>) -> Plan {
+        let (from_group, from) = *self.rng.pick(accounts).expect("a look found accounts");
+        let others: Vec<_> = accounts.iter().filter(|(group, _)| *group != from_group).collect();
+        let (to_group, to) = **self.rng.pick(&others).expect("there are several groups");
         let amount = self.rng.below(from.amount + 1);
-        let (from_key, to_key) = ((from_shard, from.key), (to_shard, to.key));
+        let (from_key, to_key) = ((from_group, from.key), (to_group, to.key));
         let mut accesses = vec![
             (from_key, from.version + 1, Access::Write),
             (to_key, to.version + 1, Access::Write),
@@ -487,10 +509,10 @@ impl Trader {
             unchanged(to_key, to.revision, around),
         ];
         // An account that is only read makes write skew possible.
-        let (shard, third) = *self.rng.pick(accounts).expect("a look found accounts");
-        if ![from_key, to_key].contains(&(shard, third.key)) {
-            accesses.push(((shard, third.key), third.version, Access::Read));
-            compares.push(unchanged((shard, third.key), third.revision, around));
+        let (group, third) = *self.rng.pick(accounts).expect("a look found accounts");
+        if ![from_key, to_key].contains(&(group, third.key)) {
+            accesses.push(((group, third.key), third.version, Access::Read));
+            compares.push(unchanged((group, third.key), third.revision, around));
         }
         self.coordinators[at].accesses = accesses;
         Plan {
@@ -504,25 +526,30 @@ impl Trader {
     }
 }
 
+fn deadline(around: &Around<'_>) -> Time {
+    let timeout = if around.shell.shape.reshapes { RESHAPING_TIMEOUT } else { PATIENCE };
+    around.fabric.now().after(timeout)
+}
+
 fn unchanged(
-    (shard, key): (ShardId, KeyNumber),
+    (group, key): (Group, KeyNumber),
     revision: Revision,
     around: &Around<'_>,
 ) -> (KeyspaceId, Compare) {
-    let (key, end) = (encode_key(shard, key), KeyEnd::Single);
+    let (key, end) = (group.key(key), KeyEnd::Single);
     let (target, relation) = (CompareTarget::Mod(revision), Relation::Equal);
-    (around.shell.keyspace(shard), Compare { key, end, target, relation })
+    (group.shard(around).keyspace, Compare { key, end, target, relation })
 }
 
 fn write(
-    (shard, key): (ShardId, KeyNumber),
+    (group, key): (Group, KeyNumber),
     amount: u64,
     around: &mut Around<'_>,
 ) -> (KeyspaceId, TxnStep) {
     let number = around.record.next_value();
     let value = encode_value(number, amount, around.shell.shape.padding_max);
-    let put = PutOp { key: encode_key(shard, key), value, ..PutOp::default() };
-    (around.shell.keyspace(shard), TxnStep::Put(put))
+    let put = PutOp { key: group.key(key), value, ..PutOp::default() };
+    (group.shard(around).keyspace, TxnStep::Put(put))
 }
 
 impl Caller for Trader {

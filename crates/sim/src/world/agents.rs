@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use atoll_base::{NodeId, Revision, Rng, ShardId};
 use atoll_cluster::{CallerId, ShardResponse};
 
+use crate::client::account_group::Group;
 use crate::client::agent::Agent;
 use crate::client::appender::Appender;
 use crate::client::holder::Holder;
@@ -78,7 +79,9 @@ impl Agents {
         let importer = records.map(|records| Importer::new(number(), records, rng.fork()));
         let listed = shape.has_list.then(|| *rng.pick(shards).expect("a run has user shards"));
         let appender = listed.map(|shard| Appender::new(number(), shard, rng.fork()));
-        let trader = shape.has_transfers.then(|| Trader::new(number(), shards, rng.fork()));
+        let trader = shape
+            .has_transfers
+            .then(|| Trader::new(number(), Group::all(shape, shards), rng.fork()));
         let streamed = shape.has_stream.then(|| *rng.pick(shards).expect("a run has user shards"));
         let stream_users = streamed.map(|shard| StreamUsers::new(number(), shard, rng.fork()));
         Self {

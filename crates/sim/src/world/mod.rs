@@ -127,7 +127,8 @@ impl World {
                 shape.imported = crate::shape::imported(options.seed);
                 shape.reshapes = shape.changes && crate::shape::reshapes(options.seed);
                 shape.has_list = crate::shape::has_list(options.seed);
-                shape.has_transfers = crate::shape::has_transfers(options.seed, shape.shards);
+                let shards = shape.shards + usize::from(shape.reshapes);
+                shape.has_transfers = crate::shape::has_transfers(options.seed, shards);
                 shape.has_stream = crate::shape::has_stream(options.seed);
             }
         }

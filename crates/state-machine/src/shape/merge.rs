@@ -213,6 +213,7 @@ impl ApplyBatch<'_> {
                     *sub += 1;
                 }
                 keys::FLOOR => self.kv.marks().absorb_floor(key_in(&left, &key), value)?,
+                keys::DECISION if injected_bug!(DecisionsNotMerged) => {}
                 keys::ATTACHED..=keys::MARK | keys::STREAM..=keys::MESSAGE_ID | keys::DECISION => {
                     self.kv.overlay.put(Tree::Meta, key_in(&left, &key), value);
                 }

@@ -108,7 +108,9 @@ impl ApplyBatch<'_> {
             if key[8] == keys::FLOOR {
                 self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
             } else if self.home_of(&key, &value)?.is_some_and(|home| child.range.contains(&home)) {
-                self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
+                if !(injected_bug!(DecisionsNotSplit) && key[8] == keys::DECISION) {
+                    self.kv.overlay.put(Tree::Meta, key_in(child, &key), value);
+                }
                 self.kv.overlay.delete(Tree::Meta, key);
             }
         }

@@ -1,0 +1,87 @@
+//! Where the accounts of the cross-shard transaction workload are stored.
+
+use atoll_base::{KeyspaceId, ShardId};
+use atoll_cluster::Descriptor;
+use atoll_state_machine::{KeyRange, KeyValue};
+use bytes::Bytes;
+
+use super::Around;
+use super::operator::SCRATCH;
+use super::range_user::{USERS, key_of};
+use super::record::Pair;
+use crate::history::KeyNumber;
+use crate::shape::Shape;
+use crate::value::{encode_key, shard_start};
+
+/// Most groups in a run.
+pub(super) const GROUPS_MAX: usize = 1 + USERS as usize;
+
+/// Accounts that are always in the same shard.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Group {
+    /// In a shard whose range never changes.
+    Fixed(ShardId),
+    /// Under the key of this range user, in the keyspace that splits and merges.
+    Moving(u8),
+}
+
+impl Group {
+    /// The groups of a run, in order. They always span several shards.
+    pub(crate) fn all(shape: &Shape, shards: &[ShardId]) -> Vec<Self> {
+        let fixed = shards.iter().copied().map(Self::Fixed);
+        match shape.reshapes {
+            true => fixed.take(1).chain((0..USERS).map(Self::Moving)).collect(),
+            false => fixed.take(GROUPS_MAX).collect(),
+        }
+    }
+
+    pub(super) fn key(self, account: KeyNumber) -> Bytes {
+        match self {
+            Self::Fixed(shard) => encode_key(shard, account),
+            Self::Moving(user) => [key_of(user), encode_key(ShardId(0), account)].concat().into(),
+        }
+    }
+
+    /// Decodes an account, and reports a violation if it is corrupt.
+    pub(super) fn pair(self, kv: &KeyValue, around: &mut Around<'_>) -> Option<Pair> {
+        match self {
+            Self::Fixed(shard) => around.record.pair(shard, kv),
+            Self::Moving(_) => {
+                around.record.pair(ShardId(0), &KeyValue { key: kv.key.slice(1..), ..kv.clone() })
+            }
+        }
+    }
+
+    pub(super) fn range(self) -> KeyRange {
+        let (start, end) = match self {
+            Self::Fixed(shard) => (shard_start(shard), shard_start(ShardId(shard.0 + 1))),
+            Self::Moving(user) => (key_of(user), key_of(user + 1)),
+        };
+        KeyRange { start, end: Some(end) }
+    }
+
+    /// False until the operator has created its keyspace.
+    pub(super) fn exists(self, around: &Around<'_>) -> bool {
+        self.keyspace(around).is_some()
+    }
+
+    /// Its shard in the clients' catalog, which may be stale.
+    pub(super) fn shard<'a>(self, around: &'a Around<'_>) -> &'a Descriptor {
+        let found = self.keyspace(around).and_then(|id| around.shard_of(id, &self.range().start));
+        found.expect("the workload waits for its keyspaces")
+    }
+
+    fn keyspace(self, around: &Around<'_>) -> Option<KeyspaceId> {
+        match self {
+            Self::Fixed(shard) => Some(around.shell.keyspace(shard)),
+            Self::Moving(_) => Some(around.record.catalog.keyspace(SCRATCH)?.record.id),
+        }
+    }
+}
+
+impl Around<'_> {
+    /// The shard of a key in any keyspace.
+    pub(super) fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Descriptor> {
+        self.shell.shard_of(keyspace, key).or_else(|| self.record.catalog.shard_of(keyspace, key))
+    }
+}
