@@ -3,7 +3,7 @@
 
 use atoll_sim::{FaultKind, Options, Script, ShellBug, run};
 
-/// As the server has it.
+/// The server's allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

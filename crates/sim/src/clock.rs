@@ -1,4 +1,4 @@
-//! A node's idea of time: its monotonic clock starts anywhere and drifts, its wall clock is wrong
+//! A node's clocks: the monotonic one has a random origin and drifts, the wall clock has an offset
 //! and jumps.
 
 use atoll_base::{Rng, Time, Timestamp};

@@ -1,6 +1,6 @@
-//! Lines of the product's log that are errors: a simulated run fails on one that nothing explains.
+//! Captures the product's error logs. An unexpected error fails the run.
 //!
-//! A subscriber for the thread of a run keeps them; whatever else the process logs is untouched.
+//! The subscriber is local to the run's thread.
 
 use std::cell::RefCell;
 use std::fmt::Write;
@@ -65,7 +65,7 @@ impl Visit for Line {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         let gap = if self.0.is_empty() { "" } else { ", " };
         let name = field.name();
-        // A string takes what is written to it.
+        // Writing to a string can't fail.
         let _ = match name {
             "message" => write!(self.0, "{gap}{value:?}"),
             _ => write!(self.0, "{gap}{name} {value:?}"),

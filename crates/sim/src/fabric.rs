@@ -15,63 +15,63 @@ use crate::network::{Network, Place};
 use crate::queue::EventQueue;
 use crate::trace::Trace;
 
-/// One life of a node, from boot to crash.
+/// Numbers the runs of a node's process, from boot to crash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Life(pub(crate) u32);
 
-/// What happens next somewhere.
+/// A scheduled event.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "events live in one queue and are moved once")]
 pub(crate) enum Event {
-    /// A packet reaches its place.
+    /// A packet reaches its destination.
     Arrive { from: Place, to: Place, packet: Packet },
     /// The log thread's write is on disk, or finds no space.
     LogDone { node: NodeId, life: Life },
     /// The persist thread is done with a lane's request and all batches up to this one.
     Persisted { node: NodeId, life: Life, lane: LaneId, request: u64, batch: u64 },
-    /// A node tells its peers that it lives, and notices who does not.
+    /// A node sends keepalives and detects silent peers.
     Heartbeat { node: NodeId, life: Life },
     /// A node notices that a client's connection is gone.
     Gone { node: NodeId, origin: CallerId },
-    /// A client does something; stale tokens are ignored.
+    /// A client's timer fires; stale tokens are ignored.
     Client { client: u32, token: Token },
     /// A client notices that its connection is gone.
     Broken { client: u32, node: NodeId, origin: CallerId },
-    /// A fault of the schedule strikes.
+    /// A scheduled fault starts.
     Strike(usize),
-    /// A fault of the schedule is fixed.
+    /// A scheduled fault ends.
     Mend(usize),
     /// A node boots.
     Boot { node: NodeId, life: Life },
     /// Faults stop.
     Heal,
-    /// The world looks at itself.
+    /// The periodic checks run.
     Inspect,
 }
 
-/// What a client meant to do when it set a timer.
+/// Identifies a client's timer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Token {
     pub(crate) slot: usize,
     pub(crate) number: u64,
 }
 
-/// What travels.
+/// A network message.
 #[derive(Clone, Debug)]
 pub(crate) enum Packet {
     /// Between nodes.
     Peer(Vec<PeerMessage>),
-    /// Between nodes: I live, for the so-manieth time.
+    /// A keepalive between nodes, with the sender's boot count.
     Alive(u64),
     /// From a client; its deadline is relative.
     Request { request: Box<ShardRequest>, within: Duration },
     /// To a client.
     Answer(Box<ShardResponse>),
-    /// Between nodes: is there a newer catalog than this one?
+    /// Requests a catalog newer than this revision from a peer.
     AskCatalog(Revision),
     /// A transaction on in-sync records, for the catalog's leader.
     InSync(Box<atoll_state_machine::TxnOp>),
-    /// Between nodes: there is.
+    /// The response to that request.
     Catalog(Box<Catalog>),
 }
 
@@ -157,23 +157,23 @@ impl Fabric {
         self.queue.after(node_learns, Event::Gone { node, origin });
     }
 
-    /// A lane takes its turn at `at`, and not when it was to take it before.
+    /// Schedules a lane's next turn at `at`, replacing the previous time.
     pub(crate) fn plan_turn(&mut self, node: NodeId, lane: LaneId, at: Time) {
         self.queue.set_alarm(alarm_of(node, lane), at);
     }
 
-    /// A lane takes no turn.
+    /// Cancels a lane's next turn.
     pub(crate) fn plan_no_turn(&mut self, node: NodeId, lane: LaneId) {
         self.queue.clear_alarm(alarm_of(node, lane));
     }
 
-    /// A name for a new connection.
+    /// The id of a new connection.
     pub(crate) fn connect(&mut self) -> CallerId {
         self.last_origin += 1;
         CallerId(self.last_origin)
     }
 
-    /// Keeps a line for people.
+    /// Adds a line to the trace.
     pub(crate) fn say(&mut self, text: std::fmt::Arguments<'_>) {
         let now = self.now();
         self.trace.line(now, text);
@@ -183,13 +183,13 @@ impl Fabric {
 /// Lanes that a node may have.
 const LANES_MAX: usize = 4;
 
-/// The alarm that is a lane's turn.
+/// The alarm for a lane's turns.
 fn alarm_of(node: NodeId, lane: LaneId) -> usize {
     assert!(usize::from(lane.0) < LANES_MAX, "lane {lane} of {LANES_MAX}");
     node.0 as usize * LANES_MAX + usize::from(lane.0)
 }
 
-/// The lane whose turn an alarm is.
+/// The inverse of [`alarm_of`].
 pub(crate) fn lane_of_alarm(place: usize) -> (NodeId, LaneId) {
     (NodeId((place / LANES_MAX) as u64), LaneId((place % LANES_MAX) as u16))
 }

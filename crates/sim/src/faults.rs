@@ -1,8 +1,8 @@
 //! The fault schedule of a run, generated from the seed.
 //!
 //! Each run draws a random subset of the kinds and its own intensities (swarm testing, Groce et al.
-//! 2012): a run with every fault at once explores less than many runs with a few each. Faults name
-//! their victims by role where that matters ("the leader of shard 3"), resolved when they strike.
+//! 2012): many runs with a few kinds explore more than one with all. A target may be a role ("the
+//! leader of shard 3"), which is resolved when the fault starts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use crate::moment::Cue;
 /// A kind of fault, for choosing and counting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FaultKind {
-    /// Two sides that can't talk.
+    /// A network partition with two sides.
     Partition,
-    /// One node alone.
+    /// One isolated node.
     Isolate,
-    /// A link or a node's whole traffic that works one way only (trap R7).
+    /// A link or a node's whole traffic that works one way only (known failure R7).
     OneWay,
-    /// Every node talks to its neighbours only, or all meet in one node.
+    /// A ring or bridge topology.
     Shape,
-    /// A link that takes long.
+    /// A link with high latency.
     SlowLink,
     /// Loss, duplication and reordering beyond the run's own.
     Storm,
@@ -30,21 +30,21 @@ pub enum FaultKind {
     Crash,
     /// Power loss of all nodes at once.
     Blackout,
-    /// A node that does nothing for a while and continues as if nothing had been.
+    /// A process pause.
     Pause,
     /// Wall clocks that jump.
     WallJump,
-    /// A disk that takes long.
+    /// Slow syncs.
     DiskStall,
     /// A disk without space.
     DiskFull,
     /// An fsync that fails: the process aborts and restarts.
     SyncFails,
-    /// A bit of the log that turns over, while the node is down or under its eyes.
+    /// A flipped bit in the log of a stopped or running node.
     BitFlip,
-    /// A section of the log that comes back as garbage (trap T14).
+    /// A section of the log that comes back as garbage (known failure T14).
     LostStretch,
-    /// Leadership handed over by an operator.
+    /// A leadership transfer.
     Transfer,
 }
 
@@ -99,14 +99,14 @@ impl FaultKind {
     }
 }
 
-/// Which node a fault strikes, resolved when it does.
+/// The node that a fault affects, resolved when it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Target {
-    /// The node with this place in the list of nodes.
+    /// The node with this index.
     Node(usize),
-    /// Who leads the shard with this place in the list of shards, else any node.
+    /// The leader of the shard with this index, or a random node.
     LeaderOf(usize),
-    /// Whom the moment that the fault waited for was about, else any node.
+    /// The node that triggered the fault, or a random node.
     Actor,
 }
 
@@ -120,84 +120,84 @@ pub enum Fault {
     },
     /// The node can't talk to other nodes; `clients` says whether clients still reach it.
     Isolate {
-        /// Whom.
+        /// The affected node.
         target: Target,
         /// Whether clients reach it.
         clients: Reach,
     },
     /// The node's messages to other nodes vanish, or theirs to it.
     OneWay {
-        /// Whose.
+        /// The affected node.
         target: Target,
-        /// Which.
+        /// The direction that is cut.
         direction: Direction,
     },
     /// Every node talks only to its neighbours in the list.
     Ring,
-    /// All traffic between the two halves passes only by what this node itself hears and says.
+    /// Two halves of the cluster reach one node, but not each other.
     Bridge {
-        /// The node that both halves hear.
+        /// The node that both halves reach.
         middle: usize,
     },
     /// All traffic of the node takes this much longer.
     SlowLink {
-        /// Whose.
+        /// The affected node.
         target: Target,
-        /// By how much.
+        /// The size of the jump.
         extra: Duration,
     },
     /// The whole network loses, repeats and reorders.
     Storm,
     /// The node loses power; it comes back when the fault ends.
     Crash {
-        /// Which.
+        /// The affected node.
         target: Target,
         /// What is done to its log while it is down.
         damage: Damage,
     },
-    /// A bit of the node's log turns over while it runs.
+    /// A bit flips in the log of a running node.
     Rot {
-        /// Whose.
+        /// The affected node.
         target: Target,
     },
     /// All nodes lose power.
     Blackout,
-    /// The node stands still.
+    /// The node's process is paused.
     Pause {
-        /// Which.
+        /// The affected node.
         target: Target,
     },
     /// The node's wall clock jumps.
     WallJump {
-        /// Whose.
+        /// The affected node.
         target: Target,
-        /// By how much.
+        /// The size of the jump.
         by_ms: i64,
     },
     /// The node's disk takes this much longer.
     DiskStall {
-        /// Whose.
+        /// The affected node.
         target: Target,
-        /// By how much per sync.
+        /// The added time per sync.
         extra: Duration,
     },
     /// The node's disk has no space.
     DiskFull {
-        /// Whose.
+        /// The affected node.
         target: Target,
-        /// So many writes find some space, and then none.
+        /// The number of writes that succeed in part.
         short_writes: u64,
     },
     /// The node's next fsync fails.
     SyncFails {
-        /// Whose.
+        /// The affected node.
         target: Target,
     },
-    /// Leadership of a shard is handed to a node.
+    /// A leadership transfer.
     Transfer {
-        /// The shard's place in the list.
+        /// The index of the shard.
         shard: usize,
-        /// The node's place in the list.
+        /// The index of the new leader.
         to: usize,
     },
 }
@@ -207,7 +207,7 @@ pub enum Fault {
 pub enum Damage {
     /// Nothing.
     None,
-    /// One bit of its log turns over.
+    /// One bit of its log flips.
     BitFlip,
     /// A section of its log is garbage.
     LostStretch,
@@ -234,15 +234,15 @@ pub enum Direction {
 /// A fault with its time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Planned {
-    /// When it strikes.
+    /// When it starts.
     pub from: Time,
-    /// When it is fixed.
+    /// When it ends.
     pub until: Time,
     /// For choosing and counting.
     pub kind: FaultKind,
     /// What it is.
     pub fault: Fault,
-    /// The moment that it waits for from then on, if it does. It lasts as long as it would have.
+    /// An event that delays the start. The duration stays the same.
     pub cue: Option<Cue>,
 }
 
@@ -253,7 +253,7 @@ pub struct Scale {
     pub nodes: usize,
     /// Number of shards.
     pub shards: usize,
-    /// How long faults may strike.
+    /// The length of the fault phase.
     pub duration: Duration,
 }
 
@@ -265,8 +265,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Faults of `kinds`, each for a random part of the run. An intensity is drawn too: some runs
-    /// are calm, some never come to rest.
+    /// Draws faults of `kinds`, each for a random part of the run, at a random rate.
     #[must_use]
     pub fn random(rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Self {
         let chosen: Vec<FaultKind> = kinds.iter().copied().filter(|_| rng.chance(2, 5)).collect();
@@ -307,14 +306,14 @@ fn length(rng: &mut Rng, kind: FaultKind) -> Duration {
             rng.range(1, 2_000)
         }
         FaultKind::Blackout => rng.range(1, 500),
-        // Longer than anybody waits.
+        // Longer than any timeout.
         FaultKind::Isolate | FaultKind::OneWay if rng.chance(1, 10) => rng.range(5_000, 14_000),
         _ => rng.range(20, 3_000),
     };
     Duration::from_millis(ms)
 }
 
-/// How many in a hundred faults of a kind wait for a moment.
+/// The percentage of faults of a kind that wait for a trigger.
 fn waiting_percent(kind: FaultKind) -> u64 {
     match kind {
         FaultKind::Blackout => 60,

@@ -17,18 +17,18 @@ pub type Value = u64;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct KeyNumber(pub u32);
 
-/// What a client asked of one key.
+/// A request for one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
-    /// Leave this value.
+    /// Write this value.
     Put(Value),
     /// Remove the key.
     Delete(Value),
-    /// Leave `value` if the key holds `expect` (`None`: does not exist).
+    /// Write `value` if the key holds `expect` (`None`: does not exist).
     Swap {
-        /// What must be there.
+        /// The expected value.
         expect: Option<Value>,
-        /// What to leave.
+        /// The new value.
         value: Value,
     },
     /// Read, linearizably.
@@ -46,12 +46,12 @@ impl Call {
     }
 }
 
-/// What a client was told.
+/// The result of a call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Return {
-    /// The put stands.
+    /// The put succeeded.
     Put,
-    /// The delete stands; whether there was a key.
+    /// The delete succeeded; whether the key existed.
     Deleted(Found),
     /// The swap took place or not.
     Swapped(Found),
@@ -59,7 +59,7 @@ pub enum Return {
     Got(Option<Value>),
 }
 
-/// Whether a write met what it looked for.
+/// Whether a write's condition held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
     /// It did.
@@ -73,34 +73,34 @@ pub enum Found {
 pub enum Outcome {
     /// Answered.
     Done {
-        /// When.
+        /// When it returned.
         stamp: Stamp,
-        /// With what.
+        /// The result.
         returned: Return,
-        /// The shard's revision that the answer names.
+        /// The revision in the response.
         revision: Revision,
     },
     /// Refused without effect, or a read that failed.
     Refused {
-        /// When.
+        /// When it returned.
         stamp: Stamp,
     },
-    /// Nobody knows: the answer never came or says so.
+    /// No response arrived, or it was indeterminate.
     Unknown,
 }
 
 /// One call and its end.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Who asked.
+    /// The caller.
     pub client: u32,
-    /// The shard asked.
+    /// The shard.
     pub shard: ShardId,
-    /// The key asked about.
+    /// The key.
     pub key: KeyNumber,
-    /// What was asked.
+    /// The request.
     pub call: Call,
-    /// When, among all calls and returns.
+    /// When it was invoked.
     pub called: Stamp,
     /// When, in virtual time.
     pub called_at: Time,

@@ -1,21 +1,19 @@
-//! The whole cluster in one thread on virtual time, and checkers that are known to bite.
+//! Deterministic simulation: a whole cluster in one thread on virtual time, with checkers.
 //!
 //! # What runs
 //!
-//! The crates that the server ships: lanes, consensus, state machine, log and engine. Only what
-//! touches the machine is replaced: the network ([`network`]), disks (`MemDisk`, `MemEngine`),
-//! clocks ([`clock`]), threads (virtual time in `world`) and clients (`client`). A seed decides
-//! the cluster's size, its settings, its faults ([`faults`]) and its workload; the same seed and
-//! build give the same run, event by event ([`trace`]).
+//! Lanes, consensus, state machine and log are the server's code. These are simulated: the
+//! [`network`], disks (`MemDisk`, `MemEngine`), clocks ([`clock`]), threads (virtual time in
+//! `world`) and clients (`client`). A seed decides the cluster's size, settings, [`faults`] and
+//! workload; the same seed and build give the same run, event by event ([`trace`]).
 //!
 //! # What is checked
 //!
-//! [`check`] has one file per property. [`shell_bug`] lists mistakes that can be made on purpose,
-//! to see that the checkers catch them.
+//! [`check`] has one file per property. [`shell_bug`] lists bugs that can be injected to test the
+//! checkers.
 //!
-//! Publish-subscribe needs no lanes and has a small world of its own: [`subjects`]. So have
-//! [`leaderless`] shards, to which no checker of terms, logs or revisions applies, and the [`cache`].
-//! [`transactions`] is another one, for transactions of every form over several shards.
+//! Separate simulations cover publish-subscribe ([`subjects`]), [`leaderless`] shards, the near
+//! [`cache`], and all forms of cross-shard [`transactions`].
 //!
 //! Reading order: [`mod@run`], `world`, `world::node`, `client`, [`check`].
 

@@ -1,10 +1,9 @@
-//! Moments that faults wait for.
+//! Protocol events that trigger faults.
 //!
-//! Much of what can go wrong needs a power loss within the few milliseconds between two steps of a
-//! protocol: after a vote, before the winner's first entry; after a snapshot reached the engine,
-//! before the log starts again. Random times seldom hit them (FoundationDB's buggify and the crash
-//! points of ALICE, Pillai et al. 2014, are other answers to the same). So a fault may wait for a
-//! moment and strike whoever it is about.
+//! Many bugs need a power loss within the milliseconds between two protocol steps, such as between
+//! a vote and the winner's first entry. Random times seldom hit them (compare FoundationDB's
+//! buggify and the crash points of ALICE, Pillai et al. 2014). So a fault may wait for an event,
+//! and target the node on which it occurs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,17 +13,17 @@ use atoll_base::{NodeId, Rng};
 /// What a fault may wait for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Moment {
-    /// A node tells a candidate that it has its vote.
+    /// A node grants a vote.
     Vote,
     /// A node acts as a leader for the first time in a term.
     Lead,
     /// A leader announces a snapshot to a follower.
     Announce,
-    /// A node hands its log the start that follows a snapshot.
+    /// A node logs the new start after a snapshot.
     Install,
-    /// A node hands its log an entry that changes the members.
+    /// A node logs a membership change.
     Change,
-    /// A node hands its log the news that it gave a replica up.
+    /// A node logs the removal of a replica.
     Removal,
     /// A node has started again.
     Boot,
@@ -43,20 +42,19 @@ impl Moment {
     ];
 }
 
-/// How a fault waits.
+/// The condition that starts a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cue {
-    /// For what.
+    /// The awaited event.
     pub moment: Moment,
-    /// How long after the moment it strikes.
+    /// The delay between the event and the fault.
     pub lag: Duration,
-    /// How long it waits at most. Then it strikes all the same.
+    /// After this time the fault starts without the event.
     pub patience: Duration,
 }
 
 impl Cue {
-    /// Draws a cue. One of two waits for a vote: all votes of an election come within milliseconds,
-    /// and a run has few elections.
+    /// Draws a trigger. Half of them wait for a vote, because elections are short and rare.
     #[must_use]
     pub fn random(rng: &mut Rng) -> Self {
         let any = *rng.pick(&Moment::ALL).expect("not empty");
@@ -67,7 +65,7 @@ impl Cue {
     }
 }
 
-/// Looks out for the moments that faults wait for.
+/// Detects the events that faults wait for.
 #[derive(Default, Debug)]
 pub(crate) struct FaultTriggers {
     awaited: BTreeSet<Moment>,
@@ -75,20 +73,20 @@ pub(crate) struct FaultTriggers {
 }
 
 impl FaultTriggers {
-    /// Only these are looked out for from now on.
+    /// Replaces the set of awaited events.
     pub(crate) fn look_out(&mut self, moments: impl Iterator<Item = Moment>) {
         self.awaited.clear();
         self.awaited.extend(moments);
     }
 
-    /// `node` has come to this.
+    /// Records an event on `node`.
     pub(crate) fn came(&mut self, moment: Moment, node: NodeId) {
         if self.awaited.remove(&moment) {
             self.seen.push((moment, node));
         }
     }
 
-    /// A moment that came and was awaited, once, with the first node that came to it.
+    /// Takes an awaited event that occurred, with the first node on which it did.
     pub(crate) fn take(&mut self) -> Option<(Moment, NodeId)> {
         self.seen.pop()
     }

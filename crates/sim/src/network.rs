@@ -1,15 +1,14 @@
 //! A network that loses, repeats, delays and reorders, and that can be cut in any shape.
 //!
-//! The links that the server uses are TCP streams, yet the peer protocol promises to survive more
-//! than that, so a profile decides how far one run goes. Cuts are kept per direction: a link may
-//! work one way only (trap R7).
+//! The server uses TCP, but the peer protocol must tolerate weaker links; a profile sets the fault
+//! rates of a run. Links are cut per direction (known failure R7).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_base::{NodeId, Rng, Time};
 
-/// A place that sends and receives.
+/// A network endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Place {
     /// A node of the cluster.
@@ -40,7 +39,7 @@ pub struct NetworkProfile {
 pub enum LinkOrder {
     /// As on one TCP stream.
     Kept,
-    /// Each message travels alone.
+    /// Messages may be reordered.
     Free,
 }
 
@@ -71,7 +70,7 @@ impl NetworkProfile {
     }
 }
 
-/// How many messages met which fate.
+/// Message counters.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NetworkCounts {
     /// Offered by senders.
@@ -99,7 +98,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// A whole network.
+    /// A network without cuts.
     #[must_use]
     pub fn new(rng: Rng, profile: NetworkProfile) -> Self {
         Self {
@@ -197,25 +196,25 @@ impl Network {
         self.cuts.contains(&(from, to))
     }
 
-    /// Mends every cut and slow link.
+    /// Restores all cut and slow links.
     pub fn heal(&mut self) {
         self.cuts.clear();
         self.slow.clear();
     }
 
-    /// Behaves like this from now on.
+    /// Replaces the profile.
     pub fn use_profile(&mut self, profile: NetworkProfile) {
         self.profile = profile;
     }
 
-    /// What happened so far.
+    /// The message counters.
     #[must_use]
     pub fn counts(&self) -> NetworkCounts {
         self.counts
     }
 }
 
-/// One direction between two places as one number: what is looked up for every message.
+/// Packs a directed link into one number, for fast lookups.
 fn link(from: Place, to: Place) -> u64 {
     let number = |place| match place {
         Place::Node(node) => node.0 << 1,

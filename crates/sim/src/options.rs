@@ -16,18 +16,17 @@ pub struct Options {
     pub seed: u64,
     /// Number of nodes, 1 to 7.
     pub nodes: Option<usize>,
-    /// The kinds of faults that may strike.
+    /// The enabled kinds of faults.
     pub faults: Vec<FaultKind>,
-    /// Events after which the run is given up as unfinished.
+    /// The number of events after which the run stops as unfinished.
     pub steps_max: u64,
-    /// How long faults may strike.
+    /// The length of the fault phase.
     pub duration: Option<Duration>,
-    /// A bug to plant.
+    /// A bug to inject.
     pub shell_bug: Option<ShellBug>,
-    /// A mistake to plant inside the crates under test; does nothing unless they were built for
-    /// that, with the feature `injected-bugs`.
+    /// A bug to inject in the crates under test. Needs the feature `injected-bugs`.
     pub injected_bug: Option<InjectedBug>,
-    /// A script that fixes what it names, its faults in the place of all others.
+    /// A script that overrides settings and replaces the random faults.
     pub script: Option<Arc<Script>>,
     /// Trace lines to keep for a failure's report.
     pub lines_max: usize,

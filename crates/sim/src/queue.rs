@@ -1,10 +1,10 @@
 //! The event queue in virtual time.
 //!
-//! The queue is the only clock of a simulation. Two events at the same instant happen in the order
-//! in which they were scheduled, so that a seed has one future.
+//! The queue is the only clock of a simulation. Simultaneous events run in the order in which they
+//! were scheduled, which keeps runs deterministic.
 //!
-//! Most of what happens are turns of lanes, and each lane has at most one to come, which often is
-//! moved: those are *alarms*, beside the heap, so that moving one leaves nothing behind.
+//! Most events are lane turns. A lane has at most one pending and often reschedules it, so these
+//! are *alarms*, kept outside the heap to avoid stale entries.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use atoll_base::Time;
 
-/// Events to come and the time that is now.
+/// Pending events and the current time.
 ///
 /// The heap holds small keys; the events themselves, which are large, stay in one place until they
 /// happen.
@@ -24,8 +24,7 @@ pub struct EventQueue<E> {
     events: Vec<Option<E>>,
     free: Vec<u32>,
     alarms: Alarms,
-    /// The alarm that rang last, while it still stands among the others: whoever it is for sets it
-    /// again most of the time.
+    /// The alarm that fired last. It stays in the tree, since it is usually set again at once.
     rung: Option<usize>,
 }
 
@@ -34,12 +33,11 @@ pub struct EventQueue<E> {
 pub enum Due<E> {
     /// An event that was scheduled.
     Event(E),
-    /// An alarm rings; it is not set any more.
+    /// An alarm fired and is no longer set.
     Alarm(usize),
 }
 
-/// When something happens, by time and then by age, and its place: one number, which the processor
-/// compares without a guess.
+/// Time, scheduling order and slot, packed for a branch-free comparison.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct When(u128);
 
@@ -48,7 +46,7 @@ impl When {
     const NEVER: Self = Self(u128::MAX);
     const PLACE_BITS: u32 = 24;
 
-    /// The `number`th thing that was scheduled: unique, and less than a million million.
+    /// `number` is the scheduling order: unique, and below 10^12.
     fn new(at: Time, number: u64, place: u32) -> Self {
         let age = number << Self::PLACE_BITS | u64::from(place);
         Self(u128::from(at.0) << 64 | u128::from(age))
@@ -63,8 +61,8 @@ impl When {
     }
 }
 
-/// Alarms as a tournament: each node holds the earlier of the two below it, the first one is the
-/// earliest of all. Moving an alarm plays its matches again, until one ends as before.
+/// A tournament tree of alarms: each node holds the earlier of its children. An update propagates
+/// upwards until a node is unchanged.
 #[derive(Debug)]
 struct Alarms {
     /// The root is at 1, alarm `n` at `len / 2 + n`.
@@ -129,7 +127,7 @@ impl<E> EventQueue<E> {
         self.now
     }
 
-    /// Events not yet taken, alarms apart.
+    /// The number of pending events, without alarms.
     #[must_use]
     pub fn len(&self) -> usize {
         self.heap.len()
@@ -144,20 +142,20 @@ impl<E> EventQueue<E> {
         self.heap.is_empty() && !alarms.any(is_set)
     }
 
-    /// Sets the alarm `place` to `at`, or to now when that has passed; it rings only then.
+    /// Sets the alarm `place` to `at`, or to now if that has passed.
     pub fn set_alarm(&mut self, place: usize, at: Time) {
         self.scheduled += 1;
         self.alarms.set(place, When::new(at.max(self.now), self.scheduled, place as u32));
         self.rung.take_if(|rung| *rung == place);
     }
 
-    /// Lets the alarm `place` not ring.
+    /// Cancels the alarm `place`.
     pub fn clear_alarm(&mut self, place: usize) {
         self.alarms.set(place, When::NEVER);
         self.rung.take_if(|rung| *rung == place);
     }
 
-    /// Lets `event` happen at `at`, or now when that has passed.
+    /// Schedules `event` at `at`, or now if that has passed.
     ///
     /// # Panics
     /// With more than sixteen million events to come.
@@ -180,7 +178,7 @@ impl<E> EventQueue<E> {
         self.heap.push(Reverse(When::new(at.max(self.now), self.scheduled, place)));
     }
 
-    /// Lets `event` happen after `delay`.
+    /// Schedules `event` after `delay`.
     pub fn after(&mut self, delay: Duration, event: E) {
         self.at(self.now.after(delay), event);
     }

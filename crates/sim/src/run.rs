@@ -15,7 +15,7 @@ use crate::network::NetworkCounts;
 use crate::options::Options;
 use crate::world::World;
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     /// The seed.
@@ -28,13 +28,13 @@ pub struct Outcome {
     pub trace: u64,
     /// How many events there were.
     pub events: u64,
-    /// How many steps of the run made them; a limit of steps stops there.
+    /// The number of steps, as counted by the step limit.
     pub steps: u64,
     /// Virtual time that passed.
     pub simulated: Duration,
     /// What was counted.
     pub counts: Counts,
-    /// Faults that struck, by kind.
+    /// Injected faults, by kind.
     pub faults: BTreeMap<FaultKind, u64>,
     /// Rare branches that were taken.
     pub marks: BTreeMap<&'static str, u64>,

@@ -12,7 +12,7 @@ use crate::network::NetworkProfile;
 /// Sizes and speeds of one run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    /// Number of nodes that the cluster is founded with.
+    /// The number of initial nodes.
     pub nodes: usize,
     /// Nodes that join it later.
     pub spares: usize,
@@ -20,8 +20,8 @@ pub struct Shape {
     pub changes: bool,
     /// Whether the shards of a keyspace split and merge all the time, with clients in it.
     pub reshapes: bool,
-    /// Logs are damaged in this run: nobody is made a witness, since what a damaged copy and a
-    /// witness hold together nobody else may have.
+    /// Whether logs are damaged. Such runs have no witnesses: an entry committed by a damaged
+    /// replica and a witness may have no other copy.
     pub spoils: bool,
     /// Records that are imported.
     pub imported: u32,
@@ -51,13 +51,13 @@ pub struct Shape {
     pub padding_max: u64,
     /// Longest pause of a client between calls.
     pub think: Duration,
-    /// How long faults may strike.
+    /// The length of the fault phase.
     pub duration: Duration,
     /// The network.
     pub network: NetworkProfile,
     /// Time that a lane's turn takes, at most.
     pub turn: Duration,
-    /// Time that a log write takes: from, and so much more at most.
+    /// The latency of a log write: minimum and spread.
     pub sync: (Duration, Duration),
     /// Time that persisting an engine takes, at most.
     pub persist: Duration,
@@ -82,7 +82,7 @@ pub struct PrimaryBackupShape {
     pub lease_reads: bool,
 }
 
-/// Makes the choice of the protocol another draw than all others.
+/// Each `*_SEED` gives one choice its own random stream, so that it changes no other draw.
 const PROTOCOL_SEED: u64 = 0x51ee_b11f_0000_0b0b;
 
 impl PrimaryBackupShape {
@@ -105,7 +105,7 @@ impl Shape {
         self.nodes + self.spares
     }
 
-    /// Draws a shape; of what the caller does not fix.
+    /// Draws a shape, except for the given values.
     #[must_use]
     pub fn random(rng: &mut Rng, nodes: Option<usize>, duration: Option<Duration>) -> Self {
         let nodes = nodes.unwrap_or_else(|| {
@@ -165,13 +165,10 @@ impl Shape {
     }
 }
 
-/// Makes the choice of resting groups another draw than all others.
 const QUIET_SEED: u64 = 0x51ee_b11f_0000_0001;
 
-/// Makes the choice of usual timeouts another draw than all others.
 const USUAL_SEED: u64 = 0x51ee_b11f_0000_0002;
 
-/// Makes the choice of an import another draw than all others.
 const IMPORT_SEED: u64 = 0x51ee_b11f_0000_0003;
 
 /// How many records are imported in the run of `seed`: none in half of the runs.
@@ -181,7 +178,6 @@ pub fn imported(seed: u64) -> u32 {
     if rng.chance(1, 2) { rng.range(20, 120) as u32 } else { 0 }
 }
 
-/// Separates the choice of splits and merges from all other draws.
 const RESHAPE_SEED: u64 = 0x51ee_b11f_0000_0021;
 
 /// Whether shards split and merge under clients, in a run with an operator: in a third of them.
@@ -190,7 +186,6 @@ pub fn reshapes(seed: u64) -> bool {
     Rng::new(seed ^ RESHAPE_SEED).chance(1, 3)
 }
 
-/// Makes the choice of a list another draw than all others.
 const LIST_SEED: u64 = 0x51ee_b11f_0000_0004;
 
 /// Whether clients append to a list in the run of `seed`: in half of the runs.
@@ -199,7 +194,6 @@ pub fn has_list(seed: u64) -> bool {
     Rng::new(seed ^ LIST_SEED).chance(1, 2)
 }
 
-/// Makes the choice of transfers another draw than all others.
 const TRANSFERS_SEED: u64 = 0x51ee_b11f_0000_0005;
 
 /// Whether transactions over several shards move money in the run of `seed`: in half of the runs
@@ -209,7 +203,6 @@ pub fn has_transfers(seed: u64, shards: usize) -> bool {
     shards > 1 && Rng::new(seed ^ TRANSFERS_SEED).chance(1, 2)
 }
 
-/// Makes the choice of a stream another draw than all others.
 const STREAM_SEED: u64 = 0x51ee_b11f_0000_0006;
 
 /// Whether clients use a stream in the run of `seed`: in half of the runs.
@@ -218,23 +211,21 @@ pub fn has_stream(seed: u64) -> bool {
     Rng::new(seed ^ STREAM_SEED).chance(1, 2)
 }
 
-/// The server's election timeout and heartbeat interval where nobody sets others.
+/// The server's default election timeout and heartbeat interval.
 const USUAL_TIMES_MS: (u64, u64) = (500, 100);
 
-/// Election timeout and heartbeat interval: in half of the runs those that most clusters run with,
-/// otherwise any that a server accepts, so that elections race with all else and heartbeats come
-/// as seldom as they may, or far more often than usual.
+/// The election timeout and heartbeat interval: the defaults in half of the runs, otherwise random
+/// values that a server accepts.
 fn election_times(rng: &mut Rng, seed: u64) -> (Duration, Duration) {
     let election = if rng.chance(1, 2) { rng.range(100, 400) } else { rng.range(400, 1_000) };
     let any = (election, rng.range(election / 12, election / 3 + 1));
-    // Drawn apart, so that whoever sets these times changes nothing else of a run.
     let is_usual = Rng::new(seed ^ USUAL_SEED).chance(1, 2);
     let (election, heartbeat) = if is_usual { USUAL_TIMES_MS } else { any };
     (Duration::from_millis(election), Duration::from_millis(heartbeat))
 }
 
-/// A lane's settings: small limits, so that every limit is met within seconds. In half of the runs
-/// groups without traffic rest.
+/// A lane's settings, with limits small enough to be reached within seconds. Idle groups quiesce in
+/// half of the runs.
 #[must_use]
 pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Maintenance) {
     let (election_timeout_min, heartbeat_interval) = election_times(rng, seed);
@@ -246,7 +237,6 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         inflight_bytes_max: *rng.pick(&[4 << 10, 64 << 10, 16 << 20]).expect("not empty"),
         uncommitted_bytes_max: *rng.pick(&[32 << 10, 1 << 20, 64 << 20]).expect("not empty"),
         tail_bytes_max: *rng.pick(&[0, 4 << 10, 8 << 20]).expect("not empty"),
-        // Drawn apart, so that runs whose groups never rest are what they were without this.
         quiesce: Rng::new(seed ^ QUIET_SEED).chance(1, 2),
     };
     let state_machine = MachineLimits {
@@ -282,7 +272,7 @@ pub fn lane_config(
     seed: u64,
 ) -> LaneConfig {
     let mut raft = base.0.clone();
-    // Now and then a lane is set otherwise than its peers, and refuses to rest.
+    // Some lanes differ from their peers and refuse to quiesce.
     raft.quiesce &= !seed.is_multiple_of(8);
     LaneConfig {
         node,

@@ -1,6 +1,6 @@
 //! State shared by all simulated drivers: settings, the initial catalog and the injected bug.
 //!
-//! Injected bugs live here, around the lanes, never inside them.
+//! These bugs are injected in the inputs and outputs of lanes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,11 +28,11 @@ pub(crate) struct Shell {
     pub(crate) shape: Shape,
     pub(crate) settings: (RaftSettings, Limits, Maintenance),
     pub(crate) founding: Vec<Descriptor>,
-    /// The newest descriptor of each shard that any node has heard.
+    /// The newest descriptor of each shard that any node has received.
     described: BTreeMap<ShardId, Descriptor>,
     shell_bug: Option<ShellBug>,
     rng: Rng,
-    /// Writes that a lane was told of before they were durable.
+    /// Writes that were reported to their lane before they were durable.
     told: BTreeSet<(NodeId, LaneId, LogWriteId)>,
     healed: bool,
     /// The lane that takes no more turns.
@@ -65,7 +65,7 @@ impl Shell {
         }
     }
 
-    /// A node has heard these descriptors.
+    /// Records descriptors that a node received.
     pub(crate) fn heard(&mut self, descriptors: &[Descriptor]) {
         for descriptor in descriptors {
             let known = self.described.get(&descriptor.shard);
@@ -97,7 +97,7 @@ impl Shell {
         self.founding.iter().map(|d| d.shard).collect()
     }
 
-    /// The founding descriptors of a node's own replicas.
+    /// The initial descriptors of a node's replicas.
     pub(crate) fn founding_of(&self, node: NodeId) -> Vec<Descriptor> {
         let mine = |d: &&Descriptor| d.members.iter().any(|member| member.node == node);
         self.founding.iter().filter(mine).cloned().collect()
@@ -142,7 +142,7 @@ impl Shell {
         self.stuck == Some((node, lane))
     }
 
-    /// True when a lane should be told now that a write is durable which only was issued.
+    /// Whether to report this write as durable before it is.
     pub(crate) fn tells_early(&mut self, node: NodeId, lane: LaneId, write: &LogWrite) -> bool {
         let early = self.injects(ShellBug::AckBeforeSync);
         if early {
@@ -151,7 +151,7 @@ impl Shell {
         early
     }
 
-    /// True when the lane was told of this write already.
+    /// Whether this write was already reported as durable.
     pub(crate) fn was_told(&mut self, node: NodeId, lane: LaneId, ticket: LogWriteId) -> bool {
         self.told.remove(&(node, lane, ticket))
     }
@@ -161,7 +161,7 @@ impl Shell {
         self.told.retain(|(n, _, _)| *n != node);
     }
 
-    /// Spoils what a lane put out.
+    /// Injects the bug into a lane's output.
     pub(crate) fn spoil(&mut self, output: &mut Output) {
         match self.shell_bug {
             Some(ShellBug::PromiseEarly) => {
@@ -222,7 +222,7 @@ impl Shell {
         output.answers.extend(again);
     }
 
-    /// Spoils a call on its way into a node.
+    /// Injects the bug into a client request.
     pub(crate) fn spoil_request(&mut self, request: &mut ShardRequest) {
         match (&mut request.body, self.shell_bug) {
             (RequestBody::Command(command), Some(ShellBug::IdsStripped))

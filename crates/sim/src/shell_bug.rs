@@ -1,18 +1,18 @@
 //! Bugs injected in the simulated driver around correct lanes, to prove the checkers without test
 //! code in the product.
 
-/// A bug to plant.
+/// A bug to inject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ShellBug {
-    /// Log writes are called durable before they are (trap T13).
+    /// Log writes are reported as durable too early (known failure T13).
     AckBeforeSync,
-    /// The engine is called persisted before it is, so logs are cut too far.
+    /// The engine is reported as persisted too early, so logs are cut too far.
     PersistLie,
     /// Votes and terms are left out of the log.
     VotesForgotten,
     /// Messages that promise durability leave before the write is durable.
     PromiseEarly,
-    /// Commands lose their ids, so a retry is a new command (trap T11).
+    /// Commands lose their ids, so a retry is a new command (known failure T11).
     IdsStripped,
     /// Linearizable reads are served as stale ones.
     StaleReads,
@@ -28,15 +28,15 @@ pub enum ShellBug {
     CommitAhead,
     /// Pre-votes stop arriving for good once faults end.
     NoElections,
-    /// A command that took effect is called refused (trap T34).
+    /// A command that took effect is reported as refused (known failure T34).
     RefusalLies,
     /// A follower leaves an entry out of its log but acknowledges it.
     EntryDropped,
     /// A node never drains one lane's inputs again.
     LaneStuck,
-    /// An import notes records as stored that are still in progress.
+    /// An import's checkpoint covers records that are still in flight.
     NoteAhead,
-    /// Whoever appends to a list overwrites what others appended meanwhile.
+    /// List appends overwrite concurrent ones.
     BlindAppends,
 }
 

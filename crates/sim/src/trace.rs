@@ -26,7 +26,7 @@ impl Trace {
         Self { hash: 0xcbf2_9ce4_8422_2325, events: 0, steps: 0, lines: VecDeque::new(), lines_max }
     }
 
-    /// Folds numbers that tell this event from others into the hash.
+    /// Adds the numbers that identify an event to the hash.
     pub fn fold(&mut self, numbers: &[u64]) {
         for number in numbers {
             // One round of a 64-bit mix: order matters, and so does every bit.
@@ -36,7 +36,7 @@ impl Trace {
         self.events += 1;
     }
 
-    /// The next step of the run begins: lines bear its number.
+    /// Starts the next step; its number prefixes the following lines.
     pub fn begin_step(&mut self) {
         self.steps += 1;
     }
@@ -47,7 +47,7 @@ impl Trace {
         self.steps
     }
 
-    /// Keeps a line for people. The text is made only when lines are kept.
+    /// Adds a line. The text is formatted only if lines are kept.
     pub fn line(&mut self, at: Time, text: fmt::Arguments<'_>) {
         if self.lines_max == 0 {
             return;
@@ -58,7 +58,7 @@ impl Trace {
         self.lines.push_back(format!("{} {at:?} {text}", self.steps));
     }
 
-    /// Whether lines are kept: texts that cost something need not be made otherwise.
+    /// Whether lines are kept, so that callers can skip expensive formatting.
     #[must_use]
     pub fn keeps_lines(&self) -> bool {
         self.lines_max > 0

@@ -1,5 +1,4 @@
-//! The workload's keys and values: a value names the write that left it, and proves that it is
-//! whole.
+//! The workload's keys and values. A value identifies its write and has a checksum.
 //!
 //! A value is `{write u64, amount u64, padding, crc32c u32}`; the padding's length and bytes follow
 //! from the write's number, so that logs and snapshots hold values of all sizes and a reader
@@ -17,7 +16,7 @@ pub const COUNTERS_FROM: u32 = 1_000;
 pub const ACCOUNTS_FROM: u32 = 2_000;
 /// Accounts have the numbers below this one; then come keys that are written under locks.
 pub const GUARDED_FROM: u32 = 3_000;
-/// One past the last key whose history is judged.
+/// One past the last key whose history is checked.
 pub const KEYS_END: u32 = 4_000;
 /// Keys of records that are imported begin here.
 pub const IMPORTED_FROM: u32 = KEYS_END;

@@ -1,7 +1,7 @@
-//! Mistakes injected inside the crates that ship are caught by the checkers that are for them.
+//! Each bug injected in the product's crates is caught by the expected checker.
 //!
-//! Needs a build of its own: `cargo test --profile sim -p atoll-sim --features injected-bugs --test
-//! mistakes -- --nocapture`, which prints after how many seeds each was caught.
+//! Needs its own build: `cargo test --profile sim -p atoll-sim --features injected-bugs --test
+//! injected_bugs -- --nocapture`, which prints after how many seeds each was caught.
 #![cfg(feature = "injected-bugs")]
 
 use std::path::PathBuf;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use atoll_base::injected_bug::InjectedBug;
 use atoll_sim::{FaultKind, Options, Script, run};
 
-/// Seeds after which a mistake counts as missed.
+/// Seeds after which a bug counts as missed.
 const SEEDS_MAX: u64 = 300;
 
-/// Plants `mistake` until a run fails; the checker that saw it must be one of `checkers`.
+/// Runs seeds with the bug until one fails, which must be in one of `checkers`.
 fn is_caught(injected_bug: InjectedBug, checkers: &[&str]) {
     is_caught_among(&FaultKind::ALL, injected_bug, checkers);
 }
@@ -25,7 +25,7 @@ fn is_caught_among(faults: &[FaultKind], injected_bug: InjectedBug, checkers: &[
     is_caught_with(Options { faults, ..Options::new(0) }, injected_bug, checkers);
 }
 
-/// The same in runs of a script: what it was written for would be seen if it came back.
+/// The same with a script, which proves that the script would detect a regression.
 fn is_caught_by_script(name: &str, injected_bug: InjectedBug, checkers: &[&str]) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testscripts");
     let text = std::fs::read_to_string(folder.join(name)).expect("a script");
@@ -290,7 +290,7 @@ fn balancer_keeping_leftovers_is_caught() {
     is_caught_by_script("lost_node_replaced.txt", InjectedBug::LeftoversKept, &["liveness"]);
 }
 
-/// The same in short runs: money moves between shards in a part of them.
+/// The same in short runs, some of which have cross-shard transfers.
 fn is_caught_by_transfers(mistake: InjectedBug) {
     let duration = Some(Duration::from_secs(4));
     is_caught_with(Options { duration, ..Options::new(0) }, mistake, &["transfers", "serial"]);

@@ -1,11 +1,11 @@
-//! Every checker catches the bug that it is for: each bug is injected and found within a few seeds.
+//! Each bug injected in the simulated driver is caught by the expected checker.
 
 use atoll_sim::{Options, ShellBug, run};
 
 /// Seeds after which an injected bug counts as missed.
 const SEEDS_MAX: u64 = 100;
 
-/// Plants `plant` until a run fails; the checker that saw it must be one of `checkers`.
+/// Runs seeds with the bug until one fails, which must be in one of `checkers`.
 fn is_caught(shell_bug: ShellBug, checkers: &[&str]) {
     for seed in 1..=SEEDS_MAX {
         let options = Options { shell_bug: Some(shell_bug), ..Options::new(seed) };

@@ -1,5 +1,4 @@
-//! Scenarios that once broke the product, each with a few seeds: all kept, and each still comes to
-//! what it was written for.
+//! Runs each regression script with a few seeds, and checks that it reaches its coverage marks.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

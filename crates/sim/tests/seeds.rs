@@ -1,4 +1,4 @@
-//! A few seeds as a smoke test, and one of them twice: a seed has one run.
+//! A smoke test of a few seeds, and a check that a seed is deterministic.
 
 use std::time::Duration;
 

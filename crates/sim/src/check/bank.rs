@@ -1,4 +1,4 @@
-//! A scan reads one state: money moves between accounts and none is made or lost.
+//! A scan reads one state: transfers between accounts keep the total balance.
 //!
 //! Source: the bank test of Jepsen (Kingsbury); Adya 2000 on read skew. Transfers are transactions
 //! on two accounts of one shard; every scan, however many pages it takes and however long, must
@@ -12,7 +12,7 @@ use crate::history::KeyNumber;
 pub struct Bank {
     /// How many accounts there are.
     pub accounts: u32,
-    /// What they hold together.
+    /// The total balance.
     pub total: u64,
 }
 

@@ -1,6 +1,6 @@
-//! Bounded everything: no queue or table of a node grows beyond its limit, whatever the faults.
+//! No queue or table of a node exceeds its limit, under any fault.
 //!
-//! Source: trap T43 (one slow consumer made memory grow without bound).
+//! Source: known failure T43 (one slow consumer made memory grow without bound).
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// `what` on `node` has this size now and may not exceed `limit`.
+    /// Records the size of `what` on `node`.
     ///
     /// # Errors
-    /// When it does.
+    /// When it exceeds `limit`.
     pub fn size(
         &mut self,
         node: NodeId,

@@ -1,9 +1,8 @@
 //! On an undamaged disk, no log starts after the engine's persisted index.
 //!
-//! Source: Raft thesis 5.1 (entries are discarded once a durable snapshot holds what they did). A
-//! replica that was on its way out is the exception: its data may be gone from the engine before
-//! the log's news of its end is durable. It comes back with nothing but its log, takes part in
-//! nothing, and is ordered away again.
+//! Source: Raft thesis 5.1 (entries are discarded once a durable snapshot covers them). A replica
+//! that was being deleted is exempt: the engine may drop its data before the log's removal record
+//! is durable. It restarts with only its log and is retired again.
 
 use std::collections::BTreeSet;
 
@@ -11,24 +10,24 @@ use atoll_base::{NodeId, ShardId};
 
 use super::Violation;
 
-/// Who was on its way out.
+/// The replicas that are being deleted.
 #[derive(Default, Debug)]
 pub struct Cuts {
     leaving: BTreeSet<(NodeId, ShardId)>,
 }
 
 impl Cuts {
-    /// `node` hands its log the news that it gave its replica of `shard` up.
+    /// `node` issued the log record that removes its replica of `shard`.
     pub fn leaves(&mut self, node: NodeId, shard: ShardId) {
         self.leaving.insert((node, shard));
     }
 
-    /// It is durable that the replica went, or a snapshot has made it whole again.
+    /// The removal is durable, or a snapshot has rebuilt the replica.
     pub fn is_settled(&mut self, node: NodeId, shard: ShardId) {
         self.leaving.remove(&(node, shard));
     }
 
-    /// `node` started, and says `trouble` of its replica of `shard`.
+    /// Checks the `trouble` that `node` reports for `shard` at startup.
     ///
     /// # Errors
     /// When its log was cut above what its engine keeps.

@@ -1,11 +1,10 @@
 //! Durability of acknowledged writes and exactly-once effects.
 //!
-//! Source: trap T13 (acknowledged, then lost); RIFL (Lee et al. 2015)
-//! and trap T11 (a retried command counted twice). The judge is the shard's whole history of
-//! changes, read back when the cluster has healed: every write leaves a value of its own, so each
-//! effect names its cause.
+//! Source: known failure T13 (acknowledged, then lost); RIFL (Lee et al. 2015) and T11 (a retried
+//! command counted twice). Operations are compared with the shard's change history after the
+//! cluster has healed. Values are unique, so each change identifies its write.
 //!
-//! - acknowledged: its effect stands there once, at the revision that was answered;
+//! - acknowledged: exactly one effect, at the revision in the response;
 //! - refused: no effect;
 //! - unknown: at most one effect;
 //! - the newest version of every key is what its last change left.
@@ -17,12 +16,12 @@ use atoll_base::{Revision, ShardId};
 use super::Violation;
 use crate::history::{Call, KeyNumber, Operation, Outcome, Value};
 
-/// One change of one key, as the shard's history tells it.
+/// One change of one key in the shard's history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Effect {
-    /// At which revision.
+    /// The revision of the change.
     pub revision: Revision,
-    /// Of which key.
+    /// The changed key.
     pub key: KeyNumber,
     /// The value left, or `None` when the key was deleted.
     pub value: Option<Value>,
@@ -31,7 +30,7 @@ pub struct Effect {
 /// A shard as it was read back at the end.
 #[derive(Clone, Debug, Default)]
 pub struct FinalState {
-    /// All changes that the shard still tells, in order.
+    /// All retained changes, in order.
     pub effects: Vec<Effect>,
     /// The first revision that `effects` is complete from.
     pub complete_from: Revision,
@@ -39,10 +38,10 @@ pub struct FinalState {
     pub newest: BTreeMap<KeyNumber, (Value, Revision)>,
 }
 
-/// Checks the operations of one shard against what became of it.
+/// Checks the operations of one shard against its final state.
 ///
 /// # Errors
-/// The first operation whose effect is not what its client was told.
+/// The first operation whose effect contradicts its response.
 pub fn check(
     shard: ShardId,
     operations: &[Operation],

@@ -1,8 +1,8 @@
 //! At most one leader per shard and term, and no node changes its vote.
 //!
 //! Source: Raft paper, figure 3 "Election Safety"; thesis 3.4 (one vote per term, durable before
-//! answered). Who leads is taken from what nodes send (only a leader appends and beats), votes from
-//! what they make durable.
+//! the response). Leaders are identified by their appends and heartbeats, votes by hard states and
+//! vote messages.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub struct Elections {
 }
 
 impl Elections {
-    /// `node` acted as the leader of `shard` in `term`. True the first time that anybody does.
+    /// Records `node` as the leader of `shard` in `term`. True if the term had no known leader.
     ///
     /// # Errors
     /// When another node did before.
@@ -58,10 +58,10 @@ impl Elections {
         Err(Violation::new("election safety", what))
     }
 
-    /// `node` told `candidate` that it has its vote in `term`, or asks for votes for itself.
+    /// `node` granted its vote in `term` to `candidate`, which may be itself.
     ///
     /// # Errors
-    /// When it told another candidate so before, whatever happened to it in between.
+    /// When it voted for another candidate in that term, even before a crash.
     pub fn voted(
         &mut self,
         shard: ShardId,
@@ -87,7 +87,7 @@ impl Elections {
         self.leaders.len()
     }
 
-    /// `node` gave its replica of `shard` up, and with it what it had written down.
+    /// `node` deleted or lost the hard state of `shard`.
     pub fn forgot(&mut self, shard: ShardId, node: NodeId) {
         self.promises.remove(&(shard, node));
     }

@@ -1,11 +1,10 @@
 //! Locks are mutually exclusive, fencing tokens increase and are enforced, and leases last as long
 //! as was acknowledged.
 //!
-//! Source: traps T26 (a pause or a clock jump cost mutual exclusion), T28 and T29 (leases ended too
-//! early); Gray and Cheriton 1989 (a holder may trust its lease for the time from when it asked);
-//! Burrows 2006 (Chubby's sequencers and lock delay). What a holder believes is an interval of
-//! virtual time: from the answer that granted the lock until it asks for its release, or until its
-//! lease may have run out, whichever is first.
+//! Source: known failures T26 (a pause or a clock jump broke mutual exclusion), T28 and T29 (leases
+//! ended too early); Gray and Cheriton 1989 (a lease counts from the time of the request); Burrows
+//! 2006 (Chubby's sequencers and lock delay). A hold is an interval of virtual time: from the
+//! grant's response until the release request or the earliest possible expiry of the lease.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,10 +16,10 @@ use super::Violation;
 /// A lock of the workload: its shard and its number there.
 pub type LockName = (ShardId, u32);
 
-/// Clocks go wrong by less than one part in this many.
+/// Clock drift is below one part in this many.
 const DRIFT: u32 = 50;
 
-/// The time that is left of `length` when the one who counts it has a clock that runs fast.
+/// `length` minus the largest clock drift.
 #[must_use]
 pub fn trusted(length: Duration) -> Duration {
     length - length / DRIFT
@@ -29,13 +28,13 @@ pub fn trusted(length: Duration) -> Duration {
 /// How a hold ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HoldEnd {
-    /// Its holder asked for the release, or gave its lease up.
+    /// The holder released the lock or revoked its lease.
     Released,
     /// Its lease was not kept alive.
     Expired,
 }
 
-/// One lock held by one client, as that client believed.
+/// The interval in which one client considered a lock held.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
     /// Which lock.
@@ -44,9 +43,9 @@ pub struct Hold {
     pub token: u64,
     /// When the holder asked for the lock.
     pub called: Time,
-    /// When it heard that it has it.
+    /// When the holder received the grant.
     pub from: Time,
-    /// Until when it may believe so.
+    /// The end of the interval.
     pub until: Time,
     /// How that ended.
     pub end: HoldEnd,
@@ -54,35 +53,35 @@ pub struct Hold {
     pub delay: Duration,
 }
 
-/// A write that named a token and was done.
+/// A successful write with a fencing token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GuardedWrite {
     /// The lock named.
     pub lock: LockName,
     /// The token named.
     pub token: u64,
-    /// When it was asked for.
+    /// When it was invoked.
     pub called: Time,
-    /// What it made the shard's revision.
+    /// The revision of the write.
     pub revision: Revision,
 }
 
-/// Everything that holders believed and did.
+/// The history of all lock holders.
 #[derive(Clone, Default, Debug)]
 pub struct Holding {
     /// All holds that ended.
     pub holds: Vec<Hold>,
     /// All guarded writes that were done.
     pub writes: Vec<GuardedWrite>,
-    /// Leases that ended, by their holders' will or not.
+    /// The number of revoked or expired leases.
     pub leases: u64,
 }
 
 impl Holding {
-    /// Judges the whole run.
+    /// Checks the whole run.
     ///
     /// # Errors
-    /// The first promise that was broken.
+    /// The first violated guarantee.
     pub fn check(&self) -> Result<(), Violation> {
         let mut by_lock: BTreeMap<LockName, Vec<Hold>> = BTreeMap::new();
         for hold in &self.holds {

@@ -1,22 +1,21 @@
 //! An import stores every record of its input, in their order for each key, and no key is changed
 //! more often than by its records.
 //!
-//! Source: the rules at the head of `atoll import` (IMPORT-1, IMPORT-2). A write that was in
-//! progress when its import was killed may still arrive, once, however far the import has come
-//! meanwhile; and where a doubtful section holds several records of one key, each of them may be
-//! stored again.
+//! Source: IMPORT-1 and IMPORT-2 of `atoll import`. A write in flight when the import was killed
+//! may still arrive once, at any later time. If the unconfirmed section has several records of one
+//! key, each may be stored again.
 
 use super::Violation;
 use crate::history::{KeyNumber, Value};
 
-/// A key that records of the input have.
+/// A key of the input.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Imported {
     /// The key.
     pub key: KeyNumber,
-    /// What its records hold, in their order.
+    /// The values of its records, in order.
     pub values: Vec<Value>,
-    /// How many writes more than these it may have got.
+    /// The number of additional writes allowed.
     pub again: u64,
 }
 

@@ -5,9 +5,8 @@
 //! the state they lead to), Herlihy and Wing 1990 (an object made of linearizable objects is
 //! linearizable, so keys are checked one by one).
 //!
-//! An operation of unknown outcome may take effect at any time after its call, or never. A refused
-//! one never does, so it is left out: if it did after all, whoever saw its value has no
-//! explanation.
+//! An operation of unknown outcome may take effect at any time after its call, or never. Refused
+//! operations are omitted, so a read of their value is a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +18,9 @@ use crate::history::{Call, Found, KeyNumber, Operation, Outcome, Return, Value};
 /// What the checker found.
 #[derive(Clone, Debug, Default)]
 pub struct LinearReport {
-    /// Keys whose history has no explanation.
+    /// Keys whose history is not linearizable.
     pub violations: Vec<Violation>,
-    /// Keys whose search was given up at the step limit.
+    /// Keys whose search reached the step limit.
     pub undecided: u64,
 }
 
@@ -65,7 +64,7 @@ fn is_relevant(op: &Operation) -> bool {
 enum Verdict {
     Linearizable,
     Undecided,
-    /// The most operations that could be placed, and the operation whose return stood in the way.
+    /// The most operations that could be ordered, and the one that blocked the search.
     Stuck {
         placed: usize,
         at: usize,

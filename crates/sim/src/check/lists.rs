@@ -1,5 +1,5 @@
-//! A list that clients append to, each after having read it, grows at its end only, in an order
-//! that real time agrees with, and holds every acknowledged element once.
+//! A list that clients extend by compare-and-set grows only at its end, in real-time order, and
+//! contains every acknowledged element once.
 //!
 //! Source: the list-append test of Elle (Kingsbury and Alvaro 2020), for one object: as lists are
 //! read whole, each read tells the order of all appends before it.
@@ -12,20 +12,20 @@ use crate::history::{Stamp, Value};
 /// How an append ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ended {
-    /// It was acknowledged, when.
+    /// It was acknowledged at this stamp.
     Done(Stamp),
     /// It had no effect.
     Refused,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// One element that a client wanted at the end.
+/// One attempt to append an element.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Append {
     /// The element; no other append has it.
     pub element: Value,
-    /// When, among all calls and returns.
+    /// When it was invoked.
     pub called: Stamp,
     /// How it ended.
     pub ended: Ended,
@@ -34,9 +34,9 @@ pub struct Append {
 /// The list as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Read {
-    /// When it was asked for.
+    /// When it was invoked.
     pub called: Stamp,
-    /// When it came.
+    /// When it returned.
     pub answered: Stamp,
     /// Its elements.
     pub list: Vec<Value>,
@@ -74,7 +74,7 @@ pub fn check(appends: &[Append], reads: &[Read]) -> Result<(), Violation> {
     check_time(appends, reads, &places)
 }
 
-/// What had ended before something began comes before it.
+/// Checks that the order agrees with real time.
 fn check_time(
     appends: &[Append],
     reads: &[Read],

@@ -1,8 +1,7 @@
 //! A healed cluster serves again within a bound of virtual time.
 //!
-//! Source: trap R7 (pre-vote and check-quorum left a group
-//! without a leader for good). After every fault is fixed, each shard must answer a write and
-//! then a linearizable read of it.
+//! Source: known failure R7 (pre-vote and check-quorum left a group without a leader for good).
+//! After every fault is fixed, each shard must answer a write and then a linearizable read of it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use atoll_base::{ShardId, Time};
 
 use super::Violation;
 
-/// What each shard has shown since the cluster was healed.
+/// Which shards have served requests since the cluster healed.
 #[derive(Clone, Debug)]
 pub struct Liveness {
     healed: Time,
@@ -52,7 +51,7 @@ impl Liveness {
         latest.into_iter().max().map(|at| at.since(self.healed))
     }
 
-    /// Judges at `now`.
+    /// Checks the deadline at `now`.
     ///
     /// # Errors
     /// When the bound is over and some shard has not served.

@@ -22,15 +22,15 @@ struct Mark {
 /// One replica's log as the checker knows it.
 #[derive(Clone, Default, Debug)]
 struct Copy {
-    /// Everything below is cut away or inside a snapshot.
+    /// Earlier entries are compacted.
     first: LogIndex,
     entries: BTreeMap<LogIndex, Mark>,
-    /// What stood here and was cut away, so was committed: a leader that counts alone cuts entries
-    /// before any message says that they are.
+    /// Compacted entries, which were committed. A sole voter compacts entries before any message
+    /// reports their commit.
     cut: BTreeMap<LogIndex, Mark>,
-    /// Where it began again after a snapshot, in this life of its node.
+    /// The first index after a snapshot installed since the node started.
     begun: Option<LogIndex>,
-    /// What was written in the place of something else, in this life of its node.
+    /// Entries that overwrote others since the node started.
     replacing: BTreeSet<(LogIndex, Mark)>,
 }
 
@@ -69,7 +69,7 @@ impl Copy {
 /// What a log keeps when its start moves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kept {
-    /// What lies at and above the start: the log was cut.
+    /// The entries from the new start on: the log was compacted.
     Suffix,
     /// Nothing: a snapshot took the log's place.
     Nothing,
@@ -87,15 +87,15 @@ pub enum Stage {
 /// Every replica's log and everything known to be committed.
 #[derive(Default, Debug)]
 pub struct Logs {
-    /// The configuration that each group was founded with.
+    /// The initial configuration of each group.
     founded: BTreeMap<ShardId, Membership>,
     /// Every configuration that any log held.
     memberships: BTreeMap<ShardId, BTreeMap<(LogIndex, Term), Membership>>,
     copies: BTreeMap<(Stage, ShardId, NodeId), Copy>,
-    /// What stands at `(shard, index, term)`, and the term before it.
+    /// The hash of the entry at `(shard, index, term)`, and the preceding term.
     known: BTreeMap<(ShardId, LogIndex, Term), (u64, Option<Term>)>,
     committed: BTreeMap<ShardId, BTreeMap<LogIndex, Mark>>,
-    /// The term whose leader said first that the entry is committed.
+    /// The term in which the entry was first reported as committed.
     committed_in: BTreeMap<(ShardId, LogIndex), Term>,
     leading: BTreeMap<(ShardId, NodeId), Term>,
     /// Shards whose commits are checked against their in-sync set instead of a quorum.
@@ -104,11 +104,11 @@ pub struct Logs {
     dropped: BTreeSet<ShardId>,
     /// Replicas whose removal was handed to the log, and that may be gone after a crash.
     leaving: BTreeSet<(ShardId, NodeId)>,
-    /// Replicas that were given up.
+    /// Deleted replicas.
     removed: BTreeSet<(ShardId, NodeId)>,
-    /// What replicas had made durable and lost to damage, until they have a snapshot: who was not
-    /// told yet still counts the acknowledgements it has. That nobody who was told does is for the
-    /// core's own walk to see, which knows what each core heard.
+    /// Durable entries lost to damage, until the replica installs a snapshot. A leader that is
+    /// unaware of the loss may still count them. The Raft core's random walk checks that other
+    /// leaders don't.
     lost: BTreeMap<(ShardId, NodeId), Copy>,
 }
 
@@ -119,7 +119,7 @@ impl Logs {
         self.founded.insert(shard, Membership::of_voters(voters));
     }
 
-    /// `node` appends `entry` to its log of `shard`, replacing what stood there and above.
+    /// `node` appends `entry` to its log of `shard`, truncating from its index on.
     ///
     /// # Errors
     /// When it differs from what another log holds at this index and term, or a leader overwrites
@@ -198,7 +198,7 @@ impl Logs {
     pub fn remove(&mut self, stage: Stage, node: NodeId, shard: ShardId) {
         self.copies.remove(&(stage, shard, node));
         if !self.founded.contains_key(&shard) {
-            // Its keyspace was dropped: who has not heard of that counts copies that are gone.
+            // Its keyspace was dropped: a leader with a stale catalog counts deleted copies.
             self.dropped.insert(shard);
         }
         match stage {
@@ -210,8 +210,8 @@ impl Logs {
         };
     }
 
-    /// True when `node` had a replica of `shard`, gave it up, and has nothing of it now: such a one
-    /// has forgotten what it acknowledged, so it must not vote before it has a snapshot.
+    /// True when `node` deleted its replica of `shard` and has no new log. It has lost what it
+    /// acknowledged, so it must not vote before it has a snapshot.
     #[must_use]
     pub fn is_blank(&self, node: NodeId, shard: ShardId) -> bool {
         let copy = self.copies.get(&(Stage::Issued, shard, node));
@@ -224,7 +224,7 @@ impl Logs {
         self.leading.retain(|(_, n), _| *n != node);
     }
 
-    /// `node` came back with this log of `shard`, which becomes the copy.
+    /// `node` restarted with this log of `shard`, which replaces the copy.
     ///
     /// # Errors
     /// When something that was durable is missing or changed.
@@ -240,8 +240,7 @@ impl Logs {
         let issued = self.copies.get(&(Stage::Issued, shard, node)).cloned().unwrap_or_default();
         let before = self.restart(node, shard, now.clone());
         if issued.begun == Some(first) && before.begun != issued.begun {
-            // The start that follows a snapshot survived without being acknowledged: it took the
-            // place of all that was there.
+            // An unacknowledged log start after a snapshot survived and replaced the log.
             return Ok(());
         }
         // A suffix may have been replaced by a write that survived without being acknowledged.
@@ -264,8 +263,8 @@ impl Logs {
         Ok(())
     }
 
-    /// `node` came back with logs of these shards. The shards whose removal had reached the disk
-    /// before it was known to have.
+    /// `node` restarted with logs of these shards. Returns the shards whose removal reached the
+    /// disk without being acknowledged.
     ///
     /// # Errors
     /// When a log that had entries is not there any more.
@@ -293,7 +292,7 @@ impl Logs {
         Ok(gone)
     }
 
-    /// `node` came back knowing that its log of `shard` was damaged: this is what it still has.
+    /// `node` restarted with a damaged log of `shard` that has these entries left.
     pub fn damaged(&mut self, node: NodeId, shard: ShardId, first: LogIndex, entries: &[Entry]) {
         let entries = entries.iter().map(|e| (e.index, self.mark(shard, e))).collect();
         let before = self.restart(node, shard, Copy { first, entries, ..Copy::default() });
@@ -301,7 +300,7 @@ impl Logs {
         lost.entries.extend(before.entries);
     }
 
-    /// `node` came back with `now`. What had been durable before; what was cut stays known.
+    /// Replaces the copies by `now`, except compacted entries. Returns the previous durable copy.
     fn restart(&mut self, node: NodeId, shard: ShardId, mut now: Copy) -> Copy {
         let before = self.copies.insert((Stage::Durable, shard, node), now.clone());
         let issued = self.copies.remove(&(Stage::Issued, shard, node));
@@ -310,7 +309,7 @@ impl Logs {
         before.unwrap_or_default()
     }
 
-    /// The shards of which `node` had a log that is not among these, and that it had not given up.
+    /// The shards outside `shards` for which `node` had a log that it did not remove.
     #[must_use]
     pub fn absent(&self, node: NodeId, shards: &BTreeSet<ShardId>) -> Vec<ShardId> {
         let had = self.copies.keys().filter(|(stage, shard, n)| {
@@ -331,9 +330,8 @@ impl Logs {
         let Some(committed) = self.committed.get(&shard) else { return Ok(()) };
         let copy = self.copies.entry((Stage::Issued, shard, node)).or_default();
         for (index, mark) in committed.range(copy.first..) {
-            // A leader of an older term may be late to act (it stood still between its election and
-            // its first word); what was committed in later terms it need not know, not even where
-            // the entry itself is older.
+            // A leader may be paused between its election and its first message. It need not have
+            // entries that were committed in later terms, even if they were created earlier.
             let committed_in = self.committed_in.get(&(shard, *index)).copied();
             if committed_in.is_none_or(|t| t <= term) && !copy.covers(*index, *mark) {
                 let what = format!(
@@ -383,8 +381,8 @@ impl Logs {
         Ok(())
     }
 
-    /// The configurations by which `node`, leading `shard`, may have counted `index`: the one in
-    /// force there, and later ones of its log, in which it counted from when they stood there.
+    /// The configurations that the leader `node` may have used to commit `index`: the one in force
+    /// at that index, and later ones in its log.
     fn counted_by(&self, node: NodeId, shard: ShardId, index: LogIndex) -> Vec<&Membership> {
         let copy = self.copies.get(&(Stage::Issued, shard, node));
         let held = |place: LogIndex, term: Term| {
@@ -460,8 +458,7 @@ impl Logs {
         last.map_or(LogIndex::ZERO, |(index, _)| *index)
     }
 
-    /// What stands in a log. A witness's commands are blank, and stand for what the leader had
-    /// there before it sent them.
+    /// Identifies an entry. A witness's entry without payload counts as the leader's original.
     fn mark(&self, shard: ShardId, entry: &Entry) -> Mark {
         let is_blank = entry.kind == EntryKind::Commands && entry.payload.is_empty();
         let whole = self.known.get(&(shard, entry.index, entry.term)).filter(|_| is_blank);

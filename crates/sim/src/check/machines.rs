@@ -30,10 +30,10 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// `node`'s replica of `shard` looks like this.
+    /// Records the state of `node`'s replica of `shard`.
     ///
     /// # Errors
-    /// When another replica looked otherwise at the same applied index, or this one went back.
+    /// When another replica differed at the same applied index, or this one regressed.
     pub fn sample(&mut self, shard: ShardId, node: NodeId, now: Sample) -> Result<(), Violation> {
         let Sample { applied, revision, hash } = now;
         let before = self.applied.insert((shard, node), applied).unwrap_or_default();
@@ -64,7 +64,7 @@ impl Machines {
         self.applied.retain(|(_, n), _| *n != node);
     }
 
-    /// `node` gave its replica of `shard` up: another one there begins again.
+    /// `node` deleted its replica of `shard`; a new one starts from scratch.
     pub fn removed(&mut self, shard: ShardId, node: NodeId) {
         self.applied.remove(&(shard, node));
     }

@@ -1,11 +1,10 @@
 //! Checkers: one file per property, each naming its source and each proved to catch the bug that it
 //! is for.
 //!
-//! Two kinds. *Observers* see the run while it goes ([`election`], [`logs`], [`machines`], [`cut`],
-//! [`bounds`], [`ranges`]): what nodes send, write, hold and apply. *Judges* see what clients saw
-//! when it is over ([`linear`], [`order`], [`effects`], [`reads`], [`watching`], [`bank`],
-//! [`holding`], [`importing`], [`lists`], [`streams`], [`subjects`], [`liveness`]). A judge trusts
-//! nothing that the cluster says about itself without comparing it to what it told somebody else.
+//! Online checkers observe what nodes send, write and apply during the run ([`election`], [`logs`],
+//! [`machines`], [`cut`], [`bounds`], [`ranges`]). History checkers compare the responses that
+//! clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`], [`bank`],
+//! [`holding`], [`importing`], [`lists`], [`streams`], [`subjects`], [`liveness`]).
 
 use std::fmt;
 
@@ -36,7 +35,7 @@ pub mod transfers;
 pub mod versions;
 pub mod watching;
 
-/// A property that does not hold, and what shows it.
+/// A violated property and the evidence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
     /// The checker's name.

@@ -12,7 +12,7 @@ use atoll_base::{Revision, ShardId};
 use super::Violation;
 use crate::history::{Operation, Outcome, Stamp};
 
-/// A revision seen by somebody between two stamps, besides those of the history's operations.
+/// A revision observed by a read that is not an operation of the history.
 #[derive(Clone, Copy, Debug)]
 pub struct ObservedRevision {
     /// The shard.

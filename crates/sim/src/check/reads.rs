@@ -14,20 +14,20 @@ use super::Violation;
 use super::effects::FinalState;
 use crate::history::{KeyNumber, Value};
 
-/// What a reader got of one key.
+/// The result of reading one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Row {
     /// The shard read.
     pub shard: ShardId,
     /// The key.
     pub key: KeyNumber,
-    /// The revision that the answer names.
+    /// The revision in the response.
     pub revision: Revision,
     /// What the key held.
     pub value: Option<Value>,
 }
 
-/// Checks all rows of one shard. Rows older than the history that is left can't be judged.
+/// Checks all rows of one shard, except those older than the retained history.
 ///
 /// # Errors
 /// The first row that is not what the key held at that revision.

@@ -16,7 +16,7 @@ pub enum Outcome<T> {
     Done(T),
     /// It had no effect.
     Refused,
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
@@ -39,7 +39,7 @@ impl Seen {
     /// Checks it, once every message is settled.
     ///
     /// # Errors
-    /// The first thing that does not hold.
+    /// The first violated invariant.
     pub fn check(&self) -> Result<(), Violation> {
         self.check_messages()?;
         self.check_deliveries()

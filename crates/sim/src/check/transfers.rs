@@ -1,8 +1,8 @@
-//! Money moves between shards, and every look at all accounts sees each transfer whole or not at
-//! all, and all that were acknowledged before the look began (TXN-1, TXN-2, TXN-5).
+//! Cross-shard transfers are atomic: a read of all accounts sees each one entirely or not at all,
+//! and sees all that were acknowledged before it began (TXN-1, TXN-2, TXN-5).
 //!
-//! Source: the bank test of Jepsen (Kingsbury), over several shards. Since each transfer writes two
-//! accounts once, the versions of the accounts tell how many transfers a look has seen.
+//! Source: the bank test of Jepsen (Kingsbury), over several shards. Each transfer writes two
+//! accounts once, so their versions give the number of transfers that a read saw.
 
 use super::Violation;
 use super::bank::Bank;
@@ -19,7 +19,7 @@ pub struct Look {
     pub begun: u64,
 }
 
-/// Checks one look.
+/// Checks one read of all accounts.
 ///
 /// # Errors
 /// When an account is missing, the sum is wrong, or a transfer was seen in part, twice, too early

@@ -1,9 +1,9 @@
 //! Watches are ordered, complete, without repetition, and resume where they stopped.
 //!
 //! Source: etcd's watch guarantees (ordered, unique, reliable, atomic, resumable, bookmarkable),
-//! and traps T41 (progress overtook events) and T42 (events older than the start). A watcher is
-//! checked while it listens (order, no repetition, no gap behind its progress) and at the end
-//! against the shard's history of changes (nothing missing, nothing invented).
+//! and known failures T41 (progress overtook events) and T42 (events older than the start). A
+//! watcher is checked while it listens (order, no repetition, no gap behind its progress) and at
+//! the end against the shard's history of changes (nothing missing, nothing invented).
 
 use atoll_base::{Revision, ShardId};
 
@@ -11,7 +11,7 @@ use super::Violation;
 use super::effects::Effect;
 use crate::history::KeyNumber;
 
-/// One watcher's view: what it asked for and what it got, over all its connections.
+/// One watcher's request and the events that it received, over all its connections.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     /// Its number, for messages.
@@ -34,7 +34,7 @@ impl Watcher {
         Self { number, shard, keys, from, through: from.prev(), events: Vec::new() }
     }
 
-    /// Where to resume after a lost connection: behind everything that is known to be whole.
+    /// The revision at which to resume after a lost connection.
     #[must_use]
     pub fn resume_from(&self) -> Revision {
         self.through.next()

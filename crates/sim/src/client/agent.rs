@@ -7,21 +7,20 @@ use super::Around;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use crate::fabric::Token;
 
-/// Somebody whom events find by a number.
+/// A simulated client. Events address it by number.
 pub(crate) trait Agent {
-    /// A timer rings.
+    /// A timer fired.
     fn on_timer(&mut self, token: Token, around: &mut Around<'_>);
     /// A stream broke.
     fn on_broken(&mut self, node: NodeId, origin: CallerId, around: &mut Around<'_>);
-    /// An answer arrives.
+    /// A response arrived.
     fn on_answer(&mut self, answer: ShardResponse, around: &mut Around<'_>);
 }
 
-/// An agent whose calls go over a desk.
+/// An agent that sends its calls through [`RequestSlots`].
 pub(crate) trait Caller {
-    /// What a slot of the desk is busy with.
+    /// The operation that occupies a slot.
     type Job;
-    /// The desk.
     fn desk(&mut self) -> &mut RequestSlots<Self::Job>;
     /// Continues after an event.
     fn settle(&mut self, fate: SlotOutcome<Self::Job>, around: &mut Around<'_>);

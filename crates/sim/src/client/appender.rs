@@ -1,5 +1,5 @@
-//! Simulated clients of one list: they read it and append to it as it was read, and lose the race
-//! often.
+//! Simulated clients that read one list and append to it by compare-and-set, with frequent
+//! conflicts.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::history::{KeyNumber, Stamp, Value};
 use crate::shell_bug::ShellBug;
 use crate::value::{LISTED, decode_list};
 
-/// Clients at work at once.
+/// Concurrent clients.
 const SLOTS: usize = 3;
 /// The longest list: each append writes all of it.
 const ELEMENTS_MAX: usize = 60;
-/// Time given to one call.
+/// The timeout of one call.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What a slot is busy with.
+/// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
     Read { called: Stamp, is_last: bool },
@@ -64,12 +64,12 @@ impl Appender {
         }
     }
 
-    /// Reads once more, and that is all.
+    /// Ends the workload with a final read.
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// What is not yet done.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         (!self.is_done).then(|| format!("the list of shard {} is not read", self.shard))
     }
@@ -87,7 +87,7 @@ impl Appender {
         let appends = seen.filter(|(list, _)| list.len() < ELEMENTS_MAX);
         let (job, body) = match appends {
             None => {
-                // The last look comes when everything else is over.
+                // The final read waits for all other calls.
                 if self.is_closing && !self.desk.is_idle() {
                     return self.desk.set_timer(slot, Duration::from_millis(20), around);
                 }

@@ -20,7 +20,7 @@ pub(super) fn founding(around: &Around<'_>) -> TxnOp {
     };
     let nodes: Vec<BootstrapNode> = (1..=shell.shape.nodes as u64).map(node).collect();
     let mut txn = plan::bootstrap(7, &nodes).expect("the nodes have ids and addresses");
-    // The descriptors are those that the nodes were founded with.
+    // Use the descriptors that the nodes were bootstrapped with.
     txn.then.retain(|step| match step {
         TxnStep::Put(put) => !matches!(
             Record::decode(&put.key, &put.value),

@@ -1,8 +1,8 @@
 //! Simulated lock holders: each renews a lease, acquires locks, writes with their tokens, pauses at
 //! times, and records how long it believed to hold them.
 //!
-//! A holder trusts its lease for the time to live from when it *asked*, less what clocks may drift.
-//! A keep-alive that is answered with less, before that time is over, is a broken promise.
+//! A holder counts the TTL from the time of its request, minus the clock drift. A keep-alive
+//! response that ends the lease earlier is a violation.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::value::{GUARDED_FROM, LEASED_FROM, encode_key, encode_value};
 const WORK: usize = 0;
 const BEAT: usize = 1;
 
-/// What a slot is busy with.
+/// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
     Grant {
@@ -57,11 +57,11 @@ struct Session {
     id: LeaseId,
     ttl: Duration,
     delay: Duration,
-    /// It lives until then at least.
+    /// The earliest possible expiry.
     until: Time,
 }
 
-/// A lock that is held, for all that its holder knows.
+/// A lock that the client considers held.
 #[derive(Clone, Copy, Debug)]
 struct Held {
     lock: u32,
@@ -75,13 +75,13 @@ pub(crate) struct Holder {
     desk: RequestSlots<Job>,
     rng: Rng,
     shard: ShardId,
-    /// Locks to choose from: few make waits.
+    /// The number of locks; fewer cause more contention.
     locks: u64,
     session: Option<Session>,
-    /// What the grant in progress asks for.
+    /// The TTL and lock delay of the pending grant.
     wanted: (Duration, Duration),
     held: Option<Held>,
-    /// What it held before, for all that it knows: a client that stood still writes on.
+    /// The previous hold: a paused client may still write with its token.
     before: Option<Held>,
     last_lease: u64,
     last_request: u64,
@@ -111,12 +111,12 @@ impl Holder {
         self.rest(20, around);
     }
 
-    /// Keeps nothing alive any more.
+    /// Stops renewing the lease.
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// What is still there of a holder that has closed.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         let busy = !self.desk.is_idle() || self.session.is_some();
         let shard = self.shard;
@@ -143,7 +143,7 @@ impl Holder {
     fn work(&mut self, around: &mut Around<'_>) {
         let now = around.fabric.now();
         if self.session.is_some_and(|s| self.is_closing || s.until <= now) {
-            // Whatever it holds is held no more, for all that it knows.
+            // The client must consider its lock lost.
             self.drop_session(HoldEnd::Expired, around);
         }
         let Some(session) = self.session else {
@@ -194,7 +194,7 @@ impl Holder {
         self.claim(claim, lock, around.fabric.now(), around);
     }
 
-    /// Asks for a lock, first called for at `called`: the same claim again gets the same answer.
+    /// Requests a lock, first requested at `called`. Repeating a claim is idempotent.
     fn claim(&mut self, claim: LockRequestId, lock: u32, called: Time, around: &mut Around<'_>) {
         let wait = match self.rng.below(3) {
             0 => Wait::No,
@@ -247,7 +247,7 @@ impl Holder {
 
     fn next_beat(&mut self, around: &mut Around<'_>) {
         let Some(session) = self.session else { return };
-        // Now and then too late, or at the very moment when the lease ends.
+        // Sometimes too late, or exactly at the expiry.
         let (from, to) = match self.rng.below(30) {
             0..2 => (Duration::ZERO, session.ttl * 2),
             2..4 if self.held.is_some() => (session.ttl, session.ttl * 2),
@@ -303,7 +303,7 @@ impl Holder {
                 }
             }
             (Job::Acquire { claim, lock, called }, End::Unknown) => {
-                // It may hold the lock and not know its token: it asks again, or ends its lease.
+                // It may hold the lock without knowing the token: it retries or revokes its lease.
                 let lives = self.session.is_some_and(|s| s.id == claim.session && s.until > now);
                 if lives && !self.is_closing && self.rng.chance(2, 3) {
                     return self.claim(claim, lock, called, around);
@@ -340,7 +340,7 @@ impl Holder {
                 self.next_beat(around);
             }
             None => {
-                // It may have been so since the question was sent.
+                // The response may reflect any time since the request was sent.
                 if sent < session.until && now < session.until {
                     let what = format!("{session:?} ended at {now:?}, asked for at {sent:?}");
                     around.record.report("lease length", what);
@@ -350,7 +350,7 @@ impl Holder {
         }
     }
 
-    /// Was told that its token is no longer good.
+    /// Handles the rejection of its token.
     fn lost(&mut self, why: &str, around: &mut Around<'_>) {
         let now = around.fabric.now();
         if let (Some(held), Some(session)) = (self.held, self.session)
@@ -362,14 +362,14 @@ impl Holder {
         self.let_go(HoldEnd::Expired, around);
     }
 
-    /// Believes in its lease no more.
+    /// Abandons the lease.
     fn drop_session(&mut self, end: HoldEnd, around: &mut Around<'_>) {
         self.let_go(end, around);
         self.session = None;
         around.record.holding.leases += 1;
     }
 
-    /// Writes down a hold that is over.
+    /// Records the end of a hold.
     fn let_go(&mut self, end: HoldEnd, around: &mut Around<'_>) {
         let (Some(held), Some(session)) = (self.held.take(), self.session) else { return };
         self.before = Some(held);
@@ -404,7 +404,7 @@ impl Caller for Holder {
             SlotOutcome::Ended { slot, job, end, sent, .. } => {
                 self.ended(job, end, sent, around);
                 if slot == WORK && self.desk.is_free(WORK) {
-                    // Now and then it stands still for longer than its lease lives.
+                    // Sometimes it pauses for longer than the TTL.
                     let most = if self.rng.chance(1, 12) { 3_000 } else { 120 };
                     self.rest(most, around);
                 }

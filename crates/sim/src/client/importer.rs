@@ -1,9 +1,9 @@
 //! A simulated import that is killed at random and resumes from its checkpoint.
 //!
-//! It keeps the rules of `atoll import`: every record before the noted `done` is acknowledged
-//! (IMPORT-1), and none behind `claimed` was ever sent (IMPORT-2); what lies between is put only
-//! where the key does not have that value already; records of one key are in progress one at a
-//! time. In the end it reads what became of all of them.
+//! It follows `atoll import`: every record before the checkpoint's `done` is acknowledged
+//! (IMPORT-1), and none after `claimed` was sent (IMPORT-2). Records in between are put only if the
+//! key has another value. Records of one key are sent one at a time. At the end it reads all keys
+//! back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,17 +26,17 @@ use crate::value::{IMPORTED_FROM, LISTED, encode_key};
 const PARALLEL: usize = 4;
 /// Records that one claim covers.
 const CLAIM: usize = 8;
-/// Time given to one call.
+/// The timeout of one call.
 const PATIENCE: Duration = Duration::from_secs(4);
 /// Records read in a page.
 const PAGE: u64 = 16;
 
-/// What a slot is busy with.
+/// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// Storing the so-manieth record.
+    /// Stores the record with this index.
     Store(usize),
-    /// Reading what a shard holds of them.
+    /// Reads back the records of one shard.
     Look { revision: Option<Revision>, found: Vec<Found> },
 }
 
@@ -44,11 +44,11 @@ struct Item {
     shard: ShardId,
     key: KeyNumber,
     value: Value,
-    /// How often it may have been written besides once.
+    /// The number of possible duplicate writes.
     again: u64,
 }
 
-/// What survives the process: counts of records.
+/// The record counts that survive a restart.
 #[derive(Clone, Copy, Default)]
 struct Note {
     done: usize,
@@ -62,14 +62,14 @@ pub(crate) struct Importer {
     records: u32,
     input: Vec<Item>,
     note: Note,
-    /// Records that this process has begun with.
+    /// Records that this process has read.
     read: usize,
     /// Records below this one may have been sent by an earlier process.
     doubtful: usize,
     open: BTreeSet<usize>,
     /// A record could not be stored: the process ends.
     has_failed: bool,
-    /// Shards not yet looked at.
+    /// Shards not yet read back.
     unseen: Vec<ShardId>,
     is_closing: bool,
 }
@@ -91,11 +91,11 @@ impl Importer {
         }
     }
 
-    /// Finds the input, and begins.
+    /// Generates the input and starts the import.
     pub(crate) fn start(&mut self, around: &mut Around<'_>) {
         let shards = around.shell.user_shards();
         for n in 0..self.records {
-            // Now and then a key that a record before has.
+            // Sometimes repeat an earlier key.
             let again = self.rng.chance(1, 10);
             let known = self.rng.pick(&self.input).filter(|_| again).map(|it| (it.shard, it.key));
             let shard = *self.rng.pick(&shards).expect("a run has user shards");
@@ -107,18 +107,18 @@ impl Importer {
         self.begin(300, around);
     }
 
-    /// Is killed no more.
+    /// Stops killing the import.
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// What is not yet done.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         let (noted, all) = (self.note.done, self.input.len());
         (!self.unseen.is_empty()).then(|| format!("an import stays at {noted} of {all} records"))
     }
 
-    /// A process begins, within so many milliseconds.
+    /// Starts a process within `within_ms`.
     fn begin(&mut self, within_ms: u64, around: &mut Around<'_>) {
         (self.read, self.doubtful) = (self.note.done, self.note.claimed);
         self.open.clear();
@@ -138,7 +138,7 @@ impl Importer {
         self.begin(1_000, around);
     }
 
-    /// Begins with another record, or looks at them when all are stored.
+    /// Sends the next record, or reads back when all are stored.
     fn next(&mut self, slot: usize, around: &mut Around<'_>) {
         if self.has_failed {
             return;
@@ -184,7 +184,7 @@ impl Importer {
                     self.save(around);
                 }
             }
-            // It stays open, so that `done` never moves behind it.
+            // It stays open, so that `done` never passes it.
             End::Refused(_) => self.has_failed = true,
             End::Unknown => {
                 self.has_failed = true;
@@ -223,7 +223,7 @@ impl Importer {
         end: End,
         around: &mut Around<'_>,
     ) {
-        // Without an answer it is asked again, from the beginning.
+        // Without a response the scan restarts.
         let End::Answered(body) = end else { return };
         let ResponseBody::Range { page: RangePage { kvs, more, revision: read_at, .. }, .. } =
             *body

@@ -21,18 +21,18 @@ use crate::value::{
 /// Money of one account at the start.
 const START_AMOUNT: u64 = 100;
 
-/// What a slot of a client is busy with.
+/// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// One operation on one key.
     Operation(OperationNumber),
-    /// A read that may be old, or of the past.
+    /// A stale or historical read.
     OldRead(KeyNumber),
-    /// A scan in pages; what follows it.
+    /// A paginated scan.
     Scan(Scan),
-    /// The bank is founded, or money moves.
+    /// Creates the accounts or transfers money.
     Transfer(OperationNumber),
-    /// History is forgotten, or leadership handed over.
+    /// A compaction or a leadership transfer.
     Operator,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum Then {
     Rest,
     /// Move money between two of the accounts seen.
     Transfer,
-    /// It was the run's last look.
+    /// Record the shard's final state.
     Close,
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn request(shard: ShardId, key: KeyNumber, call: Call, padding_max: u
     }
 }
 
-/// Stores a record that is imported; where that is in doubt, only if it is not there.
+/// Stores an imported record; one that may be a duplicate only if it is missing.
 pub(crate) fn store(
     shard: ShardId,
     key: KeyNumber,
@@ -134,7 +134,7 @@ pub(crate) fn get(
     RequestBody::Get { key: encode_key(shard, key), at, consistency }
 }
 
-/// Makes a linearizable read one that any replica answers and that may not be old at all.
+/// Turns a linearizable read into a stale read with a maximum age of zero.
 pub(crate) fn allow_no_age(body: &mut RequestBody) {
     if let RequestBody::Get { consistency, .. } | RequestBody::Range { consistency, .. } = body
         && *consistency == Consistency::Linearizable
@@ -158,7 +158,7 @@ pub(crate) fn page(
     RequestBody::Range { query, consistency: Consistency::Linearizable }
 }
 
-/// Makes all accounts at once, unless they are there.
+/// Creates all accounts atomically, unless they exist.
 pub(crate) fn found_bank(
     shard: ShardId,
     shape: &Shape,
@@ -200,12 +200,12 @@ pub(crate) fn transfer(
     (Call::Swap { expect: Some(from.value), value }, command(Op::Txn(txn)))
 }
 
-/// Forgets history below `revision`.
+/// Compacts history below `revision`.
 pub(crate) fn compact(revision: Revision) -> RequestBody {
     command(Op::Compact { revision })
 }
 
-/// Hands leadership over.
+/// Transfers leadership.
 pub(crate) fn hand_over(to: NodeId) -> RequestBody {
     RequestBody::Transfer(to)
 }

@@ -1,10 +1,9 @@
 //! Simulated clients: they send requests, retry under the same command id and record the responses.
 //!
-//! A client has some *slots*, each busy with one job at a time, and one stream to every node that
-//! it talks to: its [`desk`]. Jobs are described in [`jobs`], the fate of one call in [`pursuit`],
-//! what was seen in [`record`]. Watchers are apart, in [`watcher`], and so are [`holder`]s of
-//! locks, the [`importer`], the [`appender`], the [`trader`], the users of a stream ([`worker`])
-//! and the [`operator`].
+//! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
+//! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
+//! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`worker`] (streams)
+//! and [`operator`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,7 +43,7 @@ use record::Record;
 use request_slots::{RequestSlots, SlotOutcome};
 use retrying_call::{End, RetryingCall};
 
-/// Time that a caller gives a job.
+/// The range of job timeouts.
 const PATIENCE_MS: (u64, u64) = (500, 5_000);
 
 /// One client.
@@ -58,7 +57,7 @@ pub(crate) struct Client {
     is_closing: bool,
 }
 
-/// Everything that a client needs of the world.
+/// The parts of the simulation that a client uses.
 pub(crate) struct Around<'a> {
     pub(crate) fabric: &'a mut Fabric,
     pub(crate) record: &'a mut Record,
@@ -85,7 +84,7 @@ impl Client {
         }
     }
 
-    /// Lets every slot begin.
+    /// Starts all slots.
     pub(crate) fn start(&mut self, around: &mut Around<'_>) {
         for slot in 0..self.desk.slots() {
             let delay = Duration::from_micros(self.rng.below(50_000));
@@ -281,7 +280,7 @@ impl Client {
     ) {
         let revision = *scan.revision.get_or_insert(page.revision);
         for kv in &page.kvs {
-            // Keys of leases come and go by themselves.
+            // Leased keys are created and deleted outside this history.
             let pair = around.record.pair(shard, kv);
             scan.pairs.extend(pair.filter(|pair| pair.key.0 < KEYS_END));
         }

@@ -1,11 +1,9 @@
 //! The simulated operator: bootstraps the catalog, creates and drops keyspaces and moves replicas
 //! during the workload.
 //!
-//! It does what `atoll cluster` and `atoll keyspace` do: reads the catalog from shard 1, plans with
-//! the planner that ships, commits the plan by compare-and-set, waits until the group has the
-//! members that its descriptor names, and orders a node that was left out to delete its replica.
-//! Orders to retire are kept and given again later too, when they may be stale: a node must obey
-//! only those that still hold.
+//! Like `atoll cluster` and `atoll keyspace`, it reads the catalog, runs the real planner, commits
+//! the plan by compare-and-set, waits for the membership change, and retires removed replicas. It
+//! also repeats old retire requests, which nodes must reject if they are stale.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -29,18 +27,18 @@ use super::reshaping::Poll;
 use super::retrying_call::{End, RetryingCall};
 use crate::script::{Change, Operating, Script};
 
-/// Time given to one step.
+/// The timeout of one step.
 const STEP: Duration = Duration::from_secs(4);
-/// Longest rest between two steps.
+/// The longest pause between two steps.
 const REST_MS: u64 = 600;
-/// The keyspaces that come and go.
+/// The keyspace that the operator creates and drops.
 pub(crate) const SCRATCH: &str = "scratch";
-/// Orders to retire that are remembered, to be given again.
+/// Retire requests kept for repetition.
 const ORDERS_MAX: usize = 16;
-/// What a scratch shard is asked to hold.
+/// The key that probes a new shard.
 const SCRATCH_KEY: &[u8] = b"it works";
 
-/// What the operator's one slot is busy with.
+/// The operator's pending request.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The catalog's first records.
@@ -49,11 +47,11 @@ pub(crate) enum Step {
     Balance(BalanceStep),
     /// One page of the catalog.
     Read(Box<Catalog>),
-    /// A change of it; what comes next when it was made.
+    /// A catalog transaction, and what follows its success.
     Commit(Next),
-    /// Until the group has the described members.
+    /// Waits until the group's members match the descriptor.
     Settle(Box<Descriptor>),
-    /// An order to delete a replica.
+    /// A request to delete a replica.
     Retire(Order),
     /// The statuses of replicas that split or merge.
     Poll(Box<Poll>),
@@ -67,15 +65,15 @@ pub(crate) enum Step {
 pub(crate) enum Next {
     /// Nothing.
     Rest,
-    /// The group is to follow.
+    /// Wait for the membership change.
     Settle(Box<Descriptor>),
-    /// New shards are tried.
+    /// Probe a new shard.
     Try(ShardId),
     /// The members of a new shard are changed at once.
     Change(ShardId),
 }
 
-/// An order to retire, as it held when it was made.
+/// A retire request, valid when it was created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Order {
     shard: ShardId,
@@ -91,9 +89,9 @@ pub(crate) struct Operator {
     is_founded: bool,
     /// Replicas that must still be deleted.
     owed: BTreeMap<(ShardId, NodeId), Order>,
-    /// Orders that were given, obeyed or not.
+    /// Retire requests sent so far.
     given: Vec<Order>,
-    /// Shards whose group may not be as described, and who is to be gone when it is.
+    /// Shards with a pending membership change, and the nodes to retire after it.
     unsettled: BTreeMap<ShardId, BTreeSet<NodeId>>,
     /// The shard to change next.
     hurry: Option<ShardId>,
@@ -103,7 +101,7 @@ pub(crate) struct Operator {
     pub(super) started: BTreeSet<ShardId>,
     /// The changes that a script lists, in their order; none without a list.
     pub(super) listed: Option<VecDeque<(Time, Change)>>,
-    /// Nobody is ordered away before the end.
+    /// Replicas are retired only at the end of the run.
     is_late: bool,
     /// Shards dropped for good.
     pub(crate) dropped: Vec<ShardId>,
@@ -147,12 +145,12 @@ impl Operator {
         self.desk.set_timer(0, Duration::from_millis(1), around);
     }
 
-    /// Only what is owed from now on.
+    /// Starts no new changes.
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// A replica that was ordered away is there again: damage took its log's news of that.
+    /// Retires a replica again whose removal record was lost to log damage.
     pub(crate) fn order_again(&mut self, shard: ShardId, node: NodeId) {
         let given = self.given.iter().rev();
         if let Some(order) = given.copied().find(|o| (o.shard, o.node) == (shard, node)) {
@@ -160,7 +158,7 @@ impl Operator {
         }
     }
 
-    /// What is still to be done, once closed.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         let owed = self.owed.keys().next().map(|(shard, node)| {
             format!("node {node} did not give up its replica of shard {shard}")
@@ -253,8 +251,8 @@ impl Operator {
                     && failure.code == Code::PreconditionFailed
                     && self.owed.remove(&(order.shard, order.node)).is_some()
                 {
-                    // A leader that knew an older descriptor has taken it in again: what the group
-                    // agreed on since is needed.
+                    // A leader with an older descriptor added it again: the request needs the newer
+                    // configuration.
                     self.unsettled.entry(order.shard).or_default().insert(order.node);
                 }
                 return;
@@ -273,7 +271,7 @@ impl Operator {
                     }
                 }
                 match page.more {
-                    // Pages may be of different revisions: what is planned from them is compared.
+                    // Pages may have different revisions; the compare-and-set detects that.
                     Some(next) => self.read(catalog, Some(next), around),
                     None => self.plan(&catalog, around),
                 }
@@ -335,7 +333,7 @@ impl Operator {
         around.fabric.say(format_args!("shard {shard} is as epoch {epoch} describes it"));
         self.started.insert(shard);
         let gone = self.unsettled.remove(&shard).unwrap_or_default();
-        // Members that are back must not be ordered away by an order of before.
+        // Cancel the retirement of nodes that are members again.
         self.owed.retain(|(s, node), _| {
             *s != shard || !descriptor.members.iter().any(|m| m.node == *node)
         });
@@ -346,7 +344,7 @@ impl Operator {
             self.owed.insert((shard, node), order);
             first = first.or(Some(order));
         }
-        // Else it is taken in again, perhaps, before it is ordered away.
+        // A delay lets the node be added again before it is retired.
         if let Some(order) = first.filter(|_| !self.is_late && self.rng.chance(2, 3)) {
             self.retire(order, around);
         }
@@ -371,7 +369,7 @@ impl Operator {
         if let Some(shard) = self.unsettled.keys().next().copied() {
             let is_scratch = !reshapes && !around.shell.workload_and_system().contains(&shard);
             match catalog.shard(shard).map(|at| &at.record.descriptor) {
-                // Of a scratch shard nobody promised that it survives.
+                // A scratch shard may have too few replicas to survive the faults.
                 Some(descriptor) if !descriptor.dropped && is_scratch && self.is_closing => {
                     return self.plan_keyspace(catalog, around);
                 }
@@ -415,7 +413,7 @@ impl Operator {
         spec.replicas = Some(if self.rng.chance(1, 3) { 1 } else { 3 });
         spec.shards = Some(self.rng.range(1, 4) as u32);
         if let Ok(planned) = create_scratch(spec, catalog, around) {
-            // The first shard holds the scratch key or the next one does: either is tried.
+            // Probe the shard that holds the scratch key.
             let holds = |d: &&Descriptor| d.contains(SCRATCH_KEY);
             let shard = planned.shards.iter().find(holds).map(|d| d.shard);
             let hurry = self.rng.chance(1, 3);
@@ -425,7 +423,7 @@ impl Operator {
         }
     }
 
-    /// A node writes down that it is there.
+    /// Registers a spare node in the catalog.
     pub(super) fn plan_node(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
         let missing = (1..=around.shell.shape.all_nodes() as u64)
             .map(NodeId)
@@ -457,8 +455,8 @@ impl Operator {
         self.plan_members_of(shard, catalog, around);
     }
 
-    /// One step with the members of one shard. No group gets smaller than it was founded: the
-    /// schedule of faults counts on its size.
+    /// Makes one membership change. No group shrinks below its initial size, which the fault
+    /// schedule relies on.
     pub(super) fn plan_members_of(
         &mut self,
         shard: ShardId,
@@ -513,7 +511,7 @@ impl Operator {
         self.change(planned, gone, around);
     }
 
-    /// Commits a change of members; `gone` is ordered away when the group has followed.
+    /// Commits a membership change; `gone` is retired when it is complete.
     pub(super) fn change(
         &mut self,
         planned: Result<Option<TxnOp>, Failure>,
@@ -524,7 +522,7 @@ impl Operator {
         let Some(descriptor) = described(&txn) else { return };
         let shard = descriptor.shard;
         around.fabric.say(format_args!("operator: shard {shard} to {:?}", descriptor.members));
-        // Whatever becomes of the transaction: the group must follow what the catalog says then.
+        // The group must match the catalog whether or not the transaction succeeds.
         self.unsettled.entry(shard).or_default().extend(gone);
         self.commit(txn, Next::Settle(Box::new(descriptor)), around);
     }

@@ -13,7 +13,7 @@ use crate::check::reads::Row;
 use crate::history::{History, KeyNumber, Stamp, Value};
 use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
 
-/// Everything seen by clients, and the first violation that showed at once.
+/// All client observations, and the first violation found during the run.
 #[derive(Default)]
 pub(crate) struct Record {
     /// The catalog as the operator read it last. Clients that route by key use it.
@@ -25,9 +25,9 @@ pub(crate) struct Record {
     /// Calls that the history does not keep, and how many of them were answered.
     pub(crate) others: (u64, u64),
     pub(crate) violation: Option<Violation>,
-    /// The last look at each shard: its revision and all its pairs.
+    /// The final scan of each shard: its revision and pairs.
     pub(crate) closed: BTreeMap<ShardId, (Revision, Vec<Pair>)>,
-    /// What the holders of locks believed, and what they wrote.
+    /// The history of the lock holders.
     pub(crate) holding: Holding,
     last_value: Value,
 }
@@ -50,7 +50,7 @@ impl Pair {
 }
 
 impl Record {
-    /// A number for a write that leaves one value, and space for a second one.
+    /// Reserves two unique values and returns the first.
     pub(crate) fn next_value(&mut self) -> Value {
         self.last_value += 2;
         self.last_value
@@ -66,7 +66,7 @@ impl Record {
         }
     }
 
-    /// Takes a pair apart; reports one that is not whole.
+    /// Decodes a pair, and reports a violation if it is corrupt.
     pub(crate) fn pair(&mut self, shard: ShardId, kv: &KeyValue) -> Option<Pair> {
         let key = decode_key(shard, &kv.key);
         let value = decode_value(&kv.value);
@@ -103,7 +103,7 @@ impl Record {
         }
     }
 
-    /// The last look at a shard is done.
+    /// Records the final scan of a shard.
     pub(crate) fn close(&mut self, shard: ShardId, revision: Revision, pairs: Vec<Pair>) {
         self.closed.insert(shard, (revision, pairs));
     }

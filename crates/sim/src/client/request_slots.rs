@@ -1,8 +1,7 @@
 //! A client's requests in flight: one slot per operation, one stream per node, and the command ids
 //! that make retries safe.
 //!
-//! The desk knows how calls travel and come back; what they are for is their owner's business: it
-//! begins jobs and hears how each ended.
+//! The owner starts jobs and receives their outcomes; this module routes and retries them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,14 +22,13 @@ pub(crate) struct RequestSlots<J> {
     rng: Rng,
     slots: Vec<Slot<J>>,
     streams: BTreeMap<NodeId, CallerId>,
-    /// Who led each shard when last heard.
+    /// The last known leader of each shard.
     leaders: BTreeMap<ShardId, NodeId>,
     last_request: u64,
     sequences: BTreeMap<ShardId, Sequences>,
-    /// Names of transactions over several shards: the identity and the last number, for each shard
-    /// that decides.
+    /// The client id and last sequence number for transaction ids, per anchor shard.
     names: BTreeMap<ShardId, (ClientId, Sequence)>,
-    /// An attempt of a call that is over, which is still on its way.
+    /// A delayed duplicate of a finished call.
     late: Option<(ShardId, RequestBody)>,
 }
 
@@ -43,13 +41,13 @@ struct Sequences {
 
 struct Slot<J> {
     job: Option<(J, RetryingCall)>,
-    /// The timer that counts; all others are stale.
+    /// The current timer; all others are stale.
     timer: u64,
 }
 
-/// What an event meant for a desk.
+/// The effect of an event on the slots.
 pub(crate) enum SlotOutcome<J> {
-    /// Nothing, or not yet.
+    /// No job ended.
     Open,
     /// A slot without a job is due.
     Free(usize),
@@ -91,7 +89,7 @@ impl<J> RequestSlots<J> {
         self.slots[slot].job.is_none()
     }
 
-    /// Rings after `delay`, unless another timer of the slot is set.
+    /// Sets the slot's timer, replacing the previous one.
     pub(crate) fn set_timer(&mut self, slot: usize, delay: Duration, around: &mut Around<'_>) {
         self.slots[slot].timer += 1;
         let token = Token { slot, number: self.slots[slot].timer };
@@ -117,7 +115,7 @@ impl<J> RequestSlots<J> {
         self.attempt(slot, around);
     }
 
-    /// The next name for a transaction that `shard` decides.
+    /// The next id for a transaction that `shard` decides.
     pub(crate) fn reserve(&mut self, shard: ShardId) -> TxnId {
         let rng = &mut self.rng;
         let new = || (ClientId(rng.next_u64() | 1), Sequence::default());
@@ -126,14 +124,13 @@ impl<J> RequestSlots<J> {
         TxnId { client: *client, sequence: *last }
     }
 
-    /// Gives a slot up; its answer will find nobody.
+    /// Cancels the slot's job; its response is ignored.
     pub(crate) fn drop_job(&mut self, slot: usize) {
         self.slots[slot].job = None;
         self.slots[slot].timer += 1;
     }
 
-    /// The process is killed: no caller waits for what is in progress, and whoever comes after it
-    /// has another name.
+    /// Simulates a client restart: cancels all calls and takes a new client id.
     pub(crate) fn abandon(&mut self, around: &mut Around<'_>) {
         for slot in &mut self.slots {
             slot.job = None;
@@ -155,7 +152,7 @@ impl<J> RequestSlots<J> {
         }
     }
 
-    /// A timer rings: an attempt took too long, a backoff is over, or a slot is due.
+    /// A timer fired: an attempt timed out, a backoff ended, or an idle slot is due.
     pub(crate) fn on_timer(&mut self, token: Token, around: &mut Around<'_>) -> SlotOutcome<J> {
         if self.slots[token.slot].timer != token.number {
             return SlotOutcome::Open;
@@ -195,7 +192,7 @@ impl<J> RequestSlots<J> {
         fates
     }
 
-    /// An answer arrives.
+    /// A response arrived.
     pub(crate) fn on_answer(
         &mut self,
         answer: ShardResponse,
@@ -237,7 +234,7 @@ impl<J> RequestSlots<J> {
                     self.names.retain(|_, (client, _)| *client != forgotten);
                 }
                 if pursuit.is_forgotten && pursuit.sequence.is_some_and(|(id, _)| id == self.id) {
-                    // The shard has forgotten this client: it continues under another name.
+                    // The session has expired: continue with a new client id.
                     self.id = ClientId(self.rng.next_u64() | 1);
                     self.sequences.clear();
                 }
@@ -247,8 +244,7 @@ impl<J> RequestSlots<J> {
         }
     }
 
-    /// Now and then one attempt of a command turns out to be still on its way, when the call is
-    /// long over.
+    /// Sometimes keeps a duplicate of a finished command for later delivery.
     fn keep_late(&mut self, pursuit: &RetryingCall, end: &End) {
         let may_arrive = !matches!(end, End::Refused(_)) && self.rng.chance(1, 30);
         if let (RequestBody::Command(command), Some((client, sequence)), true) =
@@ -261,8 +257,7 @@ impl<J> RequestSlots<J> {
         }
     }
 
-    /// Lets the attempt of before arrive that was on its way so long. No caller waits for the
-    /// answer.
+    /// Sends the delayed duplicate. Its response is ignored.
     fn send_late(&mut self, node: NodeId, origin: CallerId, around: &mut Around<'_>) {
         let Some((shard, body)) = self.late.take() else { return };
         self.last_request += 1;
@@ -294,14 +289,14 @@ impl<J> RequestSlots<J> {
         let id = self.last_request;
         let mut body = pursuit.body.clone();
         if anywhere {
-            // As etcd's API asks the nearest replica; judged as the linearizable read that it is.
+            // Like the etcd API, read from any replica. The read must still be linearizable.
             jobs::allow_no_age(&mut body);
         }
         if let (RequestBody::Command(command), Some((client, sequence))) =
             (&mut body, pursuit.sequence)
         {
             let open = self.sequences.get(&shard).and_then(|s| s.open.first().copied());
-            // Of an identity that was given up nothing is known to have arrived.
+            // Responses to other client ids are never acknowledged.
             let first = open.filter(|_| client == self.id).unwrap_or(Sequence(1));
             let first_unacknowledged = first.min(sequence);
             command.id = Some(CommandId { client, sequence, first_unacknowledged });

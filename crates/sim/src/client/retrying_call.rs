@@ -1,8 +1,7 @@
-//! One call, pursued over nodes and failures until it is answered, refused or out of time.
+//! One call, retried across nodes until it succeeds, is refused or times out.
 //!
-//! It does what the client library promises: the same command id on every attempt, the leader hint
-//! followed, backoff as told, a deadline; and it keeps book of whether any attempt may have
-//! happened.
+//! Like the client library it keeps the command id, follows leader hints, backs off, and tracks
+//! whether any attempt may have taken effect.
 
 use std::time::Duration;
 
@@ -12,10 +11,10 @@ use atoll_base::{
 use atoll_cluster::{CallerId, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, Op};
 
-/// How long an attempt waits before it is given up, at least and at most.
+/// The range of attempt timeouts.
 const ATTEMPT_MS: (u64, u64) = (150, 1_500);
 
-/// A call on its way.
+/// A call in flight.
 #[derive(Debug)]
 pub(crate) struct RetryingCall {
     pub(crate) shard: ShardId,
@@ -23,9 +22,9 @@ pub(crate) struct RetryingCall {
     pub(crate) epoch: Epoch,
     pub(crate) body: RequestBody,
     pub(crate) deadline: Time,
-    /// The shard has forgotten who calls.
+    /// The client's session has expired.
     pub(crate) is_forgotten: bool,
-    /// A mutating call's place among those of its client and shard.
+    /// The command's client id and sequence number.
     pub(crate) sequence: Option<(ClientId, Sequence)>,
     /// A mutating call that may happen twice.
     pub(crate) is_anonymous: bool,
@@ -46,7 +45,7 @@ pub(crate) enum End {
     Answered(Box<ResponseBody>),
     /// It had no effect.
     Refused(Failure),
-    /// Nobody knows.
+    /// The outcome is unknown.
     Unknown,
 }
 
@@ -87,7 +86,7 @@ impl RetryingCall {
         Self { node: Some(node), ..self }
     }
 
-    /// A new attempt begins; how long it may take.
+    /// Starts an attempt and returns its timeout.
     pub(crate) fn begin(&mut self, attempt: (u64, CallerId, NodeId), rng: &mut Rng) -> Duration {
         self.attempt = Some(attempt);
         self.tries += 1;
@@ -109,7 +108,7 @@ impl RetryingCall {
         self.is_forgotten |= failure.code == Code::SessionExpired;
         let is_step = matches!(&self.body, RequestBody::Command(Command { op: Op::Intent(_), .. }));
         match failure.code {
-            // The shard keeps it as its answer to this id: every other copy gets it, too.
+            // The shard stores this response, so every retry would get it too.
             Code::Conflict if is_step => return Next::End(End::Refused(failure)),
             Code::StaleEpoch if is_step => return self.give_up(Some(failure)),
             Code::Overloaded if matches!(self.body, RequestBody::DelayWrites { .. }) => {

@@ -1,5 +1,4 @@
-//! The operator of a script: makes the changes that are listed, one after another, each when its
-//! time has come and the one before it was made.
+//! The operator of a script: makes the listed changes in order, none before its time.
 
 use atoll_cluster::Catalog;
 use atoll_cluster::plan::members;
@@ -13,7 +12,7 @@ impl Operator {
     /// Makes the next change of the list, unless it is too early for it.
     pub(super) fn plan_listed(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
         let Some(listed) = &mut self.listed else { return };
-        // What became of a change is read from the catalog: an answer may be lost.
+        // A response may be lost, so the catalog decides whether a change was made.
         while listed.front().is_some_and(|(_, change)| is_made(*change, catalog)) {
             listed.pop_front();
         }
@@ -33,7 +32,7 @@ impl Operator {
     }
 }
 
-/// The catalog is as the change makes it.
+/// Whether the catalog reflects the change.
 fn is_made(change: Change, catalog: &Catalog) -> bool {
     let members = |shard| {
         let at = catalog.shard(shard);

@@ -1,6 +1,6 @@
-//! Simulated coordinators of transactions over several shards: they move money between accounts and
-//! look at all accounts at once, in a transaction or in a snapshot. Each may stop anywhere; what it
-//! leaves is settled as nodes do it, when a shard's leader reports it.
+//! Simulated coordinators of cross-shard transactions. They transfer money and read all accounts,
+//! in a transaction or a snapshot. Each may crash at any step; its transaction is then recovered
+//! when a shard's leader reports it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -26,22 +26,22 @@ use crate::check::transfers::{self, Look};
 use crate::history::KeyNumber;
 use crate::value::{TRADED_FROM, encode_value};
 
-/// Coordinators at work at once, besides the one that settles what others left.
+/// Concurrent coordinators, besides the one that runs recovery.
 const COORDINATORS: usize = 3;
-/// Messages that one sends at once: one for each shard.
+/// Concurrent messages of one coordinator.
 const WIDTH: usize = GROUPS_MAX;
 /// Accounts in each group.
 const ACCOUNTS: u32 = 2;
 /// Money of one account at the start.
 const START_AMOUNT: u64 = 100;
-/// Time given to one call.
+/// The timeout of one call.
 const PATIENCE: Duration = Duration::from_secs(4);
 /// The same while shards split and merge: a merged shard never responds.
 const RESHAPING_TIMEOUT: Duration = Duration::from_millis(500);
-/// Reports that wait to be settled; others come again.
+/// Reports queued for recovery; leaders repeat those that are dropped.
 const REPORTS_MAX: usize = 64;
 
-/// What a slot is busy with: a message of one coordinator.
+/// One message of one coordinator.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Job {
     coordinator: usize,
@@ -53,7 +53,7 @@ pub(crate) struct Job {
 /// What a transaction is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Goal {
-    /// Makes all accounts.
+    /// Creates all accounts.
     Found,
     /// Reads all accounts; so many transfers were acknowledged before.
     Look { acknowledged: u64 },
@@ -80,7 +80,7 @@ enum Work {
     },
 }
 
-/// One coordinator: what it does, and how many of its messages are not answered.
+/// One coordinator's task and its number of pending messages.
 #[derive(Default)]
 struct Coordinator {
     work: Option<Work>,
@@ -104,7 +104,7 @@ pub(crate) struct Trader {
     split_off: BTreeSet<ShardId>,
     coordinators: Vec<Coordinator>,
     reports: VecDeque<Unsettled>,
-    /// All accounts as they were last seen; `None` before a look, or when they are to be looked at.
+    /// The last read of all accounts, until a transfer uses it.
     seen: Option<Vec<(Group, Pair)>>,
     must_found: bool,
     history: Vec<Committed<Account>>,
@@ -138,12 +138,12 @@ impl Trader {
         (0..=COORDINATORS).for_each(|at| self.rest(at, 100, around));
     }
 
-    /// Looks once more when everybody has finished, and that is all.
+    /// Ends the workload with a final read.
     pub(crate) fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// What is not yet done.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         (!self.is_done).then(|| "the accounts of all shards are not read".to_owned())
     }
@@ -157,7 +157,7 @@ impl Trader {
         }
     }
 
-    /// Lets a coordinator without work continue within so many milliseconds.
+    /// Wakes an idle coordinator within `within_ms`.
     fn rest(&mut self, at: usize, within_ms: u64, around: &mut Around<'_>) {
         let delay = Duration::from_micros(self.rng.below(within_ms * 1_000) + 1);
         self.desk.set_timer(at * WIDTH, delay, around);
@@ -255,7 +255,7 @@ impl Trader {
         }
     }
 
-    /// A message was answered, or nobody knows what became of it.
+    /// Handles the response to a message, or its timeout.
     fn answered(&mut self, job: Job, end: End, around: &mut Around<'_>) {
         let Job { coordinator: at, message, child } = job;
         if matches!(&end, End::Refused(failure) if failure.code == Code::StaleEpoch) {
@@ -315,7 +315,7 @@ impl Trader {
         self.ask(at, questions, around);
     }
 
-    /// Sends questions to the shards with these places.
+    /// Sends requests to the shards of the groups with these indexes.
     fn ask(&mut self, at: usize, questions: Vec<(usize, RequestBody)>, around: &mut Around<'_>) {
         let deadline = deadline(around);
         self.coordinators[at].open = questions.len();
@@ -348,7 +348,7 @@ impl Trader {
             }
             Some(Work::Read { found, acknowledged }) => {
                 let Ok(ResponseBody::Range { page, .. }) = answer else {
-                    // Its history may be forgotten: the snapshot is given up.
+                    // The revision may be compacted: abandon the snapshot.
                     (0..WIDTH).for_each(|slot| self.desk.drop_job(at * WIDTH + slot));
                     self.coordinators[at] = Coordinator::default();
                     return self.rest(at, 50, around);
@@ -388,7 +388,7 @@ impl Trader {
         self.ask(at, questions, around);
     }
 
-    /// A coordinator's process ends in the middle of its work.
+    /// Simulates a coordinator crash.
     fn stop(&mut self, at: usize, around: &mut Around<'_>) {
         atoll_base::cov_mark!("a coordinator of a transaction stopped");
         self.coordinators[at] = Coordinator::default();

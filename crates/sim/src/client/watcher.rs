@@ -19,7 +19,7 @@ use crate::history::KeyNumber;
 use crate::network::Place;
 use crate::value::{decode_key, decode_value, encode_key};
 
-/// Silence after which a watcher asks elsewhere, at least and at most.
+/// The range of idle timeouts after which a watcher reconnects.
 const SILENCE_MS: (u64, u64) = (300, 3_000);
 
 /// A watcher and its connection.
@@ -32,11 +32,11 @@ pub(crate) struct SimWatcher {
     /// The call in progress: its id, connection and node.
     call: Option<(u64, CallerId, NodeId)>,
     last_request: u64,
-    /// What is being followed; `None` until the first start is known.
+    /// The current watch; `None` until its start revision is known.
     following: Option<Watcher>,
-    /// Where to start next when nothing is followed; `None`: from now.
+    /// The start revision of the next watch; `None`: the current one.
     start: Option<Revision>,
-    /// What was followed before history was forgotten under the watcher.
+    /// Earlier watches that a compaction ended.
     pub(crate) past: Vec<Watcher>,
     pub(crate) restarts: u64,
 }
@@ -68,12 +68,12 @@ impl SimWatcher {
         self.shard
     }
 
-    /// Everything that was followed, in order.
+    /// All watches, in order.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Watcher> {
         self.past.iter().chain(&self.following)
     }
 
-    /// How far it is.
+    /// The last completely delivered revision.
     pub(crate) fn through(&self) -> Revision {
         self.following.as_ref().map_or(Revision::ZERO, Watcher::through)
     }
@@ -84,7 +84,7 @@ impl SimWatcher {
         around.fabric.queue.after(delay, Event::Client { client: self.number, token });
     }
 
-    /// Asks some replica, from where it stopped.
+    /// Resumes the watch on a random replica.
     pub(crate) fn ask(&mut self, around: &mut Around<'_>) {
         self.drop_call(around);
         let members = around.shell.members(self.shard);
@@ -120,7 +120,7 @@ impl SimWatcher {
         }
     }
 
-    /// Tells the node that a batch was taken, so that it sends more.
+    /// Acknowledges a batch, so that the node sends more.
     fn give_credit(&mut self, around: &mut Around<'_>) {
         let Some((watch, origin, node)) = self.call else { return };
         self.last_request += 1;
@@ -166,7 +166,7 @@ impl SimWatcher {
 }
 
 impl Agent for SimWatcher {
-    /// It heard nothing for a while, or waited long enough: it asks again.
+    /// Reconnects after an idle timeout or a backoff.
     fn on_timer(&mut self, token: Token, around: &mut Around<'_>) {
         if token.number == self.timer {
             self.ask(around);

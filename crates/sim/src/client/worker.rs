@@ -1,5 +1,5 @@
 //! Simulated users of one stream: publishers, and workers of one consumer that acknowledge
-//! messages, fail, or vanish with what they have.
+//! messages, reject them, or crash.
 
 use std::time::Duration;
 
@@ -26,11 +26,11 @@ const PUBLISHERS: usize = 2;
 const SLOTS: usize = 6;
 /// Messages of a run: at its end all of them are settled.
 const MESSAGES_MAX: usize = 150;
-/// Time given to one call.
+/// The timeout of one call.
 const PATIENCE: Duration = Duration::from_secs(3);
 const CONSUMER: Bytes = Bytes::from_static(b"c");
 
-/// What a slot is busy with.
+/// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
     Create,
@@ -46,7 +46,7 @@ pub(crate) enum Job {
     ReadDead,
 }
 
-/// A worker's part, as it knows it.
+/// A worker's local state.
 #[derive(Default)]
 struct Member {
     worker: Option<Worker>,
@@ -100,7 +100,7 @@ impl StreamUsers {
         self.is_closing = true;
     }
 
-    /// What is not yet done.
+    /// Describes unfinished work, if any.
     pub(crate) fn debt(&self) -> Option<String> {
         let (shard, settled) = (self.shard, self.is_settled);
         (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
@@ -153,7 +153,7 @@ impl StreamUsers {
         self.begin(slot, Job::Publish(numbers), body, around);
     }
 
-    /// Looks whether everything is settled; then reads it all.
+    /// Checks that all messages are settled, then reads the stream.
     fn look(&mut self, around: &mut Around<'_>) {
         let read = |stream: Bytes| {
             let from = ReadFrom::Offset(1);
@@ -207,7 +207,7 @@ impl StreamUsers {
         let fate = if self.is_closing { 19 } else { self.rng.below(20) };
         match fate {
             0 => {
-                // It vanishes with what it has.
+                // The worker crashes with its deliveries.
                 *member = Member::default();
                 self.desk.set_timer(slot, Duration::from_millis(10), around);
             }
@@ -282,7 +282,7 @@ impl StreamUsers {
                 }
             }
             Job::Ack(number) if refused => self.seen.acknowledged[number].2 = Outcome::Refused,
-            // The lease has ended, as far as the worker can tell: it begins again.
+            // The lease may have ended: the worker joins again.
             Job::Join | Job::Take => self.members[slot] = Member::default(),
             _ => {}
         }

@@ -1,13 +1,11 @@
-//! Named scripts: runs whose shape, faults and changes of members are written down.
+//! Scripts: runs with fixed settings, faults and membership changes.
 //!
-//! A seed names a run of the generators of its day; when they change, what it once found is
-//! another run. So what a failing seed turned out to be about is kept as a script: it fixes what
-//! matters and leaves the rest to seeds, of which it is run with several. It also names the rare
-//! branches (`cov_mark!` marks) that its runs must come to, so that a script which no longer does
-//! what it was written for fails.
+//! A seed stops reproducing a failure when the generators change. A script fixes what matters for
+//! the failure and leaves the rest to the seed. It also lists the rare branches (`cov_mark!`) that
+//! its runs must reach, so that it fails when it no longer covers its scenario.
 //!
 //! ```text
-//! # Lines that begin so are comments.
+//! # A comment.
 //! set nodes 3
 //! set shards 1
 //! set duration-ms 5000
@@ -21,12 +19,12 @@
 //! * `set NAME NUMBER`: one of [`SETTINGS`]; `nodes`, `shards` and `duration-ms` must be set.
 //!   `backups`, `min-in-sync` and `primary-lease` make the user shards primary-backup shards.
 //! * `network calm`: no loss, no repetition, short delays.
-//! * `operator random`: the operator does what the seed says, as in a run without a script.
+//! * `operator random`: the operator makes random changes, as in a run without a script.
 //! * `operator T CHANGE`: from T on, and after the change before it. A change is `add node N to
 //!   shard S [as witness]`, `promote node N in shard S`, `remove node N from shard S`, `prefer node
 //!   N in shard S`, or `create` and `drop`, of a keyspace of its own.
 //! * `operator balance`: it only runs the balancer. `operator T drain node N` adds a drain to that.
-//! * `operator late`: it orders nobody away before the end.
+//! * `operator late`: replicas are retired only at the end of the run.
 //! * `at T [on MOMENT [after T] [within T]] FAULT for T`: a fault and how long it lasts. A moment
 //!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
 //! * `reach MARK`: at least one of the runs takes this branch.
@@ -34,7 +32,7 @@
 //! Faults: `crash WHO [losing bit\|stretch]`, `rot WHO`, `blackout`, `pause WHO`, `isolate WHO`,
 //! `mute WHO`, `deafen WHO`, `stall WHO by T`, `slow WHO by T`, `fill WHO`, `fail-sync WHO`,
 //! `transfer shard S to node N`, `part N,N`, `storm`. WHO is `node N`, `leader of shard S`, or
-//! `actor`: whom the moment was about. Shard 1 is the catalog's.
+//! `actor`: the node that triggered the fault. Shard 1 is the catalog's.
 
 mod reader;
 
@@ -49,12 +47,11 @@ use crate::faults::Planned;
 use crate::network::NetworkProfile;
 use crate::shape::Shape;
 
-/// What lanes are set to.
 type LaneSettings = (RaftSettings, Limits, Maintenance);
 /// Sets one number of a run.
 type Setter = fn(&mut Shape, &mut LaneSettings, u64);
 
-/// What `set` knows: the name, what it may be, and how it is set.
+/// The settings of `set`: name, valid range and setter.
 pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("nodes", 1..=7, |shape, _, n| shape.nodes = n as usize),
     ("replicas", 1..=7, |shape, _, n| shape.replicas = n as usize),
@@ -99,44 +96,44 @@ fn millis(ms: u64) -> std::time::Duration {
 /// A change of members, or of keyspaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
-    /// A node is taken in.
+    /// Adds a member.
     Add(NodeId, ShardId, Role),
-    /// A learner votes.
+    /// Promotes a learner.
     Promote(NodeId, ShardId),
-    /// A node is let go.
+    /// Removes a member.
     Remove(NodeId, ShardId),
-    /// A node is to lead.
+    /// Sets the preferred leader.
     Prefer(NodeId, ShardId),
-    /// A keyspace is made.
+    /// Creates the scratch keyspace.
     Create,
-    /// It is dropped.
+    /// Drops it.
     Drop,
 }
 
 /// What the operator of a script does.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Operating {
-    /// Nothing: there is none.
+    /// The run has no operator.
     #[default]
     Absent,
-    /// What its seed says.
+    /// Random changes.
     Random,
-    /// These, not before their times.
+    /// These changes, none before its time.
     Listed(Vec<(Time, Change)>),
 }
 
-/// A run that is written down.
+/// A parsed script.
 #[derive(Clone, Default)]
 pub struct Script {
     settings: Vec<(&'static str, Setter, u64)>,
     network: Option<NetworkProfile>,
     pub(crate) faults: Vec<Planned>,
     pub(crate) operating: Operating,
-    /// The operator orders nobody away before the end.
+    /// Replicas are retired only at the end of the run.
     pub(crate) is_late: bool,
     /// Set when the operator runs the balancer: the nodes that it drains, and when.
     pub(crate) drains: Option<Vec<(Time, NodeId)>>,
-    /// Branches that the runs of this script must come to.
+    /// Coverage marks that the script's runs must reach.
     pub reach: Vec<String>,
 }
 
@@ -146,7 +143,7 @@ impl fmt::Debug for Script {
     }
 }
 
-/// Why a text is no script.
+/// A parse error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ScriptError {
     /// The line, counted from 1.
@@ -168,17 +165,17 @@ impl Script {
     ///
     /// # Errors
     ///
-    /// The first line that is no statement, or names what a run of this script does not have.
+    /// The first line that is malformed or refers to a missing node or shard.
     pub fn read(text: &str) -> Result<Self, ScriptError> {
         reader::read(text)
     }
 
-    /// What a setting is set to, if it is.
+    /// The value of a setting, if the script has one.
     fn setting(&self, name: &str) -> Option<u64> {
         self.settings.iter().rev().find(|(known, ..)| *known == name).map(|(.., value)| *value)
     }
 
-    /// Puts what is written down in the place of what the seed said.
+    /// Overrides the values drawn from the seed.
     pub(crate) fn apply(&self, shape: &mut Shape, settings: &mut LaneSettings) {
         for (_, set, value) in &self.settings {
             set(shape, settings, *value);

@@ -12,10 +12,10 @@ use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target}
 use crate::moment::{Cue, Moment};
 use crate::network::NetworkProfile;
 
-/// Virtual time that a fault waits for its moment at most, where the script does not say.
+/// The default timeout of a trigger.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How moments are called.
+/// The names of the trigger events.
 const MOMENTS: [(&str, Moment); 7] = [
     ("vote", Moment::Vote),
     ("lead", Moment::Lead),

@@ -25,7 +25,7 @@ use crate::value::KEYS_END;
 /// All agents, in the order of their numbers.
 pub(super) struct Agents {
     pub(super) clients: Vec<Client>,
-    /// One client per shard that probes and closes, and does nothing else.
+    /// One client per shard for the liveness probe and the final scan.
     pub(super) closers: BTreeMap<ShardId, Client>,
     pub(super) watchers: Vec<SimWatcher>,
     pub(super) holders: Vec<Holder>,
@@ -64,7 +64,7 @@ impl Agents {
                 watchers.push(SimWatcher::new(number(), *shard, keys, start, rng.fork()));
             }
         }
-        // On few shards, so that they meet.
+        // Few shards, so that holders contend.
         let homes = &shards[..shards.len().min(rng.range(1, 3) as usize)];
         let locks = rng.range(1, 3);
         let holders = (0..shape.holders)
@@ -138,7 +138,7 @@ impl Agents {
         self.stream_users.iter_mut().for_each(StreamUsers::close);
     }
 
-    /// What is not yet done of what was begun.
+    /// Describes unfinished work, if any.
     pub(super) fn debt(&self) -> Option<String> {
         let busy = self.clients.iter().any(|client| !client.is_idle());
         let busy = busy.then(|| "clients do not finish".to_owned());

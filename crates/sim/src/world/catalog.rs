@@ -13,7 +13,7 @@ use super::node::SimNode;
 use crate::fabric::{Fabric, Packet};
 use crate::shell::Shell;
 
-/// A node that follows from outside asks with every so many of its heartbeats.
+/// Heartbeats between two polls of a remote catalog.
 const ASK_EVERY: u64 = 3;
 
 impl SimNode {
@@ -25,7 +25,7 @@ impl SimNode {
         shell: &mut Shell,
     ) {
         let Some(running) = self.running.as_mut().filter(|_| !events.is_empty()) else { return };
-        // What was heard from outside counts where it is newer.
+        // The view may already be newer, from a remote catalog.
         let known = running.view.revision();
         let format = running.view.format();
         let mut changed: BTreeMap<ShardId, Descriptor> = BTreeMap::new();
@@ -40,14 +40,14 @@ impl SimNode {
         self.tell_lanes(changed.into_values().collect(), fabric, shell);
     }
 
-    /// Tells new lanes the format, in runs that need the newest: most have no catalog that says it.
+    /// Sends new lanes the newest format in runs that need it; most have no catalog that sets it.
     pub(super) fn begin_format(&mut self, fabric: &mut Fabric, shell: &Shell) {
         if shell.shape.has_transfers || shell.shape.reshapes {
             self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
         }
     }
 
-    /// Tells the lanes the cluster's format, if it was another one before.
+    /// Sends the cluster format to the lanes if it changed.
     fn tell_format(&mut self, before: ClusterFormat, fabric: &mut Fabric) {
         let Some(running) = &self.running else { return };
         let format = running.view.format();
@@ -71,15 +71,14 @@ impl SimNode {
         self.give_all(|| Input::Catalog(changed.clone()), fabric);
     }
 
-    /// Asks some peer for a newer catalog where nobody here would bring one.
+    /// Polls a peer for a newer catalog if no local replica supplies it.
     pub(super) fn ask_catalog(&mut self, peers: &[NodeId], fabric: &mut Fabric) {
         let hears = self.lanes().any(|lane| lane.leader(ShardId::SYSTEM).is_some());
         let Some(running) = &mut self.running else { return };
         running.beats += 1;
         let me = self.id;
         let system = running.view.shard(ShardId::SYSTEM).map(|at| &at.record.descriptor);
-        // A learner is not told that it was taken out of the group, and misses no leader; a witness
-        // has no catalog.
+        // A learner does not notice its removal or a lost leader; a witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == me && m.role == Role::Voter;
         let is_voter = system.is_some_and(|d| d.members.iter().any(votes));
         if (hears && is_voter) || !running.beats.is_multiple_of(ASK_EVERY) {
@@ -91,7 +90,7 @@ impl SimNode {
         }
     }
 
-    /// A question for the catalog, or an answer to one.
+    /// Handles a catalog request or response.
     pub(super) fn on_catalog_packet(
         &mut self,
         from: NodeId,
@@ -123,7 +122,7 @@ impl SimNode {
         }
     }
 
-    /// A lane holds nothing any more of these keyspaces; when no lane does, their data goes.
+    /// A lane has released these keyspaces. Their data is deleted when all lanes have.
     pub(super) fn drop_keyspaces(&mut self, lane: LaneId, keyspaces: Vec<KeyspaceId>) {
         let lanes = self.lanes().count();
         let Some(running) = &mut self.running else { return };

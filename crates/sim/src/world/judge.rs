@@ -46,7 +46,7 @@ impl World {
         report.violations.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// The shard's history as all watchers of all its keys tell it together.
+    /// The shard's history, merged from all watchers of its whole range.
     fn aftermath(&self, shard: ShardId) -> Result<FinalState, Violation> {
         let whole = 0..KEYS_END;
         let mut told: BTreeMap<(Revision, KeyNumber), Option<Value>> = BTreeMap::new();
@@ -91,8 +91,8 @@ fn complete_from(mut spans: Vec<(Revision, Revision)>, last: Revision) -> Revisi
     from
 }
 
-/// The operations on registers. A write of unknown outcome whose value nobody was ever told of had
-/// no effect: leaving it out keeps the search small, and can only make it stricter.
+/// The operations on registers. A write of unknown outcome that is missing from a complete history
+/// had no effect. Omitting it keeps the search small, and only makes it stricter.
 fn registers(shard: ShardId, operations: &[Operation], after: &FinalState) -> Vec<Operation> {
     let stands: BTreeSet<Value> = after.effects.iter().filter_map(|e| e.value).collect();
     let is_whole = after.complete_from <= Revision(2);

@@ -21,9 +21,9 @@ pub(crate) fn log_dir() -> PathBuf {
     Path::new("/node/log").to_path_buf()
 }
 
-/// What became of a write.
+/// The result of a write.
 pub(crate) enum WriteEnd {
-    /// Durable: each lane's write with its entries' places.
+    /// Durable: each lane's write with the locations of its entries.
     Done(Vec<(LaneId, LogWrite, Vec<WrittenEntry>)>),
     /// No space: it is tried again.
     Full,
@@ -38,7 +38,7 @@ pub(crate) struct SimLog {
     writing: Vec<(LaneId, LogWrite)>,
     /// Empty between writes.
     batches: Vec<LogBatch>,
-    /// Places of entries made durable by the write before the last one: older than any tail.
+    /// An entry from before the last write, so damage to it is not taken for a torn tail.
     older: Option<Location>,
     newest: Option<Location>,
 }
@@ -62,12 +62,11 @@ impl SimLog {
         Ok((this, recovered, reader))
     }
 
-    /// The place of an entry that is older than any tail.
     pub(crate) fn older(&self) -> Option<Location> {
         self.older
     }
 
-    /// A lane hands over a write.
+    /// Queues a lane's write.
     pub(crate) fn push(&mut self, lane: LaneId, write: LogWrite) {
         self.queued.push_back((lane, write));
     }
@@ -86,7 +85,7 @@ impl SimLog {
         true
     }
 
-    /// The write's time is over: does it.
+    /// Performs the write, after its simulated latency.
     pub(crate) fn finish(&mut self) -> WriteEnd {
         let mut batches = std::mem::take(&mut self.batches);
         batches.extend(self.writing.iter_mut().map(|(_, write)| std::mem::take(&mut write.batch)));
@@ -127,7 +126,7 @@ impl SimLog {
         self.writer.take_pins()
     }
 
-    /// Does the log's housekeeping, when nothing waits.
+    /// Runs log maintenance if no write is pending.
     pub(crate) fn maintain(&mut self) -> WriteEnd {
         if self.backlog() > 0 {
             return WriteEnd::Done(Vec::new());

@@ -1,15 +1,15 @@
 //! The world: nodes, clients, network and faults in one thread on virtual time.
 //!
 //! ```text
-//!              ┌── clients: jobs, retries, watchers ──> record (what they were told)
-//!   queue ─────┼── nodes: lanes + log + engine ───────> observer (what they did)
+//!              ┌── clients: jobs, retries, watchers ──> record (responses)
+//!   queue ─────┼── nodes: lanes + log + engine ───────> observer (messages, writes)
 //!  of events   ├── network: delays, cuts, losses
 //!              └── schedule of faults
 //! ```
 //!
-//! A run has three phases. *Safety*: clients work while faults strike. *Liveness*: faults stop, all
-//! is fixed, and every shard must serve within a bound. *Closing*: clients finish, every shard is
-//! read a last time, replicas and watchers catch up, and the judges compare what was seen.
+//! A run has three phases. *Safety*: clients work under faults. *Liveness*: faults end, and every
+//! shard must serve within a bound. *Closing*: clients finish, every shard is scanned, replicas and
+//! watchers catch up, and the histories are checked.
 
 mod agents;
 mod catalog;
@@ -50,30 +50,30 @@ use node::SimNode;
 use observer::Observer;
 use strike::Wait;
 
-/// Virtual time in which a healed cluster must serve, and then in which everybody must catch up.
+/// The virtual time allowed for each phase after the faults end.
 const LIVENESS_BOUND: Duration = Duration::from_secs(30);
-/// How often the world looks at itself.
+/// The interval between inspections of all nodes.
 const INSPECT_INTERVAL: Duration = Duration::from_millis(100);
-/// Every so many looks replicas' states are compared.
+/// Inspections between two comparisons of replica states.
 const COMPARE_EVERY: u64 = 5;
-/// Every so many looks each replica's state is checked in itself too, which costs much.
+/// Inspections between two expensive checks of state machine invariants.
 const CHECK_EVERY: u64 = 40;
 
-/// How closely the world looks.
+/// What an inspection checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum CheckLevel {
-    /// At conditions and queues.
+    /// Replica states and queue sizes.
     Glance,
-    /// At the hashes of states that have changed.
+    /// Also the hashes of changed state machines.
     Compare,
-    /// At everything that must hold of a state.
+    /// Also all state machine invariants.
     Check,
 }
 
-/// Where a run is.
+/// The phase of a run.
 #[derive(Clone, Debug)]
 enum Phase {
-    /// Faults strike.
+    /// Faults are injected.
     Safety,
     /// Every shard must serve.
     Liveness(Liveness),
@@ -81,7 +81,7 @@ enum Phase {
     Finishing,
     /// Every shard is read a last time; replicas and watchers catch up.
     Closing,
-    /// The judges have spoken.
+    /// The final checks are done.
     Over,
 }
 
@@ -94,18 +94,18 @@ pub(crate) struct World {
     pub(crate) record: Record,
     pub(crate) schedule: Schedule,
     agents: Agents,
-    /// The faults that wait for a moment, or did.
+    /// The state of each fault that has a trigger.
     waits: BTreeMap<usize, Wait>,
-    /// Whom the moment was about that the fault which strikes now has waited for.
+    /// The node that triggered the fault being injected.
     actor: Option<NodeId>,
-    /// What each closer was told to call last.
+    /// The last liveness probe of each shard.
     probes: BTreeMap<ShardId, (OperationNumber, Call)>,
     phase: Phase,
     phase_ends: Time,
     healed: Time,
     rng: Rng,
     inspections: u64,
-    /// What each replica had applied when its state was looked at last.
+    /// Each replica's applied index at its last sample.
     sampled: BTreeMap<(NodeId, ShardId), (Life, LogIndex)>,
     pub(crate) hurt_max: usize,
     pub(crate) crashes: u64,
@@ -122,7 +122,7 @@ impl World {
             Some(script) => script.apply(&mut shape, &mut settings),
             None => {
                 shape.primary_backup = PrimaryBackupShape::random(options.seed, shape.nodes);
-                // Their records are in the catalog, which the operator founds.
+                // Their records are in the catalog, which the operator bootstraps.
                 shape.changes |= shape.primary_backup.is_some();
                 shape.imported = crate::shape::imported(options.seed);
                 shape.reshapes = shape.changes && crate::shape::reshapes(options.seed);
@@ -154,7 +154,7 @@ impl World {
                 SimNode::new(NodeId(id), clock, rng.fork())
             })
             .collect();
-        // As many as a group survives: what a majority has lost is lost.
+        // Damage no more logs than a group tolerates.
         let spare = shape.primary_backup.map_or(usize::MAX, |it| it.min_in_sync as usize - 1);
         let hurt_max = spare.min((shape.replicas - 1) / 2);
         let healed = Time::ZERO.after(shape.duration);
@@ -203,7 +203,7 @@ impl World {
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
     }
 
-    /// The agents, and what they need of the world.
+    /// The agents and their context.
     fn around(&mut self) -> (&mut Agents, Around<'_>) {
         let (fabric, record) = (&mut self.fabric, &mut self.record);
         (&mut self.agents, Around { fabric, record, shell: &self.shell })
@@ -233,10 +233,10 @@ impl World {
         self.violation().is_none() && !matches!(self.phase, Phase::Over)
     }
 
-    /// The product logged an error. A replica may say that it is damaged where a fault damaged it.
+    /// Fails the run on an error log, unless an injected fault explains it.
     fn on_error_line(&mut self, line: &str) {
         self.fabric.say(format_args!("error: {line}"));
-        // A quarantined replica is reported with its reason when the nodes are looked at.
+        // The next inspection reports a quarantined replica with its reason.
         let is_explained = line.contains("replica is quarantined")
             || line.contains("replica is damaged") && self.nodes.iter().any(|node| node.is_hurt);
         if !is_explained {
@@ -401,7 +401,7 @@ impl World {
         }
     }
 
-    /// The first violation, whoever found it.
+    /// The first violation of any checker.
     pub(crate) fn violation(&self) -> Option<&Violation> {
         self.observer.violation().or(self.record.violation.as_ref())
     }
@@ -419,7 +419,7 @@ impl World {
     }
 }
 
-/// A node's place in the list.
+/// A node's index in the list.
 pub(crate) fn index(node: NodeId) -> usize {
     node.0 as usize - 1
 }

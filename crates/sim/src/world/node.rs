@@ -24,9 +24,9 @@ use crate::network::Place;
 use crate::shape::lane_config;
 use crate::shell::Shell;
 
-/// How often nodes tell each other that they live.
+/// The interval between keepalives.
 const ALIVE_INTERVAL: Duration = Duration::from_millis(100);
-/// Silence after which a peer counts as gone.
+/// A peer that is silent for this long counts as down.
 const ALIVE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Turns in a row without input or output: beyond, a lane is spinning.
 const IDLE_TURNS_MAX: u64 = 2_000;
@@ -45,7 +45,7 @@ pub(crate) struct SimNode {
     pub(crate) running: Option<Running>,
     pub(crate) paused_until: Time,
     pub(crate) disk_stall: Duration,
-    /// An entry's place in the log from before the last crash, to be damaged.
+    /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_hurt: bool,
     pub(crate) turns: u64,
@@ -59,11 +59,11 @@ struct KnownPeer {
     life: u64,
 }
 
-/// What goes with the power.
+/// The volatile state of a node.
 pub(crate) struct Running {
     lanes: Vec<SimLane>,
     pub(crate) log: SimLog,
-    /// When each peer was heard last, and whether it counts as alive.
+    /// The last contact with each peer, and whether it counts as alive.
     peers: BTreeMap<NodeId, KnownPeer>,
     clients: BTreeMap<CallerId, u32>,
     disk_full: bool,
@@ -71,7 +71,7 @@ pub(crate) struct Running {
     output: Option<Box<Output>>,
     /// The catalog as this node knows it.
     pub(crate) view: Catalog,
-    /// Which lanes hold nothing any more of a dropped keyspace.
+    /// The lanes that have released each dropped keyspace.
     pub(super) dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
     pub(super) beats: u64,
 }
@@ -81,7 +81,7 @@ struct SimLane {
     inputs: Vec<Input>,
     busy_until: Time,
     turn_at: Option<Time>,
-    /// Turns in a row that nothing came into and nothing came out of.
+    /// Consecutive turns without input or output.
     idle_turns: u64,
 }
 
@@ -112,13 +112,13 @@ impl SimNode {
     ) -> Result<(), String> {
         assert!(self.running.is_none(), "node {} boots twice", self.id);
         self.life.0 += 1;
-        // Writes that a full disk cuts short are those of a node at work.
+        // Short writes are injected only into running nodes.
         self.disk.cut_writes_short(0);
         self.clock.reboot(fabric.now(), &mut self.rng);
         let (log, mut recovered, reader) = match SimLog::open(&self.disk, &shell.shape.log) {
             Ok(opened) => opened,
             Err(LogError::SyncFailed { .. } | LogError::DiskFull { .. }) => {
-                // The process ends with a message; whoever runs it starts it again.
+                // The process exits with an error and is restarted.
                 atoll_base::cov_mark!("a node could not start because its disk failed");
                 let event = Event::Boot { node: self.id, life: self.life };
                 fabric.queue.after(BOOT_RETRY, event);
@@ -212,7 +212,7 @@ impl SimNode {
         }
     }
 
-    /// A log is cut only below what the engine keeps: on a disk that was not damaged the two meet.
+    /// On an undamaged disk there must be no gap between the engine and the log.
     fn look_for_gaps(&self, lane: &Lane, observer: &mut Observer) {
         for (shard, ..) in lane.conditions().filter(|_| !self.is_hurt) {
             let trouble = lane.trouble(shard).unwrap_or_default();
@@ -265,7 +265,7 @@ impl SimNode {
         LaneId((shard.0 % u64::from(self.lane_count().max(1))) as u16)
     }
 
-    /// Makes sure that the lane takes its turn when it has reason to.
+    /// Schedules the lane's next turn, if it has input or a deadline.
     fn schedule(&mut self, lane: LaneId, fabric: &mut Fabric) {
         let now = fabric.now();
         let Some(running) = &mut self.running else { return };
@@ -282,7 +282,7 @@ impl SimNode {
         }
     }
 
-    /// A lane's turn has come.
+    /// Runs one turn of a lane.
     pub(crate) fn turn(
         &mut self,
         lane: LaneId,
@@ -398,7 +398,7 @@ impl SimNode {
         fabric.queue.at(at, Event::LogDone { node: self.id, life: self.life });
     }
 
-    /// The log write's time is over. An error text when the process must abort.
+    /// Completes a log write. Returns an error text if the process must abort.
     pub(crate) fn log_done(
         &mut self,
         fabric: &mut Fabric,
@@ -469,7 +469,7 @@ impl SimNode {
         self.give(lane, Input::Written { ticket, entries }, fabric);
     }
 
-    /// The persist thread is done with what the engine held when it was asked.
+    /// Completes a request to persist the engine.
     pub(crate) fn persisted(
         &mut self,
         lane: LaneId,
@@ -483,7 +483,7 @@ impl SimNode {
         self.give(lane, Input::Persisted { request }, fabric);
     }
 
-    /// Tells the peers that this node lives, and the lanes who does not.
+    /// Sends keepalives, and reports silent peers to the lanes.
     pub(crate) fn heartbeat(&mut self, nodes: usize, fabric: &mut Fabric) {
         let now = fabric.now();
         let at = self.done_at(now, ALIVE_INTERVAL);
@@ -510,10 +510,9 @@ impl SimNode {
         self.ask_catalog(&peers, fabric);
     }
 
-    /// A packet of `from` came. One that says that its node was started again since breaks the
-    /// connection that stood before, as a real one breaks: the lanes hear that it was gone. Who is
-    /// heard for the first time counts as alive with its first keepalive, not with what it sends
-    /// before: real connections go one way each, and this node's own may take longer.
+    /// Updates the liveness of `from`. A peer that has restarted is first reported as down, like a
+    /// broken connection. A new peer counts as alive only from its first keepalive: real
+    /// connections are one-way, and the outgoing one may take longer.
     fn heard(&mut self, from: NodeId, packet: &Packet, fabric: &mut Fabric) {
         let Some(running) = &mut self.running else { return };
         if !matches!(packet, Packet::Alive(_)) && !running.peers.contains_key(&from) {
@@ -594,7 +593,7 @@ impl SimNode {
         self.give_all(|| Input::CallerGone(origin), fabric);
     }
 
-    /// The lanes, for looking into.
+    /// The lanes, for inspection.
     pub(crate) fn lanes(&self) -> impl Iterator<Item = &Lane> {
         self.running.iter().flat_map(|running| running.lanes.iter().map(|it| &it.lane))
     }

@@ -1,4 +1,4 @@
-//! Sees everything that nodes send, write and become, and keeps the first violation.
+//! Passes the nodes' messages, writes and states to the online checkers.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ impl Observer {
         self.violation.as_ref()
     }
 
-    /// A lane of `node` has put this out.
+    /// Checks the output of a lane of `node`.
     pub(crate) fn output(&mut self, node: NodeId, output: &Output) {
         output.catalog.iter().for_each(|event| self.catalog_changed(event));
         if let Some(write) = &output.write {
@@ -60,8 +60,7 @@ impl Observer {
         }
     }
 
-    /// A log write of `node` is durable: the messages that waited for it leave. Had power been lost
-    /// before, they never would have.
+    /// A log write of `node` is durable, so the messages that waited for it are sent.
     pub(crate) fn durable(&mut self, node: NodeId, write: &LogWrite) {
         self.records(Stage::Durable, node, write);
         for message in write.after.values().flatten() {
@@ -69,7 +68,7 @@ impl Observer {
         }
     }
 
-    /// `node` came back with logs of these shards.
+    /// `node` restarted with logs of these shards.
     pub(crate) fn present(&mut self, node: NodeId, shards: &BTreeSet<ShardId>) {
         match self.logs.present(node, shards) {
             Ok(gone) => gone.into_iter().for_each(|shard| self.gone(node, shard)),
@@ -77,15 +76,14 @@ impl Observer {
         }
     }
 
-    /// `node`, whose log was damaged, came back with logs of these shards: of others it may have
-    /// lost all.
+    /// `node` restarted after log damage, and may have lost all shards but these.
     pub(crate) fn may_have_lost(&mut self, node: NodeId, shards: &BTreeSet<ShardId>) {
         for shard in self.logs.absent(node, shards) {
             self.damaged(node, shard, LogIndex(1), &[]);
         }
     }
 
-    /// `node` came back knowing that it lost something of `shard`; this is what it still has.
+    /// `node` restarted with a damaged log of `shard` that has these entries left.
     pub(crate) fn damaged(
         &mut self,
         node: NodeId,
@@ -123,8 +121,7 @@ impl Observer {
             let result = match record {
                 LogRecord::Entry { shard, entry } => self.logs.append(stage, node, *shard, entry),
                 LogRecord::HardState { shard, state } if stage == Stage::Durable => {
-                    // Damage took term and vote. It gives no vote before it is rebuilt, and what it
-                    // told candidates is held against it all the same.
+                    // Its term and vote are lost. The votes that it sent are still checked.
                     if state.log_loss == StoredLogLoss::Votes {
                         self.elections.forgot(*shard, node);
                     }
@@ -223,7 +220,7 @@ impl Observer {
     }
 }
 
-/// The moment that a write of this record is, if faults may wait for it.
+/// The trigger event for a write of this record, if any.
 fn moment_of(record: &LogRecord) -> Option<Moment> {
     match record {
         LogRecord::Entry { entry, .. } if entry.kind == EntryKind::Membership => {

@@ -1,4 +1,4 @@
-//! How a run ends: faults stop, every shard must serve, everybody finishes and catches up.
+//! The end of a run: faults stop, every shard must serve, clients finish and replicas catch up.
 
 use atoll_base::{NodeId, ShardId, Time};
 use atoll_cluster::ReplicaStatus;
@@ -15,7 +15,7 @@ use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
 
 impl World {
-    /// Faults stop; everything is fixed.
+    /// Ends all faults.
     pub(super) fn heal(&mut self) {
         self.fabric.say(format_args!("faults stop"));
         self.fabric.network.heal();
@@ -41,7 +41,7 @@ impl World {
         }
     }
 
-    /// Lets a closer call its shard once.
+    /// Sends one liveness probe to a shard.
     fn probe(&mut self, shard: ShardId, call: Call) {
         let (agents, mut around) = self.around();
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    /// True when the shard has answered a write and then a read; asks on until it has.
+    /// Whether the shard has served a write and then a read. Sends the next probe if not.
     fn has_served(&mut self, shard: ShardId) -> bool {
         let Some(&(number, call)) = self.probes.get(&shard) else { return true };
         if !self.agents.closers[&shard].is_idle() {
@@ -72,7 +72,7 @@ impl World {
         false
     }
 
-    /// Lets a closer scan its shard.
+    /// Starts the final scan of a shard.
     fn look(&mut self, shard: ShardId, then: Then) {
         let (agents, mut around) = self.around();
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
@@ -80,7 +80,7 @@ impl World {
         closer.begin(shard, LIVENESS_BOUND, job, &mut around);
     }
 
-    /// Looks at every node, and moves to the next phase when it is time.
+    /// Inspects all nodes, and advances the phase when it is complete.
     pub(super) fn inspect(&mut self) {
         self.inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    /// Who has not caught up; replicas that damage brought back are ordered away again.
+    /// Like `laggard`, but first retires replicas that reappeared after log damage.
     fn laggard_ordered(&mut self) -> Option<String> {
         let hurt = self.nodes.iter().filter(|node| node.is_hurt);
         let held = hurt.flat_map(|node| {
@@ -152,7 +152,7 @@ impl World {
         self.laggard()
     }
 
-    /// Who has not caught up with the last look at its shard.
+    /// Describes a replica or watcher that is behind the final scan of its shard.
     fn laggard(&self) -> Option<String> {
         for shard in self.shell.user_shards() {
             let Some((revision, _)) = self.record.closed.get(&shard) else {
@@ -168,7 +168,7 @@ impl World {
             }
             for node in &self.nodes {
                 for status in node.lanes().flat_map(|lane| lane.statuses()) {
-                    // A witness has no revisions; it must have come so far as to be one.
+                    // A witness has no revisions; it only has to be initialized.
                     let is_behind = match self.role_of(node.id, shard) {
                         Some(Role::Witness) => status.state != "witness",
                         _ => status.revision < *revision,
@@ -219,7 +219,7 @@ impl World {
         descriptor.members.iter().find(|m| m.node == node).map(|m| m.role)
     }
 
-    /// A replica that should not be there any more, or one that is missing.
+    /// Describes a replica that should have been deleted.
     fn leftover(&self) -> Option<String> {
         for node in &self.nodes {
             for (shard, ..) in node.lanes().flat_map(|lane| lane.conditions()) {

@@ -1,4 +1,4 @@
-//! Carries the schedule's faults out, and mends them.
+//! Starts and ends the scheduled faults.
 
 use std::time::Duration;
 
@@ -21,19 +21,19 @@ const RECORDS_FROM: u64 = 64;
 /// Bytes of a short lost section.
 const LOST_BYTES_MAX: u64 = 700;
 
-/// Where a fault is that waits for a moment.
+/// The state of a fault with a trigger.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Wait {
     /// It waits.
     Open,
-    /// The moment came, and was about this node.
+    /// The event occurred on this node.
     Came(NodeId),
-    /// It has struck, or will not any more.
+    /// The fault was injected or cancelled.
     Over,
 }
 
 impl World {
-    /// A fault's time has come: it strikes, or waits for its moment.
+    /// Injects a fault that is due, or waits for its trigger.
     pub(super) fn strike_or_wait(&mut self, i: usize) {
         let Planned { from, until, cue, .. } = self.schedule.faults[i];
         let Some(cue) = cue else { return self.strike(i, until) };
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Who waits for this moment strikes after its lag.
+    /// Schedules the faults that wait for this event.
     pub(super) fn on_moment(&mut self, moment: Moment, node: NodeId) {
         for (i, wait) in &mut self.waits {
             let cue = self.schedule.faults[*i].cue.filter(|cue| cue.moment == moment);
@@ -197,7 +197,7 @@ impl World {
         (0..self.agents.count()).map(Place::Client).collect()
     }
 
-    /// Who is meant, now.
+    /// The node that `target` currently refers to.
     fn resolve(&mut self, target: Target) -> NodeId {
         match target {
             Target::Node(i) => self.nodes[i].id,
@@ -261,8 +261,8 @@ impl World {
         self.fabric.queue.after(off, Event::Boot { node, life });
     }
 
-    /// Damages what was durable in a node's log before its last write, on few nodes only: data that
-    /// a majority has lost is lost.
+    /// Damages durable log records from before the node's last write, on no more nodes than a group
+    /// tolerates.
     fn hurt(&mut self, node: NodeId, damage: Damage) {
         let hurt = self.nodes.iter().filter(|node| node.is_hurt).count();
         let it = &mut self.nodes[index(node)];
@@ -279,7 +279,7 @@ impl World {
                 (at, it.disk.flip_bit(&path, at, self.rng.below(8) as u8).is_ok())
             }
             Damage::LostStretch => {
-                // Now and then all that the segment holds up to there.
+                // Sometimes the whole segment up to that entry.
                 let end = u64::from(offset) + self.rng.below(u64::from(len));
                 let all = self.rng.chance(1, 3);
                 let at = if all { RECORDS_FROM } else { self.rng.range(RECORDS_FROM, end + 1) };

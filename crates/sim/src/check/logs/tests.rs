@@ -119,7 +119,7 @@ fn a_start_after_a_snapshot_may_survive_unacknowledged() {
     }
     logs.start(Stage::Issued, NodeId(1), S, LogIndex(3), Kept::Nothing);
     logs.recovered(NodeId(1), S, LogIndex(3), &[]).expect("the start survived");
-    // Once only: what is written after it is held to.
+    // The exemption applies once: later writes must survive.
     put(&mut logs, 1, &entry(3, 1, "c")).unwrap();
     assert_eq!(name(logs.recovered(NodeId(1), S, LogIndex(3), &[])), "log durability");
 }
@@ -183,6 +183,6 @@ fn truncated_configuration_still_counts() {
         logs.start(stage, NodeId(1), S, LogIndex(4), Kept::Suffix);
     }
     logs.committed(NodeId(1), S, Term(1), LogIndex(4)).expect("it counts alone");
-    // What was cut was committed: nobody may lead without it.
+    // Compacted entries were committed: every leader must have them.
     assert_eq!(name(logs.led(NodeId(2), S, Term(2))), "leader completeness");
 }
