@@ -1,5 +1,5 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
-//! 0..100 [nodes=3] [script=FILE] [plant=ack-before-sync] [lines=200] [faults=crash,pause]`.
+//! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]`.
 
 use atoll_sim::{FaultKind, Options, Script, ShellBug, run};
 
@@ -23,7 +23,7 @@ fn main() {
             "nodes" => options.nodes = value.parse().ok(),
             "lines" => options.lines_max = value.parse().expect("a number of lines"),
             "steps" => options.steps_max = value.parse().expect("a number of events"),
-            "plant" => options.shell_bug = Some(ShellBug::from_name(value).expect("a known bug")),
+            "bug" => options.shell_bug = Some(ShellBug::from_name(value).expect("a known bug")),
             "script" => {
                 let text = std::fs::read_to_string(value).expect("a script can be read");
                 options.script = Some(Script::read(&text).expect("a script").into());

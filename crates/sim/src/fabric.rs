@@ -38,9 +38,9 @@ pub(crate) enum Event {
     /// A client notices that its connection is gone.
     Broken { client: u32, node: NodeId, origin: CallerId },
     /// A scheduled fault starts.
-    Strike(usize),
+    StartFault(usize),
     /// A scheduled fault ends.
-    Mend(usize),
+    EndFault(usize),
     /// A node boots.
     Boot { node: NodeId, life: Life },
     /// Faults stop.
@@ -174,7 +174,7 @@ impl Fabric {
     }
 
     /// Adds a line to the trace.
-    pub(crate) fn say(&mut self, text: std::fmt::Arguments<'_>) {
+    pub(crate) fn trace_line(&mut self, text: std::fmt::Arguments<'_>) {
         let now = self.now();
         self.trace.line(now, text);
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{Rng, Time};
 
-use crate::moment::Cue;
+use crate::moment::Trigger;
 
 /// A kind of fault, for choosing and counting.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -243,7 +243,7 @@ pub struct Planned {
     /// What it is.
     pub fault: Fault,
     /// An event that delays the start. The duration stays the same.
-    pub cue: Option<Cue>,
+    pub trigger: Option<Trigger>,
 }
 
 /// How large a run is, for the schedule.
@@ -275,14 +275,14 @@ impl Schedule {
         let mut at = Time(rng.below(gap));
         while at < end {
             let Some(kind) = rng.pick(&chosen).copied() else { break };
-            let cue = rng.chance(waiting_percent(kind), 100).then(|| Cue::random(rng));
-            let target = match cue {
+            let trigger = rng.chance(waiting_percent(kind), 100).then(|| Trigger::random(rng));
+            let target = match trigger {
                 Some(_) if rng.chance(1, 2) => Target::Actor,
                 _ => random_target(rng, scale),
             };
             let fault = random_fault(rng, kind, target, scale);
             let until = at.after(length(rng, kind)).min(end);
-            faults.push(Planned { from: at, until, kind, fault, cue });
+            faults.push(Planned { from: at, until, kind, fault, trigger });
             at.0 += 1 + rng.below(2 * gap);
         }
         Self { faults }
@@ -393,7 +393,7 @@ mod tests {
             let end = Time::ZERO.after(SCALE.duration);
             assert!(schedule.faults.iter().all(|f| f.from < end && f.until <= end));
             calm += u64::from(schedule.faults.len() < 5);
-            waiting += schedule.faults.iter().filter(|f| f.cue.is_some()).count();
+            waiting += schedule.faults.iter().filter(|f| f.trigger.is_some()).count();
             for (kind, n) in schedule.counts() {
                 *seen.entry(kind).or_default() += n;
             }

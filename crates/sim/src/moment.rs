@@ -44,16 +44,16 @@ impl Moment {
 
 /// The condition that starts a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cue {
+pub struct Trigger {
     /// The awaited event.
     pub moment: Moment,
     /// The delay between the event and the fault.
     pub lag: Duration,
     /// After this time the fault starts without the event.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
-impl Cue {
+impl Trigger {
     /// Draws a trigger. Half of them wait for a vote, because elections are short and rare.
     #[must_use]
     pub fn random(rng: &mut Rng) -> Self {
@@ -61,7 +61,7 @@ impl Cue {
         let moment = if rng.chance(1, 2) { Moment::Vote } else { any };
         let lag = if rng.chance(2, 3) { 0 } else { rng.below(30) };
         let lag = Duration::from_millis(lag);
-        Self { moment, lag, patience: Duration::from_millis(rng.range(100, 3_000)) }
+        Self { moment, lag, timeout: Duration::from_millis(rng.range(100, 3_000)) }
     }
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct FaultTriggers {
 
 impl FaultTriggers {
     /// Replaces the set of awaited events.
-    pub(crate) fn look_out(&mut self, moments: impl Iterator<Item = Moment>) {
+    pub(crate) fn arm_triggers(&mut self, moments: impl Iterator<Item = Moment>) {
         self.awaited.clear();
         self.awaited.extend(moments);
     }
@@ -98,14 +98,14 @@ mod tests {
 
     #[test]
     fn a_moment_is_seen_once_and_only_when_it_is_awaited() {
-        let mut lookout = FaultTriggers::default();
-        lookout.came(Moment::Vote, NodeId(1));
-        assert_eq!(lookout.take(), None);
-        lookout.look_out([Moment::Vote, Moment::Lead].into_iter());
-        lookout.came(Moment::Vote, NodeId(2));
-        lookout.came(Moment::Vote, NodeId(3));
-        lookout.came(Moment::Boot, NodeId(3));
-        assert_eq!(lookout.take(), Some((Moment::Vote, NodeId(2))));
-        assert_eq!(lookout.take(), None);
+        let mut triggers = FaultTriggers::default();
+        triggers.came(Moment::Vote, NodeId(1));
+        assert_eq!(triggers.take(), None);
+        triggers.arm_triggers([Moment::Vote, Moment::Lead].into_iter());
+        triggers.came(Moment::Vote, NodeId(2));
+        triggers.came(Moment::Vote, NodeId(3));
+        triggers.came(Moment::Boot, NodeId(3));
+        assert_eq!(triggers.take(), Some((Moment::Vote, NodeId(2))));
+        assert_eq!(triggers.take(), None);
     }
 }

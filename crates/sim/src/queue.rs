@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn alarms_ring_once_where_they_were_set_last() {
+    fn alarm_fires_once_at_its_latest_setting() {
         let mut queue = EventQueue::default();
         queue.set_alarm(3, Time(30));
         queue.set_alarm(1, Time(10));

@@ -22,7 +22,7 @@ pub struct Shape {
     pub reshapes: bool,
     /// Whether logs are damaged. Such runs have no witnesses: an entry committed by a damaged
     /// replica and a witness may have no other copy.
-    pub spoils: bool,
+    pub damages_logs: bool,
     /// Records that are imported.
     pub imported: u32,
     /// Whether clients append to a list.
@@ -131,7 +131,7 @@ impl Shape {
             nodes,
             spares: spares.min(7 - nodes),
             changes,
-            spoils: false,
+            damages_logs: false,
             reshapes: false,
             imported: 0,
             has_list: false,
@@ -165,7 +165,7 @@ impl Shape {
     }
 }
 
-const QUIET_SEED: u64 = 0x51ee_b11f_0000_0001;
+const QUIESCE_SEED: u64 = 0x51ee_b11f_0000_0001;
 
 const USUAL_SEED: u64 = 0x51ee_b11f_0000_0002;
 
@@ -237,7 +237,7 @@ pub fn lane_settings(rng: &mut Rng, seed: u64) -> (RaftSettings, Limits, Mainten
         inflight_bytes_max: *rng.pick(&[4 << 10, 64 << 10, 16 << 20]).expect("not empty"),
         uncommitted_bytes_max: *rng.pick(&[32 << 10, 1 << 20, 64 << 20]).expect("not empty"),
         tail_bytes_max: *rng.pick(&[0, 4 << 10, 8 << 20]).expect("not empty"),
-        quiesce: Rng::new(seed ^ QUIET_SEED).chance(1, 2),
+        quiesce: Rng::new(seed ^ QUIESCE_SEED).chance(1, 2),
     };
     let state_machine = MachineLimits {
         lease_ttl_min_ms: 100,

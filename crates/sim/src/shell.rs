@@ -33,7 +33,7 @@ pub(crate) struct Shell {
     shell_bug: Option<ShellBug>,
     rng: Rng,
     /// Writes that were reported to their lane before they were durable.
-    told: BTreeSet<(NodeId, LaneId, LogWriteId)>,
+    reported: BTreeSet<(NodeId, LaneId, LogWriteId)>,
     healed: bool,
     /// The lane that takes no more turns.
     stuck: Option<(NodeId, LaneId)>,
@@ -57,7 +57,7 @@ impl Shell {
             founding,
             shell_bug,
             rng,
-            told: BTreeSet::new(),
+            reported: BTreeSet::new(),
             healed: false,
             stuck: None,
             turns: 0,
@@ -98,7 +98,7 @@ impl Shell {
     }
 
     /// The initial descriptors of a node's replicas.
-    pub(crate) fn founding_of(&self, node: NodeId) -> Vec<Descriptor> {
+    pub(crate) fn initial_descriptors(&self, node: NodeId) -> Vec<Descriptor> {
         let mine = |d: &&Descriptor| d.members.iter().any(|member| member.node == node);
         self.founding.iter().filter(mine).cloned().collect()
     }
@@ -119,7 +119,7 @@ impl Shell {
     }
 
     pub(crate) fn disk_full(&self, node: NodeId) -> Failure {
-        Failure::new(Code::DiskFull, format!("node {node} has no room for its log"))
+        Failure::new(Code::DiskFull, format!("node {node} has no space for its log"))
     }
 
     pub(crate) fn injects(&self, shell_bug: ShellBug) -> bool {
@@ -143,26 +143,26 @@ impl Shell {
     }
 
     /// Whether to report this write as durable before it is.
-    pub(crate) fn tells_early(&mut self, node: NodeId, lane: LaneId, write: &LogWrite) -> bool {
+    pub(crate) fn reports_early(&mut self, node: NodeId, lane: LaneId, write: &LogWrite) -> bool {
         let early = self.injects(ShellBug::AckBeforeSync);
         if early {
-            self.told.insert((node, lane, write.ticket));
+            self.reported.insert((node, lane, write.ticket));
         }
         early
     }
 
     /// Whether this write was already reported as durable.
-    pub(crate) fn was_told(&mut self, node: NodeId, lane: LaneId, ticket: LogWriteId) -> bool {
-        self.told.remove(&(node, lane, ticket))
+    pub(crate) fn was_reported(&mut self, node: NodeId, lane: LaneId, ticket: LogWriteId) -> bool {
+        self.reported.remove(&(node, lane, ticket))
     }
 
     /// A node restarted: its tickets start again.
     pub(crate) fn forget(&mut self, node: NodeId) {
-        self.told.retain(|(n, _, _)| *n != node);
+        self.reported.retain(|(n, _, _)| *n != node);
     }
 
     /// Injects the bug into a lane's output.
-    pub(crate) fn spoil(&mut self, output: &mut Output) {
+    pub(crate) fn corrupt_output(&mut self, output: &mut Output) {
         match self.shell_bug {
             Some(ShellBug::PromiseEarly) => {
                 let Some(write) = &mut output.write else { return };
@@ -192,7 +192,7 @@ impl Shell {
                     }
                 }
             }
-            Some(ShellBug::WatchSkips | ShellBug::WatchRepeats) => self.spoil_watches(output),
+            Some(ShellBug::WatchSkips | ShellBug::WatchRepeats) => self.corrupt_watches(output),
             Some(ShellBug::RefusalLies) => {
                 for answer in &mut output.answers {
                     let was_done = matches!(answer.body, Ok(ResponseBody::Command(_)));
@@ -206,7 +206,7 @@ impl Shell {
         }
     }
 
-    fn spoil_watches(&mut self, output: &mut Output) {
+    fn corrupt_watches(&mut self, output: &mut Output) {
         let mut again = Vec::new();
         for answer in &mut output.answers {
             if !self.rng.chance(1, 20) {
@@ -223,7 +223,7 @@ impl Shell {
     }
 
     /// Injects the bug into a client request.
-    pub(crate) fn spoil_request(&mut self, request: &mut ShardRequest) {
+    pub(crate) fn corrupt_request(&mut self, request: &mut ShardRequest) {
         match (&mut request.body, self.shell_bug) {
             (RequestBody::Command(command), Some(ShellBug::IdsStripped))
                 if !matches!(command.op, Op::Intent(_)) =>

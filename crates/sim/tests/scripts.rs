@@ -14,10 +14,10 @@ fn folder() -> PathBuf {
 }
 
 /// Runs the script of this name with every seed.
-fn plays(name: &str) {
+fn run_script(name: &str) {
     let text = std::fs::read_to_string(folder().join(name)).expect("a script");
     let script = Arc::new(Script::read(&text).unwrap_or_else(|error| panic!("{name}, {error}")));
-    assert!(!script.reach.is_empty(), "{name} says nothing of what it is to reach");
+    assert!(!script.reach.is_empty(), "{name} has no `reach` line");
     let mut reached = BTreeSet::new();
     for seed in 0..SEEDS {
         let options = Options { script: Some(Arc::clone(&script)), ..Options::new(seed) };
@@ -27,7 +27,7 @@ fn plays(name: &str) {
         reached.extend(outcome.marks.into_keys());
     }
     for mark in &script.reach {
-        assert!(reached.contains(mark.as_str()), "{name}: none of {SEEDS} seeds came to: {mark}");
+        assert!(reached.contains(mark.as_str()), "{name}: none of {SEEDS} seeds reached: {mark}");
     }
 }
 
@@ -37,7 +37,7 @@ macro_rules! scripts {
         $(
             #[test]
             fn $test() {
-                plays(concat!(stringify!($test), ".txt"));
+                run_script(concat!(stringify!($test), ".txt"));
             }
         )*
 
@@ -53,14 +53,14 @@ macro_rules! scripts {
 }
 
 scripts! {
-    catalog_voter_rebuilt_while_taken_out,
+    damaged_catalog_voter_removed,
     drain_primary_backup,
     drain_with_crashes,
-    first_snapshot_of_a_founder_with_a_full_disk,
-    founders_lose_power_after_first_change,
+    first_snapshot_with_a_full_disk,
     keyspace_dropped_and_power_lost,
     log_damaged_twice,
     lost_node_replaced,
+    power_lost_after_first_member_change,
     power_lost_between_snapshot_and_log,
     power_lost_during_merges,
     primary_backup_damaged_backup,
@@ -71,7 +71,7 @@ scripts! {
     retired_and_power_lost,
     shards_split_and_merge,
     snapshot_outlives_its_sender,
-    taken_out_and_in_again_as_a_witness,
     transactions_during_splits,
+    voter_added_again_as_witness,
     votes_and_power_loss,
 }

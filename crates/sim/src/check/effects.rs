@@ -67,13 +67,13 @@ pub fn check(
                     _ => effect.is_some_and(|e| e.revision == revision && e.key == op.key),
                 };
                 if !stands {
-                    let what = format!("lost: {op}; its value stands as {effect:?}");
+                    let what = format!("lost: {op}; the history has {effect:?}");
                     return Err(Violation::new("durability", what));
                 }
             }
             Outcome::Done { .. } | Outcome::Refused { .. } => {
                 if let Some(effect) = effect {
-                    let what = format!("no effect was promised: {op}; yet {effect:?}");
+                    let what = format!("refused: {op}; but it has {effect:?}");
                     return Err(Violation::new("no lies", what));
                 }
             }
@@ -103,11 +103,11 @@ fn check_newest(shard: ShardId, after: &FinalState) -> Result<(), Violation> {
         last.insert(effect.key, *effect);
     }
     for (key, effect) in last {
-        let told = effect.value.map(|value| (value, effect.revision));
+        let reported = effect.value.map(|value| (value, effect.revision));
         let newest = after.newest.get(&key).copied();
-        if told != newest {
+        if reported != newest {
             let what = format!(
-                "shard {shard} key {}: its last change left {told:?}, a read gives {newest:?}",
+                "shard {shard} key {}: its last change left {reported:?}, a read gives {newest:?}",
                 key.0
             );
             return Err(Violation::new("durability", what));
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_stands() {
+    fn effects_that_match_responses_pass() {
         let ops = [
             op(Call::Put(1), done(Return::Put, 1)),
             op(Call::Delete(2), done(Return::Deleted(Found::Yes), 2)),

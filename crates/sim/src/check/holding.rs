@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_is_fine() {
+    fn sequential_holds_pass() {
         let holds = [
             hold(5, 300, 400, HoldEnd::Released),
             hold(1, 10, 100, HoldEnd::Released),

@@ -58,7 +58,7 @@ pub fn check(appends: &[Append], reads: &[Read]) -> Result<(), Violation> {
         longest.iter().enumerate().map(|(place, element)| (*element, place)).collect();
     let known: BTreeSet<Value> = appends.iter().map(|append| append.element).collect();
     if places.len() != longest.len() || !longest.iter().all(|element| known.contains(element)) {
-        return wrong(format!("{longest:?} has an element twice, or one that nobody appended"));
+        return wrong(format!("{longest:?} has an element twice, or one that was never appended"));
     }
     for append in appends {
         let place = places.get(&append.element);

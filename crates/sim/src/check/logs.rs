@@ -88,7 +88,7 @@ pub enum Stage {
 #[derive(Default, Debug)]
 pub struct Logs {
     /// The initial configuration of each group.
-    founded: BTreeMap<ShardId, Membership>,
+    initial: BTreeMap<ShardId, Membership>,
     /// Every configuration that any log held.
     memberships: BTreeMap<ShardId, BTreeMap<(LogIndex, Term), Membership>>,
     copies: BTreeMap<(Stage, ShardId, NodeId), Copy>,
@@ -116,7 +116,7 @@ impl Logs {
     /// These nodes vote in `shard`'s group from the start; without this, commits are not counted
     /// before the group's log holds a configuration.
     pub fn voters(&mut self, shard: ShardId, voters: impl IntoIterator<Item = NodeId>) {
-        self.founded.insert(shard, Membership::of_voters(voters));
+        self.initial.insert(shard, Membership::of_voters(voters));
     }
 
     /// `node` appends `entry` to its log of `shard`, truncating from its index on.
@@ -197,7 +197,7 @@ impl Logs {
     /// `node` no longer has a replica of `shard`.
     pub fn remove(&mut self, stage: Stage, node: NodeId, shard: ShardId) {
         self.copies.remove(&(stage, shard, node));
-        if !self.founded.contains_key(&shard) {
+        if !self.initial.contains_key(&shard) {
             // Its keyspace was dropped: a leader with a stale catalog counts deleted copies.
             self.dropped.insert(shard);
         }
@@ -216,7 +216,7 @@ impl Logs {
     pub fn is_blank(&self, node: NodeId, shard: ShardId) -> bool {
         let copy = self.copies.get(&(Stage::Issued, shard, node));
         let is_empty = copy.is_none_or(|c| c.entries.is_empty() && c.first <= LogIndex(1));
-        is_empty && self.removed.contains(&(shard, node)) && self.founded.contains_key(&shard)
+        is_empty && self.removed.contains(&(shard, node)) && self.initial.contains_key(&shard)
     }
 
     /// `node` crashed: it no longer leads.
@@ -390,7 +390,7 @@ impl Logs {
             let mark = mark.copied().or_else(|| self.committed_mark(shard, place));
             mark.is_some_and(|mark| mark.term == term)
         };
-        let mut all: Vec<&Membership> = self.founded.get(&shard).into_iter().collect();
+        let mut all: Vec<&Membership> = self.initial.get(&shard).into_iter().collect();
         for ((place, term), membership) in self.memberships.get(&shard).into_iter().flatten() {
             if !held(*place, *term) {
                 continue;

@@ -29,7 +29,7 @@ pub struct ObservedRevision {
 ///
 /// # Errors
 /// The first pair found that contradicts the order.
-pub fn check(operations: &[Operation], sightings: &[ObservedRevision]) -> Result<(), Violation> {
+pub fn check(operations: &[Operation], observations: &[ObservedRevision]) -> Result<(), Violation> {
     let mut shards: BTreeMap<ShardId, Vec<(ObservedRevision, bool)>> = BTreeMap::new();
     for op in operations {
         if let Outcome::Done { stamp, revision, .. } = op.outcome {
@@ -38,7 +38,7 @@ pub fn check(operations: &[Operation], sightings: &[ObservedRevision]) -> Result
             shards.entry(op.shard).or_default().push((seen, op.changed()));
         }
     }
-    for seen in sightings {
+    for seen in observations {
         shards.entry(seen.shard).or_default().push((*seen, false));
     }
     for (shard, seen) in shards {
@@ -50,14 +50,14 @@ pub fn check(operations: &[Operation], sightings: &[ObservedRevision]) -> Result
 
 fn check_unique(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<(), Violation> {
     let mut changes: BTreeMap<Revision, Stamp> = BTreeMap::new();
-    for (sighting, changed) in seen {
+    for (observation, changed) in seen {
         if !changed {
             continue;
         }
-        if let Some(other) = changes.insert(sighting.revision, sighting.called) {
+        if let Some(other) = changes.insert(observation.revision, observation.called) {
             let what = format!(
                 "shard {shard}: the changes called at {other} and {} share revision {}",
-                sighting.called, sighting.revision
+                observation.called, observation.revision
             );
             return Err(Violation::new("revision order", what));
         }
@@ -68,9 +68,9 @@ fn check_unique(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<(),
 /// Sweeps the stamps once, keeping the largest revision that was answered so far.
 fn check_real_time(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<(), Violation> {
     let mut sweep: Vec<(Stamp, bool, usize)> = Vec::with_capacity(2 * seen.len());
-    for (i, (sighting, _)) in seen.iter().enumerate() {
-        sweep.push((sighting.called, false, i));
-        sweep.push((sighting.answered, true, i));
+    for (i, (observation, _)) in seen.iter().enumerate() {
+        sweep.push((observation.called, false, i));
+        sweep.push((observation.answered, true, i));
     }
     sweep.sort_unstable();
     let mut floor = (Revision::ZERO, 0);
@@ -80,18 +80,18 @@ fn check_real_time(shard: ShardId, seen: &[(ObservedRevision, bool)]) -> Result<
             floors[i] = floor;
             continue;
         }
-        let (sighting, changed) = &seen[i];
+        let (observation, changed) = &seen[i];
         let (least, since) = floors[i];
-        if sighting.revision < least || (*changed && sighting.revision == least) {
+        if observation.revision < least || (*changed && observation.revision == least) {
             let what = format!(
                 "shard {shard}: the call at {} was given revision {}, but {least} was answered \
                 at {since} before it",
-                sighting.called, sighting.revision
+                observation.called, observation.revision
             );
             return Err(Violation::new("revision order", what));
         }
-        if sighting.revision > floor.0 {
-            floor = (sighting.revision, stamp);
+        if observation.revision > floor.0 {
+            floor = (observation.revision, stamp);
         }
     }
     Ok(())

@@ -111,7 +111,7 @@ impl Seen {
                 return wrong(format!("{offset} is settled and {is_dead} times dead (STREAM-4)"));
             }
             if is_dead == 0 && !is_acknowledged && !may_be(offset) {
-                return wrong(format!("nobody settled message {value} at {offset} (STREAM-2)"));
+                return wrong(format!("message {value} at {offset} was never settled (STREAM-2)"));
             }
         }
         Ok(())

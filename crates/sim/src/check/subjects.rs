@@ -99,7 +99,7 @@ pub fn check(history: &[Event]) -> Result<(), Violation> {
                 let (Some(known), Some(message)) =
                     (subscriptions.get_mut(subscription), messages.get(number))
                 else {
-                    return fail(format!("message {number} came out of nothing"));
+                    return fail(format!("message {number} was never published"));
                 };
                 if let Err(why) = known.receive(*number, message) {
                     return fail(format!("subscription {subscription}: {why}"));

@@ -10,7 +10,7 @@ use crate::history::KeyNumber;
 
 /// One transaction that read all accounts of all shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Look {
+pub struct Audit {
     /// Number, balance and version of every account, in order.
     pub accounts: Vec<(KeyNumber, u64, u64)>,
     /// Transfers acknowledged before it began.
@@ -24,11 +24,11 @@ pub struct Look {
 /// # Errors
 /// When an account is missing, the sum is wrong, or a transfer was seen in part, twice, too early
 /// or not at all.
-pub fn check(look: &Look, bank: Bank) -> Result<(), Violation> {
+pub fn check(look: &Audit, bank: Bank) -> Result<(), Violation> {
     let wrong = |what: String| Err(Violation::new("transfers", what));
     let balances: Vec<_> = look.accounts.iter().map(|(key, money, _)| (*key, *money)).collect();
     if let Err(violation) = bank.check(&balances) {
-        return wrong(format!("a look over all shards: {violation}"));
+        return wrong(format!("a read over all shards: {violation}"));
     }
     let writes: u64 = look.accounts.iter().map(|(_, _, version)| version - 1).sum();
     let (least, most) = (2 * look.acknowledged, 2 * look.begun);
@@ -37,7 +37,7 @@ pub fn check(look: &Look, bank: Bank) -> Result<(), Violation> {
     }
     let versions: Vec<u64> = look.accounts.iter().map(|(_, _, version)| *version).collect();
     wrong(format!(
-        "a look finds versions {versions:?} after {} acknowledged and {} begun transfers",
+        "a read finds versions {versions:?} after {} acknowledged and {} begun transfers",
         look.acknowledged, look.begun
     ))
 }
@@ -49,11 +49,11 @@ mod tests {
     fn look(rows: &[(u64, u64)], acknowledged: u64, begun: u64) -> Result<(), Violation> {
         let numbered = (0..).map(KeyNumber).zip(rows);
         let accounts = numbered.map(|(key, (money, version))| (key, *money, *version)).collect();
-        check(&Look { accounts, acknowledged, begun }, Bank { accounts: 3, total: 30 })
+        check(&Audit { accounts, acknowledged, begun }, Bank { accounts: 3, total: 30 })
     }
 
     #[test]
-    fn looks_see_transfers_whole_and_in_time() {
+    fn partial_and_stale_transfers_are_caught() {
         assert_eq!(look(&[(10, 1), (10, 1), (10, 1)], 0, 2), Ok(()));
         assert_eq!(look(&[(5, 2), (15, 2), (10, 1)], 1, 1), Ok(()));
         for (what, result) in [

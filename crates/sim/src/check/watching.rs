@@ -80,7 +80,7 @@ impl Watcher {
             }
             if !self.keys.contains(&event.key.0) {
                 return Err(
-                    self.wrong(format!("event of key {} that nobody asked for", event.key.0))
+                    self.wrong(format!("event of key {} outside the watched range", event.key.0))
                 );
             }
             last = Some(here);

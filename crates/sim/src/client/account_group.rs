@@ -5,7 +5,7 @@ use atoll_cluster::Descriptor;
 use atoll_state_machine::{KeyRange, KeyValue};
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::operator::SCRATCH;
 use super::range_user::{USERS, key_of};
 use super::record::Pair;
@@ -43,11 +43,11 @@ impl Group {
     }
 
     /// Decodes an account, and reports a violation if it is corrupt.
-    pub(super) fn pair(self, kv: &KeyValue, around: &mut Around<'_>) -> Option<Pair> {
+    pub(super) fn pair(self, kv: &KeyValue, ctx: &mut ClientContext<'_>) -> Option<Pair> {
         match self {
-            Self::Fixed(shard) => around.record.pair(shard, kv),
+            Self::Fixed(shard) => ctx.record.pair(shard, kv),
             Self::Moving(_) => {
-                around.record.pair(ShardId(0), &KeyValue { key: kv.key.slice(1..), ..kv.clone() })
+                ctx.record.pair(ShardId(0), &KeyValue { key: kv.key.slice(1..), ..kv.clone() })
             }
         }
     }
@@ -61,25 +61,25 @@ impl Group {
     }
 
     /// False until the operator has created its keyspace.
-    pub(super) fn exists(self, around: &Around<'_>) -> bool {
-        self.keyspace(around).is_some()
+    pub(super) fn exists(self, ctx: &ClientContext<'_>) -> bool {
+        self.keyspace(ctx).is_some()
     }
 
     /// Its shard in the clients' catalog, which may be stale.
-    pub(super) fn shard<'a>(self, around: &'a Around<'_>) -> &'a Descriptor {
-        let found = self.keyspace(around).and_then(|id| around.shard_of(id, &self.range().start));
+    pub(super) fn shard<'a>(self, ctx: &'a ClientContext<'_>) -> &'a Descriptor {
+        let found = self.keyspace(ctx).and_then(|id| ctx.shard_of(id, &self.range().start));
         found.expect("the workload waits for its keyspaces")
     }
 
-    fn keyspace(self, around: &Around<'_>) -> Option<KeyspaceId> {
+    fn keyspace(self, ctx: &ClientContext<'_>) -> Option<KeyspaceId> {
         match self {
-            Self::Fixed(shard) => Some(around.shell.keyspace(shard)),
-            Self::Moving(_) => Some(around.record.catalog.keyspace(SCRATCH)?.record.id),
+            Self::Fixed(shard) => Some(ctx.shell.keyspace(shard)),
+            Self::Moving(_) => Some(ctx.record.catalog.keyspace(SCRATCH)?.record.id),
         }
     }
 }
 
-impl Around<'_> {
+impl ClientContext<'_> {
     /// The shard of a key in any keyspace.
     pub(super) fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Descriptor> {
         self.shell.shard_of(keyspace, key).or_else(|| self.record.catalog.shard_of(keyspace, key))

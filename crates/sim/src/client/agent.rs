@@ -3,43 +3,43 @@
 use atoll_base::NodeId;
 use atoll_cluster::{CallerId, ShardResponse};
 
-use super::Around;
+use super::ClientContext;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use crate::fabric::Token;
 
 /// A simulated client. Events address it by number.
 pub(crate) trait Agent {
     /// A timer fired.
-    fn on_timer(&mut self, token: Token, around: &mut Around<'_>);
+    fn on_timer(&mut self, token: Token, ctx: &mut ClientContext<'_>);
     /// A stream broke.
-    fn on_broken(&mut self, node: NodeId, origin: CallerId, around: &mut Around<'_>);
+    fn on_broken(&mut self, node: NodeId, origin: CallerId, ctx: &mut ClientContext<'_>);
     /// A response arrived.
-    fn on_answer(&mut self, answer: ShardResponse, around: &mut Around<'_>);
+    fn on_answer(&mut self, answer: ShardResponse, ctx: &mut ClientContext<'_>);
 }
 
 /// An agent that sends its calls through [`RequestSlots`].
 pub(crate) trait Caller {
     /// The operation that occupies a slot.
     type Job;
-    fn desk(&mut self) -> &mut RequestSlots<Self::Job>;
+    fn requests(&mut self) -> &mut RequestSlots<Self::Job>;
     /// Continues after an event.
-    fn settle(&mut self, fate: SlotOutcome<Self::Job>, around: &mut Around<'_>);
+    fn settle(&mut self, outcome: SlotOutcome<Self::Job>, ctx: &mut ClientContext<'_>);
 }
 
 impl<C: Caller> Agent for C {
-    fn on_timer(&mut self, token: Token, around: &mut Around<'_>) {
-        let fate = self.desk().on_timer(token, around);
-        self.settle(fate, around);
+    fn on_timer(&mut self, token: Token, ctx: &mut ClientContext<'_>) {
+        let outcome = self.requests().on_timer(token, ctx);
+        self.settle(outcome, ctx);
     }
 
-    fn on_broken(&mut self, node: NodeId, origin: CallerId, around: &mut Around<'_>) {
-        for fate in self.desk().on_broken(node, origin, around) {
-            self.settle(fate, around);
+    fn on_broken(&mut self, node: NodeId, origin: CallerId, ctx: &mut ClientContext<'_>) {
+        for outcome in self.requests().on_broken(node, origin, ctx) {
+            self.settle(outcome, ctx);
         }
     }
 
-    fn on_answer(&mut self, answer: ShardResponse, around: &mut Around<'_>) {
-        let fate = self.desk().on_answer(answer, around);
-        self.settle(fate, around);
+    fn on_answer(&mut self, answer: ShardResponse, ctx: &mut ClientContext<'_>) {
+        let outcome = self.requests().on_answer(answer, ctx);
+        self.settle(outcome, ctx);
     }
 }

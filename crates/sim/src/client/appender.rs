@@ -10,7 +10,7 @@ use atoll_state_machine::Reply;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
-use super::{Around, jobs};
+use super::{ClientContext, jobs};
 use crate::check::lists::{self, Append, Ended, Read};
 use crate::history::{KeyNumber, Stamp, Value};
 use crate::shell_bug::ShellBug;
@@ -21,7 +21,7 @@ const SLOTS: usize = 3;
 /// The longest list: each append writes all of it.
 const ELEMENTS_MAX: usize = 60;
 /// The timeout of one call.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The operation that occupies a slot.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) enum Job {
 
 /// The clients of one list.
 pub(crate) struct Appender {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     shard: ShardId,
     /// The list as it was last seen, and the revision that left it so.
@@ -46,7 +46,7 @@ pub(crate) struct Appender {
 impl Appender {
     pub(crate) fn new(number: u32, shard: ShardId, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, SLOTS, rng.fork()),
+            requests: RequestSlots::new(number, SLOTS, rng.fork()),
             rng,
             shard,
             seen: None,
@@ -57,10 +57,10 @@ impl Appender {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         for slot in 0..SLOTS {
             let delay = Duration::from_micros(self.rng.below(100_000));
-            self.desk.set_timer(slot, delay, around);
+            self.requests.set_timer(slot, delay, ctx);
         }
     }
 
@@ -70,48 +70,48 @@ impl Appender {
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
+    pub(crate) fn pending_work(&self) -> Option<String> {
         (!self.is_done).then(|| format!("the list of shard {} is not read", self.shard))
     }
 
-    fn think(&self, around: &Around<'_>) -> Duration {
-        3 * around.shell.shape.think
+    fn think(&self, ctx: &ClientContext<'_>) -> Duration {
+        3 * ctx.shell.shape.think
     }
 
-    fn next(&mut self, slot: usize, around: &mut Around<'_>) {
+    fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         if self.is_done {
             return;
         }
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         let seen = self.seen.take_if(|_| !self.is_closing && self.rng.chance(2, 3));
         let appends = seen.filter(|(list, _)| list.len() < ELEMENTS_MAX);
         let (job, body) = match appends {
             None => {
                 // The final read waits for all other calls.
-                if self.is_closing && !self.desk.is_idle() {
-                    return self.desk.set_timer(slot, Duration::from_millis(20), around);
+                if self.is_closing && !self.requests.is_idle() {
+                    return self.requests.set_timer(slot, Duration::from_millis(20), ctx);
                 }
-                let (called, is_last) = (around.record.history.stamp(), self.is_closing);
+                let (called, is_last) = (ctx.record.history.stamp(), self.is_closing);
                 let key = KeyNumber(LISTED);
                 let body = jobs::get(self.shard, key, None, Consistency::Linearizable);
                 (Job::Read { called, is_last }, body)
             }
             Some((mut list, revision)) => {
-                let (element, called) = (around.record.next_value(), around.record.history.stamp());
+                let (element, called) = (ctx.record.next_value(), ctx.record.history.stamp());
                 let number = self.appends.len();
                 self.appends.push(Append { element, called, ended: Ended::Unknown });
                 list.push(element);
-                let is_blind = around.shell.injects(ShellBug::BlindAppends);
+                let is_blind = ctx.shell.injects(ShellBug::BlindAppends);
                 let body = jobs::append(self.shard, &list, (!is_blind).then_some(revision));
                 (Job::Append { number, list }, body)
             }
         };
-        around.record.others.0 += 1;
-        self.desk.pursue(
+        ctx.record.others.0 += 1;
+        self.requests.start_call(
             slot,
             job,
-            RetryingCall::new(self.shard, body, now.after(PATIENCE)),
-            around,
+            RetryingCall::new(self.shard, body, now.after(TIMEOUT)),
+            ctx,
         );
     }
 
@@ -119,28 +119,28 @@ impl Appender {
         &mut self,
         (called, is_last): (Stamp, bool),
         body: ResponseBody,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let ResponseBody::Get { kv, .. } = body else { return };
-        let answered = around.record.history.stamp();
+        let answered = ctx.record.history.stamp();
         let (list, revision) = match kv {
             None => (Some(Vec::new()), Revision::ZERO),
             Some(kv) => (decode_list(&kv.value), kv.mod_revision),
         };
         let Some(list) = list else {
-            let what = format!("shard {} gave a list that nobody wrote", self.shard);
-            return around.record.report("integrity", what);
+            let what = format!("shard {} returned a corrupt list", self.shard);
+            return ctx.record.report("integrity", what);
         };
         self.reads.push(Read { called, answered, list: list.clone() });
         self.seen = Some((list, revision));
         if is_last {
             self.is_done = true;
-            around.record.note(lists::check(&self.appends, &self.reads));
+            ctx.record.note(lists::check(&self.appends, &self.reads));
         }
     }
 
-    fn appended(&mut self, number: usize, list: Vec<Value>, end: End, around: &mut Around<'_>) {
-        let stamp = around.record.history.stamp();
+    fn appended(&mut self, number: usize, list: Vec<Value>, end: End, ctx: &mut ClientContext<'_>) {
+        let stamp = ctx.record.history.stamp();
         self.appends[number].ended = match end {
             End::Answered(body) => match *body {
                 ResponseBody::Command(Reply::Txn { succeeded: true, revision, .. }) => {
@@ -161,29 +161,29 @@ impl Appender {
 impl Caller for Appender {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => {}
-            SlotOutcome::Free(slot) => self.next(slot, around),
+            SlotOutcome::Free(slot) => self.next(slot, ctx),
             SlotOutcome::Ended { slot, job, end, .. } => {
-                around.record.others.1 += u64::from(matches!(end, End::Answered(_)));
+                ctx.record.others.1 += u64::from(matches!(end, End::Answered(_)));
                 match (job, end) {
                     (Job::Read { called, is_last }, End::Answered(body)) => {
-                        self.has_read((called, is_last), *body, around);
+                        self.has_read((called, is_last), *body, ctx);
                     }
                     (Job::Read { .. }, _) => {}
                     (Job::Append { number, list }, end) => {
-                        self.appended(number, list, end, around);
+                        self.appended(number, list, end, ctx);
                     }
                 }
                 let most =
-                    if self.is_closing { Duration::from_millis(20) } else { self.think(around) };
+                    if self.is_closing { Duration::from_millis(20) } else { self.think(ctx) };
                 let delay = Duration::from_micros(self.rng.below(most.as_micros() as u64));
-                self.desk.set_timer(slot, delay, around);
+                self.requests.set_timer(slot, delay, ctx);
             }
         }
     }

@@ -10,7 +10,7 @@ use atoll_cluster::plan::balance;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, Op, TxnOp};
 
-use super::Around;
+use super::ClientContext;
 use super::operator::{Next, Operator, Step};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::placement::Placement;
@@ -59,73 +59,78 @@ impl Operator {
     }
 
     /// Makes a change that the script asks for, or else begins a round.
-    pub(super) fn plan_balance(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
+    pub(super) fn plan_balance(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
         let settings = balance::update_settings(catalog, |it| {
             (it.join_delay, it.replace_after) = (JOIN_DELAY, REPLACE_AFTER);
         });
-        let due = self.state().drains.iter().filter(|(at, _)| *at <= around.fabric.now());
+        let due = self.state().drains.iter().filter(|(at, _)| *at <= ctx.fabric.now());
         let drains = due
             .map(|(_, id)| balance::update_node(catalog, *id, |it| it.mode = NodeMode::Draining));
         if let Some(txn) = [settings].into_iter().chain(drains).flatten().flatten().next() {
-            return self.commit(txn, Next::Rest, around);
+            return self.commit(txn, Next::Rest, ctx);
         }
-        if catalog.nodes().count() < around.shell.shape.all_nodes() {
-            return self.plan_node(catalog, around);
+        if catalog.nodes().count() < ctx.shell.shape.all_nodes() {
+            return self.plan_node(catalog, ctx);
         }
         let state = self.state();
         if let Err(violation) = state.placement.observe(catalog) {
-            around.record.report("placement", violation);
+            ctx.record.report("placement", violation);
         }
         (state.catalog, state.reports) = (catalog.clone(), Reports::new());
-        self.collect(NodeId(1), NodeReport::default(), around);
+        self.collect(NodeId(1), NodeReport::default(), ctx);
     }
 
     /// Requests the next report, or plans when all nodes were queried.
-    fn collect(&mut self, node: NodeId, report: NodeReport, around: &mut Around<'_>) {
-        let (now, is_closing) = (around.fabric.now(), self.is_closing);
+    fn collect(&mut self, node: NodeId, report: NodeReport, ctx: &mut ClientContext<'_>) {
+        let (now, is_closing) = (ctx.fabric.now(), self.is_closing);
         let state = self.state();
         if state.catalog.node(node).is_none() {
             state.actions = state.planner.plan(now, &state.catalog, &state.reports);
             let is_idle =
                 state.actions.is_empty() && Placement::is_final(&state.catalog, &state.reports);
             state.is_done = is_closing && is_idle;
-            return self.next_action(around);
+            return self.next_action(ctx);
         }
         let Some(lane) = report.next_lane() else {
             state.reports.insert(node, report);
-            return self.collect(NodeId(node.0 + 1), NodeReport::default(), around);
+            return self.collect(NodeId(node.0 + 1), NodeReport::default(), ctx);
         };
-        let pursuit = RetryingCall::new(lane, RequestBody::Report, now.after(TIMEOUT)).to(node);
-        self.ask(Step::Balance(BalanceStep::Report(node, report)), pursuit, around);
+        let retrying = RetryingCall::new(lane, RequestBody::Report, now.after(TIMEOUT)).to(node);
+        self.ask(Step::Balance(BalanceStep::Report(node, report)), retrying, ctx);
     }
 
-    fn next_action(&mut self, around: &mut Around<'_>) {
+    fn next_action(&mut self, ctx: &mut ClientContext<'_>) {
         let Some(action) = self.state().actions.pop() else { return };
         if !self.is_closing && self.rng.chance(1, 10) {
             self.state().planner = Planner::default();
             return;
         }
-        around.fabric.say(format_args!("balancer: {action:?}"));
+        ctx.fabric.trace_line(format_args!("balancer: {action:?}"));
         match action {
-            Action::Commit(txn) => self.commit_action(txn, around),
+            Action::Commit(txn) => self.commit_action(txn, ctx),
             Action::Change { shard, .. } | Action::Retire { shard, .. } => {
-                let deadline = around.fabric.now().after(TIMEOUT);
-                let pursuit = RetryingCall::new(shard, RequestBody::Members(Vec::new()), deadline);
-                self.ask(Step::Balance(BalanceStep::Confirm(Box::new(action))), pursuit, around);
+                let deadline = ctx.fabric.now().after(TIMEOUT);
+                let retrying = RetryingCall::new(shard, RequestBody::Members(Vec::new()), deadline);
+                self.ask(Step::Balance(BalanceStep::Confirm(Box::new(action))), retrying, ctx);
             }
             Action::Split { .. } | Action::Merge { .. } => {
-                around.record.report("placement", format!("{action:?} is below every limit"));
+                ctx.record.report("placement", format!("{action:?} is below every limit"));
             }
         }
     }
 
-    fn commit_action(&mut self, txn: TxnOp, around: &mut Around<'_>) {
+    fn commit_action(&mut self, txn: TxnOp, ctx: &mut ClientContext<'_>) {
         let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-        let pursuit = Self::pursuit(ShardId::SYSTEM, body, around);
-        self.ask(Step::Balance(BalanceStep::Execute), pursuit, around);
+        let retrying = Self::retrying(ShardId::SYSTEM, body, ctx);
+        self.ask(Step::Balance(BalanceStep::Execute), retrying, ctx);
     }
 
-    pub(super) fn on_balance_step(&mut self, step: BalanceStep, end: End, around: &mut Around<'_>) {
+    pub(super) fn on_balance_step(
+        &mut self,
+        step: BalanceStep,
+        end: End,
+        ctx: &mut ClientContext<'_>,
+    ) {
         let response = match end {
             End::Answered(body) => Some(*body),
             End::Refused(_) | End::Unknown => None,
@@ -133,26 +138,26 @@ impl Operator {
         match (step, response) {
             (BalanceStep::Report(node, mut report), Some(ResponseBody::Report(lane))) => {
                 report.add(lane);
-                self.collect(node, report, around);
+                self.collect(node, report, ctx);
             }
             (BalanceStep::Report(node, _), _) => {
-                self.collect(NodeId(node.0 + 1), NodeReport::default(), around);
+                self.collect(NodeId(node.0 + 1), NodeReport::default(), ctx);
             }
             (BalanceStep::Confirm(action), Some(ResponseBody::Members { epoch: found, index })) => {
                 match *action {
                     Action::Change { epoch, txn, .. } if epoch == found => {
-                        self.commit_action(txn, around)
+                        self.commit_action(txn, ctx)
                     }
                     Action::Retire { shard, epoch, node } if epoch == found => {
                         let body = RequestBody::Retire { epoch, index };
-                        let pursuit =
-                            RetryingCall::new(shard, body, around.fabric.now().after(TIMEOUT));
-                        self.ask(Step::Balance(BalanceStep::Execute), pursuit.to(node), around);
+                        let retrying =
+                            RetryingCall::new(shard, body, ctx.fabric.now().after(TIMEOUT));
+                        self.ask(Step::Balance(BalanceStep::Execute), retrying.to(node), ctx);
                     }
-                    _ => self.next_action(around),
+                    _ => self.next_action(ctx),
                 }
             }
-            _ => self.next_action(around),
+            _ => self.next_action(ctx),
         }
     }
 }

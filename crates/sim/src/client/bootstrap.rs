@@ -6,12 +6,12 @@ use atoll_cluster::plan::{self, BootstrapNode};
 use atoll_state_machine::{PutOp, TxnOp, TxnStep};
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 
 /// The catalog's first records: what a new cluster writes, with the workload's shards in place of
 /// the default keyspace.
-pub(super) fn founding(around: &Around<'_>) -> TxnOp {
-    let shell = around.shell;
+pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
+    let shell = ctx.shell;
     let node = |n: u64| BootstrapNode {
         id: NodeId(n),
         client_address: format!("{n}:1"),

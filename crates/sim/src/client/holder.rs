@@ -14,7 +14,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
@@ -48,7 +48,7 @@ pub(crate) enum Job {
     Revoke,
     KeepAlive,
     /// Whether the lease's key is gone.
-    Look,
+    Audit,
 }
 
 /// A lease as its holder knows it.
@@ -72,7 +72,7 @@ struct Held {
 
 /// One holder.
 pub(crate) struct Holder {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     shard: ShardId,
     /// The number of locks; fewer cause more contention.
@@ -92,7 +92,7 @@ pub(crate) struct Holder {
 impl Holder {
     pub(crate) fn new(number: u32, shard: ShardId, locks: u64, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, 2, rng.fork()),
+            requests: RequestSlots::new(number, 2, rng.fork()),
             rng,
             shard,
             locks,
@@ -107,8 +107,8 @@ impl Holder {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        self.rest(20, around);
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.rest(20, ctx);
     }
 
     /// Stops renewing the lease.
@@ -117,73 +117,73 @@ impl Holder {
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
-        let busy = !self.desk.is_idle() || self.session.is_some();
+    pub(crate) fn pending_work(&self) -> Option<String> {
+        let busy = !self.requests.is_idle() || self.session.is_some();
         let shard = self.shard;
         let key = self.has_key.then(|| format!("a lease of shard {shard} that ended has a key"));
         key.or_else(|| busy.then(|| format!("a lease of shard {shard} does not end")))
     }
 
-    fn rest(&mut self, most_ms: u64, around: &mut Around<'_>) {
+    fn rest(&mut self, most_ms: u64, ctx: &mut ClientContext<'_>) {
         let delay = Duration::from_micros(self.rng.range(1, most_ms * 1_000));
-        self.desk.set_timer(WORK, delay, around);
+        self.requests.set_timer(WORK, delay, ctx);
     }
 
-    fn call(&mut self, slot: usize, job: Job, body: RequestBody, around: &mut Around<'_>) {
-        let patience = Duration::from_millis(self.rng.range(500, 4_000));
-        let pursuit = RetryingCall::new(self.shard, body, around.fabric.now().after(patience));
-        self.desk.pursue(slot, job, pursuit, around);
+    fn call(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
+        let timeout = Duration::from_millis(self.rng.range(500, 4_000));
+        let retrying = RetryingCall::new(self.shard, body, ctx.fabric.now().after(timeout));
+        self.requests.start_call(slot, job, retrying, ctx);
     }
 
-    fn op(&mut self, job: Job, op: Op, around: &mut Around<'_>) {
-        self.call(WORK, job, RequestBody::Command(Command::anonymous(op)), around);
+    fn op(&mut self, job: Job, op: Op, ctx: &mut ClientContext<'_>) {
+        self.call(WORK, job, RequestBody::Command(Command::anonymous(op)), ctx);
     }
 
     /// Chooses what to do next.
-    fn work(&mut self, around: &mut Around<'_>) {
-        let now = around.fabric.now();
+    fn work(&mut self, ctx: &mut ClientContext<'_>) {
+        let now = ctx.fabric.now();
         if self.session.is_some_and(|s| self.is_closing || s.until <= now) {
             // The client must consider its lock lost.
-            self.drop_session(HoldEnd::Expired, around);
+            self.drop_session(HoldEnd::Expired, ctx);
         }
         let Some(session) = self.session else {
             return match (self.is_closing, self.has_key) {
-                (false, _) => self.grant(around),
-                (true, true) => self.look(around),
+                (false, _) => self.grant(ctx),
+                (true, true) => self.look(ctx),
                 (true, false) => {}
             };
         };
         let choice = self.rng.below(20);
         if let Some(before) = self.before.filter(|_| self.rng.chance(1, 6)) {
-            return self.write(before, around);
+            return self.write(before, ctx);
         }
         match (self.held, choice) {
             (_, 0) => {
-                self.drop_session(HoldEnd::Released, around);
-                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), around);
+                self.drop_session(HoldEnd::Released, ctx);
+                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), ctx);
             }
             (Some(held), 1..7) => {
-                self.let_go(HoldEnd::Released, around);
+                self.end_hold(HoldEnd::Released, ctx);
                 let (lock, session) = (self.lock_name(held.lock), session.id);
                 let release = LockOp::Release { lock, session, token: held.token };
-                self.op(Job::Release, Op::Lock(release), around);
+                self.op(Job::Release, Op::Lock(release), ctx);
             }
-            (Some(held), _) => self.write(held, around),
-            (None, _) => self.acquire(session, around),
+            (Some(held), _) => self.write(held, ctx),
+            (None, _) => self.acquire(session, ctx),
         }
     }
 
-    fn grant(&mut self, around: &mut Around<'_>) {
+    fn grant(&mut self, ctx: &mut ClientContext<'_>) {
         self.last_lease += 1;
-        let id = LeaseId((u64::from(self.desk.number()) << 32) + self.last_lease);
+        let id = LeaseId((u64::from(self.requests.number()) << 32) + self.last_lease);
         let ttl_ms = self.rng.range(300, 2_500);
         let lock_delay_ms = if self.rng.chance(1, 2) { self.rng.range(1, 800) } else { 0 };
         self.wanted = (Duration::from_millis(ttl_ms), Duration::from_millis(lock_delay_ms));
         let op = Op::Lease(LeaseOp::Grant { id: Some(id), ttl_ms, lock_delay_ms });
-        self.op(Job::Grant { id, began: around.fabric.now() }, op, around);
+        self.op(Job::Grant { id, began: ctx.fabric.now() }, op, ctx);
     }
 
-    fn acquire(&mut self, session: Session, around: &mut Around<'_>) {
+    fn acquire(&mut self, session: Session, ctx: &mut ClientContext<'_>) {
         self.last_request += 1;
         let lock = self.rng.below(self.locks) as u32;
         let claim = LockRequestId {
@@ -191,11 +191,17 @@ impl Holder {
             session: session.id,
             request: self.last_request,
         };
-        self.claim(claim, lock, around.fabric.now(), around);
+        self.claim(claim, lock, ctx.fabric.now(), ctx);
     }
 
     /// Requests a lock, first requested at `called`. Repeating a claim is idempotent.
-    fn claim(&mut self, claim: LockRequestId, lock: u32, called: Time, around: &mut Around<'_>) {
+    fn claim(
+        &mut self,
+        claim: LockRequestId,
+        lock: u32,
+        called: Time,
+        ctx: &mut ClientContext<'_>,
+    ) {
         let wait = match self.rng.below(3) {
             0 => Wait::No,
             1 => Wait::For(self.rng.range(1, 1_500)),
@@ -203,26 +209,26 @@ impl Holder {
         };
         let job = Job::Acquire { claim: claim.clone(), lock, called };
         let acquire = AcquireOp { claim, mode: Mode::Exclusive, wait, value: Bytes::new() };
-        self.op(job, Op::Lock(LockOp::Acquire(acquire)), around);
+        self.op(job, Op::Lock(LockOp::Acquire(acquire)), ctx);
     }
 
     /// Writes under the lock's token, whether or not it is still held.
-    fn write(&mut self, held: Held, around: &mut Around<'_>) {
-        let value = around.record.next_value();
+    fn write(&mut self, held: Held, ctx: &mut ClientContext<'_>) {
+        let value = ctx.record.next_value();
         let key = KeyNumber(GUARDED_FROM + held.lock);
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         let place = (self.shard, key);
-        let history = &mut around.record.history;
-        let number = history.call(now, self.desk.number(), place, Call::Put(value));
-        let value = encode_value(value, 0, around.shell.shape.padding_max);
+        let history = &mut ctx.record.history;
+        let number = history.call(now, self.requests.number(), place, Call::Put(value));
+        let value = encode_value(value, 0, ctx.shell.shape.padding_max);
         let put = PutOp { key: encode_key(self.shard, key), value, ..PutOp::default() };
         let guard = Guard {
-            keyspace: around.shell.keyspace(self.shard),
+            keyspace: ctx.shell.keyspace(self.shard),
             lock: self.lock_name(held.lock),
             token: held.token,
         };
         let op = Op::Guarded(GuardedOp { guards: vec![guard], op: Box::new(Op::Put(put)) });
-        self.op(Job::Write { token: held.token, number, called: now }, op, around);
+        self.op(Job::Write { token: held.token, number, called: now }, op, ctx);
     }
 
     fn lock_name(&self, lock: u32) -> Bytes {
@@ -230,22 +236,22 @@ impl Holder {
     }
 
     fn leased_key(&self) -> Bytes {
-        encode_key(self.shard, KeyNumber(LEASED_FROM + self.desk.number()))
+        encode_key(self.shard, KeyNumber(LEASED_FROM + self.requests.number()))
     }
 
-    fn look(&mut self, around: &mut Around<'_>) {
+    fn look(&mut self, ctx: &mut ClientContext<'_>) {
         let (key, consistency) = (self.leased_key(), Consistency::Linearizable);
-        self.call(WORK, Job::Look, RequestBody::Get { key, at: None, consistency }, around);
+        self.call(WORK, Job::Audit, RequestBody::Get { key, at: None, consistency }, ctx);
     }
 
     /// Keeps the lease alive.
-    fn beat(&mut self, around: &mut Around<'_>) {
+    fn beat(&mut self, ctx: &mut ClientContext<'_>) {
         let Some(session) = self.session.filter(|_| !self.is_closing) else { return };
         let body = RequestBody::KeepAlive { leases: vec![session.id] };
-        self.call(BEAT, Job::KeepAlive, body, around);
+        self.call(BEAT, Job::KeepAlive, body, ctx);
     }
 
-    fn next_beat(&mut self, around: &mut Around<'_>) {
+    fn next_beat(&mut self, ctx: &mut ClientContext<'_>) {
         let Some(session) = self.session else { return };
         // Sometimes too late, or exactly at the expiry.
         let (from, to) = match self.rng.below(30) {
@@ -256,11 +262,11 @@ impl Holder {
         };
         let nanos = |length: Duration| u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);
         let delay = Duration::from_nanos(self.rng.range(nanos(from) + 1, nanos(to) + 2));
-        self.desk.set_timer(BEAT, delay, around);
+        self.requests.set_timer(BEAT, delay, ctx);
     }
 
-    fn ended(&mut self, job: Job, end: End, sent: Time, around: &mut Around<'_>) {
-        let now = around.fabric.now();
+    fn ended(&mut self, job: Job, end: End, sent: Time, ctx: &mut ClientContext<'_>) {
+        let now = ctx.fabric.now();
         match (job, end) {
             (Job::Grant { id, began }, End::Answered(body)) => {
                 let ResponseBody::Command(Reply::Lease(LeaseReply::Granted { ttl_ms, .. })) = *body
@@ -271,13 +277,13 @@ impl Holder {
                 // An earlier attempt may have granted it.
                 let until = began.after(trusted(ttl));
                 self.session = Some(Session { id, ttl, delay: self.wanted.1, until });
-                self.beat(around);
+                self.beat(ctx);
                 if !self.has_key || self.rng.chance(1, 3) {
-                    self.attach(id, around);
+                    self.attach(id, ctx);
                 }
             }
-            (Job::KeepAlive, End::Answered(body)) => self.kept_alive(&body, sent, around),
-            (Job::KeepAlive, _) => self.next_beat(around),
+            (Job::KeepAlive, End::Answered(body)) => self.kept_alive(&body, sent, ctx),
+            (Job::KeepAlive, _) => self.next_beat(ctx),
             (Job::Acquire { claim, lock, called }, End::Answered(body)) => {
                 // The lease may have ended while the lock was waited for.
                 let lives = self.session.is_some_and(|s| s.id == claim.session);
@@ -289,30 +295,30 @@ impl Holder {
             }
             (Job::Write { token, number, called }, End::Answered(body)) => {
                 let ResponseBody::Command(Reply::Put { revision, .. }) = *body else { return };
-                let (shard, key) = around.record.history.target(number);
-                around.record.history.done(number, Return::Put, revision);
+                let (shard, key) = ctx.record.history.target(number);
+                ctx.record.history.done(number, Return::Put, revision);
                 let lock = (shard, key.0 - GUARDED_FROM);
                 let write = GuardedWrite { lock, token: token.0, called, revision };
-                around.record.holding.writes.push(write);
+                ctx.record.holding.writes.push(write);
             }
             (Job::Write { token, number, .. }, End::Refused(failure)) => {
-                around.record.history.refused(number);
+                ctx.record.history.refused(number);
                 let is_held = self.held.is_some_and(|held| held.token == token);
                 if failure.code == Code::PreconditionFailed && is_held {
-                    self.lost(&failure.message, around);
+                    self.lost(&failure.message, ctx);
                 }
             }
             (Job::Acquire { claim, lock, called }, End::Unknown) => {
                 // It may hold the lock without knowing the token: it retries or revokes its lease.
                 let lives = self.session.is_some_and(|s| s.id == claim.session && s.until > now);
                 if lives && !self.is_closing && self.rng.chance(2, 3) {
-                    return self.claim(claim, lock, called, around);
+                    return self.claim(claim, lock, called, ctx);
                 }
                 let Some(session) = self.session else { return };
-                self.drop_session(HoldEnd::Released, around);
-                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), around);
+                self.drop_session(HoldEnd::Released, ctx);
+                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), ctx);
             }
-            (Job::Look, End::Answered(body)) => {
+            (Job::Audit, End::Answered(body)) => {
                 if let ResponseBody::Get { kv, .. } = *body {
                     self.has_key = kv.is_some();
                 }
@@ -321,59 +327,59 @@ impl Holder {
         }
     }
 
-    fn attach(&mut self, lease: LeaseId, around: &mut Around<'_>) {
+    fn attach(&mut self, lease: LeaseId, ctx: &mut ClientContext<'_>) {
         self.has_key = true;
-        let value = encode_value(around.record.next_value(), 0, 0);
+        let value = encode_value(ctx.record.next_value(), 0, 0);
         let key = self.leased_key();
         let put = PutOp { key, value, lease: Some(lease), ..PutOp::default() };
-        self.op(Job::Attach, Op::Put(put), around);
+        self.op(Job::Attach, Op::Put(put), ctx);
     }
 
-    fn kept_alive(&mut self, body: &ResponseBody, sent: Time, around: &mut Around<'_>) {
+    fn kept_alive(&mut self, body: &ResponseBody, sent: Time, ctx: &mut ClientContext<'_>) {
         let ResponseBody::KeptAlive(kept) = body else { return };
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         let Some(kept) = kept.first() else { return };
         let Some(session) = self.session.as_mut().filter(|s| s.id == kept.id) else { return };
         match kept.ttl {
             Some(ttl) => {
                 session.until = session.until.max(sent.after(trusted(ttl)));
-                self.next_beat(around);
+                self.next_beat(ctx);
             }
             None => {
                 // The response may reflect any time since the request was sent.
                 if sent < session.until && now < session.until {
                     let what = format!("{session:?} ended at {now:?}, asked for at {sent:?}");
-                    around.record.report("lease length", what);
+                    ctx.record.report("lease length", what);
                 }
-                self.drop_session(HoldEnd::Expired, around);
+                self.drop_session(HoldEnd::Expired, ctx);
             }
         }
     }
 
     /// Handles the rejection of its token.
-    fn lost(&mut self, why: &str, around: &mut Around<'_>) {
-        let now = around.fabric.now();
+    fn lost(&mut self, why: &str, ctx: &mut ClientContext<'_>) {
+        let now = ctx.fabric.now();
         if let (Some(held), Some(session)) = (self.held, self.session)
             && now < session.until
         {
             let what = format!("{held:?} under {session:?} was refused at {now:?}: {why}");
-            around.record.report("mutual exclusion", what);
+            ctx.record.report("mutual exclusion", what);
         }
-        self.let_go(HoldEnd::Expired, around);
+        self.end_hold(HoldEnd::Expired, ctx);
     }
 
     /// Abandons the lease.
-    fn drop_session(&mut self, end: HoldEnd, around: &mut Around<'_>) {
-        self.let_go(end, around);
+    fn drop_session(&mut self, end: HoldEnd, ctx: &mut ClientContext<'_>) {
+        self.end_hold(end, ctx);
         self.session = None;
-        around.record.holding.leases += 1;
+        ctx.record.holding.leases += 1;
     }
 
     /// Records the end of a hold.
-    fn let_go(&mut self, end: HoldEnd, around: &mut Around<'_>) {
+    fn end_hold(&mut self, end: HoldEnd, ctx: &mut ClientContext<'_>) {
         let (Some(held), Some(session)) = (self.held.take(), self.session) else { return };
         self.before = Some(held);
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         let until = match end {
             HoldEnd::Released => now.min(session.until),
             HoldEnd::Expired => session.until,
@@ -385,28 +391,28 @@ impl Holder {
         let (called, from) = (held.called, held.from);
         let (token, delay) = (held.token.0, session.delay);
         let hold = Hold { lock, token, called, from, until, end, delay };
-        around.record.holding.holds.push(hold);
+        ctx.record.holding.holds.push(hold);
     }
 }
 
 impl Caller for Holder {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => {}
-            SlotOutcome::Free(BEAT) => self.beat(around),
-            SlotOutcome::Free(_) => self.work(around),
+            SlotOutcome::Free(BEAT) => self.beat(ctx),
+            SlotOutcome::Free(_) => self.work(ctx),
             SlotOutcome::Ended { slot, job, end, sent, .. } => {
-                self.ended(job, end, sent, around);
-                if slot == WORK && self.desk.is_free(WORK) {
+                self.ended(job, end, sent, ctx);
+                if slot == WORK && self.requests.is_free(WORK) {
                     // Sometimes it pauses for longer than the TTL.
                     let most = if self.rng.chance(1, 12) { 3_000 } else { 120 };
-                    self.rest(most, around);
+                    self.rest(most, ctx);
                 }
             }
         }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
-use super::{Around, jobs};
+use super::{ClientContext, jobs};
 use crate::check::importing::{self, Found, Imported};
 use crate::history::{KeyNumber, Value};
 use crate::shell_bug::ShellBug;
@@ -27,7 +27,7 @@ const PARALLEL: usize = 4;
 /// Records that one claim covers.
 const CLAIM: usize = 8;
 /// The timeout of one call.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 /// Records read in a page.
 const PAGE: u64 = 16;
 
@@ -37,7 +37,7 @@ pub(crate) enum Job {
     /// Stores the record with this index.
     Store(usize),
     /// Reads back the records of one shard.
-    Look { revision: Option<Revision>, found: Vec<Found> },
+    Audit { revision: Option<Revision>, found: Vec<Found> },
 }
 
 struct Item {
@@ -50,18 +50,18 @@ struct Item {
 
 /// The record counts that survive a restart.
 #[derive(Clone, Copy, Default)]
-struct Note {
+struct Checkpoint {
     done: usize,
     claimed: usize,
 }
 
 /// An import of one input.
 pub(crate) struct Importer {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     records: u32,
     input: Vec<Item>,
-    note: Note,
+    note: Checkpoint,
     /// Records that this process has read.
     read: usize,
     /// Records below this one may have been sent by an earlier process.
@@ -77,11 +77,11 @@ pub(crate) struct Importer {
 impl Importer {
     pub(crate) fn new(number: u32, records: u32, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, PARALLEL, rng.fork()),
+            requests: RequestSlots::new(number, PARALLEL, rng.fork()),
             rng,
             records,
             input: Vec::new(),
-            note: Note::default(),
+            note: Checkpoint::default(),
             read: 0,
             doubtful: 0,
             open: BTreeSet::new(),
@@ -92,19 +92,19 @@ impl Importer {
     }
 
     /// Generates the input and starts the import.
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        let shards = around.shell.user_shards();
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        let shards = ctx.shell.user_shards();
         for n in 0..self.records {
             // Sometimes repeat an earlier key.
             let again = self.rng.chance(1, 10);
             let known = self.rng.pick(&self.input).filter(|_| again).map(|it| (it.shard, it.key));
             let shard = *self.rng.pick(&shards).expect("a run has user shards");
             let (shard, key) = known.unwrap_or((shard, KeyNumber(IMPORTED_FROM + n)));
-            let value = around.record.next_value();
+            let value = ctx.record.next_value();
             self.input.push(Item { shard, key, value, again: 0 });
         }
         self.unseen = shards;
-        self.begin(300, around);
+        self.begin(300, ctx);
     }
 
     /// Stops killing the import.
@@ -113,75 +113,75 @@ impl Importer {
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
+    pub(crate) fn pending_work(&self) -> Option<String> {
         let (noted, all) = (self.note.done, self.input.len());
         (!self.unseen.is_empty()).then(|| format!("an import stays at {noted} of {all} records"))
     }
 
     /// Starts a process within `within_ms`.
-    fn begin(&mut self, within_ms: u64, around: &mut Around<'_>) {
+    fn begin(&mut self, within_ms: u64, ctx: &mut ClientContext<'_>) {
         (self.read, self.doubtful) = (self.note.done, self.note.claimed);
         self.open.clear();
         self.has_failed = false;
         for slot in 0..PARALLEL {
             let delay = Duration::from_micros(self.rng.below(within_ms * 1_000));
-            self.desk.set_timer(slot, delay, around);
+            self.requests.set_timer(slot, delay, ctx);
         }
     }
 
-    fn kill(&mut self, around: &mut Around<'_>) {
+    fn kill(&mut self, ctx: &mut ClientContext<'_>) {
         atoll_base::cov_mark!("an import was killed");
         for at in &self.open {
             self.input[*at].again += 1;
         }
-        self.desk.abandon(around);
-        self.begin(1_000, around);
+        self.requests.abandon(ctx);
+        self.begin(1_000, ctx);
     }
 
     /// Sends the next record, or reads back when all are stored.
-    fn next(&mut self, slot: usize, around: &mut Around<'_>) {
+    fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         if self.has_failed {
             return;
         }
         let Some(item) = self.input.get(self.read) else {
-            if self.open.is_empty() && self.desk.is_idle() {
+            if self.open.is_empty() && self.requests.is_idle() {
                 self.note.done = self.read;
-                self.look(slot, (None, None, Vec::new()), around);
+                self.look(slot, (None, None, Vec::new()), ctx);
             }
             return;
         };
         let (shard, key, value) = (item.shard, item.key, item.value);
         if self.open.iter().any(|at| (self.input[*at].shard, self.input[*at].key) == (shard, key)) {
-            return self.desk.set_timer(slot, Duration::from_millis(5), around);
+            return self.requests.set_timer(slot, Duration::from_millis(5), ctx);
         }
         if self.read >= self.note.claimed {
             self.note.claimed = self.read + CLAIM;
-            self.save(around);
+            self.save(ctx);
         }
         let is_doubtful = self.read < self.doubtful;
         let of_key = |it: &&Item| (it.shard, it.key) == (shard, key);
         if is_doubtful && self.input.iter().filter(of_key).count() > 1 {
             self.input[self.read].again += 1;
         }
-        let body = jobs::store(shard, key, value, is_doubtful, around.shell.shape.padding_max);
-        around.record.others.0 += 1;
+        let body = jobs::store(shard, key, value, is_doubtful, ctx.shell.shape.padding_max);
+        ctx.record.others.0 += 1;
         self.open.insert(self.read);
         let job = Job::Store(self.read);
         self.read += 1;
-        let deadline = around.fabric.now().after(PATIENCE);
-        self.desk.pursue(slot, job, RetryingCall::new(shard, body, deadline), around);
+        let deadline = ctx.fabric.now().after(TIMEOUT);
+        self.requests.start_call(slot, job, RetryingCall::new(shard, body, deadline), ctx);
     }
 
-    fn stored(&mut self, at: usize, end: End, around: &mut Around<'_>) {
+    fn stored(&mut self, at: usize, end: End, ctx: &mut ClientContext<'_>) {
         match end {
             End::Answered(body) => {
                 if let ResponseBody::Command(Reply::Txn { succeeded: true, .. }) = *body {
                     atoll_base::cov_mark!("an import found a record where it belongs");
                 }
-                around.record.others.1 += 1;
+                ctx.record.others.1 += 1;
                 self.open.remove(&at);
                 if self.rng.chance(1, 4) {
-                    self.save(around);
+                    self.save(ctx);
                 }
             }
             // It stays open, so that `done` never passes it.
@@ -193,8 +193,8 @@ impl Importer {
         }
     }
 
-    fn save(&mut self, around: &Around<'_>) {
-        let is_careless = around.shell.injects(ShellBug::NoteAhead);
+    fn save(&mut self, ctx: &ClientContext<'_>) {
+        let is_careless = ctx.shell.injects(ShellBug::NoteAhead);
         let first = self.open.first().copied().filter(|_| !is_careless);
         self.note.done = first.unwrap_or(self.read);
     }
@@ -204,7 +204,7 @@ impl Importer {
         &mut self,
         slot: usize,
         (from, revision, found): (Option<Bytes>, Option<Revision>, Vec<Found>),
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let Some(shard) = self.unseen.last().copied() else { return };
         let start = from.unwrap_or_else(|| encode_key(shard, KeyNumber(IMPORTED_FROM)));
@@ -212,16 +212,16 @@ impl Importer {
         let mut query = RangeQuery::new(start, end);
         (query.at, query.limit) = (revision, Some(PAGE));
         let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-        let pursuit = RetryingCall::new(shard, body, around.fabric.now().after(PATIENCE));
-        self.desk.pursue(slot, Job::Look { revision, found }, pursuit, around);
+        let retrying = RetryingCall::new(shard, body, ctx.fabric.now().after(TIMEOUT));
+        self.requests.start_call(slot, Job::Audit { revision, found }, retrying, ctx);
     }
 
-    fn looked(
+    fn on_audit(
         &mut self,
         (slot, shard): (usize, ShardId),
         (revision, mut found): (Option<Revision>, Vec<Found>),
         end: End,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         // Without a response the scan restarts.
         let End::Answered(body) = end else { return };
@@ -230,16 +230,16 @@ impl Importer {
         else {
             return;
         };
-        let pairs = kvs.iter().filter_map(|kv| around.record.pair(shard, kv));
+        let pairs = kvs.iter().filter_map(|kv| ctx.record.pair(shard, kv));
         found.extend(pairs.map(|pair| Found {
             key: pair.key,
             value: pair.value,
             version: pair.version,
         }));
         if more.is_some() {
-            return self.look(slot, (more, Some(revision.unwrap_or(read_at)), found), around);
+            return self.look(slot, (more, Some(revision.unwrap_or(read_at)), found), ctx);
         }
-        around.record.note(importing::check(&self.expected(shard), &found));
+        ctx.record.note(importing::check(&self.expected(shard), &found));
         self.unseen.pop();
     }
 
@@ -258,33 +258,33 @@ impl Importer {
 impl Caller for Importer {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => return,
-            SlotOutcome::Free(slot) => return self.next(slot, around),
+            SlotOutcome::Free(slot) => return self.next(slot, ctx),
             SlotOutcome::Ended { slot, job, shard, end, .. } => {
                 match job {
-                    Job::Store(at) => self.stored(at, end, around),
-                    Job::Look { revision, found } => {
-                        self.looked((slot, shard), (revision, found), end, around);
+                    Job::Store(at) => self.stored(at, end, ctx),
+                    Job::Audit { revision, found } => {
+                        self.on_audit((slot, shard), (revision, found), end, ctx);
                     }
                 }
-                if self.desk.is_free(slot) {
-                    let think = around.shell.shape.think.as_micros() as u64;
+                if self.requests.is_free(slot) {
+                    let think = ctx.shell.shape.think.as_micros() as u64;
                     let delay = Duration::from_micros(self.rng.below(think));
-                    self.desk.set_timer(slot, delay, around);
+                    self.requests.set_timer(slot, delay, ctx);
                 }
             }
         }
         if !self.is_closing && !self.open.is_empty() && self.rng.chance(1, 25) {
-            self.kill(around);
-        } else if self.has_failed && self.desk.is_idle() {
-            self.save(around);
-            self.begin(300, around);
+            self.kill(ctx);
+        } else if self.has_failed && self.requests.is_idle() {
+            self.save(ctx);
+            self.begin(300, ctx);
         }
     }
 }

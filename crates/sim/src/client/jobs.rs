@@ -159,7 +159,7 @@ pub(crate) fn page(
 }
 
 /// Creates all accounts atomically, unless they exist.
-pub(crate) fn found_bank(
+pub(crate) fn create_accounts(
     shard: ShardId,
     shape: &Shape,
     mut value: impl FnMut() -> Value,
@@ -206,7 +206,7 @@ pub(crate) fn compact(revision: Revision) -> RequestBody {
 }
 
 /// Transfers leadership.
-pub(crate) fn hand_over(to: NodeId) -> RequestBody {
+pub(crate) fn transfer_leader(to: NodeId) -> RequestBody {
     RequestBody::Transfer(to)
 }
 

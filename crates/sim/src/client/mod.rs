@@ -44,11 +44,11 @@ use request_slots::{RequestSlots, SlotOutcome};
 use retrying_call::{End, RetryingCall};
 
 /// The range of job timeouts.
-const PATIENCE_MS: (u64, u64) = (500, 5_000);
+const TIMEOUT_MS: (u64, u64) = (500, 5_000);
 
 /// One client.
 pub(crate) struct Client {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     /// What each register held when last seen.
     seen: BTreeMap<(ShardId, KeyNumber), Option<u64>>,
@@ -58,13 +58,13 @@ pub(crate) struct Client {
 }
 
 /// The parts of the simulation that a client uses.
-pub(crate) struct Around<'a> {
+pub(crate) struct ClientContext<'a> {
     pub(crate) fabric: &'a mut Fabric,
     pub(crate) record: &'a mut Record,
     pub(crate) shell: &'a Shell,
 }
 
-impl Around<'_> {
+impl ClientContext<'_> {
     /// Sends a request of this client over its stream to `node`.
     fn send(&mut self, client: u32, node: NodeId, request: ShardRequest, within: Duration) {
         let (from, to, origin) = (Place::Client(client), Place::Node(node), request.origin);
@@ -76,7 +76,7 @@ impl Around<'_> {
 impl Client {
     pub(crate) fn new(number: u32, slots: u32, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, slots as usize, rng.fork()),
+            requests: RequestSlots::new(number, slots as usize, rng.fork()),
             rng,
             seen: BTreeMap::new(),
             newest: BTreeMap::new(),
@@ -85,10 +85,10 @@ impl Client {
     }
 
     /// Starts all slots.
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        for slot in 0..self.desk.slots() {
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        for slot in 0..self.requests.slots() {
             let delay = Duration::from_micros(self.rng.below(50_000));
-            self.desk.set_timer(slot, delay, around);
+            self.requests.set_timer(slot, delay, ctx);
         }
     }
 
@@ -99,7 +99,7 @@ impl Client {
 
     /// True when no call is in progress.
     pub(crate) fn is_idle(&self) -> bool {
-        self.desk.is_idle()
+        self.requests.is_idle()
     }
 
     /// Begins a job of the caller's choice in the first slot, which must be idle.
@@ -108,40 +108,40 @@ impl Client {
         shard: ShardId,
         within: Duration,
         (job, body): (Job, RequestBody),
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
-        let deadline = around.fabric.now().after(within);
-        self.desk.pursue(0, job, RetryingCall::new(shard, body, deadline), around);
+        let deadline = ctx.fabric.now().after(within);
+        self.requests.start_call(0, job, RetryingCall::new(shard, body, deadline), ctx);
     }
 
-    fn new_job(&mut self, slot: usize, around: &mut Around<'_>) {
-        let shards = around.shell.user_shards();
+    fn new_job(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let shards = ctx.shell.user_shards();
         let shard = *self.rng.pick(&shards).expect("a run has user shards");
-        let deadline = around
+        let deadline = ctx
             .fabric
             .now()
-            .after(Duration::from_millis(self.rng.range(PATIENCE_MS.0, PATIENCE_MS.1)));
-        let (job, body) = self.choose(shard, around);
-        let pursuit = RetryingCall::new(shard, body, deadline);
-        let pursuit = if matches!(job, Job::Operator) { pursuit.anonymous() } else { pursuit };
-        self.desk.pursue(slot, job, pursuit, around);
+            .after(Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1)));
+        let (job, body) = self.choose(shard, ctx);
+        let retrying = RetryingCall::new(shard, body, deadline);
+        let retrying = if matches!(job, Job::Operator) { retrying.anonymous() } else { retrying };
+        self.requests.start_call(slot, job, retrying, ctx);
     }
 
-    fn choose(&mut self, shard: ShardId, around: &mut Around<'_>) -> (Job, RequestBody) {
-        let shape = &around.shell.shape;
+    fn choose(&mut self, shard: ShardId, ctx: &mut ClientContext<'_>) -> (Job, RequestBody) {
+        let shape = &ctx.shell.shape;
         let register = KeyNumber(self.rng.below(u64::from(shape.registers)) as u32);
         let newest = self.newest.get(&shard).copied().unwrap_or_default();
         let call = match self.rng.below(100) {
             0..25 => Call::Get,
-            25..50 => Call::Put(around.record.next_value()),
-            50..58 => Call::Delete(around.record.next_value()),
+            25..50 => Call::Put(ctx.record.next_value()),
+            50..58 => Call::Delete(ctx.record.next_value()),
             58..70 => {
                 let expect = self.seen.get(&(shard, register)).copied().flatten();
-                Call::Swap { expect, value: around.record.next_value() }
+                Call::Swap { expect, value: ctx.record.next_value() }
             }
             70..78 => {
-                let call = Call::Put(around.record.next_value());
-                return self.operation(shard, jobs::counter(self.desk.number()), call, around);
+                let call = Call::Put(ctx.record.next_value());
+                return self.operation(shard, jobs::counter(self.requests.number()), call, ctx);
             }
             78..84 => {
                 let at = self
@@ -159,18 +159,18 @@ impl Client {
             }
             84..97 => {
                 let then = if self.rng.chance(3, 4) { Then::Transfer } else { Then::Rest };
-                return self.scan(shard, then, around);
+                return self.scan(shard, then, ctx);
             }
             97..98 if newest.0 > 200 => {
                 return (Job::Operator, jobs::compact(Revision(newest.0 - 150)));
             }
             _ => {
-                let members = around.shell.members(shard);
+                let members = ctx.shell.members(shard);
                 let to = *self.rng.pick(&members).expect("every shard has members");
-                return (Job::Operator, jobs::hand_over(to));
+                return (Job::Operator, jobs::transfer_leader(to));
             }
         };
-        self.operation(shard, register, call, around)
+        self.operation(shard, register, call, ctx)
     }
 
     /// An operation that the history keeps.
@@ -179,11 +179,11 @@ impl Client {
         shard: ShardId,
         key: KeyNumber,
         call: Call,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> (Job, RequestBody) {
-        let now = around.fabric.now();
-        let number = around.record.history.call(now, self.desk.number(), (shard, key), call);
-        let body = jobs::request(shard, key, call, around.shell.shape.padding_max);
+        let now = ctx.fabric.now();
+        let number = ctx.record.history.call(now, self.requests.number(), (shard, key), call);
+        let body = jobs::request(shard, key, call, ctx.shell.shape.padding_max);
         (Job::Operation(number), body)
     }
 
@@ -192,9 +192,9 @@ impl Client {
         &mut self,
         shard: ShardId,
         then: Then,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> (Job, RequestBody) {
-        let called = around.record.history.stamp();
+        let called = ctx.record.history.stamp();
         let scan = Scan { called, revision: None, pairs: Vec::new(), then };
         (Job::Scan(scan), jobs::page(shard, None, None, self.rng.range(1, 8)))
     }
@@ -204,25 +204,26 @@ impl Client {
         slot: usize,
         (job, shard): (Job, ShardId),
         end: End,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         if let End::Answered(body) = &end {
             self.note_revision(shard, body);
         }
         match (job, end) {
             (Job::Operation(number) | Job::Transfer(number), End::Refused(failure)) => {
-                around
-                    .fabric
-                    .say(format_args!("client {} is refused: {failure}", self.desk.number()));
-                around.record.history.refused(number);
+                ctx.fabric.trace_line(format_args!(
+                    "client {} is refused: {failure}",
+                    self.requests.number()
+                ));
+                ctx.record.history.refused(number);
             }
             (Job::Operation(number) | Job::Transfer(number), End::Answered(body)) => {
-                self.operation_done(number, *body, around);
+                self.operation_done(number, *body, ctx);
             }
-            (Job::OldRead(key), End::Answered(body)) => old_read_done(shard, key, *body, around),
+            (Job::OldRead(key), End::Answered(body)) => old_read_done(shard, key, *body, ctx),
             (Job::Scan(scan), End::Answered(body)) => {
                 if let ResponseBody::Range { page, .. } = *body {
-                    self.page_done(slot, shard, (scan, page), around);
+                    self.page_done(slot, shard, (scan, page), ctx);
                 }
             }
             _ => {}
@@ -243,9 +244,9 @@ impl Client {
         &mut self,
         number: crate::history::OperationNumber,
         body: ResponseBody,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
-        let (shard, key) = around.record.history.target(number);
+        let (shard, key) = ctx.record.history.target(number);
         let (returned, revision) = match body {
             ResponseBody::Command(Reply::Put { revision, .. }) => (Return::Put, revision),
             ResponseBody::Command(Reply::Delete { revision, deleted, .. }) => {
@@ -255,20 +256,20 @@ impl Client {
                 (Return::Swapped(found(succeeded)), revision)
             }
             ResponseBody::Get { kv, revision, .. } => {
-                let pair = kv.map(|kv| around.record.pair(shard, &kv));
+                let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
                 let held = pair.flatten().map(|pair| pair.value);
                 self.seen.insert((shard, key), held);
                 let value = held;
                 let row = crate::check::reads::Row { shard, key, revision, value };
-                around.record.rows.push(row);
+                ctx.record.rows.push(row);
                 (Return::Got(held), revision)
             }
             other => {
-                around.record.report("answers", format!("shard {shard} answered {other:?}"));
+                ctx.record.report("answers", format!("shard {shard} answered {other:?}"));
                 return;
             }
         };
-        around.record.history.done(number, returned, revision);
+        ctx.record.history.done(number, returned, revision);
     }
 
     fn page_done(
@@ -276,31 +277,31 @@ impl Client {
         slot: usize,
         shard: ShardId,
         (mut scan, page): (Scan, RangePage),
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let revision = *scan.revision.get_or_insert(page.revision);
         for kv in &page.kvs {
             // Leased keys are created and deleted outside this history.
-            let pair = around.record.pair(shard, kv);
+            let pair = ctx.record.pair(shard, kv);
             scan.pairs.extend(pair.filter(|pair| pair.key.0 < KEYS_END));
         }
-        let now = around.fabric.now();
-        let patience = Duration::from_millis(self.rng.range(PATIENCE_MS.0, PATIENCE_MS.1));
+        let now = ctx.fabric.now();
+        let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
         if page.more.is_some() {
             let body = jobs::page(shard, page.more, Some(revision), self.rng.range(1, 8));
-            let pursuit = RetryingCall::new(shard, body, now.after(patience));
-            self.desk.pursue(slot, Job::Scan(scan), pursuit, around);
+            let retrying = RetryingCall::new(shard, body, now.after(timeout));
+            self.requests.start_call(slot, Job::Scan(scan), retrying, ctx);
             return;
         }
-        let bank = bank(&around.shell.shape);
-        around.record.scan(shard, (scan.called, revision), &scan.pairs, bank);
+        let bank = bank(&ctx.shell.shape);
+        ctx.record.scan(shard, (scan.called, revision), &scan.pairs, bank);
         match scan.then {
             Then::Rest => {}
-            Then::Close => around.record.close(shard, revision, scan.pairs),
+            Then::Close => ctx.record.close(shard, revision, scan.pairs),
             Then::Transfer => {
-                let (job, body) = self.transfer(shard, &scan, around);
-                let pursuit = RetryingCall::new(shard, body, now.after(patience));
-                self.desk.pursue(slot, job, pursuit, around);
+                let (job, body) = self.transfer(shard, &scan, ctx);
+                let retrying = RetryingCall::new(shard, body, now.after(timeout));
+                self.requests.start_call(slot, job, retrying, ctx);
             }
         }
     }
@@ -309,23 +310,23 @@ impl Client {
         &mut self,
         shard: ShardId,
         scan: &Scan,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> (Job, RequestBody) {
-        let shape = &around.shell.shape;
+        let shape = &ctx.shell.shape;
         let accounts: Vec<_> = scan.pairs.iter().filter(|pair| pair.is_account()).collect();
         let (key, (call, body)) = if accounts.len() < 2 {
-            let record = &mut *around.record;
-            let founded = jobs::found_bank(shard, shape, || record.next_value());
-            (KeyNumber(crate::value::ACCOUNTS_FROM), founded)
+            let record = &mut *ctx.record;
+            let initial = jobs::create_accounts(shard, shape, || record.next_value());
+            (KeyNumber(crate::value::ACCOUNTS_FROM), initial)
         } else {
             let from = self.rng.below(accounts.len() as u64) as usize;
             let step = 1 + self.rng.below(accounts.len() as u64 - 1) as usize;
             let pair = (*accounts[from], *accounts[(from + step) % accounts.len()]);
-            let value = around.record.next_value();
+            let value = ctx.record.next_value();
             (pair.0.key, jobs::transfer(shard, shape, pair, value, &mut self.rng))
         };
-        let now = around.fabric.now();
-        let number = around.record.history.call(now, self.desk.number(), (shard, key), call);
+        let now = ctx.fabric.now();
+        let number = ctx.record.history.call(now, self.requests.number(), (shard, key), call);
         (Job::Transfer(number), body)
     }
 }
@@ -333,21 +334,21 @@ impl Client {
 impl Caller for Client {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        let (slot, job, shard, end) = match fate {
-            SlotOutcome::Free(slot) if !self.is_closing => return self.new_job(slot, around),
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        let (slot, job, shard, end) = match outcome {
+            SlotOutcome::Free(slot) if !self.is_closing => return self.new_job(slot, ctx),
             SlotOutcome::Open | SlotOutcome::Free(_) => return,
             SlotOutcome::Ended { slot, job, shard, end, .. } => (slot, job, shard, end),
         };
-        self.ended(slot, (job, shard), end, around);
-        if self.desk.is_free(slot) {
-            let think = around.shell.shape.think.as_micros() as u64;
+        self.ended(slot, (job, shard), end, ctx);
+        if self.requests.is_free(slot) {
+            let think = ctx.shell.shape.think.as_micros() as u64;
             let delay = Duration::from_micros(self.rng.below(2 * think));
-            self.desk.set_timer(slot, delay, around);
+            self.requests.set_timer(slot, delay, ctx);
         }
     }
 }
@@ -356,11 +357,11 @@ fn found(yes: bool) -> Found {
     if yes { Found::Yes } else { Found::No }
 }
 
-fn old_read_done(shard: ShardId, key: KeyNumber, body: ResponseBody, around: &mut Around<'_>) {
+fn old_read_done(shard: ShardId, key: KeyNumber, body: ResponseBody, ctx: &mut ClientContext<'_>) {
     if let ResponseBody::Get { kv, revision, .. } = body {
-        let pair = kv.map(|kv| around.record.pair(shard, &kv));
+        let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
         let value = pair.flatten().map(|pair| pair.value);
         let row = crate::check::reads::Row { shard, key, revision, value };
-        around.record.rows.push(row);
+        ctx.record.rows.push(row);
     }
 }

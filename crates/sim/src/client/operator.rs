@@ -18,7 +18,7 @@ use atoll_raft::{Member, Role};
 use atoll_state_machine::{Command, KeyEnd, Op, PutOp, RangeQuery, Reply, TxnOp, TxnStep};
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Caller;
 use super::balancing::{BalanceStep, Balancing};
 use super::bootstrap::founding;
@@ -30,7 +30,7 @@ use crate::script::{Change, Operating, Script};
 /// The timeout of one step.
 const STEP: Duration = Duration::from_secs(4);
 /// The longest pause between two steps.
-const REST_MS: u64 = 600;
+const PAUSE_MS: u64 = 600;
 /// The keyspace that the operator creates and drops.
 pub(crate) const SCRATCH: &str = "scratch";
 /// Retire requests kept for repetition.
@@ -42,7 +42,7 @@ const SCRATCH_KEY: &[u8] = b"it works";
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The catalog's first records.
-    Found,
+    Bootstrap,
     /// A part of the balancer's round.
     Balance(BalanceStep),
     /// One page of the catalog.
@@ -57,7 +57,7 @@ pub(crate) enum Step {
     Poll(Box<Poll>),
     /// A write to a shard that was just made, then a read of it.
     Write,
-    Look,
+    Audit,
 }
 
 /// What follows a change of the catalog.
@@ -84,17 +84,17 @@ pub(crate) struct Order {
 
 /// The operator.
 pub(crate) struct Operator {
-    desk: RequestSlots<Step>,
+    requests: RequestSlots<Step>,
     pub(super) rng: Rng,
-    is_founded: bool,
+    is_bootstrapped: bool,
     /// Replicas that must still be deleted.
-    owed: BTreeMap<(ShardId, NodeId), Order>,
+    to_retire: BTreeMap<(ShardId, NodeId), Order>,
     /// Retire requests sent so far.
     given: Vec<Order>,
     /// Shards with a pending membership change, and the nodes to retire after it.
     unsettled: BTreeMap<ShardId, BTreeSet<NodeId>>,
     /// The shard to change next.
-    hurry: Option<ShardId>,
+    change_next: Option<ShardId>,
     /// Once closed: no split or merge of the range workload is in progress.
     pub(super) has_finished_ranges: bool,
     /// Shards whose groups were seen with the described members.
@@ -122,13 +122,13 @@ impl Operator {
             Operating::Random => None,
         };
         Self {
-            desk: RequestSlots::new(number, 1, rng.fork()),
+            requests: RequestSlots::new(number, 1, rng.fork()),
             rng,
-            is_founded: false,
-            owed: BTreeMap::new(),
+            is_bootstrapped: false,
+            to_retire: BTreeMap::new(),
             given: Vec::new(),
             unsettled: BTreeMap::new(),
-            hurry: None,
+            change_next: None,
             has_finished_ranges: true,
             started: BTreeSet::new(),
             listed,
@@ -140,9 +140,9 @@ impl Operator {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        self.has_finished_ranges = !around.shell.shape.reshapes;
-        self.desk.set_timer(0, Duration::from_millis(1), around);
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.has_finished_ranges = !ctx.shell.shape.reshapes;
+        self.requests.set_timer(0, Duration::from_millis(1), ctx);
     }
 
     /// Starts no new changes.
@@ -154,52 +154,56 @@ impl Operator {
     pub(crate) fn order_again(&mut self, shard: ShardId, node: NodeId) {
         let given = self.given.iter().rev();
         if let Some(order) = given.copied().find(|o| (o.shard, o.node) == (shard, node)) {
-            self.owed.entry((shard, node)).or_insert(order);
+            self.to_retire.entry((shard, node)).or_insert(order);
         }
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
-        let owed = self.owed.keys().next().map(|(shard, node)| {
-            format!("node {node} did not give up its replica of shard {shard}")
+    pub(crate) fn pending_work(&self) -> Option<String> {
+        let to_retire = self.to_retire.keys().next().map(|(shard, node)| {
+            format!("node {node} did not delete its replica of shard {shard}")
         });
         let unsettled = self
             .unsettled
             .keys()
             .next()
-            .map(|s| format!("shard {s} has not the members described"));
-        let busy = (!self.desk.is_idle()).then(|| "the operator is not done".to_owned());
-        let founded = (!self.is_founded).then(|| "the catalog is not founded".to_owned());
+            .map(|s| format!("shard {s} does not match its descriptor"));
+        let busy = (!self.requests.is_idle()).then(|| "the operator is not done".to_owned());
+        let initial = (!self.is_bootstrapped).then(|| "the catalog is not bootstrapped".to_owned());
         let balancing = self.is_balancing().then(|| "the balancer is not done".to_owned());
         let ranges =
             (!self.has_finished_ranges).then(|| "a split or merge does not end".to_owned());
-        founded.or(balancing).or(owed).or(unsettled).or(ranges).or(busy)
+        initial.or(balancing).or(to_retire).or(unsettled).or(ranges).or(busy)
     }
 
-    pub(super) fn ask(&mut self, step: Step, pursuit: RetryingCall, around: &mut Around<'_>) {
+    pub(super) fn ask(&mut self, step: Step, retrying: RetryingCall, ctx: &mut ClientContext<'_>) {
         self.steps += 1;
-        self.desk.pursue(0, step, pursuit.anonymous(), around);
+        self.requests.start_call(0, step, retrying.anonymous(), ctx);
     }
 
-    pub(super) fn pursuit(shard: ShardId, body: RequestBody, around: &Around<'_>) -> RetryingCall {
-        RetryingCall::new(shard, body, around.fabric.now().after(STEP))
+    pub(super) fn retrying(
+        shard: ShardId,
+        body: RequestBody,
+        ctx: &ClientContext<'_>,
+    ) -> RetryingCall {
+        RetryingCall::new(shard, body, ctx.fabric.now().after(STEP))
     }
 
     /// Decides what to do now.
-    fn next(&mut self, around: &mut Around<'_>) {
-        if !self.is_founded {
-            let body = RequestBody::Command(Command::anonymous(Op::Txn(founding(around))));
-            return self.ask(Step::Found, Self::pursuit(ShardId::SYSTEM, body, around), around);
+    fn next(&mut self, ctx: &mut ClientContext<'_>) {
+        if !self.is_bootstrapped {
+            let body = RequestBody::Command(Command::anonymous(Op::Txn(founding(ctx))));
+            return self.ask(Step::Bootstrap, Self::retrying(ShardId::SYSTEM, body, ctx), ctx);
         }
-        let owed = self.owed.values().next().copied();
+        let to_retire = self.to_retire.values().next().copied();
         if let Some(order) =
-            owed.filter(|_| self.is_closing || !self.is_late && self.rng.chance(1, 2))
+            to_retire.filter(|_| self.is_closing || !self.is_late && self.rng.chance(1, 2))
         {
-            return self.retire(order, around);
+            return self.retire(order, ctx);
         }
         let stale = self.rng.pick(&self.given).copied();
         if let Some(order) = stale.filter(|_| !self.is_closing && self.rng.chance(1, 6)) {
-            return self.retire(order, around);
+            return self.retire(order, ctx);
         }
         if self.is_closing
             && self.unsettled.is_empty()
@@ -208,48 +212,48 @@ impl Operator {
         {
             return;
         }
-        self.read(Box::default(), None, around);
+        self.read(Box::default(), None, ctx);
     }
 
     pub(super) fn read(
         &mut self,
         catalog: Box<Catalog>,
         from: Option<Bytes>,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let mut query = RangeQuery::new(from.unwrap_or_default(), KeyEnd::ToEnd);
-        let is_paged = self.balancing.is_none() && !around.shell.shape.reshapes;
+        let is_paged = self.balancing.is_none() && !ctx.shell.shape.reshapes;
         query.limit = is_paged.then(|| self.rng.range(3, 40));
 
         let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-        self.ask(Step::Read(catalog), Self::pursuit(ShardId::SYSTEM, body, around), around);
+        self.ask(Step::Read(catalog), Self::retrying(ShardId::SYSTEM, body, ctx), ctx);
     }
 
-    fn retire(&mut self, order: Order, around: &mut Around<'_>) {
+    fn retire(&mut self, order: Order, ctx: &mut ClientContext<'_>) {
         let Order { shard, node, epoch, index } = order;
         if self.given.len() == ORDERS_MAX {
             self.given.remove(0);
         }
         self.given.push(order);
-        around.fabric.say(format_args!("operator: {order:?}"));
-        let pursuit = Self::pursuit(shard, RequestBody::Retire { epoch, index }, around);
-        self.ask(Step::Retire(order), pursuit.to(node), around);
+        ctx.fabric.trace_line(format_args!("operator: {order:?}"));
+        let retrying = Self::retrying(shard, RequestBody::Retire { epoch, index }, ctx);
+        self.ask(Step::Retire(order), retrying.to(node), ctx);
     }
 
-    fn ended(&mut self, step: Step, shard: ShardId, end: End, around: &mut Around<'_>) {
+    fn ended(&mut self, step: Step, shard: ShardId, end: End, ctx: &mut ClientContext<'_>) {
         if let Step::Balance(step) = step {
-            return self.on_balance_step(step, end, around);
+            return self.on_balance_step(step, end, ctx);
         }
         if let Step::Poll(poll) = step {
-            return self.poll(poll, end, around);
+            return self.poll(poll, end, ctx);
         }
         let body = match end {
             End::Answered(body) => *body,
             End::Refused(failure) => {
-                around.fabric.say(format_args!("operator: {step:?} is refused: {failure}"));
+                ctx.fabric.trace_line(format_args!("operator: {step:?} is refused: {failure}"));
                 if let Step::Retire(order) = step
                     && failure.code == Code::PreconditionFailed
-                    && self.owed.remove(&(order.shard, order.node)).is_some()
+                    && self.to_retire.remove(&(order.shard, order.node)).is_some()
                 {
                     // A leader with an older descriptor added it again: the request needs the newer
                     // configuration.
@@ -260,175 +264,175 @@ impl Operator {
             End::Unknown => return,
         };
         match (step, body) {
-            (Step::Found, ResponseBody::Command(Reply::Txn { .. })) => {
-                self.is_founded = true;
-                around.fabric.say(format_args!("the catalog is founded"));
+            (Step::Bootstrap, ResponseBody::Command(Reply::Txn { .. })) => {
+                self.is_bootstrapped = true;
+                ctx.fabric.trace_line(format_args!("the catalog is bootstrapped"));
             }
             (Step::Read(mut catalog), ResponseBody::Range { page, .. }) => {
                 for kv in &page.kvs {
                     if let Err(error) = catalog.put(&kv.key, &kv.value, kv.mod_revision) {
-                        around.record.report("catalog", error.to_string());
+                        ctx.record.report("catalog", error.to_string());
                     }
                 }
                 match page.more {
                     // Pages may have different revisions; the compare-and-set detects that.
-                    Some(next) => self.read(catalog, Some(next), around),
-                    None => self.plan(&catalog, around),
+                    Some(next) => self.read(catalog, Some(next), ctx),
+                    None => self.plan(&catalog, ctx),
                 }
             }
             (Step::Commit(next), ResponseBody::Command(Reply::Txn { succeeded: true, .. })) => {
-                self.committed(next, around);
+                self.committed(next, ctx);
             }
             (Step::Settle(descriptor), ResponseBody::Members { epoch, index }) => {
-                self.settled(&descriptor, (epoch, index), around);
+                self.settled(&descriptor, (epoch, index), ctx);
             }
             (Step::Retire(order), ResponseBody::Retired) => {
-                around.fabric.say(format_args!("operator: {order:?} was obeyed"));
-                self.owed.remove(&(order.shard, order.node));
+                ctx.fabric.trace_line(format_args!("operator: {order:?} succeeded"));
+                self.to_retire.remove(&(order.shard, order.node));
             }
             (Step::Write, ResponseBody::Command(Reply::Put { .. })) => {
                 let (key, consistency) = (scratch_key(), Consistency::Linearizable);
                 let body = RequestBody::Get { key, at: None, consistency };
-                self.ask(Step::Look, Self::pursuit(shard, body, around), around);
+                self.ask(Step::Audit, Self::retrying(shard, body, ctx), ctx);
             }
-            (Step::Look, ResponseBody::Get { kv: None, .. }) => {
+            (Step::Audit, ResponseBody::Get { kv: None, .. }) => {
                 let what = format!("shard {shard} lost what was written after it was made");
-                around.record.report("durability", what);
+                ctx.record.report("durability", what);
             }
             _ => {}
         }
     }
 
-    fn committed(&mut self, next: Next, around: &mut Around<'_>) {
+    fn committed(&mut self, next: Next, ctx: &mut ClientContext<'_>) {
         match next {
             Next::Rest => {}
-            Next::Settle(descriptor) => self.wait_for(descriptor, around),
+            Next::Settle(descriptor) => self.wait_for(descriptor, ctx),
             Next::Change(shard) => {
-                self.hurry = Some(shard);
-                self.read(Box::default(), None, around);
+                self.change_next = Some(shard);
+                self.read(Box::default(), None, ctx);
             }
             Next::Try(shard) => {
                 let put = PutOp { key: scratch_key(), value: scratch_key(), ..PutOp::default() };
                 let body = RequestBody::Command(Command::anonymous(Op::Put(put)));
-                self.ask(Step::Write, Self::pursuit(shard, body, around), around);
+                self.ask(Step::Write, Self::retrying(shard, body, ctx), ctx);
             }
         }
     }
 
-    pub(super) fn wait_for(&mut self, descriptor: Box<Descriptor>, around: &mut Around<'_>) {
+    pub(super) fn wait_for(&mut self, descriptor: Box<Descriptor>, ctx: &mut ClientContext<'_>) {
         let shard = descriptor.shard;
         let members = descriptor.members.iter();
         let members = members.map(|m| Member { node: m.node, role: m.role }).collect();
-        let pursuit = Self::pursuit(shard, RequestBody::Members(members), around);
-        self.ask(Step::Settle(descriptor), pursuit, around);
+        let retrying = Self::retrying(shard, RequestBody::Members(members), ctx);
+        self.ask(Step::Settle(descriptor), retrying, ctx);
     }
 
     fn settled(
         &mut self,
         descriptor: &Descriptor,
         (epoch, index): (Epoch, LogIndex),
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let shard = descriptor.shard;
-        around.fabric.say(format_args!("shard {shard} is as epoch {epoch} describes it"));
+        ctx.fabric.trace_line(format_args!("shard {shard} has the members of epoch {epoch}"));
         self.started.insert(shard);
         let gone = self.unsettled.remove(&shard).unwrap_or_default();
         // Cancel the retirement of nodes that are members again.
-        self.owed.retain(|(s, node), _| {
+        self.to_retire.retain(|(s, node), _| {
             *s != shard || !descriptor.members.iter().any(|m| m.node == *node)
         });
         let is_out = |node: &NodeId| descriptor.members.iter().all(|m| m.node != *node);
         let mut first = None;
         for node in gone.into_iter().filter(is_out) {
             let order = Order { shard, node, epoch, index };
-            self.owed.insert((shard, node), order);
+            self.to_retire.insert((shard, node), order);
             first = first.or(Some(order));
         }
         // A delay lets the node be added again before it is retired.
         if let Some(order) = first.filter(|_| !self.is_late && self.rng.chance(2, 3)) {
-            self.retire(order, around);
+            self.retire(order, ctx);
         }
     }
 
-    pub(super) fn commit(&mut self, txn: TxnOp, next: Next, around: &mut Around<'_>) {
+    pub(super) fn commit(&mut self, txn: TxnOp, next: Next, ctx: &mut ClientContext<'_>) {
         let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-        self.ask(Step::Commit(next), Self::pursuit(ShardId::SYSTEM, body, around), around);
+        self.ask(Step::Commit(next), Self::retrying(ShardId::SYSTEM, body, ctx), ctx);
     }
 
     /// Chooses a change of the catalog as it was read.
-    fn plan(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
+    fn plan(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
         if self.balancing.is_some() {
-            return self.plan_balance(catalog, around);
+            return self.plan_balance(catalog, ctx);
         }
         self.note_dropped(catalog);
-        around.record.catalog.clone_from(catalog);
-        let reshapes = around.shell.shape.reshapes;
-        if let Some(shard) = self.hurry.take().filter(|_| !self.is_closing) {
-            return self.plan_members_of(shard, catalog, around);
+        ctx.record.catalog.clone_from(catalog);
+        let reshapes = ctx.shell.shape.reshapes;
+        if let Some(shard) = self.change_next.take().filter(|_| !self.is_closing) {
+            return self.plan_members_of(shard, catalog, ctx);
         }
         if let Some(shard) = self.unsettled.keys().next().copied() {
-            let is_scratch = !reshapes && !around.shell.workload_and_system().contains(&shard);
+            let is_scratch = !reshapes && !ctx.shell.workload_and_system().contains(&shard);
             match catalog.shard(shard).map(|at| &at.record.descriptor) {
                 // A scratch shard may have too few replicas to survive the faults.
                 Some(descriptor) if !descriptor.dropped && is_scratch && self.is_closing => {
-                    return self.plan_keyspace(catalog, around);
+                    return self.plan_keyspace(catalog, ctx);
                 }
                 Some(descriptor) if !descriptor.dropped => {
-                    return self.wait_for(Box::new(descriptor.clone()), around);
+                    return self.wait_for(Box::new(descriptor.clone()), ctx);
                 }
                 _ => drop(self.unsettled.remove(&shard)),
             }
         }
         if reshapes {
-            return self.plan_ranges(catalog, around);
+            return self.plan_ranges(catalog, ctx);
         }
         if self.is_closing {
             return;
         }
         if self.listed.is_some() {
-            return self.plan_listed(catalog, around);
+            return self.plan_listed(catalog, ctx);
         }
         match self.rng.below(12) {
-            10..12 => self.plan_reshape(catalog, around),
-            0..2 => self.plan_keyspace(catalog, around),
-            2..4 => self.plan_node(catalog, around),
-            _ => self.plan_members(catalog, around),
+            10..12 => self.plan_reshape(catalog, ctx),
+            0..2 => self.plan_keyspace(catalog, ctx),
+            2..4 => self.plan_node(catalog, ctx),
+            _ => self.plan_members(catalog, ctx),
         }
     }
 
     fn note_dropped(&mut self, catalog: &Catalog) {
         self.dropped = catalog.descriptors().filter(|d| d.dropped).map(|d| d.shard).collect();
         let dropped = &self.dropped;
-        self.owed.retain(|(shard, _), _| !dropped.contains(shard));
+        self.to_retire.retain(|(shard, _), _| !dropped.contains(shard));
     }
 
-    pub(super) fn plan_keyspace(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
+    pub(super) fn plan_keyspace(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
         if catalog.keyspace(SCRATCH).is_some() {
             if let Ok(txn) = plan::drop_keyspace(catalog, SCRATCH) {
-                self.commit(txn, Next::Rest, around);
+                self.commit(txn, Next::Rest, ctx);
             }
             return;
         }
         let mut spec = KeyspaceSpec::new(SCRATCH);
         spec.replicas = Some(if self.rng.chance(1, 3) { 1 } else { 3 });
         spec.shards = Some(self.rng.range(1, 4) as u32);
-        if let Ok(planned) = create_scratch(spec, catalog, around) {
+        if let Ok(planned) = create_scratch(spec, catalog, ctx) {
             // Probe the shard that holds the scratch key.
             let holds = |d: &&Descriptor| d.contains(SCRATCH_KEY);
             let shard = planned.shards.iter().find(holds).map(|d| d.shard);
-            let hurry = self.rng.chance(1, 3);
-            let next = if hurry { Next::Change } else { Next::Try };
+            let change_next = self.rng.chance(1, 3);
+            let next = if change_next { Next::Change } else { Next::Try };
             let next = shard.map_or(Next::Rest, next);
-            self.commit(planned.txn, next, around);
+            self.commit(planned.txn, next, ctx);
         }
     }
 
     /// Registers a spare node in the catalog.
-    pub(super) fn plan_node(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
-        let missing = (1..=around.shell.shape.all_nodes() as u64)
+    pub(super) fn plan_node(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
+        let missing = (1..=ctx.shell.shape.all_nodes() as u64)
             .map(NodeId)
             .find(|id| catalog.node(*id).is_none());
-        let Some(id) = missing else { return self.plan_members(catalog, around) };
+        let Some(id) = missing else { return self.plan_members(catalog, ctx) };
         let record = NodeRecord {
             id,
             incarnation: Incarnation(1),
@@ -439,12 +443,12 @@ impl Operator {
         }
         .with_format(ClusterFormat::NEWEST);
         if let Ok(Some(txn)) = plan::members::put_node(catalog, &record) {
-            self.commit(txn, Next::Rest, around);
+            self.commit(txn, Next::Rest, ctx);
         }
     }
 
-    fn plan_members(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
-        let mut shards = around.shell.workload_and_system();
+    fn plan_members(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
+        let mut shards = ctx.shell.workload_and_system();
         if self.rng.chance(1, 4) {
             let scratch =
                 catalog.descriptors().filter(|d| !d.dropped && !shards.contains(&d.shard));
@@ -452,7 +456,7 @@ impl Operator {
             shards = if scratch.is_empty() { shards } else { scratch };
         }
         let Some(shard) = self.rng.pick(&shards).copied() else { return };
-        self.plan_members_of(shard, catalog, around);
+        self.plan_members_of(shard, catalog, ctx);
     }
 
     /// Makes one membership change. No group shrinks below its initial size, which the fault
@@ -461,7 +465,7 @@ impl Operator {
         &mut self,
         shard: ShardId,
         catalog: &Catalog,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let Some(at) = catalog.shard(shard).filter(|at| !at.record.descriptor.dropped) else {
             return;
@@ -469,9 +473,9 @@ impl Operator {
         let members = &at.record.descriptor.members;
         let scratch = catalog.keyspace(SCRATCH).map(|at| &at.record);
         let scratch = scratch.filter(|keyspace| keyspace.id == at.record.descriptor.keyspace);
-        let primary_backup = around.shell.shape.primary_backup.filter(|_| shard != ShardId::SYSTEM);
-        let replicas = primary_backup.map_or(around.shell.shape.replicas, |it| it.replicas);
-        let founded = scratch.map_or(replicas, |k| k.replicas as usize);
+        let primary_backup = ctx.shell.shape.primary_backup.filter(|_| shard != ShardId::SYSTEM);
+        let replicas = primary_backup.map_or(ctx.shell.shape.replicas, |it| it.replicas);
+        let initial = scratch.map_or(replicas, |k| k.replicas as usize);
         let of = |role: Role| -> Vec<NodeId> {
             members.iter().filter(|m| m.role == role).map(|m| m.node).collect()
         };
@@ -481,7 +485,7 @@ impl Operator {
             .map(|n| n.id)
             .filter(|id| members.iter().all(|m| m.node != *id))
             .collect();
-        let may_shrink = voters.len() > founded;
+        let may_shrink = voters.len() > initial;
         let learner = self.rng.pick(&learners).copied();
         let witness = self.rng.pick(&witnesses).copied();
         let (planned, gone) = match (learner, self.rng.below(8)) {
@@ -496,19 +500,19 @@ impl Operator {
                 (plan::members::prefer(catalog, shard, node), None)
             }
             _ => {
-                let may_be = !around.shell.shape.spoils
-                    && (scratch.is_none() || around.shell.shape.reshapes);
+                let may_be = !ctx.shell.shape.damages_logs
+                    && (scratch.is_none() || ctx.shell.shape.reshapes);
                 let is_witness = self.rng.chance(1, 3) && may_be;
                 if let Some(node) = witness.filter(|_| is_witness) {
                     let planned = plan::members::remove(catalog, shard, node);
-                    return self.change(planned, Some(node), around);
+                    return self.change(planned, Some(node), ctx);
                 }
                 let role = if is_witness { Role::Witness } else { Role::Learner };
                 let Some(node) = self.rng.pick(&strangers).copied() else { return };
                 (plan::members::add(catalog, shard, node, role), None)
             }
         };
-        self.change(planned, gone, around);
+        self.change(planned, gone, ctx);
     }
 
     /// Commits a membership change; `gone` is retired when it is complete.
@@ -516,36 +520,36 @@ impl Operator {
         &mut self,
         planned: Result<Option<TxnOp>, Failure>,
         gone: Option<NodeId>,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let Ok(Some(txn)) = planned else { return };
         let Some(descriptor) = described(&txn) else { return };
         let shard = descriptor.shard;
-        around.fabric.say(format_args!("operator: shard {shard} to {:?}", descriptor.members));
+        ctx.fabric.trace_line(format_args!("operator: shard {shard} to {:?}", descriptor.members));
         // The group must match the catalog whether or not the transaction succeeds.
         self.unsettled.entry(shard).or_default().extend(gone);
-        self.commit(txn, Next::Settle(Box::new(descriptor)), around);
+        self.commit(txn, Next::Settle(Box::new(descriptor)), ctx);
     }
 }
 
 impl Caller for Operator {
     type Job = Step;
 
-    fn desk(&mut self) -> &mut RequestSlots<Step> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Step> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Step>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Step>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => return,
-            SlotOutcome::Free(_) => self.next(around),
-            SlotOutcome::Ended { job, shard, end, .. } => self.ended(job, shard, end, around),
+            SlotOutcome::Free(_) => self.next(ctx),
+            SlotOutcome::Ended { job, shard, end, .. } => self.ended(job, shard, end, ctx),
         }
-        if self.desk.is_free(0) {
-            let is_busy = self.is_balancing() || around.shell.shape.reshapes;
-            let most = if self.is_closing || is_busy { 50 } else { REST_MS };
+        if self.requests.is_free(0) {
+            let is_busy = self.is_balancing() || ctx.shell.shape.reshapes;
+            let most = if self.is_closing || is_busy { 50 } else { PAUSE_MS };
             let rest = Duration::from_millis(self.rng.range(1, most));
-            self.desk.set_timer(0, rest, around);
+            self.requests.set_timer(0, rest, ctx);
         }
     }
 }
@@ -554,9 +558,9 @@ impl Caller for Operator {
 pub(super) fn create_scratch(
     mut spec: KeyspaceSpec,
     catalog: &Catalog,
-    around: &Around<'_>,
+    ctx: &ClientContext<'_>,
 ) -> Result<plan::CreatePlan, Failure> {
-    match around.shell.shape.primary_backup {
+    match ctx.shell.shape.primary_backup {
         None => plan::create_keyspace(catalog, &spec),
         Some(it) => {
             (spec.protocol, spec.replicas) = (Protocol::PrimaryBackup, Some(it.replicas as u32));

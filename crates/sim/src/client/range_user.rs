@@ -14,7 +14,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Caller;
 use super::operator::SCRATCH;
 use super::request_slots::{RequestSlots, SlotOutcome};
@@ -27,7 +27,7 @@ use crate::check::holding::trusted;
 pub(crate) const USERS: u8 = 4;
 const TTL_MS: u64 = 600;
 /// How long one shard is tried before the key is located again.
-const PATIENCE: Duration = Duration::from_millis(60);
+const TIMEOUT: Duration = Duration::from_millis(60);
 
 /// The key of a client, and the name of its lock and stream.
 pub(crate) fn key_of(user: u8) -> Bytes {
@@ -35,8 +35,8 @@ pub(crate) fn key_of(user: u8) -> Bytes {
 }
 
 /// The shard of a key, in the catalog that clients know.
-pub(super) fn locate(key: &[u8], around: &Around<'_>) -> Option<Descriptor> {
-    let catalog = &around.record.catalog;
+pub(super) fn locate(key: &[u8], ctx: &ClientContext<'_>) -> Option<Descriptor> {
+    let catalog = &ctx.record.catalog;
     catalog.shard_of(catalog.keyspace(SCRATCH)?.record.id, key).cloned()
 }
 
@@ -63,7 +63,7 @@ struct Session {
 }
 
 pub(crate) struct RangeUser {
-    desk: RequestSlots<Bytes>,
+    requests: RequestSlots<Bytes>,
     rng: Rng,
     key: Bytes,
     /// Written under its lock, and often in another shard.
@@ -82,7 +82,7 @@ pub(crate) struct RangeUser {
 impl RangeUser {
     pub(crate) fn new(number: u32, user: u8, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, 1, rng.fork()),
+            requests: RequestSlots::new(number, 1, rng.fork()),
             key: key_of(user),
             guarded_key: [&key_of(user ^ 1)[..], b"/guarded"].concat().into(),
             name: (ClientId(rng.next_u64() | 1), Sequence(1)),
@@ -96,16 +96,16 @@ impl RangeUser {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         let longest = if self.first_reply.is_some() { 200 } else { 20 };
-        self.desk.set_timer(0, Duration::from_millis(self.rng.range(1, longest)), around);
+        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, longest)), ctx);
     }
 
     pub(crate) fn close(&mut self) {
         self.last_tasks = Some(vec![Task::Put, Task::Publish]);
     }
 
-    pub(crate) fn debt(&self) -> Option<String> {
+    pub(crate) fn pending_work(&self) -> Option<String> {
         let task = self.task.as_ref().map(|(task, _)| task);
         let task = task.or(self.last_tasks.as_ref()?.last())?;
         Some(format!("{task:?} of key {:?} has no result", self.key))
@@ -135,7 +135,7 @@ impl RangeUser {
         &self,
         task: &Task,
         keyspace: KeyspaceId,
-        around: &Around<'_>,
+        ctx: &ClientContext<'_>,
     ) -> (Bytes, RequestBody) {
         let (key, mut at) = (self.key.clone(), self.key.clone());
         let session = self.session.as_ref().map_or(self.new_lease(), |session| session.id);
@@ -146,7 +146,7 @@ impl RangeUser {
                 return (at, RequestBody::Get { key, at: revision, consistency });
             }
             Task::Renew(ref walk) => {
-                let (at, leases) = walk.next(&around.record.catalog, keyspace).expect("not over");
+                let (at, leases) = walk.next(&ctx.record.catalog, keyspace).expect("not over");
                 return (at, RequestBody::KeepAlive { leases });
             }
             Task::Put => put(key),
@@ -175,25 +175,25 @@ impl RangeUser {
     }
 
     fn new_lease(&self) -> LeaseId {
-        LeaseId((u64::from(self.desk.number()) << 32) + self.name.1.0)
+        LeaseId((u64::from(self.requests.number()) << 32) + self.name.1.0)
     }
 
-    fn attempt(&mut self, around: &mut Around<'_>) -> Option<()> {
-        let now = around.fabric.now();
-        let keyspace = locate(&self.key, around)?.keyspace;
+    fn attempt(&mut self, ctx: &mut ClientContext<'_>) -> Option<()> {
+        let now = ctx.fabric.now();
+        let keyspace = locate(&self.key, ctx)?.keyspace;
         if self.task.is_none() {
             self.task = Some((self.choose(now)?, now));
             self.name.1 = self.name.1.next();
         }
         let (task, _) = self.task.as_ref()?;
-        let (key, body) = self.request(task, keyspace, around);
-        let shard = locate(&key, around)?;
-        let mut pursuit = RetryingCall::new(shard.shard, body, now.after(PATIENCE));
-        pursuit.sequence = Some(self.name);
+        let (key, body) = self.request(task, keyspace, ctx);
+        let shard = locate(&key, ctx)?;
+        let mut retrying = RetryingCall::new(shard.shard, body, now.after(TIMEOUT));
+        retrying.sequence = Some(self.name);
         if matches!(task, Task::Grant | Task::Renew(_)) {
-            pursuit.epoch = shard.epoch;
+            retrying.epoch = shard.epoch;
         }
-        self.desk.pursue(0, shard.start, pursuit, around);
+        self.requests.start_call(0, shard.start, retrying, ctx);
         Some(())
     }
 
@@ -202,7 +202,7 @@ impl RangeUser {
         &mut self,
         start: Bytes,
         body: ResponseBody,
-        around: &Around<'_>,
+        ctx: &ClientContext<'_>,
     ) -> Result<(), Violation> {
         if let ResponseBody::Command(reply) = &body {
             match self.first_reply.take() {
@@ -224,7 +224,7 @@ impl RangeUser {
                 if let Ok(ResponseBody::KeptAlive(kept)) = walk.on_response(body)
                     && kept[0].ttl.is_none()
                 {
-                    return self.lose_session("a keep-alive", around.fabric.now());
+                    return self.lose_session("a keep-alive", ctx.fabric.now());
                 }
                 match (walk.is_over(), &mut self.session) {
                     (true, Some(session)) => session.until = until,
@@ -286,25 +286,25 @@ impl RangeUser {
 impl Caller for RangeUser {
     type Job = Bytes;
 
-    fn desk(&mut self) -> &mut RequestSlots<Bytes> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Bytes> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Bytes>, around: &mut Around<'_>) {
-        let checked = match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Bytes>, ctx: &mut ClientContext<'_>) {
+        let checked = match outcome {
             SlotOutcome::Open => return,
-            SlotOutcome::Free(_) if self.attempt(around).is_some() => return,
+            SlotOutcome::Free(_) if self.attempt(ctx).is_some() => return,
             SlotOutcome::Ended { job, end: End::Answered(body), .. } => {
-                self.on_response(job, *body, around)
+                self.on_response(job, *body, ctx)
             }
             SlotOutcome::Ended { end: End::Refused(failure), .. }
                 if failure.retry == Retry::Never =>
             {
-                self.on_refusal(&failure, around.fabric.now())
+                self.on_refusal(&failure, ctx.fabric.now())
             }
             SlotOutcome::Free(_) | SlotOutcome::Ended { .. } => Ok(()),
         };
-        around.record.note(checked);
-        self.start(around);
+        ctx.record.note(checked);
+        self.start(ctx);
     }
 }

@@ -9,7 +9,7 @@ use atoll_cluster::{
 use atoll_state_machine::{EventKind, KeyEnd};
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Agent;
 use super::range_user::locate;
 use crate::check::continuity::ensure;
@@ -35,29 +35,29 @@ impl RangeWatcher {
     }
 
     /// Connects to another replica after a while.
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         let (delay, token) = (self.rng.range(50, 2_000), Token { slot: 0, number: 0 });
         let event = Event::Client { client: self.number, token };
-        around.fabric.queue.after(Duration::from_millis(delay), event);
+        ctx.fabric.queue.after(Duration::from_millis(delay), event);
     }
 
-    fn send(&self, id: u64, body: RequestBody, around: &mut Around<'_>) {
+    fn send(&self, id: u64, body: RequestBody, ctx: &mut ClientContext<'_>) {
         let Some((origin, node, shard)) = self.call else { return };
         let (epoch, deadline) = (Epoch::ZERO, Time::ZERO);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
-        around.send(self.number, node, request, Duration::from_secs(5));
+        ctx.send(self.number, node, request, Duration::from_secs(5));
     }
 }
 
 impl Agent for RangeWatcher {
-    fn on_timer(&mut self, _: Token, around: &mut Around<'_>) {
-        self.start(around);
+    fn on_timer(&mut self, _: Token, ctx: &mut ClientContext<'_>) {
+        self.start(ctx);
         if let Some((origin, node, _)) = self.call.take() {
-            around.fabric.break_stream(Place::Client(self.number), Place::Node(node), origin);
+            ctx.fabric.break_stream(Place::Client(self.number), Place::Node(node), origin);
         }
-        let Some(shard) = locate(&self.key, around) else { return };
+        let Some(shard) = locate(&self.key, ctx) else { return };
         let node = self.rng.pick(&shard.members).expect("every shard has members").node;
-        self.call = Some((around.fabric.connect(), node, shard.shard));
+        self.call = Some((ctx.fabric.connect(), node, shard.shard));
         let spec = WatchSpec {
             start: self.key.clone(),
             end: KeyEnd::Single,
@@ -68,14 +68,14 @@ impl Agent for RangeWatcher {
             values: Include::Yes,
             progress: Include::Yes,
         };
-        self.send(WATCH, RequestBody::Watch(spec), around);
+        self.send(WATCH, RequestBody::Watch(spec), ctx);
     }
 
-    fn on_broken(&mut self, _: NodeId, origin: CallerId, _: &mut Around<'_>) {
+    fn on_broken(&mut self, _: NodeId, origin: CallerId, _: &mut ClientContext<'_>) {
         self.call.take_if(|call| call.0 == origin);
     }
 
-    fn on_answer(&mut self, answer: ShardResponse, around: &mut Around<'_>) {
+    fn on_answer(&mut self, answer: ShardResponse, ctx: &mut ClientContext<'_>) {
         if self.call.is_none_or(|call| call.0 != answer.origin) {
             return;
         }
@@ -88,10 +88,10 @@ impl Agent for RangeWatcher {
                     };
                     let last = self.version.replace(version);
                     let what = || format!("a watch got {event:?} after version {last:?}");
-                    around.record.note(ensure(last.is_none_or(|last| version == last + 1), what));
+                    ctx.record.note(ensure(last.is_none_or(|last| version == last + 1), what));
                 }
                 self.from = self.from.max(batch.through.next());
-                self.send(WATCH + 1, RequestBody::WatchCredit { watch: WATCH }, around);
+                self.send(WATCH + 1, RequestBody::WatchCredit { watch: WATCH }, ctx);
             }
             Ok(ResponseBody::WatchCompacted { compacted }) if compacted > self.from => {
                 (self.from, self.version) = (compacted, None);

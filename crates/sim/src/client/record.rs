@@ -19,7 +19,7 @@ pub(crate) struct Record {
     /// The catalog as the operator read it last. Clients that route by key use it.
     pub(crate) catalog: atoll_cluster::Catalog,
     pub(crate) history: History,
-    pub(crate) sightings: Vec<ObservedRevision>,
+    pub(crate) observations: Vec<ObservedRevision>,
     pub(crate) rows: Vec<Row>,
     pub(crate) scans: u64,
     /// Calls that the history does not keep, and how many of them were answered.
@@ -71,7 +71,7 @@ impl Record {
         let key = decode_key(shard, &kv.key);
         let value = decode_value(&kv.value);
         let (Some(key), Some((value, amount))) = (key, value) else {
-            self.report("integrity", format!("shard {shard} gave a pair nobody wrote: {kv:?}"));
+            self.report("integrity", format!("shard {shard} returned a corrupt pair: {kv:?}"));
             return None;
         };
         Some(Pair { key, value, amount, revision: kv.mod_revision, version: kv.version })
@@ -87,7 +87,7 @@ impl Record {
     ) {
         let answered = self.history.stamp();
         self.scans += 1;
-        self.sightings.push(ObservedRevision { shard, called, answered, revision });
+        self.observations.push(ObservedRevision { shard, called, answered, revision });
         for pair in pairs {
             let (key, value) = (pair.key, Some(pair.value));
             self.rows.push(Row { shard, key, revision, value });

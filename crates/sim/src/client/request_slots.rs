@@ -11,7 +11,7 @@ use atoll_cluster::{CallerId, RequestBody, ShardRequest, ShardResponse};
 use atoll_state_machine::{CommandId, TxnId};
 
 use super::retrying_call::{End, Next, RetryingCall};
-use super::{Around, jobs};
+use super::{ClientContext, jobs};
 use crate::fabric::{Event, Token};
 use crate::network::Place;
 
@@ -90,29 +90,29 @@ impl<J> RequestSlots<J> {
     }
 
     /// Sets the slot's timer, replacing the previous one.
-    pub(crate) fn set_timer(&mut self, slot: usize, delay: Duration, around: &mut Around<'_>) {
+    pub(crate) fn set_timer(&mut self, slot: usize, delay: Duration, ctx: &mut ClientContext<'_>) {
         self.slots[slot].timer += 1;
         let token = Token { slot, number: self.slots[slot].timer };
-        around.fabric.queue.after(delay, Event::Client { client: self.number, token });
+        ctx.fabric.queue.after(delay, Event::Client { client: self.number, token });
     }
 
     /// Starts a call. A command gets an id, so that it happens once.
-    pub(crate) fn pursue(
+    pub(crate) fn start_call(
         &mut self,
         slot: usize,
         job: J,
-        mut pursuit: RetryingCall,
-        around: &mut Around<'_>,
+        mut retrying: RetryingCall,
+        ctx: &mut ClientContext<'_>,
     ) {
-        let is_command = matches!(pursuit.body, RequestBody::Command(_));
-        if is_command && !pursuit.is_anonymous && pursuit.sequence.is_none() {
-            let sequences = self.sequences.entry(pursuit.shard).or_default();
+        let is_command = matches!(retrying.body, RequestBody::Command(_));
+        if is_command && !retrying.is_anonymous && retrying.sequence.is_none() {
+            let sequences = self.sequences.entry(retrying.shard).or_default();
             sequences.last = sequences.last.next();
             sequences.open.insert(sequences.last);
-            pursuit.sequence = Some((self.id, sequences.last));
+            retrying.sequence = Some((self.id, sequences.last));
         }
-        self.slots[slot].job = Some((job, pursuit));
-        self.attempt(slot, around);
+        self.slots[slot].job = Some((job, retrying));
+        self.attempt(slot, ctx);
     }
 
     /// The next id for a transaction that `shard` decides.
@@ -131,14 +131,14 @@ impl<J> RequestSlots<J> {
     }
 
     /// Simulates a client restart: cancels all calls and takes a new client id.
-    pub(crate) fn abandon(&mut self, around: &mut Around<'_>) {
+    pub(crate) fn abandon(&mut self, ctx: &mut ClientContext<'_>) {
         for slot in &mut self.slots {
             slot.job = None;
             slot.timer += 1;
         }
         for (node, origin) in std::mem::take(&mut self.streams) {
             let (client, node) = (Place::Client(self.number), Place::Node(node));
-            around.fabric.break_stream(client, node, origin);
+            ctx.fabric.break_stream(client, node, origin);
         }
         self.id = ClientId(self.rng.next_u64() | 1);
         self.sequences.clear();
@@ -146,25 +146,25 @@ impl<J> RequestSlots<J> {
         self.late = None;
     }
 
-    fn close_sequence(&mut self, pursuit: &RetryingCall) {
-        if let Some((_, sequence)) = pursuit.sequence.filter(|(id, _)| *id == self.id) {
-            self.sequences.entry(pursuit.shard).or_default().open.remove(&sequence);
+    fn close_sequence(&mut self, retrying: &RetryingCall) {
+        if let Some((_, sequence)) = retrying.sequence.filter(|(id, _)| *id == self.id) {
+            self.sequences.entry(retrying.shard).or_default().open.remove(&sequence);
         }
     }
 
     /// A timer fired: an attempt timed out, a backoff ended, or an idle slot is due.
-    pub(crate) fn on_timer(&mut self, token: Token, around: &mut Around<'_>) -> SlotOutcome<J> {
+    pub(crate) fn on_timer(&mut self, token: Token, ctx: &mut ClientContext<'_>) -> SlotOutcome<J> {
         if self.slots[token.slot].timer != token.number {
             return SlotOutcome::Open;
         }
         match self.slots[token.slot].job.as_mut() {
             None => SlotOutcome::Free(token.slot),
-            Some((_, pursuit)) if pursuit.attempt.is_some() => {
-                let next = pursuit.on_silence(around.fabric.now());
-                self.follow(token.slot, next, around)
+            Some((_, retrying)) if retrying.attempt.is_some() => {
+                let next = retrying.on_silence(ctx.fabric.now());
+                self.follow(token.slot, next, ctx)
             }
             Some(_) => {
-                self.attempt(token.slot, around);
+                self.attempt(token.slot, ctx);
                 SlotOutcome::Open
             }
         }
@@ -175,125 +175,125 @@ impl<J> RequestSlots<J> {
         &mut self,
         node: NodeId,
         origin: CallerId,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> Vec<SlotOutcome<J>> {
         if self.streams.get(&node) == Some(&origin) {
             self.streams.remove(&node);
         }
-        let now = around.fabric.now();
-        let mut fates = Vec::new();
+        let now = ctx.fabric.now();
+        let mut outcomes = Vec::new();
         for slot in 0..self.slots.len() {
-            let Some((_, pursuit)) = &mut self.slots[slot].job else { continue };
-            if pursuit.attempt.is_some_and(|(_, o, _)| o == origin) {
-                let next = pursuit.on_silence(now);
-                fates.push(self.follow(slot, next, around));
+            let Some((_, retrying)) = &mut self.slots[slot].job else { continue };
+            if retrying.attempt.is_some_and(|(_, o, _)| o == origin) {
+                let next = retrying.on_silence(now);
+                outcomes.push(self.follow(slot, next, ctx));
             }
         }
-        fates
+        outcomes
     }
 
     /// A response arrived.
     pub(crate) fn on_answer(
         &mut self,
         answer: ShardResponse,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) -> SlotOutcome<J> {
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         for slot in 0..self.slots.len() {
-            let Some((_, pursuit)) = &mut self.slots[slot].job else { continue };
-            let Some((id, origin, node)) = pursuit.attempt else { continue };
+            let Some((_, retrying)) = &mut self.slots[slot].job else { continue };
+            let Some((id, origin, node)) = retrying.attempt else { continue };
             if (id, origin) == (answer.id, answer.origin) {
                 if answer.body.is_ok() {
-                    self.leaders.insert(pursuit.shard, node);
+                    self.leaders.insert(retrying.shard, node);
                 }
-                let next = pursuit.on_answer(now, answer.body, &mut self.rng);
-                return self.follow(slot, next, around);
+                let next = retrying.on_answer(now, answer.body, &mut self.rng);
+                return self.follow(slot, next, ctx);
             }
         }
         SlotOutcome::Open
     }
 
-    fn follow(&mut self, slot: usize, next: Next, around: &mut Around<'_>) -> SlotOutcome<J> {
+    fn follow(&mut self, slot: usize, next: Next, ctx: &mut ClientContext<'_>) -> SlotOutcome<J> {
         match next {
             Next::Retry(wait, hint) => {
-                let Some((_, pursuit)) = &self.slots[slot].job else { return SlotOutcome::Open };
+                let Some((_, retrying)) = &self.slots[slot].job else { return SlotOutcome::Open };
                 match hint {
-                    Some(node) => self.leaders.insert(pursuit.shard, node),
-                    None => self.leaders.remove(&pursuit.shard),
+                    Some(node) => self.leaders.insert(retrying.shard, node),
+                    None => self.leaders.remove(&retrying.shard),
                 };
-                self.set_timer(slot, wait, around);
+                self.set_timer(slot, wait, ctx);
                 SlotOutcome::Open
             }
             Next::End(end) => {
-                let Some((job, pursuit)) = self.slots[slot].job.take() else {
+                let Some((job, retrying)) = self.slots[slot].job.take() else {
                     return SlotOutcome::Open;
                 };
-                self.close_sequence(&pursuit);
-                self.keep_late(&pursuit, &end);
-                if let Some((forgotten, _)) = pursuit.sequence.filter(|_| pursuit.is_forgotten) {
+                self.close_sequence(&retrying);
+                self.keep_late(&retrying, &end);
+                if let Some((forgotten, _)) = retrying.sequence.filter(|_| retrying.is_forgotten) {
                     self.names.retain(|_, (client, _)| *client != forgotten);
                 }
-                if pursuit.is_forgotten && pursuit.sequence.is_some_and(|(id, _)| id == self.id) {
+                if retrying.is_forgotten && retrying.sequence.is_some_and(|(id, _)| id == self.id) {
                     // The session has expired: continue with a new client id.
                     self.id = ClientId(self.rng.next_u64() | 1);
                     self.sequences.clear();
                 }
-                let (shard, sent) = (pursuit.shard, pursuit.attempted_at);
+                let (shard, sent) = (retrying.shard, retrying.attempted_at);
                 SlotOutcome::Ended { slot, job, shard, end, sent }
             }
         }
     }
 
     /// Sometimes keeps a duplicate of a finished command for later delivery.
-    fn keep_late(&mut self, pursuit: &RetryingCall, end: &End) {
+    fn keep_late(&mut self, retrying: &RetryingCall, end: &End) {
         let may_arrive = !matches!(end, End::Refused(_)) && self.rng.chance(1, 30);
         if let (RequestBody::Command(command), Some((client, sequence)), true) =
-            (&pursuit.body, pursuit.sequence, may_arrive)
+            (&retrying.body, retrying.sequence, may_arrive)
         {
             let mut command = command.clone();
             let first_unacknowledged = Sequence(1);
             command.id = Some(CommandId { client, sequence, first_unacknowledged });
-            self.late = Some((pursuit.shard, RequestBody::Command(command)));
+            self.late = Some((retrying.shard, RequestBody::Command(command)));
         }
     }
 
     /// Sends the delayed duplicate. Its response is ignored.
-    fn send_late(&mut self, node: NodeId, origin: CallerId, around: &mut Around<'_>) {
+    fn send_late(&mut self, node: NodeId, origin: CallerId, ctx: &mut ClientContext<'_>) {
         let Some((shard, body)) = self.late.take() else { return };
         self.last_request += 1;
         let (id, epoch, deadline) = (self.last_request, Epoch::ZERO, Time::ZERO);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
-        around.send(self.number, node, request, Duration::from_secs(1));
+        ctx.send(self.number, node, request, Duration::from_secs(1));
     }
 
-    fn attempt(&mut self, slot: usize, around: &mut Around<'_>) {
-        let Some((_, pursuit)) = &mut self.slots[slot].job else { return };
-        let shard = pursuit.shard;
-        let members = around.shell.members(shard);
+    fn attempt(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let Some((_, retrying)) = &mut self.slots[slot].job else { return };
+        let shard = retrying.shard;
+        let members = ctx.shell.members(shard);
         // Any member answers a read, by asking the leader.
-        let is_read = matches!(pursuit.body, RequestBody::Get { .. } | RequestBody::Range { .. });
+        let is_read = matches!(retrying.body, RequestBody::Get { .. } | RequestBody::Range { .. });
         let anywhere = is_read && self.rng.chance(1, 4);
         let believed = self.leaders.get(&shard).copied().filter(|_| !anywhere);
-        let node = pursuit
+        let node = retrying
             .node
             .or_else(|| believed.filter(|_| !self.rng.chance(1, 50)))
             .or_else(|| self.rng.pick(&members).copied())
             .unwrap_or(NodeId(1));
-        let origin = *self.streams.entry(node).or_insert_with(|| around.fabric.connect());
+        let origin = *self.streams.entry(node).or_insert_with(|| ctx.fabric.connect());
         let is_late = self.late.as_ref().is_some_and(|(of, _)| *of == shard);
         if is_late && self.rng.chance(1, 4) {
-            self.send_late(node, origin, around);
+            self.send_late(node, origin, ctx);
         }
-        let Some((_, pursuit)) = &mut self.slots[slot].job else { return };
+        let Some((_, retrying)) = &mut self.slots[slot].job else { return };
         self.last_request += 1;
         let id = self.last_request;
-        let mut body = pursuit.body.clone();
+        let mut body = retrying.body.clone();
         if anywhere {
             // Like the etcd API, read from any replica. The read must still be linearizable.
             jobs::allow_no_age(&mut body);
         }
         if let (RequestBody::Command(command), Some((client, sequence))) =
-            (&mut body, pursuit.sequence)
+            (&mut body, retrying.sequence)
         {
             let open = self.sequences.get(&shard).and_then(|s| s.open.first().copied());
             // Responses to other client ids are never acknowledged.
@@ -301,11 +301,11 @@ impl<J> RequestSlots<J> {
             let first_unacknowledged = first.min(sequence);
             command.id = Some(CommandId { client, sequence, first_unacknowledged });
         }
-        pursuit.attempted_at = around.fabric.now();
-        let within = pursuit.begin((id, origin, node), &mut self.rng);
-        let (epoch, deadline) = (pursuit.epoch, Time::ZERO);
+        retrying.attempted_at = ctx.fabric.now();
+        let within = retrying.begin((id, origin, node), &mut self.rng);
+        let (epoch, deadline) = (retrying.epoch, Time::ZERO);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
-        around.send(self.number, node, request, within);
-        self.set_timer(slot, within, around);
+        ctx.send(self.number, node, request, within);
+        self.set_timer(slot, within, ctx);
     }
 }

@@ -155,7 +155,7 @@ impl RetryingCall {
 mod tests {
     use super::*;
 
-    fn pursuit() -> RetryingCall {
+    fn retrying() -> RetryingCall {
         RetryingCall::new(ShardId(2), RequestBody::Status, Time::from_millis(1_000))
     }
 
@@ -172,11 +172,11 @@ mod tests {
     fn a_refusal_counts_only_when_no_attempt_may_have_happened() {
         let mut rng = Rng::new(1);
         let never = || Err(Failure::new(Code::InvalidArgument, "no"));
-        assert_eq!(end(pursuit().on_answer(Time::ZERO, never(), &mut rng)), "refused");
-        let mut silent = pursuit();
+        assert_eq!(end(retrying().on_answer(Time::ZERO, never(), &mut rng)), "refused");
+        let mut silent = retrying();
         assert_eq!(end(silent.on_silence(Time::ZERO)), "retry");
         assert_eq!(end(silent.on_answer(Time::ZERO, never(), &mut rng)), "unknown");
-        let mut maybe = pursuit();
+        let mut maybe = retrying();
         let failure = Err(Failure::new(Code::Indeterminate, "lost"));
         assert_eq!(end(maybe.on_answer(Time::ZERO, failure, &mut rng)), "retry");
         assert_eq!(end(maybe.on_answer(Time::ZERO, never(), &mut rng)), "unknown");
@@ -186,10 +186,10 @@ mod tests {
     fn the_deadline_ends_it_and_the_hint_is_followed() {
         let mut rng = Rng::new(1);
         let not_leader = || Err(Failure::new(Code::NotLeader, "no").with_leader(Some(NodeId(3))));
-        let next = pursuit().on_answer(Time::ZERO, not_leader(), &mut rng);
+        let next = retrying().on_answer(Time::ZERO, not_leader(), &mut rng);
         assert!(matches!(next, Next::Retry(_, Some(NodeId(3)))), "{next:?}");
         let late = Time::from_millis(1_000);
-        assert_eq!(end(pursuit().on_answer(late, not_leader(), &mut rng)), "refused");
-        assert_eq!(end(pursuit().on_silence(late)), "unknown");
+        assert_eq!(end(retrying().on_answer(late, not_leader(), &mut rng)), "refused");
+        assert_eq!(end(retrying().on_silence(late)), "unknown");
     }
 }

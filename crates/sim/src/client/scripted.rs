@@ -4,31 +4,31 @@ use atoll_cluster::Catalog;
 use atoll_cluster::plan::members;
 use atoll_raft::Role;
 
-use super::Around;
+use super::ClientContext;
 use super::operator::{Operator, SCRATCH};
 use crate::script::Change;
 
 impl Operator {
     /// Makes the next change of the list, unless it is too early for it.
-    pub(super) fn plan_listed(&mut self, catalog: &Catalog, around: &mut Around<'_>) {
+    pub(super) fn plan_listed(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
         let Some(listed) = &mut self.listed else { return };
         // A response may be lost, so the catalog decides whether a change was made.
         while listed.front().is_some_and(|(_, change)| is_made(*change, catalog)) {
             listed.pop_front();
         }
-        let now = around.fabric.now();
+        let now = ctx.fabric.now();
         let Some((_, change)) = listed.front().filter(|(at, _)| now >= *at) else { return };
         let (planned, gone) = match *change {
             Change::Add(node, shard, role) => (members::add(catalog, shard, node, role), None),
             Change::Promote(node, shard) => (members::promote(catalog, shard, node), None),
             Change::Prefer(node, shard) => (members::prefer(catalog, shard, node), None),
             Change::Remove(node, shard) => (members::remove(catalog, shard, node), Some(node)),
-            Change::Create | Change::Drop => return self.plan_keyspace(catalog, around),
+            Change::Create | Change::Drop => return self.plan_keyspace(catalog, ctx),
         };
         if let Err(failure) = &planned {
-            around.fabric.say(format_args!("operator: {change:?} is not possible: {failure}"));
+            ctx.fabric.trace_line(format_args!("operator: {change:?} is not possible: {failure}"));
         }
-        self.change(planned, gone, around);
+        self.change(planned, gone, ctx);
     }
 }
 

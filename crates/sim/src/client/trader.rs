@@ -14,7 +14,7 @@ use atoll_state_machine::{
     Relation, Reply, TxnId, TxnResult, TxnStep, Unsettled,
 };
 
-use super::Around;
+use super::ClientContext;
 use super::account_group::{GROUPS_MAX, Group};
 use super::agent::Caller;
 use super::record::Pair;
@@ -22,7 +22,7 @@ use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::bank::Bank;
 use crate::check::serial::{self, Access, Committed};
-use crate::check::transfers::{self, Look};
+use crate::check::transfers::{self, Audit};
 use crate::history::KeyNumber;
 use crate::value::{TRADED_FROM, encode_value};
 
@@ -35,7 +35,7 @@ const ACCOUNTS: u32 = 2;
 /// Money of one account at the start.
 const START_AMOUNT: u64 = 100;
 /// The timeout of one call.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 /// The same while shards split and merge: a merged shard never responds.
 const RESHAPING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Reports queued for recovery; leaders repeat those that are dropped.
@@ -54,9 +54,9 @@ pub(crate) struct Job {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Goal {
     /// Creates all accounts.
-    Found,
+    Bootstrap,
     /// Reads all accounts; so many transfers were acknowledged before.
-    Look { acknowledged: u64 },
+    Audit { acknowledged: u64 },
     /// Moves money.
     Transfer,
 }
@@ -97,7 +97,7 @@ type Account = (Group, KeyNumber);
 
 /// All coordinators of a run.
 pub(crate) struct Trader {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     groups: Vec<Group>,
     /// Children whose keys the parent has refused.
@@ -106,7 +106,7 @@ pub(crate) struct Trader {
     reports: VecDeque<Unsettled>,
     /// The last read of all accounts, until a transfer uses it.
     seen: Option<Vec<(Group, Pair)>>,
-    must_found: bool,
+    must_create: bool,
     history: Vec<Committed<Account>>,
     begun: u64,
     acknowledged: u64,
@@ -118,14 +118,14 @@ impl Trader {
     pub(crate) fn new(number: u32, groups: Vec<Group>, mut rng: Rng) -> Self {
         let coordinators = (0..=COORDINATORS).map(|_| Coordinator::default()).collect();
         Self {
-            desk: RequestSlots::new(number, (COORDINATORS + 1) * WIDTH, rng.fork()),
+            requests: RequestSlots::new(number, (COORDINATORS + 1) * WIDTH, rng.fork()),
             rng,
             groups,
             split_off: BTreeSet::new(),
             coordinators,
             reports: VecDeque::new(),
             seen: None,
-            must_found: false,
+            must_create: false,
             history: Vec::new(),
             begun: 0,
             acknowledged: 0,
@@ -134,8 +134,8 @@ impl Trader {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
-        (0..=COORDINATORS).for_each(|at| self.rest(at, 100, around));
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        (0..=COORDINATORS).for_each(|at| self.rest(at, 100, ctx));
     }
 
     /// Ends the workload with a final read.
@@ -144,7 +144,7 @@ impl Trader {
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
+    pub(crate) fn pending_work(&self) -> Option<String> {
         (!self.is_done).then(|| "the accounts of all shards are not read".to_owned())
     }
 
@@ -158,12 +158,12 @@ impl Trader {
     }
 
     /// Wakes an idle coordinator within `within_ms`.
-    fn rest(&mut self, at: usize, within_ms: u64, around: &mut Around<'_>) {
+    fn rest(&mut self, at: usize, within_ms: u64, ctx: &mut ClientContext<'_>) {
         let delay = Duration::from_micros(self.rng.below(within_ms * 1_000) + 1);
-        self.desk.set_timer(at * WIDTH, delay, around);
+        self.requests.set_timer(at * WIDTH, delay, ctx);
     }
 
-    fn next(&mut self, at: usize, around: &mut Around<'_>) {
+    fn next(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         // Recovery continues: a delayed prepare can leave an intent after the last transaction.
         if self.is_done && at < COORDINATORS {
             return;
@@ -173,82 +173,82 @@ impl Trader {
                 Some(found) => {
                     let (settlement, messages) = Settlement::begin(found);
                     self.coordinators[at].work = Some(Work::Settlement(settlement));
-                    self.send(at, messages, around);
+                    self.send(at, messages, ctx);
                 }
-                None => self.rest(at, 40, around),
+                None => self.rest(at, 40, ctx),
             };
         }
-        if self.groups.iter().any(|group| !group.exists(around)) {
-            return self.rest(at, 40, around);
+        if self.groups.iter().any(|group| !group.exists(ctx)) {
+            return self.rest(at, 40, ctx);
         }
         let is_last = self.is_closing;
         if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.open > 0)) {
-            return self.rest(at, 40, around);
+            return self.rest(at, 40, ctx);
         }
         self.coordinators[at].began = self.history.len() as u64;
-        if !is_last && !self.must_found && self.rng.chance(1, 4) {
-            return self.begin_snapshot(at, around);
+        if !is_last && !self.must_create && self.rng.chance(1, 4) {
+            return self.begin_snapshot(at, ctx);
         }
         let seen = self.seen.take_if(|_| !is_last && self.rng.chance(3, 4));
         let (goal, plan) = match seen {
-            _ if self.must_found => (Goal::Found, self.found(around)),
-            Some(accounts) => (Goal::Transfer, self.transfer(at, &accounts, around)),
-            None => (Goal::Look { acknowledged: self.acknowledged }, self.look(around)),
+            _ if self.must_create => (Goal::Bootstrap, self.found(ctx)),
+            Some(accounts) => (Goal::Transfer, self.transfer(at, &accounts, ctx)),
+            None => (Goal::Audit { acknowledged: self.acknowledged }, self.look(ctx)),
         };
-        self.begin(at, goal, &plan, around);
+        self.begin(at, goal, &plan, ctx);
     }
 
-    fn begin(&mut self, at: usize, goal: Goal, plan: &Plan, around: &mut Around<'_>) {
+    fn begin(&mut self, at: usize, goal: Goal, plan: &Plan, ctx: &mut ClientContext<'_>) {
         let division = plan.divide(|keyspace, key| {
             let missing = || Failure::new(Code::StaleEpoch, "no shard holds the key");
-            around.shard_of(keyspace, key).ok_or_else(missing)
+            ctx.shard_of(keyspace, key).ok_or_else(missing)
         });
         let parts = match division {
             Ok(Division::Several(parts)) => parts,
-            Ok(Division::One { .. }) if around.shell.shape.reshapes => {
-                return self.rest(at, 1, around);
+            Ok(Division::One { .. }) if ctx.shell.shape.reshapes => {
+                return self.rest(at, 1, ctx);
             }
-            other => return around.record.report("transfers", format!("divided as {other:?}")),
+            other => return ctx.record.report("transfers", format!("divided as {other:?}")),
         };
         self.begun += u64::from(goal == Goal::Transfer);
-        around.record.others.0 += 1;
-        let name = self.desk.reserve(parts[0].shard);
+        ctx.record.others.0 += 1;
+        let name = self.requests.reserve(parts[0].shard);
         let (attempt, messages) = Attempt::begin(name, parts);
         let attempt = Box::new(attempt);
         let work = Some(Work::Attempt { attempt, goal, is_counted: false });
         (self.coordinators[at].work, self.coordinators[at].name) = (work, Some(name));
-        self.send(at, messages, around);
+        self.send(at, messages, ctx);
     }
 
-    fn send(&mut self, at: usize, messages: Vec<Message>, around: &mut Around<'_>) {
-        let deadline = deadline(around);
+    fn send(&mut self, at: usize, messages: Vec<Message>, ctx: &mut ClientContext<'_>) {
+        let deadline = deadline(ctx);
         self.coordinators[at].open += messages.len();
         for Message { number, to, shard, op } in messages {
-            let (shard, child) = shard.map_or_else(|| self.route(&to, around), |it| (it, None));
+            let (shard, child) = shard.map_or_else(|| self.route(&to, ctx), |it| (it, None));
             let has_id = matches!(op, IntentOp::Prepare { .. } | IntentOp::Commit { .. });
             let is_commit = matches!(op, IntentOp::Commit { .. });
             let body = RequestBody::Command(Command::anonymous(Op::Intent(op)));
-            let mut pursuit = RetryingCall::new(shard, body, deadline);
+            let mut retrying = RetryingCall::new(shard, body, deadline);
             if is_commit {
                 let name = self.coordinators[at].name;
-                pursuit.sequence = name.map(|name| (name.client, name.sequence));
+                retrying.sequence = name.map(|name| (name.client, name.sequence));
             } else if !has_id {
-                pursuit = pursuit.anonymous();
-            } else if around.shell.shape.reshapes {
+                retrying = retrying.anonymous();
+            } else if ctx.shell.shape.reshapes {
                 // Splits copy sessions, so an id must be unique across shards.
-                let id = self.desk.reserve(shard);
-                pursuit.sequence = Some((id.client, id.sequence));
+                let id = self.requests.reserve(shard);
+                retrying.sequence = Some((id.client, id.sequence));
             }
             let job = Job { coordinator: at, message: number, child };
-            self.desk.pursue(at * WIDTH + number, job, pursuit, around);
+            self.requests.start_call(at * WIDTH + number, job, retrying, ctx);
         }
     }
 
     /// The shard for a key, and [`Job::child`]. Like the client library, it uses the parent of a
     /// split until that refuses the key: the split waits for the parent's intents.
-    fn route(&self, to: &PartKey, around: &Around<'_>) -> (ShardId, Option<ShardId>) {
-        let home = around.shard_of(to.keyspace, &to.key).expect("every account has a shard").shard;
-        let parent = around.record.catalog.descriptors().find(|it| it.child == Some(home));
+    fn route(&self, to: &PartKey, ctx: &ClientContext<'_>) -> (ShardId, Option<ShardId>) {
+        let home = ctx.shard_of(to.keyspace, &to.key).expect("every account has a shard").shard;
+        let parent = ctx.record.catalog.descriptors().find(|it| it.child == Some(home));
         match parent.filter(|_| !self.split_off.contains(&home)) {
             Some(parent) => (parent.shard, Some(home)),
             None => (home, None),
@@ -256,7 +256,7 @@ impl Trader {
     }
 
     /// Handles the response to a message, or its timeout.
-    fn answered(&mut self, job: Job, end: End, around: &mut Around<'_>) {
+    fn answered(&mut self, job: Job, end: End, ctx: &mut ClientContext<'_>) {
         let Job { coordinator: at, message, child } = job;
         if matches!(&end, End::Refused(failure) if failure.code == Code::StaleEpoch) {
             self.split_off.extend(child);
@@ -265,7 +265,7 @@ impl Trader {
             // A broken stream ends several calls at once, and the first has stopped the coordinator.
             None => return,
             Some(Work::Rounds { .. } | Work::Read { .. }) => {
-                return self.snapshot_answered(job, end, around);
+                return self.snapshot_answered(job, end, ctx);
             }
             Some(_) => {}
         }
@@ -274,7 +274,7 @@ impl Trader {
             End::Answered(body) => match *body {
                 ResponseBody::Command(Reply::Intent(reply)) => Ok(reply),
                 other => {
-                    return around.record.report("transfers", format!("a step got {other:?}"));
+                    return ctx.record.report("transfers", format!("a step got {other:?}"));
                 }
             },
             End::Refused(failure) => Err(failure),
@@ -299,35 +299,39 @@ impl Trader {
             }
         };
         if !self.is_closing && at < COORDINATORS && self.rng.chance(1, 25) {
-            return self.stop(at, around);
+            return self.stop(at, ctx);
         }
-        self.send(at, messages, around);
+        self.send(at, messages, ctx);
         if self.coordinators[at].open == 0 {
-            self.finish(at, around);
+            self.finish(at, ctx);
         }
     }
 
-    fn begin_snapshot(&mut self, at: usize, around: &mut Around<'_>) {
+    fn begin_snapshot(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         let range = |group: &Group| group.range();
         let (rounds, questions) = SnapshotRounds::begin(self.groups.iter().map(range).collect());
         let acknowledged = self.acknowledged;
         self.coordinators[at].work = Some(Work::Rounds { rounds, acknowledged });
-        self.ask(at, questions, around);
+        self.ask(at, questions, ctx);
     }
 
     /// Sends requests to the shards of the groups with these indexes.
-    fn ask(&mut self, at: usize, questions: Vec<(usize, RequestBody)>, around: &mut Around<'_>) {
-        let deadline = deadline(around);
+    fn ask(
+        &mut self,
+        at: usize,
+        questions: Vec<(usize, RequestBody)>,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let deadline = deadline(ctx);
         self.coordinators[at].open = questions.len();
         for (message, body) in questions {
-            let pursuit =
-                RetryingCall::new(self.groups[message].shard(around).shard, body, deadline);
+            let retrying = RetryingCall::new(self.groups[message].shard(ctx).shard, body, deadline);
             let job = Job { coordinator: at, message, child: None };
-            self.desk.pursue(at * WIDTH + message, job, pursuit, around);
+            self.requests.start_call(at * WIDTH + message, job, retrying, ctx);
         }
     }
 
-    fn snapshot_answered(&mut self, job: Job, end: End, around: &mut Around<'_>) {
+    fn snapshot_answered(&mut self, job: Job, end: End, ctx: &mut ClientContext<'_>) {
         let Job { coordinator: at, message, .. } = job;
         let answer = match end {
             End::Answered(body) => Ok(*body),
@@ -341,28 +345,28 @@ impl Trader {
                 let acknowledged = *acknowledged;
                 match rounds.on_answer(message, answer) {
                     Progress::Waiting => {}
-                    Progress::Ask(questions) => self.ask(at, questions, around),
-                    Progress::Taken(revisions) => self.read(at, revisions, acknowledged, around),
-                    Progress::Failed(_) => self.finish(at, around),
+                    Progress::Ask(questions) => self.ask(at, questions, ctx),
+                    Progress::Taken(revisions) => self.read(at, revisions, acknowledged, ctx),
+                    Progress::Failed(_) => self.finish(at, ctx),
                 }
             }
             Some(Work::Read { found, acknowledged }) => {
                 let Ok(ResponseBody::Range { page, .. }) = answer else {
                     // The revision may be compacted: abandon the snapshot.
-                    (0..WIDTH).for_each(|slot| self.desk.drop_job(at * WIDTH + slot));
+                    (0..WIDTH).for_each(|slot| self.requests.drop_job(at * WIDTH + slot));
                     self.coordinators[at] = Coordinator::default();
-                    return self.rest(at, 50, around);
+                    return self.rest(at, 50, ctx);
                 };
                 let group = self.groups[message];
                 for kv in &page.kvs {
-                    found.extend(group.pair(kv, around).map(|pair| (group, pair)));
+                    found.extend(group.pair(kv, ctx).map(|pair| (group, pair)));
                 }
                 if is_last {
                     atoll_base::cov_mark!("a snapshot of several shards was read");
                     let (mut found, acknowledged) = (std::mem::take(found), *acknowledged);
                     found.sort_by_key(|(group, pair)| (*group, pair.key));
-                    self.judge(at, acknowledged, &found, around);
-                    self.finish(at, around);
+                    self.check_read(at, acknowledged, &found, ctx);
+                    self.finish(at, ctx);
                 }
             }
             _ => {}
@@ -375,7 +379,7 @@ impl Trader {
         at: usize,
         revisions: Vec<Revision>,
         acknowledged: u64,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let read = |(group, revision): (&Group, Revision)| {
             let start = group.key(KeyNumber(TRADED_FROM));
@@ -385,28 +389,28 @@ impl Trader {
         };
         let questions = self.groups.iter().zip(revisions).map(read).enumerate().collect();
         self.coordinators[at].work = Some(Work::Read { found: Vec::new(), acknowledged });
-        self.ask(at, questions, around);
+        self.ask(at, questions, ctx);
     }
 
     /// Simulates a coordinator crash.
-    fn stop(&mut self, at: usize, around: &mut Around<'_>) {
+    fn stop(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         atoll_base::cov_mark!("a coordinator of a transaction stopped");
         self.coordinators[at] = Coordinator::default();
-        (at * WIDTH..(at + 1) * WIDTH).for_each(|slot| self.desk.drop_job(slot));
-        self.rest(at, 300, around);
+        (at * WIDTH..(at + 1) * WIDTH).for_each(|slot| self.requests.drop_job(slot));
+        self.rest(at, 300, ctx);
     }
 
-    fn finish(&mut self, at: usize, around: &mut Around<'_>) {
+    fn finish(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         let work = self.coordinators[at].work.take();
         if let Some(Work::Attempt { attempt, goal, .. }) = work {
             match (attempt.outcome(), goal) {
-                (Some(Outcome::Done { results, .. }), Goal::Look { acknowledged }) => {
-                    around.record.others.1 += 1;
-                    self.looked(at, acknowledged, results, around);
+                (Some(Outcome::Done { results, .. }), Goal::Audit { acknowledged }) => {
+                    ctx.record.others.1 += 1;
+                    self.on_audit(at, acknowledged, results, ctx);
                 }
                 (Some(Outcome::Done { .. }), goal) => {
-                    around.record.others.1 += 1;
-                    self.must_found &= goal != Goal::Found;
+                    ctx.record.others.1 += 1;
+                    self.must_create &= goal != Goal::Bootstrap;
                 }
                 (Some(Outcome::Repeat(_)), _) => {
                     atoll_base::cov_mark!("a transaction met another one and is tried again");
@@ -414,41 +418,41 @@ impl Trader {
                 _ => {}
             }
         }
-        let think_ms = u64::try_from(around.shell.shape.think.as_millis()).unwrap_or(100);
-        self.rest(at, if self.is_closing { 20 } else { 2 * think_ms + 1 }, around);
+        let think_ms = u64::try_from(ctx.shell.shape.think.as_millis()).unwrap_or(100);
+        self.rest(at, if self.is_closing { 20 } else { 2 * think_ms + 1 }, ctx);
     }
 
-    fn looked(
+    fn on_audit(
         &mut self,
         at: usize,
         acknowledged: u64,
         results: &[TxnResult],
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let mut seen = Vec::new();
         for ((group, _), result) in self.accounts().into_iter().zip(results) {
             let TxnResult::Range(page) = result else { continue };
             for kv in &page.kvs {
-                seen.extend(group.pair(kv, around).map(|pair| (group, pair)));
+                seen.extend(group.pair(kv, ctx).map(|pair| (group, pair)));
             }
         }
         if seen.is_empty() && self.acknowledged == 0 {
-            self.must_found = !self.is_closing;
+            self.must_create = !self.is_closing;
             self.is_done = self.is_closing;
             return;
         }
-        self.judge(at, acknowledged, &seen, around);
+        self.check_read(at, acknowledged, &seen, ctx);
         self.seen = Some(seen);
         self.is_done = self.is_closing;
     }
 
     /// Checks what was seen of all accounts at one moment.
-    fn judge(
+    fn check_read(
         &mut self,
         at: usize,
         acknowledged: u64,
         seen: &[(Group, Pair)],
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         if seen.is_empty() && acknowledged == 0 {
             return;
@@ -457,13 +461,13 @@ impl Trader {
         let accounts = numbered.map(|(key, (_, pair))| (key, pair.amount, pair.version)).collect();
         let count = ACCOUNTS * self.groups.len() as u32;
         let bank = Bank { accounts: count, total: START_AMOUNT * u64::from(count) };
-        let look = Look { accounts, acknowledged, begun: self.begun };
-        around.record.note(transfers::check(&look, bank));
+        let look = Audit { accounts, acknowledged, begun: self.begun };
+        ctx.record.note(transfers::check(&look, bank));
         let (began, ended) = (self.coordinators[at].began, self.history.len() as u64);
         let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
         if self.is_closing {
-            around.record.note(serial::check(&self.history));
+            ctx.record.note(serial::check(&self.history));
         }
     }
 
@@ -476,26 +480,31 @@ impl Trader {
         self.groups.iter().flat_map(of).collect()
     }
 
-    fn look(&self, around: &Around<'_>) -> Plan {
+    fn look(&self, ctx: &ClientContext<'_>) -> Plan {
         let read = |(group, key): Account| {
             let query = RangeQuery::new(group.key(key), KeyEnd::Single);
-            (group.shard(around).keyspace, TxnStep::Range(query))
+            (group.shard(ctx).keyspace, TxnStep::Range(query))
         };
         Plan { then: self.accounts().into_iter().map(read).collect(), ..Plan::default() }
     }
 
-    fn found(&self, around: &mut Around<'_>) -> Plan {
+    fn found(&self, ctx: &mut ClientContext<'_>) -> Plan {
         let mut plan = Plan::default();
         for (group, key) in self.accounts() {
-            plan.compares.push(unchanged((group, key), Revision::ZERO, around));
-            plan.then.push(write((group, key), START_AMOUNT, around));
+            plan.compares.push(unchanged((group, key), Revision::ZERO, ctx));
+            plan.then.push(write((group, key), START_AMOUNT, ctx));
         }
         plan
     }
 
     /// Moves money between accounts of two groups, as they were seen.
-    fn transfer(&mut self, at: usize, accounts: &[(Group, Pair)], around: &mut Around<'_>) -> Plan {
-        let (from_group, from) = *self.rng.pick(accounts).expect("a look found accounts");
+    fn transfer(
+        &mut self,
+        at: usize,
+        accounts: &[(Group, Pair)],
+        ctx: &mut ClientContext<'_>,
+    ) -> Plan {
+        let (from_group, from) = *self.rng.pick(accounts).expect("a read found accounts");
         let others: Vec<_> = accounts.iter().filter(|(group, _)| *group != from_group).collect();
         let (to_group, to) = **self.rng.pick(&others).expect("there are several groups");
         let amount = self.rng.below(from.amount + 1);
@@ -504,71 +513,69 @@ impl Trader {
             (from_key, from.version + 1, Access::Write),
             (to_key, to.version + 1, Access::Write),
         ];
-        let mut compares = vec![
-            unchanged(from_key, from.revision, around),
-            unchanged(to_key, to.revision, around),
-        ];
+        let mut compares =
+            vec![unchanged(from_key, from.revision, ctx), unchanged(to_key, to.revision, ctx)];
         // An account that is only read makes write skew possible.
-        let (group, third) = *self.rng.pick(accounts).expect("a look found accounts");
+        let (group, third) = *self.rng.pick(accounts).expect("a read found accounts");
         if ![from_key, to_key].contains(&(group, third.key)) {
             accesses.push(((group, third.key), third.version, Access::Read));
-            compares.push(unchanged((group, third.key), third.revision, around));
+            compares.push(unchanged((group, third.key), third.revision, ctx));
         }
         self.coordinators[at].accesses = accesses;
         Plan {
             compares,
             then: vec![
-                write(from_key, from.amount - amount, around),
-                write(to_key, to.amount + amount, around),
+                write(from_key, from.amount - amount, ctx),
+                write(to_key, to.amount + amount, ctx),
             ],
             ..Plan::default()
         }
     }
 }
 
-fn deadline(around: &Around<'_>) -> Time {
-    let timeout = if around.shell.shape.reshapes { RESHAPING_TIMEOUT } else { PATIENCE };
-    around.fabric.now().after(timeout)
+fn deadline(ctx: &ClientContext<'_>) -> Time {
+    let timeout = if ctx.shell.shape.reshapes { RESHAPING_TIMEOUT } else { TIMEOUT };
+    ctx.fabric.now().after(timeout)
 }
 
 fn unchanged(
     (group, key): (Group, KeyNumber),
     revision: Revision,
-    around: &Around<'_>,
+    ctx: &ClientContext<'_>,
 ) -> (KeyspaceId, Compare) {
     let (key, end) = (group.key(key), KeyEnd::Single);
     let (target, relation) = (CompareTarget::Mod(revision), Relation::Equal);
-    (group.shard(around).keyspace, Compare { key, end, target, relation })
+    (group.shard(ctx).keyspace, Compare { key, end, target, relation })
 }
 
 fn write(
     (group, key): (Group, KeyNumber),
     amount: u64,
-    around: &mut Around<'_>,
+    ctx: &mut ClientContext<'_>,
 ) -> (KeyspaceId, TxnStep) {
-    let number = around.record.next_value();
-    let value = encode_value(number, amount, around.shell.shape.padding_max);
+    let number = ctx.record.next_value();
+    let value = encode_value(number, amount, ctx.shell.shape.padding_max);
     let put = PutOp { key: group.key(key), value, ..PutOp::default() };
-    (group.shard(around).keyspace, TxnStep::Put(put))
+    (group.shard(ctx).keyspace, TxnStep::Put(put))
 }
 
 impl Caller for Trader {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => {}
             SlotOutcome::Free(slot) => {
                 let at = slot / WIDTH;
                 if slot % WIDTH == 0 && self.coordinators[at].work.is_none() {
-                    self.next(at, around);
+                    self.next(at, ctx);
                 }
             }
-            SlotOutcome::Ended { job, end, .. } => self.answered(job, end, around),
+            SlotOutcome::Ended { job, end, .. } => self.answered(job, end, ctx),
         }
     }
 }

@@ -10,7 +10,7 @@ use atoll_cluster::{
 };
 use atoll_state_machine::{EventKind, KeyEnd};
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Agent;
 use crate::check::effects::Effect;
 use crate::check::watching::Watcher;
@@ -78,18 +78,18 @@ impl SimWatcher {
         self.following.as_ref().map_or(Revision::ZERO, Watcher::through)
     }
 
-    fn set_timer(&mut self, delay: Duration, around: &mut Around<'_>) {
+    fn set_timer(&mut self, delay: Duration, ctx: &mut ClientContext<'_>) {
         self.timer += 1;
         let token = Token { slot: 0, number: self.timer };
-        around.fabric.queue.after(delay, Event::Client { client: self.number, token });
+        ctx.fabric.queue.after(delay, Event::Client { client: self.number, token });
     }
 
     /// Resumes the watch on a random replica.
-    pub(crate) fn ask(&mut self, around: &mut Around<'_>) {
-        self.drop_call(around);
-        let members = around.shell.members(self.shard);
+    pub(crate) fn ask(&mut self, ctx: &mut ClientContext<'_>) {
+        self.drop_call(ctx);
+        let members = ctx.shell.members(self.shard);
         let node = *self.rng.pick(&members).expect("every shard has members");
-        let origin = around.fabric.connect();
+        let origin = ctx.fabric.connect();
         self.last_request += 1;
         self.restarts += 1;
         let id = self.last_request;
@@ -108,24 +108,24 @@ impl SimWatcher {
             progress: Include::Yes,
             values: Include::Yes,
         };
-        self.send(origin, node, id, RequestBody::Watch(spec), around);
+        self.send(origin, node, id, RequestBody::Watch(spec), ctx);
         let silence = Duration::from_millis(self.rng.range(SILENCE_MS.0, SILENCE_MS.1));
-        self.set_timer(silence, around);
+        self.set_timer(silence, ctx);
     }
 
-    fn drop_call(&mut self, around: &mut Around<'_>) {
+    fn drop_call(&mut self, ctx: &mut ClientContext<'_>) {
         if let Some((_, origin, node)) = self.call.take() {
             let (client, node) = (Place::Client(self.number), Place::Node(node));
-            around.fabric.break_stream(client, node, origin);
+            ctx.fabric.break_stream(client, node, origin);
         }
     }
 
     /// Acknowledges a batch, so that the node sends more.
-    fn give_credit(&mut self, around: &mut Around<'_>) {
+    fn give_credit(&mut self, ctx: &mut ClientContext<'_>) {
         let Some((watch, origin, node)) = self.call else { return };
         self.last_request += 1;
         let id = self.last_request;
-        self.send(origin, node, id, RequestBody::WatchCredit { watch }, around);
+        self.send(origin, node, id, RequestBody::WatchCredit { watch }, ctx);
     }
 
     fn send(
@@ -134,17 +134,17 @@ impl SimWatcher {
         node: NodeId,
         id: u64,
         body: RequestBody,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         let (shard, epoch, deadline) = (self.shard, Epoch::ZERO, Time::ZERO);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
-        around.send(self.number, node, request, Duration::from_secs(5));
+        ctx.send(self.number, node, request, Duration::from_secs(5));
     }
 
-    fn deliver(&mut self, batch: &WatchEvents, around: &mut Around<'_>) {
+    fn deliver(&mut self, batch: &WatchEvents, ctx: &mut ClientContext<'_>) {
         let Some(watcher) = &mut self.following else {
             let what = format!("watcher {} got events before it was started", self.number);
-            around.record.report("watch", what);
+            ctx.record.report("watch", what);
             return;
         };
         let mut effects = Vec::with_capacity(batch.events.len());
@@ -155,33 +155,33 @@ impl SimWatcher {
                 EventKind::Delete => Some(None),
             };
             let (Some(key), Some(value)) = (key, value) else {
-                let what = format!("watcher {} got an event nobody caused: {event:?}", self.number);
-                around.record.report("integrity", what);
+                let what = format!("watcher {} got a corrupt event: {event:?}", self.number);
+                ctx.record.report("integrity", what);
                 return;
             };
             effects.push(Effect { revision: event.revision, key, value });
         }
-        around.record.note(watcher.deliver(&effects, batch.through));
+        ctx.record.note(watcher.deliver(&effects, batch.through));
     }
 }
 
 impl Agent for SimWatcher {
     /// Reconnects after an idle timeout or a backoff.
-    fn on_timer(&mut self, token: Token, around: &mut Around<'_>) {
+    fn on_timer(&mut self, token: Token, ctx: &mut ClientContext<'_>) {
         if token.number == self.timer {
-            self.ask(around);
+            self.ask(ctx);
         }
     }
 
-    fn on_broken(&mut self, _: NodeId, origin: CallerId, around: &mut Around<'_>) {
+    fn on_broken(&mut self, _: NodeId, origin: CallerId, ctx: &mut ClientContext<'_>) {
         if self.call.is_some_and(|(_, o, _)| o == origin) {
             self.call = None;
             let delay = Duration::from_millis(self.rng.below(100));
-            self.set_timer(delay, around);
+            self.set_timer(delay, ctx);
         }
     }
 
-    fn on_answer(&mut self, answer: ShardResponse, around: &mut Around<'_>) {
+    fn on_answer(&mut self, answer: ShardResponse, ctx: &mut ClientContext<'_>) {
         if self.call.is_none_or(|(id, origin, _)| (id, origin) != (answer.id, answer.origin)) {
             return;
         }
@@ -191,28 +191,28 @@ impl Agent for SimWatcher {
                 self.following.get_or_insert_with(|| {
                     Watcher::new(self.number, self.shard, self.keys.clone(), from)
                 });
-                self.set_timer(silence, around);
+                self.set_timer(silence, ctx);
             }
             Ok(ResponseBody::Watch(batch)) => {
-                self.deliver(&batch, around);
-                self.give_credit(around);
-                self.set_timer(silence, around);
+                self.deliver(&batch, ctx);
+                self.give_credit(ctx);
+                self.set_timer(silence, ctx);
             }
             Ok(ResponseBody::WatchCompacted { compacted }) => {
                 atoll_base::cov_mark!("a watcher fell behind the history");
                 self.past.extend(self.following.take());
                 self.start = Some(compacted);
                 self.call = None;
-                self.set_timer(Duration::from_millis(1), around);
+                self.set_timer(Duration::from_millis(1), ctx);
             }
             Ok(other) => {
                 let what = format!("watcher {} was answered {other:?}", self.number);
-                around.record.report("answers", what);
+                ctx.record.report("answers", what);
             }
             Err(_) => {
                 self.call = None;
                 let delay = Duration::from_millis(self.rng.range(5, 100));
-                self.set_timer(delay, around);
+                self.set_timer(delay, ctx);
             }
         }
     }

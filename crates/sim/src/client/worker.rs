@@ -13,7 +13,7 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::Around;
+use super::ClientContext;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
@@ -27,7 +27,7 @@ const SLOTS: usize = 6;
 /// Messages of a run: at its end all of them are settled.
 const MESSAGES_MAX: usize = 150;
 /// The timeout of one call.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 const CONSUMER: Bytes = Bytes::from_static(b"c");
 
 /// The operation that occupies a slot.
@@ -41,7 +41,7 @@ pub(crate) enum Job {
     Ack(usize),
     /// A failure, or a worker that leaves: nothing depends on the answer.
     Other,
-    Look,
+    Audit,
     Read,
     ReadDead,
 }
@@ -57,7 +57,7 @@ struct Member {
 
 /// The users of one stream.
 pub(crate) struct StreamUsers {
-    desk: RequestSlots<Job>,
+    requests: RequestSlots<Job>,
     rng: Rng,
     shard: ShardId,
     stream: Bytes,
@@ -74,7 +74,7 @@ pub(crate) struct StreamUsers {
 impl StreamUsers {
     pub(crate) fn new(number: u32, shard: ShardId, mut rng: Rng) -> Self {
         Self {
-            desk: RequestSlots::new(number, SLOTS, rng.fork()),
+            requests: RequestSlots::new(number, SLOTS, rng.fork()),
             rng,
             shard,
             stream: encode_key(shard, KeyNumber(LISTED)),
@@ -88,10 +88,10 @@ impl StreamUsers {
         }
     }
 
-    pub(crate) fn start(&mut self, around: &mut Around<'_>) {
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
         for slot in 0..SLOTS {
             let delay = Duration::from_micros(self.rng.below(100_000));
-            self.desk.set_timer(slot, delay, around);
+            self.requests.set_timer(slot, delay, ctx);
         }
     }
 
@@ -101,7 +101,7 @@ impl StreamUsers {
     }
 
     /// Describes unfinished work, if any.
-    pub(crate) fn debt(&self) -> Option<String> {
+    pub(crate) fn pending_work(&self) -> Option<String> {
         let (shard, settled) = (self.shard, self.is_settled);
         (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
     }
@@ -114,35 +114,35 @@ impl StreamUsers {
         Self::command(Op::Stream(op))
     }
 
-    fn begin(&mut self, slot: usize, job: Job, body: RequestBody, around: &mut Around<'_>) {
-        around.record.others.0 += 1;
-        let deadline = around.fabric.now().after(PATIENCE);
-        self.desk.pursue(slot, job, RetryingCall::new(self.shard, body, deadline), around);
+    fn begin(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
+        ctx.record.others.0 += 1;
+        let deadline = ctx.fabric.now().after(TIMEOUT);
+        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, deadline), ctx);
     }
 
-    fn next(&mut self, slot: usize, around: &mut Around<'_>) {
+    fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         if self.is_done {
             return;
         }
         if !self.is_created {
             let (stream, options) = (self.stream.clone(), StreamOptions::default());
             let body = Self::stream_command(StreamOp::Create { stream, options });
-            return self.begin(slot, Job::Create, body, around);
+            return self.begin(slot, Job::Create, body, ctx);
         }
         match slot {
-            0 if self.is_closing => self.look(around),
+            0 if self.is_closing => self.look(ctx),
             0..PUBLISHERS if !self.is_closing && self.seen.published.len() < MESSAGES_MAX => {
-                self.publish(slot, around);
+                self.publish(slot, ctx);
             }
-            0..PUBLISHERS => self.desk.set_timer(slot, Duration::from_millis(50), around),
-            _ => self.work(slot, around),
+            0..PUBLISHERS => self.requests.set_timer(slot, Duration::from_millis(50), ctx),
+            _ => self.work(slot, ctx),
         }
     }
 
-    fn publish(&mut self, slot: usize, around: &mut Around<'_>) {
+    fn publish(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let (mut messages, mut numbers) = (Vec::new(), Vec::new());
         for _ in 0..self.rng.range(1, 4) {
-            let value = around.record.next_value();
+            let value = ctx.record.next_value();
             numbers.push(self.seen.published.len());
             self.seen.published.push((value, Outcome::Unknown));
             let body = Bytes::copy_from_slice(&value.to_be_bytes());
@@ -150,37 +150,37 @@ impl StreamUsers {
         }
         let stream = self.stream.clone();
         let body = Self::stream_command(StreamOp::Publish { stream, messages });
-        self.begin(slot, Job::Publish(numbers), body, around);
+        self.begin(slot, Job::Publish(numbers), body, ctx);
     }
 
     /// Checks that all messages are settled, then reads the stream.
-    fn look(&mut self, around: &mut Around<'_>) {
+    fn look(&mut self, ctx: &mut ClientContext<'_>) {
         let read = |stream: Bytes| {
             let from = ReadFrom::Offset(1);
             let query = MessagesQuery { stream, birth: None, from, limit: 1000, waits: false };
             RequestBody::Stream(StreamQuery::Messages(query))
         };
-        let publishes = (0..PUBLISHERS).any(|slot| !self.desk.is_free(slot));
+        let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
         let (job, body) = match (self.is_settled, self.is_read) {
             _ if publishes => {
-                return self.desk.set_timer(0, Duration::from_millis(20), around);
+                return self.requests.set_timer(0, Duration::from_millis(20), ctx);
             }
             (false, _) => {
                 let query = StreamQuery::Info { stream: self.stream.clone() };
-                (Job::Look, RequestBody::Stream(query))
+                (Job::Audit, RequestBody::Stream(query))
             }
             (true, false) => (Job::Read, read(self.stream.clone())),
             (true, true) => (Job::ReadDead, read(dead_letters_of(&self.stream))),
         };
-        self.begin(0, job, body, around);
+        self.begin(0, job, body, ctx);
     }
 
-    fn work(&mut self, slot: usize, around: &mut Around<'_>) {
+    fn work(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let member = &mut self.members[slot];
         let Some(worker) = member.worker else {
             let ttl_ms = self.rng.range(300, 3_000);
             let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
-            return self.begin(slot, Job::Lease, Self::command(Op::Lease(grant)), around);
+            return self.begin(slot, Job::Lease, Self::command(Op::Lease(grant)), ctx);
         };
         let (stream, consumer) = (self.stream.clone(), CONSUMER);
         if !member.is_joined {
@@ -195,38 +195,38 @@ impl StreamUsers {
                 hold_ms: None,
             };
             let body = Self::stream_command(StreamOp::Join(join));
-            return self.begin(slot, Job::Join, body, around);
+            return self.begin(slot, Job::Join, body, ctx);
         }
         let Some(Delivery { token, message, .. }) = member.has.pop() else {
             let after = member.after;
             let query = StreamQuery::Deliveries { stream, consumer, worker, after };
-            return self.begin(slot, Job::Take, RequestBody::Stream(query), around);
+            return self.begin(slot, Job::Take, RequestBody::Stream(query), ctx);
         };
         let delivery = DeliveryId { stream, consumer, offset: message.offset, token };
         // In the end all messages must be settled soon.
-        let fate = if self.is_closing { 19 } else { self.rng.below(20) };
-        match fate {
+        let choice = if self.is_closing { 19 } else { self.rng.below(20) };
+        match choice {
             0 => {
                 // The worker crashes with its deliveries.
                 *member = Member::default();
-                self.desk.set_timer(slot, Duration::from_millis(10), around);
+                self.requests.set_timer(slot, Duration::from_millis(10), ctx);
             }
             1 | 2 => {
                 let pause_ms = Some(self.rng.below(300));
                 let body = Self::stream_command(StreamOp::Nak { delivery, pause_ms });
-                self.begin(slot, Job::Other, body, around);
+                self.begin(slot, Job::Other, body, ctx);
             }
             _ => {
                 let number = self.seen.acknowledged.len();
                 let (offset, token) = (message.offset, token.0);
                 self.seen.acknowledged.push((offset, token, Outcome::Unknown));
                 let body = Self::stream_command(StreamOp::Ack(delivery));
-                self.begin(slot, Job::Ack(number), body, around);
+                self.begin(slot, Job::Ack(number), body, ctx);
             }
         }
     }
 
-    fn ended(&mut self, slot: usize, job: Job, end: End, around: &mut Around<'_>) {
+    fn ended(&mut self, slot: usize, job: Job, end: End, ctx: &mut ClientContext<'_>) {
         let answer = match end {
             End::Answered(body) => *body,
             other => return self.failed(slot, job, &other),
@@ -253,7 +253,7 @@ impl StreamUsers {
                 self.members[slot].has = all;
             }
             (Job::Ack(number), _) => self.seen.acknowledged[number].2 = Outcome::Done(()),
-            (Job::Look, ResponseBody::Stream(StreamQueryResponse::Info(info))) => {
+            (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(info))) => {
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = info.consumers.iter().any(|consumer| {
                     let open = consumer.held + consumer.paused + consumer.spent;
@@ -267,7 +267,7 @@ impl StreamUsers {
             (Job::ReadDead, ResponseBody::Stream(StreamQueryResponse::Messages { page, .. })) => {
                 self.seen.dead = page.messages.iter().map(origin_of).collect();
                 self.is_done = true;
-                around.record.note(self.seen.check());
+                ctx.record.note(self.seen.check());
             }
             _ => {}
         }
@@ -303,20 +303,20 @@ fn origin_of(message: &Message) -> u64 {
 impl Caller for StreamUsers {
     type Job = Job;
 
-    fn desk(&mut self) -> &mut RequestSlots<Job> {
-        &mut self.desk
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
     }
 
-    fn settle(&mut self, fate: SlotOutcome<Job>, around: &mut Around<'_>) {
-        match fate {
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        match outcome {
             SlotOutcome::Open => {}
-            SlotOutcome::Free(slot) => self.next(slot, around),
+            SlotOutcome::Free(slot) => self.next(slot, ctx),
             SlotOutcome::Ended { slot, job, end, .. } => {
-                around.record.others.1 += u64::from(matches!(end, End::Answered(_)));
-                self.ended(slot, job, end, around);
-                let think = around.shell.shape.think.as_micros() as u64;
+                ctx.record.others.1 += u64::from(matches!(end, End::Answered(_)));
+                self.ended(slot, job, end, ctx);
+                let think = ctx.shell.shape.think.as_micros() as u64;
                 let most = if self.is_closing { 10_000 } else { think.max(1) };
-                self.desk.set_timer(slot, Duration::from_micros(self.rng.below(most)), around);
+                self.requests.set_timer(slot, Duration::from_micros(self.rng.below(most)), ctx);
             }
         }
     }

@@ -9,11 +9,11 @@ use atoll_raft::Role;
 
 use super::{Change, Operating, SETTINGS, Script, ScriptError};
 use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target};
-use crate::moment::{Cue, Moment};
+use crate::moment::{Moment, Trigger};
 use crate::network::NetworkProfile;
 
 /// The default timeout of a trigger.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The names of the trigger events.
 const MOMENTS: [(&str, Moment); 7] = [
@@ -76,7 +76,7 @@ impl Size {
 fn numbered(what: &str, text: &str, last: u64) -> Read<u64> {
     match text.parse() {
         Ok(number) if (1..=last).contains(&number) => Ok(number),
-        _ => Err(format!("`{text}` is no {what}, they are numbered from 1 to {last}")),
+        _ => Err(format!("`{text}` is not a {what}, they are numbered from 1 to {last}")),
     }
 }
 
@@ -99,13 +99,13 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
         "reach" => {
             let mark = words.rest();
             if !crate::marks::ALL.contains(&mark.as_str()) {
-                return Err(format!("`{mark}` is no mark of the code under test"));
+                return Err(format!("`{mark}` is not a mark of the code under test"));
             }
             script.reach.push(mark);
         }
         other => {
             return Err(format!(
-                "`{other}` is no statement; known: set, network, operator, at, reach"
+                "`{other}` is not a statement; known: set, network, operator, at, reach"
             ));
         }
     }
@@ -116,7 +116,7 @@ fn setting(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
     let name = words.next("a setting")?;
     let Some((name, range, set)) = SETTINGS.iter().find(|(known, ..)| *known == name) else {
         let known: Vec<&str> = SETTINGS.iter().map(|(name, ..)| *name).collect();
-        return Err(format!("`{name}` is no setting; known: {}", known.join(", ")));
+        return Err(format!("`{name}` is not a setting; known: {}", known.join(", ")));
     };
     let value: u64 = words.number("a number")?;
     if !range.contains(&value) {
@@ -160,7 +160,7 @@ fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
         "drop" => Change::Drop,
         other => {
             return Err(format!(
-                "`{other}` is no change; known: add, promote, remove, prefer, create, drop"
+                "`{other}` is not a change; known: add, promote, remove, prefer, create, drop"
             ));
         }
     };
@@ -174,22 +174,22 @@ fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
 fn fault(words: &mut Words<'_>) -> Read<Planned> {
     let from = words.next("a time")?;
     let from = words.size()?.time(from)?;
-    let cue = if words.may("on") { Some(cue(words)?) } else { None };
+    let trigger = if words.may("on") { Some(trigger(words)?) } else { None };
     let (kind, fault) = what(words)?;
     words.expect("for")?;
     let until = from.after(words.duration()?).min(words.size()?.end);
-    Ok(Planned { from, until, kind, fault, cue })
+    Ok(Planned { from, until, kind, fault, trigger })
 }
 
-fn cue(words: &mut Words<'_>) -> Read<Cue> {
+fn trigger(words: &mut Words<'_>) -> Read<Trigger> {
     let name = words.next("a moment")?;
     let moment = MOMENTS.iter().find(|(known, _)| *known == name).ok_or_else(|| {
         let known: Vec<&str> = MOMENTS.iter().map(|(name, _)| *name).collect();
-        format!("`{name}` is no moment; known: {}", known.join(", "))
+        format!("`{name}` is not a moment; known: {}", known.join(", "))
     })?;
     let lag = if words.may("after") { words.duration()? } else { Duration::ZERO };
-    let patience = if words.may("within") { words.duration()? } else { PATIENCE };
-    Ok(Cue { moment: moment.1, lag, patience })
+    let timeout = if words.may("within") { words.duration()? } else { TIMEOUT };
+    Ok(Trigger { moment: moment.1, lag, timeout })
 }
 
 fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
@@ -233,7 +233,7 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
         "storm" => (FaultKind::Storm, Fault::Storm),
         other => {
             return Err(format!(
-                "`{other}` is no fault; known: crash, rot, blackout, pause, isolate, mute, \
+                "`{other}` is not a fault; known: crash, rot, blackout, pause, isolate, mute, \
                  deafen, stall, slow, fill, fail-sync, transfer, part, storm"
             ));
         }
@@ -262,7 +262,7 @@ fn duration(text: &str) -> Read<Duration> {
     match (number, &text[digits.len()..]) {
         (Some(number), "ms") => Ok(Duration::from_millis(number)),
         (Some(number), "s") => Ok(Duration::from_secs(number)),
-        _ => Err(format!("`{text}` is no length of time, for example 200ms or 3s")),
+        _ => Err(format!("`{text}` is not a duration, for example 200ms or 3s")),
     }
 }
 
@@ -281,7 +281,7 @@ impl<'a> Words<'a> {
     fn expect(&mut self, word: &str) -> Read<()> {
         match self.next(&format!("`{word}`"))? {
             found if found == word => Ok(()),
-            found => Err(format!("`{found}` stands where `{word}` is expected")),
+            found => Err(format!("`{found}` found where `{word}` is expected")),
         }
     }
 
@@ -296,11 +296,11 @@ impl<'a> Words<'a> {
 
     fn number<T: FromStr<Err: Display>>(&mut self, wanted: &str) -> Read<T> {
         let text = self.next(wanted)?;
-        text.parse().map_err(|error| format!("`{text}` is no number: {error}"))
+        text.parse().map_err(|error| format!("`{text}` is not a number: {error}"))
     }
 
     fn duration(&mut self) -> Read<Duration> {
-        duration(self.next("a length of time")?)
+        duration(self.next("a duration")?)
     }
 
     fn node(&mut self) -> Read<NodeId> {
@@ -323,7 +323,7 @@ impl<'a> Words<'a> {
     }
 
     fn target(&mut self) -> Read<Target> {
-        match self.next("whom it strikes")? {
+        match self.next("a target")? {
             "actor" => Ok(Target::Actor),
             "node" => {
                 let text = self.next("a node")?;
@@ -333,7 +333,9 @@ impl<'a> Words<'a> {
                 self.expect("of")?;
                 Ok(Target::LeaderOf(self.shard()?.0 as usize - 1))
             }
-            other => Err(format!("`{other}` is nobody; known: node N, leader of shard S, actor")),
+            other => {
+                Err(format!("`{other}` is not a target; known: node N, leader of shard S, actor"))
+            }
         }
     }
 
@@ -387,10 +389,10 @@ mod tests {
         );
         assert_eq!(script.faults[0].fault, Fault::Transfer { shard: 1, to: 2 });
         let crash = Fault::Crash { target: Target::Actor, damage: Damage::BitFlip };
-        let cue = Cue {
+        let trigger = Trigger {
             moment: Moment::Install,
             lag: Duration::from_millis(1),
-            patience: Duration::from_secs(2),
+            timeout: Duration::from_secs(2),
         };
         assert_eq!(
             script.faults[1],
@@ -399,7 +401,7 @@ mod tests {
                 until: at(340),
                 kind: FaultKind::BitFlip,
                 fault: crash,
-                cue: Some(cue),
+                trigger: Some(trigger),
             }
         );
         assert_eq!(script.reach, ["a snapshot was installed"]);
@@ -408,22 +410,25 @@ mod tests {
     #[test]
     fn syntax_error_names_its_line() {
         for (text, expected) in [
-            ("\njump", "line 5: `jump` is no statement"),
-            ("set noses 3", "line 4: `noses` is no setting; known: nodes,"),
+            ("\njump", "line 5: `jump` is not a statement"),
+            ("set noses 3", "line 4: `noses` is not a setting; known: nodes,"),
             ("set nodes 9", "line 4: nodes is 9, it must be from 1 to 7"),
             ("set nodes", "line 4: the line ends where a number is expected"),
-            ("at 3 blackout for 1s", "line 4: `3` is no length of time"),
-            ("at 99999999999s blackout for 1s", "is no length of time"),
+            ("at 3 blackout for 1s", "line 4: `3` is not a duration"),
+            ("at 99999999999s blackout for 1s", "is not a duration"),
             ("at 3s blackout for 1s or 2s", "line 4: `or` is one word too many"),
-            ("at 3s pause node 8 for 1s", "`8` is no node, they are numbered from 1 to 5"),
+            ("at 3s pause node 8 for 1s", "`8` is not a node, they are numbered from 1 to 5"),
             ("at 5s blackout for 1s", "`5s` is after the faults' end"),
-            ("at 3s pause you for 1s", "`you` is nobody"),
-            ("at 3s on friday blackout for 1s", "`friday` is no moment; known: vote,"),
+            ("at 3s pause you for 1s", "`you` is not a target"),
+            ("at 3s on friday blackout for 1s", "`friday` is not a moment; known: vote,"),
             ("at 3s crash node 1 losing heart for 1s", "`heart` can't be lost"),
-            ("operator 1s marry node 1 to shard 2", "`marry` is no change"),
-            ("operator 1s add node 1 in shard 2", "`in` stands where `to` is expected"),
-            ("operator 1s add node 1 to shard 0", "`0` is no shard, they are numbered from 1 to 3"),
-            ("reach the moon", "`the moon` is no mark"),
+            ("operator 1s marry node 1 to shard 2", "`marry` is not a change"),
+            ("operator 1s add node 1 in shard 2", "`in` found where `to` is expected"),
+            (
+                "operator 1s add node 1 to shard 0",
+                "`0` is not a shard, they are numbered from 1 to 3",
+            ),
+            ("reach the moon", "`the moon` is not a mark"),
         ] {
             let size = "set nodes 5\nset shards 2\nset duration-ms 5000\n";
             let error = read(&format!("{size}{text}")).unwrap_err().to_string();

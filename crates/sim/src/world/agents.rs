@@ -16,7 +16,7 @@ use crate::client::range_watcher::RangeWatcher;
 use crate::client::trader::Trader;
 use crate::client::watcher::SimWatcher;
 use crate::client::worker::StreamUsers;
-use crate::client::{Around, Client};
+use crate::client::{Client, ClientContext};
 use crate::fabric::Token;
 use crate::script::Script;
 use crate::shape::Shape;
@@ -99,17 +99,17 @@ impl Agents {
         }
     }
 
-    pub(super) fn start(&mut self, around: &mut Around<'_>) {
-        self.clients.iter_mut().for_each(|client| client.start(around));
-        self.watchers.iter_mut().for_each(|watcher| watcher.ask(around));
-        self.holders.iter_mut().for_each(|holder| holder.start(around));
-        self.range_users.iter_mut().for_each(|user| user.start(around));
-        self.range_watchers.iter_mut().for_each(|watcher| watcher.start(around));
-        self.operator.iter_mut().for_each(|operator| operator.start(around));
-        self.importer.iter_mut().for_each(|importer| importer.start(around));
-        self.appender.iter_mut().for_each(|appender| appender.start(around));
-        self.trader.iter_mut().for_each(|trader| trader.start(around));
-        self.stream_users.iter_mut().for_each(|users| users.start(around));
+    pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.clients.iter_mut().for_each(|client| client.start(ctx));
+        self.watchers.iter_mut().for_each(|watcher| watcher.ask(ctx));
+        self.holders.iter_mut().for_each(|holder| holder.start(ctx));
+        self.range_users.iter_mut().for_each(|user| user.start(ctx));
+        self.range_watchers.iter_mut().for_each(|watcher| watcher.start(ctx));
+        self.operator.iter_mut().for_each(|operator| operator.start(ctx));
+        self.importer.iter_mut().for_each(|importer| importer.start(ctx));
+        self.appender.iter_mut().for_each(|appender| appender.start(ctx));
+        self.trader.iter_mut().for_each(|trader| trader.start(ctx));
+        self.stream_users.iter_mut().for_each(|users| users.start(ctx));
     }
 
     pub(super) fn count(&self) -> u32 {
@@ -139,16 +139,16 @@ impl Agents {
     }
 
     /// Describes unfinished work, if any.
-    pub(super) fn debt(&self) -> Option<String> {
+    pub(super) fn pending_work(&self) -> Option<String> {
         let busy = self.clients.iter().any(|client| !client.is_idle());
         let busy = busy.then(|| "clients do not finish".to_owned());
-        let holders = self.holders.iter().find_map(Holder::debt);
-        let holders = holders.or_else(|| self.range_users.iter().find_map(RangeUser::debt));
-        let operator = || self.operator.as_ref().and_then(Operator::debt);
-        let importer = || self.importer.as_ref().and_then(Importer::debt);
-        let appender = || self.appender.as_ref().and_then(Appender::debt);
-        let trader = || self.trader.as_ref().and_then(Trader::debt);
-        let stream_users = || self.stream_users.as_ref().and_then(StreamUsers::debt);
+        let holders = self.holders.iter().find_map(Holder::pending_work);
+        let holders = holders.or_else(|| self.range_users.iter().find_map(RangeUser::pending_work));
+        let operator = || self.operator.as_ref().and_then(Operator::pending_work);
+        let importer = || self.importer.as_ref().and_then(Importer::pending_work);
+        let appender = || self.appender.as_ref().and_then(Appender::pending_work);
+        let trader = || self.trader.as_ref().and_then(Trader::pending_work);
+        let stream_users = || self.stream_users.as_ref().and_then(StreamUsers::pending_work);
         let others = busy.or(holders).or_else(operator).or_else(importer).or_else(appender);
         others.or_else(trader).or_else(stream_users)
     }
@@ -183,9 +183,9 @@ impl Agents {
         all.chain(stream_users.iter_mut().map(listed)).nth(number as usize)
     }
 
-    pub(super) fn on_timer(&mut self, number: u32, token: Token, around: &mut Around<'_>) {
+    pub(super) fn on_timer(&mut self, number: u32, token: Token, ctx: &mut ClientContext<'_>) {
         if let Some(agent) = self.who(number) {
-            agent.on_timer(token, around);
+            agent.on_timer(token, ctx);
         }
     }
 
@@ -194,10 +194,10 @@ impl Agents {
         number: u32,
         node: NodeId,
         origin: CallerId,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         if let Some(agent) = self.who(number) {
-            agent.on_broken(node, origin, around);
+            agent.on_broken(node, origin, ctx);
         }
     }
 
@@ -205,10 +205,10 @@ impl Agents {
         &mut self,
         number: u32,
         answer: ShardResponse,
-        around: &mut Around<'_>,
+        ctx: &mut ClientContext<'_>,
     ) {
         if let Some(agent) = self.who(number) {
-            agent.on_answer(answer, around);
+            agent.on_answer(answer, ctx);
         }
     }
 }

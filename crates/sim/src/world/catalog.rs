@@ -32,12 +32,12 @@ impl SimNode {
         for event in events.iter().filter(|event| event.revision > known) {
             match running.view.apply(event) {
                 Ok(descriptors) => changed.extend(descriptors.into_iter().map(|d| (d.shard, d))),
-                Err(error) => fabric.say(format_args!("n{} catalog: {error}", self.id)),
+                Err(error) => fabric.trace_line(format_args!("n{} catalog: {error}", self.id)),
             }
         }
         self.send_in_sync(known, fabric);
-        self.tell_format(format, fabric);
-        self.tell_lanes(changed.into_values().collect(), fabric, shell);
+        self.send_format(format, fabric);
+        self.notify_lanes(changed.into_values().collect(), fabric, shell);
     }
 
     /// Sends new lanes the newest format in runs that need it; most have no catalog that sets it.
@@ -48,7 +48,7 @@ impl SimNode {
     }
 
     /// Sends the cluster format to the lanes if it changed.
-    fn tell_format(&mut self, before: ClusterFormat, fabric: &mut Fabric) {
+    fn send_format(&mut self, before: ClusterFormat, fabric: &mut Fabric) {
         let Some(running) = &self.running else { return };
         let format = running.view.format();
         if format != before {
@@ -63,7 +63,7 @@ impl SimNode {
         self.give_all(|| Input::Catalog(described.clone()), fabric);
     }
 
-    fn tell_lanes(&mut self, changed: Vec<Descriptor>, fabric: &mut Fabric, shell: &mut Shell) {
+    fn notify_lanes(&mut self, changed: Vec<Descriptor>, fabric: &mut Fabric, shell: &mut Shell) {
         if changed.is_empty() {
             return;
         }
@@ -114,8 +114,8 @@ impl SimNode {
                 let known = running.view.revision();
                 running.view = Catalog::clone(&catalog);
                 self.send_in_sync(known, fabric);
-                self.tell_format(format, fabric);
-                self.tell_lanes(changed, fabric, shell);
+                self.send_format(format, fabric);
+                self.notify_lanes(changed, fabric, shell);
             }
             Packet::InSync(txn) => self.propose_in_sync(*txn, fabric),
             _ => {}
@@ -127,9 +127,9 @@ impl SimNode {
         let lanes = self.lanes().count();
         let Some(running) = &mut self.running else { return };
         for keyspace in keyspaces {
-            let told = running.dropped.entry(keyspace).or_default();
-            told.insert(lane);
-            if told.len() == lanes {
+            let reported = running.dropped.entry(keyspace).or_default();
+            reported.insert(lane);
+            if reported.len() == lanes {
                 running.dropped.remove(&keyspace);
                 self.engine.drop_keyspace(keyspace).expect("an engine in memory forgets");
             }

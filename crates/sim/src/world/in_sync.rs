@@ -19,7 +19,7 @@ impl SimNode {
         let Some(running) = &self.running else { return };
         let records = running.view.in_sync_since(known);
         if !records.is_empty() {
-            fabric.say(format_args!("n{} receives {records:?}", self.id));
+            fabric.trace_line(format_args!("n{} receives {records:?}", self.id));
             self.give_all(|| Input::InSync(records.clone()), fabric);
         }
     }

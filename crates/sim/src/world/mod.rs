@@ -13,14 +13,14 @@
 
 mod agents;
 mod catalog;
+mod final_check;
 mod in_sync;
-mod judge;
+mod inject;
 pub(crate) mod log;
 pub(crate) mod node;
 mod notable;
 pub(crate) mod observer;
 mod phases;
-mod strike;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::check::Violation;
 use crate::check::liveness::Liveness;
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
-use crate::client::Around;
+use crate::client::ClientContext;
 use crate::client::record::Record;
 use crate::clock::NodeClock;
 use crate::errors;
@@ -46,9 +46,9 @@ use crate::shape::{PrimaryBackupShape, Shape, lane_settings};
 use crate::shell::Shell;
 use crate::trace::Trace;
 use agents::Agents;
+use inject::Wait;
 use node::SimNode;
 use observer::Observer;
-use strike::Wait;
 
 /// The virtual time allowed for each phase after the faults end.
 const LIVENESS_BOUND: Duration = Duration::from_secs(30);
@@ -107,7 +107,7 @@ pub(crate) struct World {
     inspections: u64,
     /// Each replica's applied index at its last sample.
     sampled: BTreeMap<(NodeId, ShardId), (Life, LogIndex)>,
-    pub(crate) hurt_max: usize,
+    pub(crate) damaged_max: usize,
     pub(crate) crashes: u64,
     pub(crate) undecided: u64,
 }
@@ -142,12 +142,12 @@ impl World {
             Some(script) => Schedule { faults: script.faults.clone() },
             None => Schedule::random(&mut rng, scale, &options.faults),
         };
-        let spoils = |kind| matches!(kind, FaultKind::BitFlip | FaultKind::LostStretch);
-        shape.spoils = schedule.faults.iter().any(|planned| spoils(planned.kind));
+        let damages_logs = |kind| matches!(kind, FaultKind::BitFlip | FaultKind::LostStretch);
+        shape.damages_logs = schedule.faults.iter().any(|planned| damages_logs(planned.kind));
         let network = Network::new(rng.fork(), shape.network);
         let mut fabric = Fabric::new(network, Trace::new(options.lines_max), rng.fork());
-        fabric.say(format_args!("{shape:?}"));
-        fabric.say(format_args!("{settings:?}"));
+        fabric.trace_line(format_args!("{shape:?}"));
+        fabric.trace_line(format_args!("{settings:?}"));
         let nodes = (1..=nodes as u64)
             .map(|id| {
                 let clock = NodeClock::random(&mut rng, shape.drift_ppm);
@@ -156,7 +156,7 @@ impl World {
             .collect();
         // Damage no more logs than a group tolerates.
         let spare = shape.primary_backup.map_or(usize::MAX, |it| it.min_in_sync as usize - 1);
-        let hurt_max = spare.min((shape.replicas - 1) / 2);
+        let damaged_max = spare.min((shape.replicas - 1) / 2);
         let healed = Time::ZERO.after(shape.duration);
         let shell = Shell::new(shape, settings, options.shell_bug, rng.fork());
         let shards = shell.user_shards();
@@ -178,7 +178,7 @@ impl World {
             rng,
             inspections: 0,
             sampled: BTreeMap::new(),
-            hurt_max,
+            damaged_max,
             crashes: 0,
             undecided: 0,
         };
@@ -194,25 +194,25 @@ impl World {
         for i in 0..self.nodes.len() {
             self.boot(i);
         }
-        let (agents, mut around) = self.around();
-        agents.start(&mut around);
+        let (agents, mut ctx) = self.ctx();
+        agents.start(&mut ctx);
         for (i, planned) in self.schedule.faults.iter().enumerate() {
-            self.fabric.queue.at(planned.from, Event::Strike(i));
+            self.fabric.queue.at(planned.from, Event::StartFault(i));
         }
         self.fabric.queue.at(self.healed, Event::Heal);
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
     }
 
     /// The agents and their context.
-    fn around(&mut self) -> (&mut Agents, Around<'_>) {
+    fn ctx(&mut self) -> (&mut Agents, ClientContext<'_>) {
         let (fabric, record) = (&mut self.fabric, &mut self.record);
-        (&mut self.agents, Around { fabric, record, shell: &self.shell })
+        (&mut self.agents, ClientContext { fabric, record, shell: &self.shell })
     }
 
     /// Runs one event. False when the run is over.
     pub(crate) fn step(&mut self) -> bool {
         let Some((now, due)) = self.fabric.queue.pop() else {
-            self.observer.report("liveness", "nothing will ever happen again");
+            self.observer.report("liveness", "the event queue is empty");
             return false;
         };
         self.fabric.trace.begin_step();
@@ -221,7 +221,7 @@ impl World {
             Due::Alarm(place) => self.turn(place),
             Due::Event(event) => self.dispatch(event),
         }
-        while let Some((moment, node)) = self.observer.lookout.take() {
+        while let Some((moment, node)) = self.observer.triggers.take() {
             self.on_moment(moment, node);
         }
         if let Some(line) = errors::take_first() {
@@ -235,10 +235,10 @@ impl World {
 
     /// Fails the run on an error log, unless an injected fault explains it.
     fn on_error_line(&mut self, line: &str) {
-        self.fabric.say(format_args!("error: {line}"));
+        self.fabric.trace_line(format_args!("error: {line}"));
         // The next inspection reports a quarantined replica with its reason.
         let is_explained = line.contains("replica is quarantined")
-            || line.contains("replica is damaged") && self.nodes.iter().any(|node| node.is_hurt);
+            || line.contains("replica is damaged") && self.nodes.iter().any(|node| node.is_damaged);
         if !is_explained {
             self.observer.report("error lines", line);
         }
@@ -275,15 +275,15 @@ impl World {
                 self.nodes[index(node)].on_gone(origin, &mut self.fabric);
             }
             Event::Client { client, token } => {
-                let (agents, mut around) = self.around();
-                agents.on_timer(client, token, &mut around);
+                let (agents, mut ctx) = self.ctx();
+                agents.on_timer(client, token, &mut ctx);
             }
             Event::Broken { client, node, origin } => {
-                let (agents, mut around) = self.around();
-                agents.on_broken(client, node, origin, &mut around);
+                let (agents, mut ctx) = self.ctx();
+                agents.on_broken(client, node, origin, &mut ctx);
             }
-            Event::Strike(i) => self.strike_or_wait(i),
-            Event::Mend(i) => self.mend(i),
+            Event::StartFault(i) => self.inject_or_wait(i),
+            Event::EndFault(i) => self.end_fault(i),
             Event::Boot { node, life } => {
                 let i = index(node);
                 if self.nodes[i].life == life && self.nodes[i].running.is_none() {
@@ -302,12 +302,12 @@ impl World {
                 it.on_peer(from, packet, &mut self.fabric, &mut self.shell);
             }
             (Place::Client(client), Place::Node(to), Packet::Request { request, within }) => {
-                let around = (&mut self.fabric, &mut self.shell);
-                self.nodes[index(to)].on_request(client, *request, within, around);
+                let ctx = (&mut self.fabric, &mut self.shell);
+                self.nodes[index(to)].on_request(client, *request, within, ctx);
             }
             (_, Place::Client(client), Packet::Answer(answer)) => {
-                let (agents, mut around) = self.around();
-                agents.on_answer(client, *answer, &mut around);
+                let (agents, mut ctx) = self.ctx();
+                agents.on_answer(client, *answer, &mut ctx);
             }
             (from, to, packet) => unreachable!("{packet:?} from {from:?} to {to:?}"),
         }
@@ -321,7 +321,7 @@ impl World {
         let done = it.log_done(&mut self.fabric, &mut self.observer, &mut self.shell);
         if let Err(reason) = done {
             atoll_base::cov_mark!("a node aborted because its disk failed");
-            self.fabric.say(format_args!("n{node} aborts: {reason}"));
+            self.fabric.trace_line(format_args!("n{node} aborts: {reason}"));
             self.crash(index(node));
             let (life, delay) = (self.nodes[index(node)].life, self.rng.range(1, 2_000));
             self.fabric.queue.after(Duration::from_millis(delay), Event::Boot { node, life });
@@ -335,7 +335,7 @@ impl World {
             let id = self.nodes[i].id;
             self.observer.report("recovery", format!("node {id} can't start: {reason}"));
         }
-        self.observer.lookout.came(Moment::Boot, self.nodes[i].id);
+        self.observer.triggers.came(Moment::Boot, self.nodes[i].id);
     }
 
     pub(crate) fn crash(&mut self, i: usize) {
@@ -351,13 +351,13 @@ impl World {
             for lane in node.lanes() {
                 for status in lane.statuses() {
                     let trouble = lane.trouble(status.shard);
-                    self.fabric.say(format_args!("n{} {status:?} {trouble:?}", node.id));
+                    self.fabric.trace_line(format_args!("n{} {status:?} {trouble:?}", node.id));
                 }
             }
         }
     }
 
-    fn look_at_nodes(&mut self, scrutiny: CheckLevel) {
+    fn inspect_nodes(&mut self, scrutiny: CheckLevel) {
         for node in &self.nodes {
             let (waiting, unsynced) = node.backlogs();
             let observer = &mut self.observer;

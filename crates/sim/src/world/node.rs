@@ -47,7 +47,7 @@ pub(crate) struct SimNode {
     pub(crate) disk_stall: Duration,
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
-    pub(crate) is_hurt: bool,
+    pub(crate) is_damaged: bool,
     pub(crate) turns: u64,
     pub(super) rng: Rng,
 }
@@ -97,7 +97,7 @@ impl SimNode {
             paused_until: Time::ZERO,
             disk_stall: Duration::ZERO,
             old_entry: None,
-            is_hurt: false,
+            is_damaged: false,
             turns: 0,
             rng,
         }
@@ -127,7 +127,7 @@ impl SimNode {
             Err(error) => return Err(error.to_string()),
         };
         for warning in &recovered.warnings {
-            fabric.say(format_args!("n{} log: {warning}", self.id));
+            fabric.trace_line(format_args!("n{} log: {warning}", self.id));
         }
         self.compare_recovered(&recovered.shards, observer);
         let now = self.clock.monotonic(fabric.now());
@@ -141,12 +141,12 @@ impl SimNode {
                 log: reader.clone(),
                 recovered: recovered.shards.extract_if(.., |shard, _| mine(shard)).collect(),
                 lost: recovered.unexplained.clone(),
-                founding: shell.founding_of(self.id),
+                founding: shell.initial_descriptors(self.id),
             };
             let seed = self.rng.next_u64();
             let config = lane_config(&shell.settings, self.id, number, shell.shape.lanes, seed);
             let lane = Lane::open(config, now, start).map_err(|e| e.to_string())?;
-            self.look_for_gaps(&lane, observer);
+            self.check_log_gaps(&lane, observer);
             lanes.push(SimLane {
                 lane,
                 inputs: Vec::new(),
@@ -166,7 +166,7 @@ impl SimNode {
             dropped: BTreeMap::new(),
             beats: 0,
         });
-        fabric.say(format_args!("n{} boots, life {}", self.id, self.life.0));
+        fabric.trace_line(format_args!("n{} boots, life {}", self.id, self.life.0));
         self.begin_format(fabric, shell);
         for number in 0..shell.shape.lanes {
             self.schedule(LaneId(number), fabric);
@@ -185,7 +185,7 @@ impl SimNode {
         observer: &mut Observer,
     ) {
         let present = shards.keys().copied().collect();
-        match self.is_hurt {
+        match self.is_damaged {
             true => observer.may_have_lost(self.id, &present),
             false => observer.present(self.id, &present),
         }
@@ -213,8 +213,8 @@ impl SimNode {
     }
 
     /// On an undamaged disk there must be no gap between the engine and the log.
-    fn look_for_gaps(&self, lane: &Lane, observer: &mut Observer) {
-        for (shard, ..) in lane.conditions().filter(|_| !self.is_hurt) {
+    fn check_log_gaps(&self, lane: &Lane, observer: &mut Observer) {
+        for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged) {
             let trouble = lane.trouble(shard).unwrap_or_default();
             let result = observer.cuts.check(self.id, shard, &trouble);
             observer.note(result);
@@ -236,7 +236,7 @@ impl SimNode {
             fabric.break_stream(Place::Client(client), Place::Node(self.id), origin);
         }
         observer.crashed(self.id);
-        fabric.say(format_args!("n{} loses power", self.id));
+        fabric.trace_line(format_args!("n{} loses power", self.id));
     }
 
     /// When something that takes `delay` from now is done, pauses included.
@@ -333,15 +333,15 @@ impl SimNode {
         fabric: &mut Fabric,
         shell: &mut Shell,
     ) {
-        shell.spoil(output);
+        shell.corrupt_output(output);
         self.send_all(std::mem::take(&mut output.messages), fabric);
         let (id, life) = (self.id, self.life);
         let Some(running) = &mut self.running else { return };
-        let mut told = None;
+        let mut reported = None;
         if let Some(mut write) = output.write.take() {
             fabric.trace.fold(&[3, write.ticket.0, write.batch.records.len() as u64]);
-            if shell.tells_early(id, lane, &write) {
-                told = Some((write.ticket, std::mem::take(&mut write.after)));
+            if shell.reports_early(id, lane, &write) {
+                reported = Some((write.ticket, std::mem::take(&mut write.after)));
             }
             running.log.push(lane, write);
         }
@@ -364,7 +364,7 @@ impl SimNode {
         output.leaders.clear();
         output.replicated.clear();
         shell.unsettled.append(&mut output.unsettled);
-        if let Some((ticket, after)) = told {
+        if let Some((ticket, after)) = reported {
             self.send_all(after, fabric);
             self.give(lane, Input::Written { ticket, entries: Vec::new() }, fabric);
         }
@@ -377,9 +377,13 @@ impl SimNode {
 
     fn send_all(&self, messages: BTreeMap<NodeId, Vec<PeerMessage>>, fabric: &mut Fabric) {
         for (to, messages) in messages {
-            let told = if fabric.trace.keeps_lines() { &messages[..] } else { &[] };
-            for message in told.iter().filter(|message| is_notable(message)) {
-                fabric.say(format_args!("n{} -> n{to}: {:.300}", self.id, format!("{message:?}")));
+            let reported = if fabric.trace.keeps_lines() { &messages[..] } else { &[] };
+            for message in reported.iter().filter(|message| is_notable(message)) {
+                fabric.trace_line(format_args!(
+                    "n{} -> n{to}: {:.300}",
+                    self.id,
+                    format!("{message:?}")
+                ));
             }
             if !messages.is_empty() {
                 fabric.send(self.id, to, Packet::Peer(messages));
@@ -463,7 +467,7 @@ impl SimNode {
         observer.durable(self.id, &write);
         self.send_all(std::mem::take(&mut write.after), fabric);
         let ticket = write.ticket;
-        if shell.was_told(self.id, lane, ticket) {
+        if shell.was_reported(self.id, lane, ticket) {
             return;
         }
         self.give(lane, Input::Written { ticket, entries }, fabric);
@@ -577,7 +581,7 @@ impl SimNode {
             return;
         }
         request.deadline = self.clock.monotonic(fabric.now()).after(within);
-        shell.spoil_request(&mut request);
+        shell.corrupt_request(&mut request);
         if let Some(running) = &mut self.running {
             running.clients.insert(request.origin, client);
         }

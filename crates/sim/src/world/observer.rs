@@ -28,7 +28,7 @@ pub(crate) struct Observer {
     pub(crate) machines: Machines,
     pub(crate) bounds: Bounds,
     pub(crate) cuts: Cuts,
-    pub(crate) lookout: FaultTriggers,
+    pub(crate) triggers: FaultTriggers,
     violation: Option<Violation>,
 }
 
@@ -116,7 +116,7 @@ impl Observer {
             if stage == Stage::Issued
                 && let Some(moment) = moment_of(record)
             {
-                self.lookout.came(moment, node);
+                self.triggers.came(moment, node);
             }
             let result = match record {
                 LogRecord::Entry { shard, entry } => self.logs.append(stage, node, *shard, entry),
@@ -166,18 +166,18 @@ impl Observer {
         let commit = match body {
             Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => Some(*commit),
             Body::Snapshot { .. } => {
-                self.lookout.came(Moment::Announce, node);
+                self.triggers.came(Moment::Announce, node);
                 None
             }
             Body::TimeoutNow => None,
             Body::VoteReply { ballot } if ballot.is_yes() => {
-                self.lookout.came(Moment::Vote, node);
+                self.triggers.came(Moment::Vote, node);
                 let result = self.elections.voted(message.shard, node, *term, *to);
                 self.note(result);
                 if self.logs.is_blank(node, message.shard) {
                     let shard = message.shard;
                     let what = format!(
-                        "shard {shard} term {term}: node {node}, which gave its replica up, votes \
+                        "shard {shard} term {term}: node {node}, which deleted its replica, votes \
                          for node {to} without a log"
                     );
                     self.report("election safety", what);
@@ -204,7 +204,7 @@ impl Observer {
         self.note(result);
         match self.elections.led(shard, term, node) {
             Ok(true) => {
-                self.lookout.came(Moment::Lead, node);
+                self.triggers.came(Moment::Lead, node);
                 let result = self.logs.led(node, shard, term);
                 self.note(result);
             }

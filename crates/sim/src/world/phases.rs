@@ -17,7 +17,7 @@ use crate::history::{Call, KeyNumber};
 impl World {
     /// Ends all faults.
     pub(super) fn heal(&mut self) {
-        self.fabric.say(format_args!("faults stop"));
+        self.fabric.trace_line(format_args!("faults stop"));
         self.fabric.network.heal();
         self.fabric.network.use_profile(crate::network::NetworkProfile::CALM);
         self.shell.heal();
@@ -43,12 +43,12 @@ impl World {
 
     /// Sends one liveness probe to a shard.
     fn probe(&mut self, shard: ShardId, call: Call) {
-        let (agents, mut around) = self.around();
+        let (agents, mut ctx) = self.ctx();
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
-        let job = closer.operation(shard, KeyNumber(0), call, &mut around);
+        let job = closer.operation(shard, KeyNumber(0), call, &mut ctx);
         let number = if let Job::Operation(number) = job.0 { Some(number) } else { None };
         closer.close();
-        closer.begin(shard, LIVENESS_BOUND, job, &mut around);
+        closer.begin(shard, LIVENESS_BOUND, job, &mut ctx);
         if let Some(number) = number {
             self.probes.insert(shard, (number, call));
         }
@@ -74,17 +74,17 @@ impl World {
 
     /// Starts the final scan of a shard.
     fn look(&mut self, shard: ShardId, then: Then) {
-        let (agents, mut around) = self.around();
+        let (agents, mut ctx) = self.ctx();
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
-        let job: (Job, _) = closer.scan(shard, then, &mut around);
-        closer.begin(shard, LIVENESS_BOUND, job, &mut around);
+        let job: (Job, _) = closer.scan(shard, then, &mut ctx);
+        closer.begin(shard, LIVENESS_BOUND, job, &mut ctx);
     }
 
     /// Inspects all nodes, and advances the phase when it is complete.
     pub(super) fn inspect(&mut self) {
         self.inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
-        self.look_at_nodes(match self.inspections {
+        self.inspect_nodes(match self.inspections {
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
             n if n.is_multiple_of(COMPARE_EVERY) => CheckLevel::Compare,
             _ => CheckLevel::Glance,
@@ -100,14 +100,14 @@ impl World {
                 }
                 self.observer.note(liveness.check(now));
                 if liveness.is_satisfied() {
-                    self.fabric.say(format_args!("all shards serve"));
+                    self.fabric.trace_line(format_args!("all shards serve"));
                     self.agents.close();
                     self.enter(Phase::Finishing);
                 } else {
                     self.phase = Phase::Liveness(liveness);
                 }
             }
-            Phase::Finishing => match self.agents.debt() {
+            Phase::Finishing => match self.agents.pending_work() {
                 None => {
                     for shard in self.shell.user_shards() {
                         self.look(shard, Then::Close);
@@ -118,8 +118,8 @@ impl World {
             },
             Phase::Closing => match self.laggard_ordered() {
                 None => {
-                    self.look_at_nodes(CheckLevel::Check);
-                    self.judge();
+                    self.inspect_nodes(CheckLevel::Check);
+                    self.final_check();
                     self.phase = Phase::Over;
                 }
                 Some(who) => self.expect_end(&who, now),
@@ -141,8 +141,8 @@ impl World {
 
     /// Like `laggard`, but first retires replicas that reappeared after log damage.
     fn laggard_ordered(&mut self) -> Option<String> {
-        let hurt = self.nodes.iter().filter(|node| node.is_hurt);
-        let held = hurt.flat_map(|node| {
+        let damaged = self.nodes.iter().filter(|node| node.is_damaged);
+        let held = damaged.flat_map(|node| {
             node.lanes().flat_map(|lane| lane.conditions()).map(|(shard, ..)| (shard, node.id))
         });
         let back: Vec<_> = held.filter(|(shard, node)| !self.is_member(*node, *shard)).collect();

@@ -82,7 +82,7 @@ fn a_refused_write_never_happens() {
 }
 
 #[test]
-fn swaps_and_deletes_are_what_they_say() {
+fn swap_and_delete_results_are_checked() {
     let swap = |expect, value| Call::Swap { expect, value };
     let (yes, no) = (Some(Return::Swapped(Found::Yes)), Some(Return::Swapped(Found::No)));
     assert!(is_linearizable(&[(1, 2, swap(None, 1), yes), (3, 4, swap(None, 2), no)]));

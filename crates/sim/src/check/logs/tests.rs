@@ -32,7 +32,7 @@ fn name(result: Result<(), Violation>) -> &'static str {
 }
 
 #[test]
-fn an_ordinary_life_is_fine() {
+fn normal_replication_passes() {
     let mut logs = three();
     logs.led(NodeId(1), S, Term(1)).unwrap();
     put(&mut logs, 1, &entry(1, 1, "a")).unwrap();

@@ -15,7 +15,7 @@ use crate::moment::Moment;
 use crate::network::{LinkOrder, NetworkProfile, Place};
 
 /// Bytes that a full disk has left.
-const ROOM_BYTES: u64 = 1_000;
+const FREE_BYTES: u64 = 1_000;
 /// Where the records of a segment begin.
 const RECORDS_FROM: u64 = 64;
 /// Bytes of a short lost section.
@@ -34,24 +34,24 @@ pub(super) enum Wait {
 
 impl World {
     /// Injects a fault that is due, or waits for its trigger.
-    pub(super) fn strike_or_wait(&mut self, i: usize) {
-        let Planned { from, until, cue, .. } = self.schedule.faults[i];
-        let Some(cue) = cue else { return self.strike(i, until) };
+    pub(super) fn inject_or_wait(&mut self, i: usize) {
+        let Planned { from, until, trigger, .. } = self.schedule.faults[i];
+        let Some(trigger) = trigger else { return self.inject(i, until) };
         let came = match self.waits.get(&i).copied() {
             None => {
                 self.waits.insert(i, Wait::Open);
-                self.fabric.queue.after(cue.patience, Event::Strike(i));
-                return self.look_out();
+                self.fabric.queue.after(trigger.timeout, Event::StartFault(i));
+                return self.arm_triggers();
             }
             Some(Wait::Over) => return,
             Some(Wait::Open) => None,
             Some(Wait::Came(node)) => Some(node),
         };
         self.waits.insert(i, Wait::Over);
-        self.look_out();
+        self.arm_triggers();
         if !self.is_healed() {
             self.actor = came;
-            self.strike(i, self.fabric.now().after(until.since(from)).min(self.healed));
+            self.inject(i, self.fabric.now().after(until.since(from)).min(self.healed));
             self.actor = None;
         }
     }
@@ -59,25 +59,26 @@ impl World {
     /// Schedules the faults that wait for this event.
     pub(super) fn on_moment(&mut self, moment: Moment, node: NodeId) {
         for (i, wait) in &mut self.waits {
-            let cue = self.schedule.faults[*i].cue.filter(|cue| cue.moment == moment);
-            if let Some(cue) = cue.filter(|_| *wait == Wait::Open) {
+            let trigger =
+                self.schedule.faults[*i].trigger.filter(|trigger| trigger.moment == moment);
+            if let Some(trigger) = trigger.filter(|_| *wait == Wait::Open) {
                 *wait = Wait::Came(node);
-                self.fabric.queue.after(cue.lag, Event::Strike(*i));
+                self.fabric.queue.after(trigger.lag, Event::StartFault(*i));
             }
         }
-        self.look_out();
+        self.arm_triggers();
     }
 
-    fn look_out(&mut self) {
+    fn arm_triggers(&mut self) {
         let open = self.waits.iter().filter(|(_, wait)| **wait == Wait::Open);
-        let cues = open.filter_map(|(i, _)| self.schedule.faults[*i].cue);
-        self.observer.lookout.look_out(cues.map(|cue| cue.moment));
+        let triggers = open.filter_map(|(i, _)| self.schedule.faults[*i].trigger);
+        self.observer.triggers.arm_triggers(triggers.map(|trigger| trigger.moment));
     }
 
-    fn strike(&mut self, i: usize, until: Time) {
+    fn inject(&mut self, i: usize, until: Time) {
         let planned = self.schedule.faults[i].clone();
         let now = self.fabric.now();
-        self.fabric.say(format_args!("fault until {until:?}: {:?}", planned.fault));
+        self.fabric.trace_line(format_args!("fault until {until:?}: {:?}", planned.fault));
         let extra = until.since(now);
         match planned.fault {
             Fault::Partition { side } => {
@@ -112,11 +113,11 @@ impl World {
             Fault::Crash { target, damage } => {
                 let node = self.resolve(target);
                 self.power_off(node, extra);
-                self.hurt(node, damage);
+                self.damage_log(node, damage);
             }
             Fault::Rot { target } => {
                 let node = self.resolve(target);
-                self.hurt(node, Damage::BitFlip);
+                self.damage_log(node, Damage::BitFlip);
             }
             Fault::Blackout => {
                 for i in 0..self.nodes.len() {
@@ -144,9 +145,9 @@ impl World {
                 let node = self.resolve(target);
                 self.nodes[index(node)].disk.fail_syncs(1);
             }
-            Fault::Transfer { shard, to } => self.hand_over(shard, to),
+            Fault::Transfer { shard, to } => self.transfer_leader(shard, to),
         }
-        self.fabric.queue.at(until, Event::Mend(i));
+        self.fabric.queue.at(until, Event::EndFault(i));
     }
 
     fn fill_disk(&self, node: NodeId, short_writes: u64) {
@@ -154,12 +155,12 @@ impl World {
         // It may be full already.
         disk.limit_capacity(u64::MAX);
         let used = u64::MAX - disk.free_bytes(&log_dir()).unwrap_or(0);
-        disk.limit_capacity(used + ROOM_BYTES);
+        disk.limit_capacity(used + FREE_BYTES);
         disk.cut_writes_short(short_writes);
     }
 
     /// Ends a fault. Network faults all end together: overlapping cuts would be hard to follow.
-    pub(super) fn mend(&mut self, i: usize) {
+    pub(super) fn end_fault(&mut self, i: usize) {
         let planned = self.schedule.faults[i].clone();
         match planned.fault {
             Fault::Partition { .. }
@@ -263,10 +264,10 @@ impl World {
 
     /// Damages durable log records from before the node's last write, on no more nodes than a group
     /// tolerates.
-    fn hurt(&mut self, node: NodeId, damage: Damage) {
-        let hurt = self.nodes.iter().filter(|node| node.is_hurt).count();
+    fn damage_log(&mut self, node: NodeId, damage: Damage) {
+        let damaged = self.nodes.iter().filter(|node| node.is_damaged).count();
         let it = &mut self.nodes[index(node)];
-        if !it.is_hurt && hurt >= self.hurt_max {
+        if !it.is_damaged && damaged >= self.damaged_max {
             return;
         }
         let old = it.running.as_ref().and_then(|running| running.log.older()).or(it.old_entry);
@@ -290,13 +291,13 @@ impl World {
             }
         };
         if done {
-            it.is_hurt = true;
+            it.is_damaged = true;
             let path = path.display();
-            self.fabric.say(format_args!("n{node}: {damage:?} in {path} at {at}"));
+            self.fabric.trace_line(format_args!("n{node}: {damage:?} in {path} at {at}"));
         }
     }
 
-    fn hand_over(&mut self, shard: usize, to: usize) {
+    fn transfer_leader(&mut self, shard: usize, to: usize) {
         let shard = self.shards_all()[shard];
         let to = self.nodes[to].id;
         for i in 0..self.nodes.len() {

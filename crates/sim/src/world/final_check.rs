@@ -14,20 +14,20 @@ use crate::value::{ACCOUNTS_FROM, COUNTERS_FROM, KEYS_END};
 const LINEAR_STEPS_MAX: u64 = 200_000;
 
 impl World {
-    pub(super) fn judge(&mut self) {
+    pub(super) fn final_check(&mut self) {
         for shard in self.shell.user_shards() {
-            let result = self.judge_shard(shard);
+            let result = self.check_shard(shard);
             self.observer.note(result);
         }
         let result = self.record.holding.check();
         self.observer.note(result);
-        let result = order::check(self.record.history.operations(), &self.record.sightings);
+        let result = order::check(self.record.history.operations(), &self.record.observations);
         self.observer.note(result);
     }
 
-    fn judge_shard(&mut self, shard: ShardId) -> Result<(), Violation> {
+    fn check_shard(&mut self, shard: ShardId) -> Result<(), Violation> {
         let operations = self.record.history.operations();
-        let after = self.aftermath(shard)?;
+        let after = self.final_state(shard)?;
         effects::check(shard, operations, &after)?;
         reads::check(shard, &self.record.rows, &after)?;
         for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
@@ -47,15 +47,15 @@ impl World {
     }
 
     /// The shard's history, merged from all watchers of its whole range.
-    fn aftermath(&self, shard: ShardId) -> Result<FinalState, Violation> {
+    fn final_state(&self, shard: ShardId) -> Result<FinalState, Violation> {
         let whole = 0..KEYS_END;
-        let mut told: BTreeMap<(Revision, KeyNumber), Option<Value>> = BTreeMap::new();
+        let mut reported: BTreeMap<(Revision, KeyNumber), Option<Value>> = BTreeMap::new();
         let mut spans = Vec::new();
         for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
             for followed in watcher.all().filter(|w| w.keys == whole) {
                 spans.push((followed.through(), followed.from));
                 for effect in followed.events() {
-                    let before = told.insert((effect.revision, effect.key), effect.value);
+                    let before = reported.insert((effect.revision, effect.key), effect.value);
                     if before.is_some_and(|before| before != effect.value) {
                         let what = format!(
                             "shard {shard}: watchers differ: {effect:?}, \
@@ -68,7 +68,7 @@ impl World {
         }
         let (last, pairs) = &self.record.closed[&shard];
         let complete_from = complete_from(spans, *last);
-        let effects = told
+        let effects = reported
             .into_iter()
             .filter(|((revision, _), _)| *revision >= complete_from)
             .map(|((revision, key), value)| Effect { revision, key, value })

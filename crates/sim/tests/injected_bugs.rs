@@ -194,7 +194,7 @@ fn locks_without_their_delay_are_caught() {
 
 #[test]
 fn stale_rebuilt_catalog_replica_is_caught() {
-    let script = "catalog_voter_rebuilt_while_taken_out.txt";
+    let script = "damaged_catalog_voter_removed.txt";
     is_caught_by_script(script, InjectedBug::CatalogHeardRebuilding, &["liveness"]);
 }
 
@@ -210,15 +210,15 @@ fn unreported_log_generation_is_caught() {
 }
 
 #[test]
-fn keyspaces_that_go_at_once_are_caught() {
+fn early_keyspace_deletion_is_caught() {
     let checkers = ["log cut", "state machine safety", "assertions", "machine invariants"];
     let script = "keyspace_dropped_and_power_lost.txt";
     is_caught_by_script(script, InjectedBug::DroppedAtOnce, &checkers);
 }
 
 #[test]
-fn founders_that_forget_their_founding_are_caught() {
-    let script = "founders_lose_power_after_first_change.txt";
+fn lost_initial_configuration_is_caught() {
+    let script = "power_lost_after_first_member_change.txt";
     is_caught_by_script(script, InjectedBug::FoundingForgotten, &["liveness"]);
 }
 
@@ -291,9 +291,9 @@ fn balancer_keeping_leftovers_is_caught() {
 }
 
 /// The same in short runs, some of which have cross-shard transfers.
-fn is_caught_by_transfers(mistake: InjectedBug) {
+fn is_caught_by_transfers(bug: InjectedBug) {
     let duration = Some(Duration::from_secs(4));
-    is_caught_with(Options { duration, ..Options::new(0) }, mistake, &["transfers", "serial"]);
+    is_caught_with(Options { duration, ..Options::new(0) }, bug, &["transfers", "serial"]);
 }
 
 #[test]
