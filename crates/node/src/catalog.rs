@@ -453,7 +453,8 @@ fn judge(
     let (applied, term) = held.applied();
     let last = log.last_index();
     let mut log_is = LogIs::Whole;
-    if applied > last {
+    // A snapshot also replaces a longer log whose uncommitted entries conflict with it.
+    if applied > last || log.term(applied).is_some_and(|logged| logged != term) {
         log_is = if snapshot == Some((applied, term)) { LogIs::Unbegun } else { LogIs::Lost };
         log.reset(applied, term);
     }

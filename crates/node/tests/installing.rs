@@ -10,6 +10,7 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Body;
 use atoll_replica::{PeerBody, PeerMessage};
+use atoll_state_machine::{Command, Op, PutOp};
 use bytes::Bytes;
 
 use lanes::{Cluster, DATA, SECOND};
@@ -222,4 +223,36 @@ fn snapshot_may_end_before_the_commit_index() {
     assert_eq!(trouble(&cluster, hurt), "");
     assert!(cluster.nodes[&hurt].lane.applied(DATA) > known);
     assert_eq!(cluster.nodes[&hurt].lane.counters().log_corruptions, 1);
+}
+
+#[test]
+fn conflicting_log_is_replaced_after_a_power_loss() {
+    let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
+    let mut cluster = Cluster::new(3, maintenance);
+    cluster.settle(DATA);
+    cluster.run(SECOND);
+    let old = cluster.leader(DATA);
+    cluster.cut.insert(old);
+    for _ in 0..20 {
+        let put = Op::Put(PutOp { key: "uncommitted".into(), ..PutOp::default() });
+        cluster.call(old, DATA, RequestBody::Command(Command::anonymous(put)));
+        while cluster.round() {}
+    }
+    cluster.put(DATA, "k", "v");
+    cluster.run(30 * SECOND);
+    // The engine persists the snapshot, but the log's new start is never written.
+    cluster.stalled.insert(old);
+    cluster.cut.clear();
+    cluster.run(5 * SECOND);
+    let leader = cluster.leader(DATA);
+    let end = cluster.status(leader, DATA).applied_index;
+    cluster.crash(old);
+    cluster.stalled.clear();
+    cluster.cut.insert(old);
+    cluster.start(old);
+    let status = cluster.status(old, DATA);
+    assert_eq!((status.applied_index, status.last_index), (end, end));
+    cluster.cut.clear();
+    cluster.put(DATA, "k", "w");
+    cluster.assert_equal(DATA);
 }
