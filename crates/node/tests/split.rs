@@ -206,7 +206,7 @@ fn check_child_waits_for_node_1(cluster: &mut Cluster) {
     cluster.start(NodeId(3));
     assert_child_has_no_leader(cluster);
     cluster.start(NodeId(1));
-    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    assert_eq!(cluster.get(CHILD, "n").expect("it was acknowledged"), "n");
     cluster.assert_equal(CHILD);
     assert_eq!(cluster.status(NodeId(3), CHILD).members.len(), 3);
 }
