@@ -14,8 +14,8 @@ use atoll_cluster::{
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::{
-    AcquireOp, CommandId, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, Op, PutOp, StreamOp, TxnOp,
-    TxnStep, stream_home,
+    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, Op,
+    PutOp, StreamOp, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -281,8 +281,13 @@ impl Replica {
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
-        let max = turn.config.limits.txn_parts_max;
-        limit("transaction", "compares and steps", parts(txn), max, "txn_ops_max")?;
+        let (max, setting) = if self.shard() == ShardId::SYSTEM && turn.format >= ClusterFormat::V2
+        {
+            (CATALOG_TXN_PARTS_MAX, "keyspace system")
+        } else {
+            (turn.config.limits.txn_parts_max, "txn_ops_max")
+        };
+        limit("transaction", "compares and steps", parts(txn), max, setting)?;
         self.check_txn(txn, turn)
     }
 

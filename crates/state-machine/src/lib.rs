@@ -74,7 +74,7 @@ pub use event::{Event, EventKind};
 pub use intent::Unsettled;
 pub use lease::Lease;
 pub use lease_op::{LeaseOp, LeaseReply};
-pub use limits::MachineLimits;
+pub use limits::{CATALOG_TXN_PARTS_MAX, MachineLimits};
 pub use load_op::{ConsumerPosition, LoadData, LoadOp};
 pub use lock_op::{
     AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,

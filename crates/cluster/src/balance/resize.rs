@@ -24,8 +24,6 @@ const MERGE_DIVISOR: u64 = 8;
 pub const SPREAD_KEYS_MIN: u64 = 16;
 /// How long a keyspace must be uneven: the first keys of a burst are a poor sample.
 const SPREAD_AFTER: Duration = Duration::from_secs(3);
-/// Shards of a keyspace at which automatic splits end: one transaction must be able to drop all.
-const KEYSPACE_SHARDS_MAX: usize = 300;
 
 /// The splits that bring a keyspace closer to its target number of equal shards; `None` while the
 /// size of a shard is unknown.
@@ -39,7 +37,12 @@ pub fn spread_splits(
     let shards = catalog.shards_in(keyspace, b"", None).enumerate();
     let splits =
         shards.filter_map(|(i, d)| Some((d.clone(), SplitAt::Rank(spread.split_rank(i)?))));
-    Some(splits.take(KEYSPACE_SHARDS_MAX.saturating_sub(spread.keys.len())).collect())
+    Some(splits.take(splits_left(catalog)).collect())
+}
+
+/// How many more shards the cluster may have.
+fn splits_left(catalog: &Catalog) -> usize {
+    plan::SHARDS_OF_CLUSTER_MAX.saturating_sub(catalog.descriptors().filter(|d| !d.dropped).count())
 }
 
 /// How the keys of a keyspace are distributed over its shards.
@@ -83,6 +86,7 @@ impl Round<'_> {
     /// Starts at most `slots` splits and merges, none of them for `paused` shards.
     pub(super) fn resize(&mut self, rates: &Rates, paused: &BTreeSet<ShardId>, mut slots: usize) {
         let catalog = self.view.catalog;
+        let may_split = splits_left(catalog) > 0;
         for keyspace in catalog.keyspaces() {
             let policy = catalog.balance().keyspace(keyspace.id);
             if !policy.auto_split
@@ -98,7 +102,7 @@ impl Round<'_> {
                 let may_start = slots > 0 && !paused.contains(&shard.shard);
                 let rank = spread.as_ref().and_then(|it| it.split_rank(i));
                 if let Some(at) = self.split_point(shard, rates, rank) {
-                    if may_start && count < KEYSPACE_SHARDS_MAX && self.can_resize(shard) {
+                    if may_start && may_split && self.can_resize(shard) {
                         self.taken.insert(shard.shard);
                         self.actions.push(Action::Split { shard: shard.clone(), at });
                         (slots, count) = (slots - 1, count + 1);

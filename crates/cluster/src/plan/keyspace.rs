@@ -138,6 +138,8 @@ fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
         let mut record = at.record.clone();
         record.descriptor.epoch = record.descriptor.epoch.next();
         record.descriptor.dropped = true;
+        // With long split keys, the transaction would not fit into a message.
+        (record.descriptor.start, record.descriptor.end) = (Bytes::new(), None);
         let record = Record::Shard(record);
         txn.compares.push(unchanged(&record.key(), Some(at.revision)));
         txn.then.push(put(&record));

@@ -390,3 +390,25 @@ fn upgrade_needs_every_node_and_excludes_nodes_that_change_meanwhile() {
     let failure = members::add(&joined, ShardId(2), NodeId(5), Role::Learner).unwrap_err();
     assert!(failure.message.contains("node 5 can't hold data: its build supports"), "{failure}");
 }
+
+#[test]
+fn largest_keyspace_is_dropped_in_one_transaction() {
+    let (mut catalog, mut present) = cluster(3);
+    let spec = KeyspaceSpec { protocol: crate::Protocol::PrimaryBackup, ..KeyspaceSpec::new("a") };
+    let plan = create_keyspace(&catalog, &spec).unwrap();
+    let mut txn = plan.txn;
+    for id in 4..=SHARDS_OF_CLUSTER_MAX as u64 {
+        let (shard, start) = (ShardId(id), id.to_be_bytes().repeat(256).into());
+        let descriptor = crate::Descriptor { shard, start, ..plan.shards[0].clone() };
+        txn.then.extend(in_sync::first_record(&descriptor, 1));
+        let record = crate::catalog::ShardRecord { descriptor, unknown: Bytes::new() };
+        txn.then.push(put(&Record::Shard(record)));
+    }
+    assert!(carry_out(&mut catalog, &txn, &mut present));
+    let txn = drop_keyspace(&catalog, "a").unwrap();
+    let parts = (txn.compares.len() + txn.then.len()) as u64;
+    assert!(parts <= atoll_state_machine::CATALOG_TXN_PARTS_MAX, "{parts}");
+    assert!(txn.then.iter().all(|it| !matches!(it, TxnStep::Put(put) if put.value.len() > 64)));
+    assert!(carry_out(&mut catalog, &txn, &mut present));
+    assert_eq!(catalog.descriptors().filter(|d| !d.dropped).count(), 2);
+}

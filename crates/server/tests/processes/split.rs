@@ -111,3 +111,23 @@ async fn split_whose_leader_is_killed_loses_nothing() {
     load.finish(&client).await;
     cluster.check_sound();
 }
+
+#[tokio::test]
+async fn catalog_transactions_may_exceed_txn_ops_max() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(LONG).await;
+    let names = ["a", "b", "c"].map(|name| (format!("new-{name}"), name.to_owned()));
+    for (new, old) in &names {
+        let mut spec = atoll_client::KeyspaceSpec::new(old);
+        spec.split_keys = (100..275).map(|n| n.to_string().into()).collect();
+        client.create_keyspace(&spec).await.unwrap();
+        cluster.keyspace(&client, new, &[]).await;
+    }
+    client.merge("a", "100").await.unwrap();
+    // Drops 527 shards, with a comparison and a put for each.
+    client.rename_keyspaces(&names).await.unwrap();
+    assert_eq!(client.catalog().descriptors().filter(|d| !d.dropped).count(), 5);
+    client.keyspace("a").put("k", "v").await.unwrap();
+    cluster.check_sound();
+}

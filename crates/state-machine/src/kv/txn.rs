@@ -4,7 +4,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use atoll_base::{Code, Revision};
+use atoll_base::{Code, Revision, ShardId};
 use bytes::Bytes;
 
 use super::read::{Found, Visit, read_range, visit};
@@ -13,6 +13,7 @@ use super::{Stop, check_covers, check_readable, refuse};
 use crate::command::{Compare, CompareTarget, TxnOp, TxnStep};
 use crate::error::MachineError;
 use crate::keys::Scope;
+use crate::limits::CATALOG_TXN_PARTS_MAX;
 use crate::overlay::Reads;
 use crate::query::KeyEnd;
 use crate::record::{KeyValue, Record};
@@ -88,7 +89,8 @@ impl KvBatch<'_> {
     /// Refuses a transaction that is too large or touches a key twice.
     fn check_form(&self, txn: &TxnOp) -> Result<(), Stop> {
         let parts = count_parts(txn);
-        let limit = self.limits.txn_parts_max;
+        let is_catalog = self.scope.shard == ShardId::SYSTEM;
+        let limit = if is_catalog { CATALOG_TXN_PARTS_MAX } else { self.limits.txn_parts_max };
         if parts > limit {
             return refuse(Code::TooLarge, format!("txn has {parts} parts, limit is {limit}"));
         }
@@ -333,6 +335,7 @@ fn count_parts(txn: &TxnOp) -> u64 {
 #[derive(Default)]
 struct Touched<'t> {
     puts: BTreeSet<&'t Bytes>,
+    deleted_keys: BTreeSet<&'t Bytes>,
     deletes: Vec<(&'t Bytes, &'t KeyEnd)>,
 }
 
@@ -344,22 +347,29 @@ fn touched(steps: &[TxnStep]) -> Result<Touched<'_>, Stop> {
         let mut one = Touched::default();
         match step {
             TxnStep::Put(put) => drop(one.puts.insert(&put.key)),
+            TxnStep::Delete(delete) if delete.end == KeyEnd::Single => {
+                one.deleted_keys.insert(&delete.key);
+            }
             TxnStep::Delete(delete) => one.deletes.push((&delete.key, &delete.end)),
             TxnStep::Txn(txn) => {
                 one = touched(&txn.then)?;
                 let other = touched(&txn.otherwise)?;
                 one.puts.extend(other.puts);
+                one.deleted_keys.extend(other.deleted_keys);
                 one.deletes.extend(other.deletes);
             }
             TxnStep::Range(_) | TxnStep::Stream(_) => {}
         }
         let is_twice = one.puts.iter().any(|key| all.puts.contains(key))
+            || !one.puts.is_disjoint(&all.deleted_keys)
+            || !one.deleted_keys.is_disjoint(&all.puts)
             || meets(&one.puts, &all.deletes)
             || meets(&all.puts, &one.deletes);
         if is_twice {
             return refuse(Code::InvalidArgument, DUPLICATE_KEY);
         }
-        all.puts.append(&mut one.puts);
+        all.puts.extend(one.puts);
+        all.deleted_keys.extend(one.deleted_keys);
         all.deletes.append(&mut one.deletes);
     }
     Ok(all)
