@@ -7,6 +7,8 @@ use tonic::transport::{Endpoint, Server};
 /// The header in which a node reports its maximum message size to a client. A larger message would
 /// end the session stream and fail every other call on it.
 pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
+/// The header with which a client declares that it follows its keys through splits and merges.
+pub const FOLLOWS_SPLITS: &str = "atoll-follows-splits";
 
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -142,7 +142,9 @@ impl Client {
                 last
             }
         };
-        let is_unchanged = self.inner().map.load().catalog.live_shard(d.shard) == Some(d);
+        let map = self.inner().map.load_full();
+        let is_unchanged = map.catalog.live_shard(d.shard) == Some(d)
+            && map.catalog.balance().keyspace(d.keyspace).auto_split;
         let Some(key) = key.filter(|key| is_unchanged && *key > d.start) else { return Ok(()) };
         let [_, child] = self.split(keyspace, key).await?;
         let plan = |catalog: &Catalog| balance::mark_mergeable(catalog, child.shard);
@@ -176,7 +178,7 @@ impl Client {
     }
 
     /// Waits until the catalog is newer than `known`, at most for `limit`.
-    async fn catalog_change(&self, known: atoll_base::Revision, limit: Duration) {
+    pub(crate) async fn catalog_change(&self, known: atoll_base::Revision, limit: Duration) {
         let (inner, deadline) = (self.inner(), Instant::now() + limit);
         let mut outcome = inner.outcome.clone();
         let newer = outcome.wait_for(|_| inner.map.load().catalog.revision() > known);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{ClusterFormat, Code, Failure, Happened, Time};
 use atoll_cluster::{CallerId, ShardRequest};
 use atoll_transport::call::{decode_answer, encode_call};
-use atoll_transport::limits::{MESSAGE_BYTES_MAX, WireLimits};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX, WireLimits};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_transport::stub::v1::session_client::SessionClient;
@@ -161,10 +161,9 @@ impl Link for RemoteLink {
                 .max_encoding_message_size(bytes_max);
             let call = self.credentials.call(&channel, |token| async {
                 let (frames, receiver) = mpsc::channel(FRAMES_QUEUED);
-                Ok((
-                    frames,
-                    client.clone().open(token.request(ReceiverStream::new(receiver))).await?,
-                ))
+                let mut request = token.request(ReceiverStream::new(receiver));
+                request.metadata_mut().insert(FOLLOWS_SPLITS, 1_u16.into());
+                Ok((frames, client.clone().open(request).await?))
             });
             let (frames, opened) = call.await.map_err(|mut failure| {
                 if let Some(reason) = refusal() {

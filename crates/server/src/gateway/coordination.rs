@@ -18,12 +18,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::kv::{Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused};
+use super::old_clients::OldClients;
 use super::request_timeout;
 
 /// `atoll.v1.Coordination`.
 #[derive(Clone)]
 pub(super) struct Coordination {
     pub(super) client: Client,
+    pub(super) old_clients: OldClients,
     pub(super) stop: watch::Receiver<bool>,
 }
 
@@ -97,6 +99,9 @@ impl coordination_server::Coordination for Coordination {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
+        if wire.key.is_empty() {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
         let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
         match execute(&keyspace, key, id, Op::Lease(decode_lease_grant(&wire))).await? {
             Body::LeaseGrant(done) => Ok(Response::new(done)),

@@ -63,7 +63,9 @@ pub(super) async fn serve(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
         .expect("the schema was compiled by this build");
+    let old_clients = super::old_clients::OldClients::new(ctx.clone(), client.clone());
     let sessions = Sessions {
+        old_clients: old_clients.clone(),
         ctx: ctx.clone(),
         client: client.clone(),
         requests_in_flight_max: config.requests_in_flight_max,
@@ -74,6 +76,7 @@ pub(super) async fn serve(
     // These background tasks are aborted when this future ends or is dropped.
     let mut companions = JoinSet::new();
     companions.spawn(access.clone().run());
+    companions.spawn(old_clients.clone().run());
     companions.spawn(announce(config.clone(), ctx.clone(), client.clone()));
     companions.spawn(ctx.clone().settle_reported(client.clone()));
     companions.spawn(crate::driver::write_in_sync(config.clone(), ctx.clone(), client.clone()));
@@ -82,8 +85,13 @@ pub(super) async fn serve(
     companions.spawn(balance(config.clone(), ctx.clone(), client.clone()));
     let etcd = Etcd::new(&config, ctx.clone(), client.clone(), stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
-    let kv = Kv { client: client.clone(), flight: flight.clone(), stop: stop.clone() };
-    let coordination = Coordination { client: client.clone(), stop: stop.clone() };
+    let kv = Kv {
+        client: client.clone(),
+        old_clients: old_clients.clone(),
+        flight: flight.clone(),
+        stop: stop.clone(),
+    };
+    let coordination = Coordination { client: client.clone(), old_clients, stop: stop.clone() };
     let subjects = SubjectsService { ctx: ctx.clone(), stop: stop.clone() };
     let streams = Streams { client: client.clone(), stop: stop.clone() };
     let jobs = super::jobs::service(&config, client.clone());

@@ -28,6 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::in_flight::InFlight;
+use super::old_clients::{OldClients, has_several_keys};
 use super::request_timeout;
 
 /// Answers of a stream that wait for the network.
@@ -41,6 +42,7 @@ const PAGE_KEYS: u64 = 1000;
 #[derive(Clone)]
 pub(super) struct Kv {
     pub(super) client: Client,
+    pub(super) old_clients: OldClients,
     pub(super) flight: InFlight,
     pub(super) stop: watch::Receiver<bool>,
 }
@@ -252,6 +254,9 @@ impl kv_server::Kv for Kv {
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
         let op = decode_delete(wire);
+        if id.is_some() && op.end != KeyEnd::Single {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
         match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
             Body::Delete(done) => Ok(Response::new(done)),
             _ => Err(mismatch()),
@@ -321,6 +326,9 @@ impl kv_server::Kv for Kv {
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
         let op = decode_txn(wire).map_err(refused)?;
+        if id.is_some() && has_several_keys(&op) {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
         // A transaction without keys has no shard that could record its id.
         let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
         match execute(&keyspace, key, id, Op::Txn(op)).await? {
@@ -361,6 +369,10 @@ impl kv_server::Kv for Kv {
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
+            // After a split, one revision can't resume a watch of both halves.
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
         let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         tokio::spawn(tell(watch, sender, self.stop.clone()));

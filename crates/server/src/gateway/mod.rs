@@ -18,6 +18,7 @@ mod in_process_endpoint;
 mod jobs;
 mod kv;
 mod nats;
+mod old_clients;
 mod register_node;
 mod serving;
 mod session;

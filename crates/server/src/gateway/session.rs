@@ -28,7 +28,7 @@ use atoll_state_machine::{
     TxnResult,
 };
 use atoll_transport::call::{decode_call, encode_answer};
-use atoll_transport::limits::MESSAGE_BYTES_MAX;
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX};
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::session_server;
 use atoll_wire::v1::{Call, ClientFrame, ServerFrame};
@@ -41,6 +41,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access::grpc::login_of;
 use super::access::{Login, SessionAccess, Verdict};
 use super::in_flight::{InFlight, InFlightGuard};
+use super::old_clients::OldClients;
 use crate::driver::{Batch, NodeContext, observe};
 
 /// Limit on response batches per frame.
@@ -54,6 +55,7 @@ pub(super) struct Sessions {
     pub(super) ctx: Arc<NodeContext>,
     /// Forwards requests to other nodes.
     pub(super) client: Client,
+    pub(super) old_clients: OldClients,
     pub(super) requests_in_flight_max: usize,
     pub(super) message_bytes_max: usize,
     pub(super) flight: InFlight,
@@ -64,6 +66,8 @@ pub(super) struct Sessions {
 struct Session {
     ctx: Arc<NodeContext>,
     client: Client,
+    /// Set if the client is a library of format 1.
+    old_client: Option<OldClients>,
     origin: CallerId,
     in_flight: AtomicUsize,
     in_flight_max: usize,
@@ -110,7 +114,9 @@ impl session_server::Session for Sessions {
             return Err(to_status(&Failure::new(Code::ShuttingDown, text)));
         }
         let attached = self.ctx.attach();
+        let is_old = !request.metadata().contains_key(FOLLOWS_SPLITS);
         let session = Arc::new(Session {
+            old_client: is_old.then(|| self.old_clients.clone()),
             ctx: self.ctx.clone(),
             client: self.client.clone(),
             origin: attached.origin,
@@ -182,11 +188,15 @@ async fn hear(
     }
 }
 
-/// Forwards a request to its shard's leader.
+/// Forwards a request to the leader of the catalog, or to all copies of a lease.
 async fn pass_on(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
-    let ShardRequest { origin, id, shard, deadline, body, .. } = request;
+    let ShardRequest { origin, id, shard, deadline, .. } = request;
+    if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
+        let body = old.visit_copies(request).await;
+        return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
+    }
     let left = deadline.since(session.ctx.now());
-    let asked = tokio::time::timeout(left, session.client.ask_leader(shard, body)).await;
+    let asked = tokio::time::timeout(left, session.client.ask_leader(shard, request.body)).await;
     let body = asked.unwrap_or_else(|_| {
         let text = format!("shard {shard} was asked through this node and gave no answer in time");
         Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
@@ -232,6 +242,7 @@ impl Session {
             let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
                 let verdict = access.check(&mut request)?;
                 self.admit(&request)?;
+                self.old_client.iter().for_each(|old| old.on_request(&request));
                 Ok((request, verdict))
             });
             match admitted {
@@ -257,11 +268,12 @@ impl Session {
         Taken { refused, for_others, about_leases }
     }
 
-    /// Whether this reads the catalog on a node without a replica of it.
+    /// A catalog read on a node without its replica, or an old client's request for a lease.
     fn is_for_others(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
             && matches!(request.body, RequestBody::Range { .. } | RequestBody::Get { .. })
             && !self.ctx.catalog.is_member()
+            || self.old_client.as_ref().is_some_and(|old| old.may_have_copies(request))
     }
 
     /// Counts a request against its limit, or rejects it.

@@ -33,6 +33,7 @@ mod leaderless;
 mod locks;
 mod members;
 mod merge;
+mod old_clients;
 mod packaging;
 mod primary_backup;
 mod quiet;

@@ -1,0 +1,137 @@
+//! Programs that were written before shards could split.
+
+use std::time::Duration;
+
+use atoll_client::{Client, Include, Keys, LeaseId, PutOp};
+use atoll_transport::stub::v1::coordination_client::CoordinationClient;
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_transport::stub::v1::session_client::SessionClient;
+use atoll_wire::v1 as pb;
+use pb::call::Body as Request;
+use pb::response::Body as Response;
+use prost::Message as _;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::harness::{Cluster, Turn, eventually};
+
+const LONG: Duration = Duration::from_secs(120);
+const ID: Option<pb::CommandId> =
+    Some(pb::CommandId { client: 7, sequence: 1, first_unacknowledged: 1 });
+
+async fn start() -> (Cluster, Client, Channel) {
+    let cluster = Cluster::start(1, &[]).await;
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.client_address(1)));
+    let channel = endpoint.expect("an address").connect().await.expect("it connects");
+    let client = cluster.client(LONG).await;
+    (cluster, client, channel)
+}
+
+/// Sends one call to the keyspace's first shard, as a library of format 1 does.
+async fn old_call(client: &Client, channel: &Channel, keyspace: &str, body: Request) -> Response {
+    let shard = client.describe_keyspace(keyspace).await.expect("it exists").shards[0].shard.0;
+    let call = pb::Call { id: 1, shard, epoch: 0, timeout_ms: 30_000, body: Some(body) };
+    let frame = pb::ClientFrame { calls: vec![call.encode_to_vec().into()] };
+    let opened = SessionClient::new(channel.clone()).open(tokio_stream::once(frame)).await;
+    let frame = opened.expect("a session").into_inner().message().await.expect("no error");
+    frame.expect("a frame").answers.remove(0).body.expect("a body")
+}
+
+fn txn(keyspace: &str, keys: [&'static str; 2]) -> pb::TxnRequest {
+    let [then, otherwise] = keys.map(|key| {
+        let put = pb::PutRequest { key: key.into(), ..Default::default() };
+        vec![pb::TxnStep { step: Some(pb::txn_step::Step::Put(put)) }]
+    });
+    pb::TxnRequest { keyspace: keyspace.into(), then, otherwise, id: ID, ..Default::default() }
+}
+
+#[tokio::test]
+async fn leases_continue_after_a_split() {
+    let _turn = Turn::among_others();
+    let (mut cluster, client, channel) = start().await;
+    let keyspace = client.keyspace("default");
+    for (lease, keys) in [(1, ["a", "z"]), (2, ["b", "y"])] {
+        let (id, _) = keyspace.leases().grant_only(Some(LeaseId(lease)), LONG).await.unwrap();
+        for key in keys {
+            let put = PutOp { key: key.into(), lease: Some(id), ..PutOp::default() };
+            keyspace.put_with(put).await.unwrap();
+        }
+    }
+    client.split("default", "m").await.unwrap();
+    let renew = |lease| pb::KeepAliveRequest { leases: vec![lease], ..Default::default() };
+    let show = |lease| pb::LeaseShowRequest { lease, ..Default::default() };
+    let revoke = |lease| pb::LeaseRevokeRequest { lease, ..Default::default() };
+
+    let call = async |body| old_call(&client, &channel, "default", body).await;
+    let sent = std::time::Instant::now();
+    let Response::KeepAlive(kept) = call(Request::KeepAlive(renew(1))).await else { panic!() };
+    let left = keyspace.leases().status(LeaseId(1), Include::No).await.unwrap().left;
+    assert!(left + sent.elapsed() + Duration::from_millis(1) >= LONG, "a copy has {left:?}");
+    let Response::LeaseShow(status) = call(Request::LeaseShow(show(1))).await else { panic!() };
+    let request = Request::LeaseRevoke(pb::LeaseRevokeRequest { id: ID, ..revoke(1) });
+    let Response::LeaseRevoke(revoked) = call(request).await else { panic!() };
+    assert_eq!((kept.leases[0].ttl_ms, status.attached, revoked.deleted), (120_000, 2, 2));
+
+    let mut grpc = CoordinationClient::new(channel);
+    let mut renewals = grpc.keep_alive(tokio_stream::once(renew(2))).await.unwrap().into_inner();
+    assert_eq!(renewals.message().await.unwrap().unwrap().leases[0].ttl_ms, 120_000);
+    assert_eq!(grpc.show_lease(show(2)).await.unwrap().get_ref().attached, 2);
+    assert_eq!(grpc.revoke_lease(revoke(2)).await.unwrap().get_ref().deleted, 2);
+    cluster.check_sound();
+}
+
+#[tokio::test]
+async fn grpc_watch_and_transactions_continue_after_a_split() {
+    let _turn = Turn::among_others();
+    let (mut cluster, client, channel) = start().await;
+    let mut kv = KvClient::new(channel);
+    let watch = kv.watch(pb::WatchRequest { start: "z".into(), ..Default::default() });
+    let mut watch = watch.await.unwrap().into_inner();
+    client.split("default", "m").await.unwrap();
+    kv.txn(pb::TxnRequest { id: None, ..txn("", ["z", "a"]) }).await.unwrap();
+    while watch.message().await.unwrap().unwrap().events.is_empty() {}
+
+    // The ticket of command 7:1 at key `z` of keyspace 2, and of one that was never sent.
+    kv.txn(txn("", ["z", "z"])).await.unwrap();
+    let outcome = |ticket: &str| pb::TxnOutcomeRequest { ticket: ticket.into() };
+    for (ticket, applied) in [("7-1-2-2-7a", true), ("7-2-2-2-7a", false)] {
+        let response = kv.txn_outcome(outcome(ticket)).await.unwrap().into_inner();
+        assert_eq!(response, pb::TxnOutcomeResponse { applied, succeeded: applied });
+    }
+    let id = ID.map(|id| pb::CommandId { sequence: 2, ..id });
+    kv.txn(pb::TxnRequest { id, ..txn("", ["z", "z"]) }).await.expect_err("it was aborted");
+    let refused = kv.txn_outcome(outcome("7")).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    cluster.check_sound();
+}
+
+#[tokio::test]
+async fn requests_that_depend_on_boundaries_stop_automatic_splits() {
+    let _turn = Turn::among_others();
+    let (mut cluster, client, channel) = start().await;
+    for name in ["watch", "lease", "txn", "grpc-lease", "grpc-txn"] {
+        cluster.keyspace(&client, name, &[]).await;
+    }
+    let _watch = client.keyspace("default").watch(Keys::all()).start().await.unwrap();
+    let _lock = client.lock("x").acquire().await.unwrap();
+    let keyspace = "grpc-lease".to_owned();
+    let grant = pb::LeaseGrantRequest { keyspace, ttl_ms: 5000, ..Default::default() };
+    for (name, body) in [
+        ("default", Request::Txn(txn("", ["a", "a"]))),
+        ("txn", Request::Txn(txn("", ["a", "z"]))),
+        ("watch", Request::Watch(pb::WatchRequest { start: "a".into(), ..Default::default() })),
+        ("lease", Request::LeaseGrant(grant.clone())),
+    ] {
+        old_call(&client, &channel, name, body).await;
+    }
+    CoordinationClient::new(channel.clone()).grant_lease(grant).await.unwrap();
+    KvClient::new(channel).txn(txn("grpc-txn", ["a", "z"])).await.unwrap();
+    eventually("only one keyspace still splits", LONG, async || {
+        let catalog = client.newest_catalog().await.unwrap();
+        let splitting =
+            catalog.keyspaces().filter(|it| catalog.balance().keyspace(it.id).auto_split);
+        let names: Vec<_> = splitting.map(|it| &it.name).collect();
+        if names == ["default"] { Ok(()) } else { Err(format!("{names:?}")) }
+    })
+    .await;
+    cluster.check_sound();
+}
