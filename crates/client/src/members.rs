@@ -48,6 +48,13 @@ pub struct MemberChange<'a> {
     tell: Box<dyn FnMut(MemberProgress) + Send + Sync + 'a>,
 }
 
+#[derive(Clone, Copy)]
+enum Change {
+    Add(Role),
+    Promote,
+    Remove,
+}
+
 impl Client {
     /// Prepares a membership change for `node`. Without [`MemberChange::shard`], it applies to all
     /// affected shards, one at a time.
@@ -169,35 +176,30 @@ impl<'a> MemberChange<'a> {
     /// and `DeadlineExceeded` with the pending step.
     pub async fn add(mut self, role: Role) -> Result<Vec<Descriptor>, Failure> {
         let before = self.reserve_node().await?;
-        let result = self.add_replicas(role).await;
+        let result = match self.check_not_draining() {
+            Ok(()) => self.change_shards(Change::Add(role)).await,
+            Err(failure) => Err(failure),
+        };
         self.release_node(before, Some(role), result).await
     }
 
-    async fn add_replicas(&mut self, role: Role) -> Result<Vec<Descriptor>, Failure> {
-        self.check_not_draining()?;
+    async fn add_replica(&mut self, shard: ShardId, role: Role) -> Result<(), Failure> {
         let node = self.node;
         // A voter catches up as a learner first.
         let first = if role == Role::Witness { Role::Witness } else { Role::Learner };
-        let allows = |d: &Descriptor| role != Role::Witness || d.protocol == crate::Protocol::Raft;
-        let shards = self.shards(allows).await?;
-        for &shard in &shards {
-            self.begin(shard).await?;
-            if role != Role::Voter {
-                self.undo_auto_fill(shard).await?;
-            }
-            self.step(shard, |c| members::add(c, shard, node, first)).await?;
-            self.settle(shard).await?;
-            match role {
-                Role::Learner => {}
-                Role::Voter => {
-                    self.step(shard, |c| members::promote(c, shard, node)).await?;
-                    self.settle(shard).await?;
-                }
-                Role::Witness => self.await_witness(shard).await?,
-            }
-            self.say(shard, "done");
+        self.begin(shard).await?;
+        if role != Role::Voter {
+            self.undo_auto_fill(shard).await?;
         }
-        Ok(self.descriptors(&shards))
+        self.step(shard, |c| members::add(c, shard, node, first)).await?;
+        self.settle(shard).await?;
+        match role {
+            Role::Learner => {}
+            Role::Voter => return self.promote_replica(shard).await,
+            Role::Witness => self.await_witness(shard).await?,
+        }
+        self.say(shard, "done");
+        Ok(())
     }
 
     /// Promotes the node to voter in the selected shard, or wherever it is a learner.
@@ -206,23 +208,17 @@ impl<'a> MemberChange<'a> {
     /// As [`MemberChange::add`].
     pub async fn promote(mut self) -> Result<Vec<Descriptor>, Failure> {
         let before = self.reserve_node().await?;
-        let result = self.promote_replicas().await;
+        let result = self.change_shards(Change::Promote).await;
         self.release_node(before, Some(Role::Voter), result).await
     }
 
-    async fn promote_replicas(&mut self) -> Result<Vec<Descriptor>, Failure> {
+    async fn promote_replica(&mut self, shard: ShardId) -> Result<(), Failure> {
         let node = self.node;
-        let holds = move |d: &Descriptor| {
-            d.members.iter().any(|m| m.node == node && m.role != Role::Witness)
-        };
-        let shards = self.shards(holds).await?;
-        for &shard in &shards {
-            self.begin(shard).await?;
-            self.step(shard, |c| members::promote(c, shard, node)).await?;
-            self.settle(shard).await?;
-            self.say(shard, "done");
-        }
-        Ok(self.descriptors(&shards))
+        self.begin(shard).await?;
+        self.step(shard, |c| members::promote(c, shard, node)).await?;
+        self.settle(shard).await?;
+        self.say(shard, "done");
+        Ok(())
     }
 
     /// Removes the node from the selected shard and deletes its replica. Without a shard, removes
@@ -244,28 +240,31 @@ impl<'a> MemberChange<'a> {
             let text = format!("node {node} is not in the cluster: it was removed or never joined");
             return Err(Failure::new(Code::NotFound, text));
         }
-        let shards = self.shards(|_| true).await?;
-        for &shard in &shards {
-            if self.is_moving_from(shard) {
-                self.await_move(shard).await?;
-            }
-            let is_member = self.holds(shard);
-            if is_member {
-                self.begin(shard).await?;
-                self.step(shard, |c| members::remove(c, shard, node)).await?;
-            }
-            if is_member || self.has_replica(shard).await {
-                let (epoch, index) = self.settle(shard).await?;
-                self.retire(shard, epoch, index).await;
-                self.say(shard, "done");
-            }
-        }
+        let shards = self.change_shards(Change::Remove).await?;
         if every {
             let deadline = self.client.default_deadline();
             let forget = |c: &Catalog| members::forget_node(c, node);
             self.client.change_if_needed(forget, deadline).await?;
         }
-        Ok(self.descriptors(&shards))
+        Ok(shards)
+    }
+
+    async fn remove_replica(&mut self, shard: ShardId) -> Result<(), Failure> {
+        let node = self.node;
+        if self.is_moving_from(shard) {
+            self.await_move(shard).await?;
+        }
+        let is_member = self.holds(shard);
+        if is_member {
+            self.begin(shard).await?;
+            self.step(shard, |c| members::remove(c, shard, node)).await?;
+        }
+        if is_member || self.has_replica(shard).await {
+            let (epoch, index) = self.settle(shard).await?;
+            self.retire(shard, epoch, index).await;
+            self.say(shard, "done");
+        }
+        Ok(())
     }
 
     async fn lead(mut self, shard: ShardId) -> Result<(), Failure> {
@@ -289,19 +288,37 @@ impl<'a> MemberChange<'a> {
         (self.tell)(MemberProgress { shard, text: text.into() });
     }
 
-    /// The selected shard, or all shards that match `concerns`.
-    async fn shards(
-        &self,
-        concerns: impl Fn(&Descriptor) -> bool,
-    ) -> Result<Vec<ShardId>, Failure> {
-        let catalog = self.client.newest_catalog().await?;
-        Ok(match self.shard {
-            Some(shard) => vec![shard],
-            None => {
-                let all = catalog.descriptors().filter(|d| !d.dropped && concerns(d));
-                all.map(|d| d.shard).collect()
+    /// Changes the named shard, or all shards in the order of their ids. That includes shards that
+    /// are split off meanwhile, and skips those that are merged or dropped.
+    async fn change_shards(&mut self, change: Change) -> Result<Vec<Descriptor>, Failure> {
+        self.client.newest_catalog().await?;
+        let mut done = Vec::new();
+        while let Some(shard) = self.next_shard(change, done.last().copied()) {
+            let result = match change {
+                Change::Add(role) => self.add_replica(shard, role).await,
+                Change::Promote => self.promote_replica(shard).await,
+                Change::Remove => self.remove_replica(shard).await,
+            };
+            if self.shard.is_some() || !self.descriptors(&[shard]).is_empty() {
+                result?;
             }
-        })
+            done.push(shard);
+        }
+        Ok(self.descriptors(&done))
+    }
+
+    fn next_shard(&self, change: Change, last: Option<ShardId>) -> Option<ShardId> {
+        if self.shard.is_some() {
+            return self.shard.filter(|_| last.is_none());
+        }
+        let applies = |d: &&Descriptor| match change {
+            Change::Add(Role::Witness) => d.protocol == crate::Protocol::Raft,
+            Change::Promote => d.role_of(self.node).is_some_and(|role| role != Role::Witness),
+            Change::Add(_) | Change::Remove => true,
+        };
+        let map = self.client.inner().map.load();
+        let mut later = map.catalog.descriptors().filter(|d| !d.dropped && Some(d.shard) > last);
+        later.find(applies).map(|d| d.shard)
     }
 
     fn descriptors(&self, shards: &[ShardId]) -> Vec<Descriptor> {
@@ -328,6 +345,7 @@ impl<'a> MemberChange<'a> {
         Ok(())
     }
 
+    /// Commits one change of the descriptor, after any split or merge of the shard has ended.
     pub(crate) async fn step(
         &mut self,
         shard: ShardId,
@@ -336,7 +354,18 @@ impl<'a> MemberChange<'a> {
         self.say(shard, "the catalog is told");
         let pin = self.pin;
         let plan = move |c: &Catalog| Ok(balance::with_pin(c, shard, pin, plan(c)?));
-        self.client.change_if_needed(plan, self.client.default_deadline()).await
+        let started = Instant::now();
+        loop {
+            let revision = self.client.inner().map.load().catalog.revision();
+            match self.client.change_if_needed(&plan, self.client.default_deadline()).await {
+                Err(busy) if busy.code == Code::Overloaded && started.elapsed() < self.wait => {
+                    self.say(shard, busy.message);
+                }
+                result => return result,
+            }
+            self.client.catalog_change(revision, LOOK).await;
+            self.await_move(shard).await?;
+        }
     }
 
     /// Waits until the group's membership matches the catalog.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_client::{
     Bytes, Client, Code, EventKind, Include, Keys, KeyspaceSpec, LeaseId, LeaseState, NewMessage,
-    Protocol, PutOp, Retention, StreamOptions, Watch,
+    Protocol, PutOp, Retention, StreamOptions, TryAcquireResult, Watch,
 };
 use atoll_cluster::plan;
 use atoll_transport::stub::v1::admin_client::AdminClient;
@@ -120,6 +120,9 @@ async fn locks_elections_and_consumers_continue() {
     let stale = orders.clone().guarded_by(released.guard());
     released.release().await.unwrap();
     let mut held = orders.lock("x").acquire().await.unwrap();
+    let pool = orders.semaphore("pool");
+    pool.set_limit(3).await.unwrap();
+    let mut permits = pool.acquire(2).await.unwrap();
 
     for verb in ["split", "merge"] {
         stream.publish(NewMessage::default()).await.unwrap();
@@ -140,11 +143,15 @@ async fn locks_elections_and_consumers_continue() {
         held.release().await.unwrap();
         held = waiter.await.unwrap().unwrap();
         assert!(held.token() > token);
+        assert!(matches!(pool.try_acquire(2).await.unwrap(), TryAcquireResult::Busy(_)));
+        pool.acquire(1).await.unwrap().release().await.unwrap();
+        permits.release().await.unwrap();
+        permits = pool.acquire(2).await.unwrap();
         leader.proclaim(verb).await.unwrap();
         assert_eq!(observer.next().await.unwrap().unwrap().value, verb);
         delivery.ack().await.unwrap();
         assert_eq!(orders.streams().await.unwrap(), ["work", "work.dead"]);
-        assert_eq!(orders.locks(&Keys::all(), 10).await.unwrap().len(), 2);
+        assert_eq!(orders.locks(&Keys::all(), 10).await.unwrap().len(), 3);
     }
     stream.publish(NewMessage::default()).await.unwrap();
     assert_eq!(worker.next().await.unwrap().unwrap().message().offset, 3);
@@ -276,4 +283,27 @@ async fn grpc_splits_and_merges() {
     assert_eq!(split.await.unwrap().into_inner().keyspace.unwrap().shards.len(), 2);
     let merge = admin.merge(pb::MergeRequest { keyspace: "default".into(), key: "m".into() });
     assert_eq!(merge.await.unwrap().into_inner().keyspace.unwrap().shards.len(), 1);
+}
+
+#[tokio::test]
+async fn member_changes_wait_for_splits_and_merges() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(1, &[]).await;
+    done(&cluster, &["cluster", "balance", "off"]).await;
+    let client = cluster.client(LONG).await;
+    cluster.keyspace(&client, "orders", &[]).await;
+    cluster.join_node(&client).await;
+    let members = async || {
+        let shards = client.describe_keyspace("orders").await.unwrap().shards;
+        shards.iter().map(|shard| shard.members.len()).collect::<Vec<_>>()
+    };
+    let catalog = client.newest_catalog().await.unwrap();
+    let split = plan::split(&catalog, "orders", &"m".into()).unwrap().unwrap();
+    assert!(client.keyspace("system").transact(split.txn).await.unwrap().succeeded);
+    done(&cluster, &["cluster", "add", "2"]).await;
+    assert_eq!(members().await, [2, 2]);
+
+    begin_merge(&client, "m").await;
+    done(&cluster, &["cluster", "remove", "2"]).await;
+    assert!(members().await.iter().all(|count| *count == 1));
 }
