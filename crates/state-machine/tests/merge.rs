@@ -5,8 +5,8 @@ mod support;
 
 use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Revision, Rng, ShardId};
 use atoll_state_machine::{
-    AbsorbOp, Command, KeyRange, LeaseOp, MachineLimits, MergeOp, Op, PutOp, RangeQuery, Reply,
-    SplitOp, StateMachine,
+    AbsorbOp, Command, IntentOp, IntentReply, KeyRange, LeaseOp, MachineLimits, MergeOp, Op,
+    PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnOp,
 };
 use bytes::Bytes;
 use support::{Replica, random};
@@ -128,4 +128,29 @@ fn orders_of_old_epochs_change_nothing() {
     assert!(is_stale(&run(&mut right, Op::Merge(MergeOp::Open(Epoch(2))))));
     merge(&mut left, &mut right, 0);
     assert!(is_stale(&run(&mut left, split_op())));
+}
+
+#[test]
+fn decisions_follow_their_anchor_keys() {
+    let mut left = new();
+    let at = |key: &'static str| PartKey { keyspace: KeyspaceId::DEFAULT, key: key.into() };
+    let [a, c] = [(1, "a"), (2, "c")].map(|(client, key)| {
+        let (anchor, intents, part) = (at(key), vec![at("other")], TxnOp::default());
+        let commit = IntentOp::Commit { anchor, intents, part, guards: Vec::new() };
+        let command = support::identified(client, 1, 1, Op::Intent(commit));
+        let txn = command.id.unwrap().into();
+        left.run(1, command);
+        Op::Intent(IntentOp::Outcome { txn, key: key.into() })
+    });
+    let committed = Reply::Intent(IntentReply::Outcome(Some(vec![at("other")])));
+    let mut right = split(&mut left);
+    for (half, own, other) in [(&mut left, &a, &c), (&mut right, &c, &a)] {
+        assert_eq!(half.state_machine.unsettled().count(), 1);
+        assert_eq!(run(half, own.clone()), committed);
+        assert!(is_stale(&run(half, other.clone())), "it must not report an abort");
+    }
+    merge(&mut left, &mut right, 0);
+    assert_eq!(left.state_machine.unsettled().count(), 2);
+    left.reopen();
+    assert_eq!([a, c].map(|op| run(&mut left, op)), [committed.clone(), committed]);
 }
