@@ -61,7 +61,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
     match op {
         Op::Put(PutOp { lease: Some(_), .. }) | Op::Lease(_) => Err("leases"),
         Op::Put(PutOp { prev_kv: true, .. }) | Op::Delete(DeleteOp { prev_kv: true, .. }) => {
-            Err("answers with the value before a change")
+            Err("previous values")
         }
         Op::Put(put) if put.ignore_value || put.ignore_lease => Err("conditions"),
         Op::Put(put) => Ok(Write::Put { key: put.key.clone(), value: put.value.clone(), replaces }),

@@ -81,7 +81,7 @@ impl SnapshotRounds {
             Ok(ResponseBody::Revision(revision)) => self.revisions[part] = revision,
             Ok(ResponseBody::HistoryKept { .. } | ResponseBody::WritesDelayed) => {}
             Ok(other) => {
-                let text = format!("a question about a snapshot was answered with {other:?}");
+                let text = format!("unexpected response to a snapshot request: {other:?}");
                 self.failure = Some(Failure::new(Code::Internal, text));
             }
             // The shard delayed writes recently; the next round may succeed without a delay.

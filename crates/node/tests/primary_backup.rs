@@ -221,7 +221,7 @@ fn invalid_requests_name_value_and_limit() {
         in_sync::create_keyspace(catalog, &spec, min).unwrap_err()
     };
     for (refused, expected) in [
-        (create(spec(1), 1), "1 replicas asked for, a primary-backup keyspace has 2 to 5"),
+        (create(spec(1), 1), "1 replicas requested, a primary-backup keyspace has 2 to 5"),
         (create(spec(2), 3), "min-in-sync is 3, 2 replicas allow 1 to 2"),
         (create(spec(2), 0), "min-in-sync is 0"),
         (create(KeyspaceSpec::new(""), 2), "needs protocol primary-backup, not raft"),

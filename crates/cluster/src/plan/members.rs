@@ -147,7 +147,7 @@ pub fn prefer(catalog: &Catalog, shard: ShardId, node: NodeId) -> Result<Option<
         let why = match role {
             Some(Role::Witness) => "is a witness",
             Some(_) => "is a learner",
-            None => "is no member",
+            None => "is not a member",
         };
         let text = format!("node {node} can't lead shard {shard}: it {why}");
         return Err(Failure::new(Code::PreconditionFailed, text));
@@ -168,8 +168,7 @@ pub fn forget_node(catalog: &Catalog, node: NodeId) -> Result<Option<TxnOp>, Fai
     let Ok(at) = node_of(catalog, node) else { return Ok(None) };
     let holds = |d: &&Descriptor| !d.dropped && d.members.iter().any(|m| m.node == node);
     if let Some(held) = catalog.descriptors().find(holds) {
-        let text =
-            format!("node {node} can't be forgotten: it is a member of shard {}", held.shard);
+        let text = format!("node {node} can't be removed: it is a member of shard {}", held.shard);
         return Err(Failure::new(Code::PreconditionFailed, text));
     }
     let key = RecordKey::Node(node);

@@ -80,26 +80,26 @@ impl KeyspaceSpec {
         if self.protocol == Protocol::Leaderless {
             if !(1..=LEADERLESS_REPLICAS_MAX).contains(&replicas) {
                 return Err(self.refuse(format!(
-                    "{replicas} replicas asked for, a leaderless keyspace has 1 to \
+                    "{replicas} replicas requested, a leaderless keyspace has 1 to \
                      {LEADERLESS_REPLICAS_MAX}"
                 )));
             }
         } else if self.protocol == Protocol::PrimaryBackup {
             if !(2..=PRIMARY_BACKUP_REPLICAS_MAX).contains(&replicas) {
                 return Err(self.refuse(format!(
-                    "{replicas} replicas asked for, a primary-backup keyspace has 2 to \
+                    "{replicas} replicas requested, a primary-backup keyspace has 2 to \
                      {PRIMARY_BACKUP_REPLICAS_MAX}"
                 )));
             }
         } else if replicas.is_multiple_of(2) {
             return Err(self.refuse(format!(
-                "{replicas} replicas asked for, an odd number is needed: an even one tolerates no \
+                "{replicas} replicas requested, an odd number is needed: an even one tolerates no \
                  more failures than the next lower one"
             )));
         }
         if replicas as usize > nodes {
             return Err(self
-                .refuse(format!("{replicas} replicas asked for, the cluster has {nodes} nodes")));
+                .refuse(format!("{replicas} replicas requested, the cluster has {nodes} nodes")));
         }
         Ok(replicas)
     }
@@ -122,12 +122,12 @@ impl KeyspaceSpec {
         let shards = self.shards.map_or(from_keys, u64::from);
         if shards == 0 || shards > u64::from(SHARDS_MAX) {
             return Err(
-                self.refuse(format!("{shards} shards asked for, allowed are 1 to {SHARDS_MAX}"))
+                self.refuse(format!("{shards} shards requested, allowed are 1 to {SHARDS_MAX}"))
             );
         }
         if !self.split_keys.is_empty() && shards != from_keys {
             return Err(self.refuse(format!(
-                "{shards} shards asked for, {} split keys make {from_keys}",
+                "{shards} shards requested, {} split keys make {from_keys}",
                 self.split_keys.len()
             )));
         }

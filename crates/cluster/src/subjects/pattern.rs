@@ -19,7 +19,7 @@ pub enum SubjectError {
     #[error("subject {0:?} has a wildcard: only subscriptions take `*` and `>`")]
     Wildcard(String),
     /// `>` must be the last token.
-    #[error("pattern {0:?} goes on after `>`")]
+    #[error("pattern {0:?} continues after `>`")]
     AfterRest(String),
     /// Too long.
     #[error("subject has {0} bytes, limit {SUBJECT_BYTES_MAX}")]

@@ -46,7 +46,7 @@ fn invalid_subjects_get_a_message_with_the_cause() {
     assert!(subject("a b").contains("whitespace"));
     assert!(pattern("a\0").contains("NUL"));
     assert!(subject("a.*").contains("wildcard"));
-    assert_eq!(pattern("a.>.b"), r#"pattern "a.>.b" goes on after `>`"#);
+    assert_eq!(pattern("a.>.b"), r#"pattern "a.>.b" continues after `>`"#);
     assert_eq!(subject(&"a".repeat(1025)), "subject has 1025 bytes, limit 1024");
     assert!(check_subject(&"a".repeat(1024)).is_ok());
 }

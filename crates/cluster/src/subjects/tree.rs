@@ -15,14 +15,14 @@ pub(super) struct TokenNode<S> {
     /// The child for `*`.
     any: Option<Box<TokenNode<S>>>,
     /// Patterns that end here.
-    here: Takers<S>,
+    here: Subscribers<S>,
     /// Patterns that continue with `>`: one more token or more matches.
-    rest: Takers<S>,
+    rest: Subscribers<S>,
 }
 
 /// The subscribers of one pattern.
 #[derive(Debug)]
-pub(super) struct Takers<S> {
+pub(super) struct Subscribers<S> {
     plain: Members<S>,
     queues: BTreeMap<Arc<str>, Members<S>>,
 }
@@ -36,11 +36,16 @@ pub(super) struct Members<S> {
 
 impl<S> Default for TokenNode<S> {
     fn default() -> Self {
-        Self { exact: BTreeMap::new(), any: None, here: Takers::default(), rest: Takers::default() }
+        Self {
+            exact: BTreeMap::new(),
+            any: None,
+            here: Subscribers::default(),
+            rest: Subscribers::default(),
+        }
     }
 }
 
-impl<S> Default for Takers<S> {
+impl<S> Default for Subscribers<S> {
     fn default() -> Self {
         Self { plain: Members::default(), queues: BTreeMap::new() }
     }
@@ -102,7 +107,7 @@ fn split(text: &str) -> (&str, Option<&str>) {
     text.split_once('.').map_or((text, None), |(token, behind)| (token, Some(behind)))
 }
 
-impl<S: Clone> Takers<S> {
+impl<S: Clone> Subscribers<S> {
     fn change(&mut self, queue: Option<&Arc<str>>, change: impl FnOnce(&mut Members<S>)) {
         let Some(name) = queue else { return change(&mut self.plain) };
         let members = self.queues.entry(name.clone()).or_default();
