@@ -201,9 +201,9 @@ impl CatalogView {
         let mut state = self.lock();
         let mut free = Vec::new();
         for keyspace in keyspaces {
-            let told = state.dropped.entry(keyspace).or_default();
-            told.insert(lane);
-            if told.len() == usize::from(lanes) {
+            let released = state.dropped.entry(keyspace).or_default();
+            released.insert(lane);
+            if released.len() == usize::from(lanes) {
                 state.dropped.remove(&keyspace);
                 free.push(keyspace);
             }

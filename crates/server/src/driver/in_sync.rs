@@ -1,7 +1,7 @@
 //! Writes the in-sync records that this node's primary-backup replicas request.
 //!
-//! Replicas learn the outcome from the catalog and repeat a request until they do, so a failed write
-//! is not retried here.
+//! Replicas learn the outcome from the catalog and repeat a request until they do, so a failed
+//! write is not retried here.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

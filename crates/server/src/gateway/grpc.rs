@@ -96,7 +96,7 @@ pub(super) async fn serve(
     let streams = Streams { client: client.clone(), stop: stop.clone() };
     let jobs = super::jobs::service(&config, client.clone());
     let admin = Admin { ctx: ctx.clone(), client, stop: stop.clone() };
-    companions.spawn(tell_health(ctx, reporter, stop.clone()));
+    companions.spawn(report_health(ctx, reporter, stop.clone()));
     let bytes_max = config.message_bytes_max;
     let mut routes = Routes::builder();
     routes
@@ -169,7 +169,11 @@ pub(super) fn own_client(
 }
 
 /// Keeps the gRPC health service consistent with `/ready`.
-async fn tell_health(ctx: Arc<NodeContext>, reporter: HealthReporter, stop: watch::Receiver<bool>) {
+async fn report_health(
+    ctx: Arc<NodeContext>,
+    reporter: HealthReporter,
+    stop: watch::Receiver<bool>,
+) {
     let mut readiness = ctx.catalog.readiness();
     loop {
         let ready = *readiness.borrow_and_update();

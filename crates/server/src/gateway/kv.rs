@@ -1,5 +1,5 @@
-//! Calls of one key, range or transaction at a time, for clients in any language. Any node answers:
-//! it asks itself and the others through the client library.
+//! The gRPC service for keys, ranges and transactions. Any node accepts a call and routes it
+//! through the client library.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -31,11 +31,11 @@ use super::in_flight::InFlight;
 use super::old_clients::{OldClients, has_several_keys};
 use super::request_timeout;
 
-/// Answers of a stream that wait for the network.
+/// Buffered responses per streaming call.
 pub(super) const STREAM_QUEUE: usize = 4;
-/// The longest that a call may take, whatever its caller allows.
+/// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// Keys in a page where the caller gives no limit.
+/// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
 /// `atoll.v1.Kv`.
@@ -55,7 +55,7 @@ impl Kv {
     }
 }
 
-/// The keyspace that a request names, with the time that its caller allows.
+/// Opens a request's keyspace with the caller's timeout.
 pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) -> Keyspace {
     let name = if name.is_empty() { "default" } else { name };
     let keyspace = client.keyspace(name);
@@ -65,7 +65,7 @@ pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) 
     }
 }
 
-/// The keyspace under the guards of a request, which name keyspaces by name or number.
+/// Applies a request's guards, which identify their keyspaces by name or id.
 async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
     for guard in guards {
         let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
@@ -136,7 +136,7 @@ async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
     Ok(Reply::Delete { revision, deleted: done.count, previous: done.previous })
 }
 
-/// A key of the shard that a transaction is for.
+/// The key by which a transaction is routed.
 fn first_key(op: &TxnOp) -> Option<Bytes> {
     let step = |step: &TxnStep| match step {
         TxnStep::Put(put) => Some(put.key.clone()),
@@ -149,7 +149,7 @@ fn first_key(op: &TxnOp) -> Option<Bytes> {
     compared.or_else(|| op.then.iter().chain(&op.otherwise).find_map(step))
 }
 
-/// A scan as the request asks for it; `limit` keys in all.
+/// Builds the scan for a request. Its `limit` applies to the whole scan.
 fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
     let (query, consistency) = decode_range(request)?;
     let mut scan = keyspace.scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
@@ -174,8 +174,8 @@ fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failur
     Ok(scan)
 }
 
-/// The first page of a scan, with the number of all keys of its range as its count. The shard that
-/// the page lies in is counted at the page's revision.
+/// The first page of a scan, with the count of the whole range. The page's shard is counted at the
+/// page's revision.
 async fn counted_page(
     keyspace: Keyspace,
     scan: &mut Scan,
@@ -188,7 +188,7 @@ async fn counted_page(
     Ok(Some(pb::RangeResponse { count, ..first }))
 }
 
-/// The next page of a scan, `None` behind the last one.
+/// The next page of a scan; `None` after the last.
 async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeResponse>, Failure> {
     let Some(page) = scan.next_page().await? else { return Ok(None) };
     let rest = scan.remaining();
@@ -295,9 +295,9 @@ impl kv_server::Kv for Kv {
             false => None,
         };
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let flying = self.flight.begin();
+        let flight_guard = self.flight.begin();
         tokio::spawn(async move {
-            let _flying = flying;
+            let _flight_guard = flight_guard;
             loop {
                 let next = match first.take() {
                     Some(first) => Ok(Some(first)),
@@ -375,7 +375,7 @@ impl kv_server::Kv for Kv {
         }
         let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(tell(watch, sender, self.stop.clone()));
+        tokio::spawn(forward_watch(watch, sender, self.stop.clone()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -404,8 +404,8 @@ fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
     watch
 }
 
-/// Passes a watch on: where it begins at each shard, then what happens.
-async fn tell(
+/// Sends a watch's start revision for each shard, then its events.
+async fn forward_watch(
     mut watch: Watch,
     sender: mpsc::Sender<Result<pb::WatchResponse, Status>>,
     stop: watch::Receiver<bool>,

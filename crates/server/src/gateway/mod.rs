@@ -124,7 +124,7 @@ impl Gateways {
             () = ended => {}
             () = answered => {}
             () = tokio::time::sleep(timeout) => {
-                tracing::warn!(?timeout, "calls are left unanswered: shutdown_timeout is over");
+                tracing::warn!(?timeout, "shutdown_timeout expired with requests in flight");
             }
         }
         servers.iter().for_each(JoinHandle::abort);
@@ -153,9 +153,9 @@ impl Collector for NodeCollector {
         let link = ctx.links.stats().totals();
         let counters = [
             ("link_frames_sent", "Frames sent to peers", link.frames_sent),
-            ("link_messages_sent", "Messages in them", link.messages_sent),
-            ("link_frames_received", "Frames heard from peers", link.frames_received),
-            ("link_messages_received", "Messages in them", link.messages_received),
+            ("link_messages_sent", "Messages sent to peers", link.messages_sent),
+            ("link_frames_received", "Frames received from peers", link.frames_received),
+            ("link_messages_received", "Messages received from peers", link.messages_received),
             ("link_dropped_full", "Messages dropped at a full queue", link.dropped_full),
             ("link_dropped_down", "Messages dropped without connection", link.dropped_down),
             ("link_dropped_large", "Messages too large to send", link.dropped_too_large),
@@ -167,7 +167,7 @@ impl Collector for NodeCollector {
             ("subjects_published", "Messages published by clients", &subjects.published),
             ("subjects_delivered", "Deliveries to subscriptions here", &subjects.delivered),
             ("subjects_lost", "Deliveries that slow subscribers missed", &subjects.lost),
-            ("subjects_stored", "Messages that streams took", &subjects.stored),
+            ("subjects_stored", "Messages stored in streams", &subjects.stored),
             ("subjects_store_failures", "Messages that streams refused", &subjects.store_failures),
         ]
         .map(|(name, help, counter)| (name, help, counter.load(Ordering::Relaxed)));
@@ -197,7 +197,7 @@ impl Collector for NodeCollector {
             ),
             (
                 "subjects_buffered_bytes",
-                "Messages in large buffers",
+                "Bytes queued in large buffers",
                 ctx.subjects.buffered().bytes() as u64,
             ),
         ];

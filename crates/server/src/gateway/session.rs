@@ -73,12 +73,12 @@ struct Session {
     in_flight_max: usize,
     /// No more calls will come.
     is_closing: AtomicBool,
-    long: Mutex<Long>,
+    long: Mutex<LongCalls>,
 }
 
 /// A session's blocking and streaming calls.
 #[derive(Default)]
-struct Long {
+struct LongCalls {
     watches: BTreeMap<u64, Watched>,
     /// Maps each cancel request in flight to its watch.
     cancels: BTreeMap<u64, u64>,
@@ -92,7 +92,7 @@ struct Long {
 #[derive(Clone, Copy)]
 struct Watched {
     shard: ShardId,
-    stands: bool,
+    is_established: bool,
 }
 
 impl Drop for Session {
@@ -126,10 +126,16 @@ impl session_server::Session for Sessions {
             long: Mutex::default(),
         });
         let (login, frames) = (login_of(&request)?, request.into_inner());
-        tokio::spawn(hear(session.clone(), login, frames, attached.sender, self.stop.clone()));
+        tokio::spawn(read_requests(
+            session.clone(),
+            login,
+            frames,
+            attached.sender,
+            self.stop.clone(),
+        ));
         let mut opened = Response::new(ServerFrames {
             session,
-            _flying: self.flight.begin(),
+            _flight_guard: self.flight.begin(),
             answers: attached.answers,
             batches: Vec::new(),
             waiting: VecDeque::new(),
@@ -143,7 +149,7 @@ impl session_server::Session for Sessions {
 }
 
 /// Reads requests until the client closes its side or the node ends the session.
-async fn hear(
+async fn read_requests(
     session: Arc<Session>,
     login: Login,
     mut frames: Streaming<ClientFrame>,
@@ -170,12 +176,12 @@ async fn hear(
         }
         let calls = frame.calls.into_iter().map(Call::decode);
         let Ok(calls) = calls.collect::<Result<Vec<_>, _>>() else { break };
-        let Taken { refused, for_others, about_leases } = session.take(calls, &access);
+        let Taken { refused, to_forward, about_leases } = session.take(calls, &access);
         for call in about_leases {
             tokio::spawn(check_lease(session.clone(), access.clone(), call, refusals.clone()));
         }
-        for request in for_others {
-            tokio::spawn(pass_on(session.clone(), request, refusals.clone()));
+        for request in to_forward {
+            tokio::spawn(forward(session.clone(), request, refusals.clone()));
         }
         if !refused.is_empty() && refusals.send(Batch::now(refused)).await.is_err() {
             return;
@@ -189,7 +195,7 @@ async fn hear(
 }
 
 /// Forwards a request to the leader of the catalog, or to all copies of a lease.
-async fn pass_on(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
+async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
     let ShardRequest { origin, id, shard, deadline, .. } = request;
     if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
         let body = old.visit_copies(request).await;
@@ -198,7 +204,7 @@ async fn pass_on(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
     let left = deadline.since(session.ctx.now());
     let asked = tokio::time::timeout(left, session.client.ask_leader(shard, request.body)).await;
     let body = asked.unwrap_or_else(|_| {
-        let text = format!("shard {shard} was asked through this node and gave no answer in time");
+        let text = format!("shard {shard} did not respond to a forwarded request in time");
         Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
     });
     // Fails only if the session has ended.
@@ -223,7 +229,7 @@ async fn check_lease(
 /// The requests of a frame that were not submitted to a lane.
 struct Taken {
     refused: Vec<ShardResponse>,
-    for_others: Vec<ShardRequest>,
+    to_forward: Vec<ShardRequest>,
     about_leases: Vec<(ShardRequest, Denied)>,
 }
 
@@ -232,7 +238,7 @@ impl Session {
     /// forwarded, or need a lease check.
     fn take(&self, calls: Vec<Call>, access: &SessionAccess) -> Taken {
         let mut refused = Vec::new();
-        let mut for_others = Vec::new();
+        let mut to_forward = Vec::new();
         let mut about_leases = Vec::new();
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
         let now = self.ctx.now();
@@ -249,7 +255,7 @@ impl Session {
                 Ok((request, Verdict::DependsOnLease(denied))) => {
                     about_leases.push((request, denied))
                 }
-                Ok((request, _)) if self.is_for_others(&request) => for_others.push(request),
+                Ok((request, _)) if self.must_forward(&request) => to_forward.push(request),
                 Ok((request, _)) => requests.push(request),
                 Err(failure) => {
                     // Sending the rejection decrements the count, like any response.
@@ -259,17 +265,17 @@ impl Session {
             }
         }
         if requests.is_empty() {
-            return Taken { refused, for_others, about_leases };
+            return Taken { refused, to_forward, about_leases };
         }
         let ids: Vec<u64> = requests.iter().map(|r| r.id).collect();
         if let Err(failure) = self.ctx.submit(requests) {
             refused.extend(ids.into_iter().map(|id| refuse(id, failure.clone())));
         }
-        Taken { refused, for_others, about_leases }
+        Taken { refused, to_forward, about_leases }
     }
 
     /// A catalog read on a node without its replica, or an old client's request for a lease.
-    fn is_for_others(&self, request: &ShardRequest) -> bool {
+    fn must_forward(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
             && matches!(request.body, RequestBody::Range { .. } | RequestBody::Get { .. })
             && !self.ctx.catalog.is_member()
@@ -292,7 +298,7 @@ impl Session {
         }
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         if request.body.keeps_coming() {
-            let watched = Watched { shard: request.shard, stands: false };
+            let watched = Watched { shard: request.shard, is_established: false };
             self.long().watches.insert(id, watched);
         }
         if let RequestBody::CancelWatch { watch } = request.body {
@@ -301,13 +307,13 @@ impl Session {
         Ok(())
     }
 
-    fn long(&self) -> MutexGuard<'_, Long> {
+    fn long(&self) -> MutexGuard<'_, LongCalls> {
         self.long.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays
     /// only its own watch. Returns whether the response completes a call in flight.
-    fn on_leaving(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
+    fn on_response(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
         match &answer.body {
             Ok(ResponseBody::Watch(_)) => {
                 let watched = self.long().watches.get(&answer.id).copied();
@@ -316,7 +322,7 @@ impl Session {
             }
             Ok(ResponseBody::WatchStarted { .. }) => {
                 if let Some(watched) = self.long().watches.get_mut(&answer.id) {
-                    watched.stands = true;
+                    watched.is_established = true;
                 }
                 true
             }
@@ -325,7 +331,7 @@ impl Session {
                 let mut long = self.long();
                 let Some(watched) = long.watches.get_mut(&answer.id) else { return false };
                 credits.push(self.credit(watched.shard, answer.id));
-                !std::mem::replace(&mut watched.stands, true)
+                !std::mem::replace(&mut watched.is_established, true)
             }
             // Removed only now: the watch may send a final error before the cancel reaches it.
             Ok(ResponseBody::WatchCancelled) => {
@@ -342,7 +348,7 @@ impl Session {
                 let mut long = self.long();
                 long.cancels.remove(&answer.id);
                 let waited = long.waits.remove(&answer.id);
-                !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.stands)
+                !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.is_established)
             }
             Ok(_) => true,
         }
@@ -371,7 +377,7 @@ impl Session {
 /// The response stream of a session.
 pub(super) struct ServerFrames {
     session: Arc<Session>,
-    _flying: InFlightGuard,
+    _flight_guard: InFlightGuard,
     answers: mpsc::Receiver<Batch>,
     batches: Vec<Batch>,
     /// Responses that did not fit into the previous frame.
@@ -410,7 +416,7 @@ impl ServerFrames {
         let (mut bytes, mut done) = (0, 0);
         let mut credits = Vec::new();
         while let Some(answer) = self.waiting.front() {
-            let size = answer_bytes(answer);
+            let size = response_bytes(answer);
             if bytes + size > self.frame_bytes_max && !answers.is_empty() {
                 break;
             }
@@ -419,7 +425,7 @@ impl ServerFrames {
                 answer.body = Err(self.too_large(&answer, size));
             }
             bytes += size;
-            done += usize::from(self.session.on_leaving(&answer, &mut credits));
+            done += usize::from(self.session.on_response(&answer, &mut credits));
             answers.push(encode_answer(answer));
         }
         self.session.in_flight.fetch_sub(done, Ordering::SeqCst);
@@ -435,14 +441,13 @@ impl ServerFrames {
             _ => Happened::No,
         };
         let limit = self.frame_bytes_max;
-        let text =
-            format!("the answer takes {size} bytes, a message holds {limit} (message_bytes_max)");
+        let text = format!("the response has {size} bytes, limit {limit} (message_bytes_max)");
         Failure::new(Code::TooLarge, text).with_happened(happened)
     }
 }
 
 /// A slight overestimate of the response's encoded size.
-fn answer_bytes(answer: &ShardResponse) -> usize {
+fn response_bytes(answer: &ShardResponse) -> usize {
     let one = |kv: &KeyValue| kv.key.len() + kv.value.len() + 64;
     let some = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, one);
     let many = |kvs: &[KeyValue]| kvs.iter().map(one).sum::<usize>();
@@ -547,7 +552,7 @@ mod tests {
 
     use super::*;
 
-    fn told(event: Event) -> ShardResponse {
+    fn watch_response(event: Event) -> ShardResponse {
         let through = event.revision;
         let events = vec![event; 1000];
         let body = Ok(ResponseBody::Watch(WatchEvents { events, through }));
@@ -568,8 +573,9 @@ mod tests {
             let key = Bytes::from(vec![b'k'; length.min(16 << 10)]);
             for kind in [EventKind::Delete, EventKind::Put(record.clone())] {
                 let previous = Some(record.clone());
-                let answer = told(Event { revision, key: key.clone(), kind, previous });
-                let (weight, bytes) = (answer_bytes(&answer), encode_answer(answer).encoded_len());
+                let answer = watch_response(Event { revision, key: key.clone(), kind, previous });
+                let (weight, bytes) =
+                    (response_bytes(&answer), encode_answer(answer).encoded_len());
                 assert!(bytes <= weight, "{weight} for {bytes}");
                 assert!(weight <= bytes * 3 + 64, "{weight} for {bytes}");
             }

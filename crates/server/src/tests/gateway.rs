@@ -67,9 +67,9 @@ async fn any_node_answers_unary_calls() {
         );
         kv.put(put(&format!("z{index}"), "y")).await.unwrap();
     }
-    let mut told = 0;
-    while told < 6 {
-        told += events.message().await.unwrap().unwrap().events.len();
+    let mut delivered = 0;
+    while delivered < 6 {
+        delivered += events.message().await.unwrap().unwrap().events.len();
     }
     drop(events);
 

@@ -89,7 +89,7 @@ async fn a_follower_away_for_long_catches_up_by_snapshot() {
 
     // Make it the leader, so that the scan reads its data.
     cluster.lead(&client, away, shard).await;
-    let all = keyspace.scan(Keys::all()).collect().await.expect("the scan goes on");
+    let all = keyspace.scan(Keys::all()).collect().await.expect("a scan");
     assert_eq!(all.len() as u64, KEYS);
     let last = KEYS + writes + writes / 4;
     for (n, kv) in (0..KEYS).zip(&all) {

@@ -69,12 +69,12 @@ async fn leases_are_granted_kept_shown_listed_and_revoked() {
             leases: leases.clone(),
             ..Default::default()
         };
-        sender.send(ask).await.expect("it stands");
+        sender.send(ask).await.expect("an open stream");
         let answer = within("kept", SOON, kept.message()).await.expect("no end").expect("one");
-        let told: Vec<(u64, bool)> =
+        let response: Vec<(u64, bool)> =
             answer.leases.iter().map(|k| (k.lease, k.ttl_ms == 60_000)).collect();
         let expected: Vec<(u64, bool)> = leases.iter().map(|l| (*l, *l == lease)).collect();
-        assert_eq!(told, expected, "in the order in which they are named");
+        assert_eq!(response, expected, "in the order in which they are named");
     }
     let show = pb::LeaseShowRequest { keyspace, lease, keys: true, ..Default::default() };
     let shown = client.show_lease(show.clone()).await.expect("it lives").into_inner();
@@ -121,7 +121,7 @@ async fn locks_are_idempotent_fair_and_their_holders_alone() {
     let stranger = other.release(release("door", two, first.token)).await;
     assert_eq!(stranger.expect_err("not its").code(), Code::FailedPrecondition);
     client.release(release("door", one, first.token)).await.expect("released");
-    let second = within("its turn", SOON, waiting).await.expect("no panic").expect("it is had");
+    let second = within("its turn", SOON, waiting).await.expect("no panic").expect("the lock");
     let second = second.into_inner().token;
     assert!(second > first.token, "tokens grow");
     let cancel = pb::CancelAcquireRequest {
@@ -170,10 +170,11 @@ async fn semaphores_and_elections_are_served() {
     let ask = pb::ObserveRequest { keyspace: KEYSPACE.to_owned(), lock: "chair".into() };
     let mut observed = other.observe(ask).await.expect("a stream").into_inner();
     let mut next = async || {
-        let told = within("told", SOON, observed.message()).await.expect("no end").expect("one");
-        told.leadership.map(|l| (l.session, l.value))
+        let response =
+            within("an event", SOON, observed.message()).await.expect("no end").expect("one");
+        response.leadership.map(|l| (l.session, l.value))
     };
-    assert_eq!(next().await, None, "nobody leads");
+    assert_eq!(next().await, None, "no leader");
     let stand = pb::AcquireRequest { value: "me".into(), ..acquire("chair", one, 20) };
     let won = client.acquire(stand).await.expect("an answer").into_inner().token;
     assert_eq!(next().await, Some((one, "me".into())));

@@ -134,7 +134,7 @@ async fn log_bit_flip_rebuilds_the_replica() {
     std::fs::remove_dir_all(scene.cluster.data(scene.victim).join("engine")).expect("it is there");
     scene.cluster.start_node(scene.victim);
     let file = path.file_name().expect("a name").to_string_lossy().into_owned();
-    eventually("the damage is told with its file", LONG, async || {
+    eventually("the damaged file is logged", LONG, async || {
         let said = scene.cluster.node(scene.victim).said();
         let tells = said.lines().any(|l| l.contains("damage") && l.contains(&file));
         if tells { Ok(()) } else { Err(said) }

@@ -91,7 +91,7 @@ async fn a_second_cluster_on_the_same_folder_is_refused() {
     let said = second.said();
     assert!(said.contains("in use by another process"), "{said}");
     let client = connect(&addresses[0]).await;
-    client.keyspace("default").put("still", "here").await.expect("the first one goes on");
+    client.keyspace("default").put("still", "here").await.expect("the first one serves");
     drop(first);
 }
 

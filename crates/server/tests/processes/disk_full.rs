@@ -130,7 +130,7 @@ async fn fill(room: u64) {
     let (keyspace, _) = cluster.keyspace(&client, "data", &[]).await;
     let mut acknowledged: Vec<u64> = (0..20).collect();
     for n in &acknowledged {
-        keyspace.put(key(*n), value(*n)).await.expect("there is room");
+        keyspace.put(key(*n), value(*n)).await.expect("free space");
     }
     for round in 1..=2 {
         disk.fill_up_to(room);

@@ -142,7 +142,7 @@ async fn garbage_on_every_port_is_harmless() {
             }
         }
         served(&keyspace, round).await;
-        within("the strangers are through", LONG, senders.join_all()).await;
+        within("all bad input is sent", LONG, senders.join_all()).await;
         served(&keyspace, round).await;
         if round == 0 {
             // The first round may allocate buffers and arenas; later rounds must not add memory.
@@ -252,7 +252,7 @@ async fn idle_connections_are_cheap() {
 async fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
     let mut said = Vec::new();
     // A reset counts as a disconnect.
-    let _ = within("the other side hangs up", LONG, stream.read_to_end(&mut said)).await;
+    let _ = within("the server disconnects", LONG, stream.read_to_end(&mut said)).await;
     said
 }
 
@@ -279,7 +279,7 @@ async fn http_port_limits_connections_and_slow_clients() {
     for stream in &mut slow {
         read_until_closed(stream).await;
     }
-    println!("the slow ones were hung up on within {:?}", began.elapsed());
+    println!("slow clients were disconnected within {:?}", began.elapsed());
     eventually("places are free again", LONG, async || match http_get(&address, "/health")? {
         (200, _) => Ok(()),
         (code, body) => Err(format!("{code}: {body}")),

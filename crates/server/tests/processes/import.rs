@@ -214,7 +214,7 @@ async fn import_survives_leader_and_client_kills() {
 
     let mut scan = keyspace.scan(Keys::all());
     let mut count = 0;
-    while let Some(kv) = scan.next().await.expect("the scan goes on") {
+    while let Some(kv) = scan.next().await.expect("a scan") {
         assert_eq!(kv.version, 1, "{:?} was stored more than once", kv.key);
         count += 1;
     }

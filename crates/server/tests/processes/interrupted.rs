@@ -156,7 +156,7 @@ impl Scene {
         self.interrupt(&["promote", &node], moments[1]).await;
         self.has_members(Some(Role::Voter)).await;
         // The killed leader must be an initial member, since the transfer target has to be up.
-        let initial_member = *self.initial_members.first().expect("a cluster has founders");
+        let initial_member = *self.initial_members.first().expect("an initial member");
         self.cluster.lead(&self.client, initial_member as usize, self.shard).await;
         let to = format!("--to={node}");
         self.interrupt(&["transfer-leader", &to], moments[2]).await;
@@ -178,7 +178,7 @@ impl Scene {
     }
 
     async fn finish(mut self) {
-        assert!(self.cut_off > 0, "no kill met a command under way");
+        assert!(self.cut_off > 0, "no kill interrupted a command");
         println!("{} commands, {} cut off", self.commands, self.cut_off);
         self.cluster.check_sound();
         self.load.finish(&self.client).await;

@@ -184,7 +184,7 @@ async fn others(shell: &mut Shell) {
 /// Increments a counter under the lock by read and write, which loses updates without exclusion.
 async fn counter(client: Client, rounds: u64) {
     for _ in 0..rounds {
-        let held = client.lock("m").acquire().await.expect("it is had at last");
+        let held = client.lock("m").acquire().await.expect("the lock");
         let keys = client.keyspace("default").guarded_by(held.guard());
         let count = keys.get("count").await.expect("a count");
         let count: u64 = count.map_or(0, |kv| text(&kv.value).parse().expect("a number"));

@@ -131,7 +131,7 @@ async fn transfer_to_down_node_completes_on_return() {
     assert_ne!(code, 0, "{said}");
     let why = format!("node {to} was not heard from for ");
     assert!(said.contains(&why) && said.contains("leads when it can"), "{said}");
-    client.keyspace("default").put("k", "w").await.expect("its leader goes on");
+    client.keyspace("default").put("k", "w").await.expect("the old leader serves");
     cluster.start_node(to);
     eventually("it leads", LONG, async || match leader(&client, DEFAULT).await {
         leader if leader == to => Ok(()),

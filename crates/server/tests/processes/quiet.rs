@@ -36,7 +36,7 @@ async fn wait_quiesced(cluster: &Cluster, nodes: &[usize], (messages, turns): (f
         Ok((messages, sum(cluster, nodes, "atoll_turns_total")?))
     };
     let mut last: Option<(Instant, (u64, u64))> = None;
-    eventually("the groups rest", LONG, async || {
+    eventually("the groups quiesce", LONG, async || {
         let Some((at, before)) = last else {
             last = Some((Instant::now(), count()?));
             return Err("it is measured".to_owned());
@@ -98,7 +98,7 @@ async fn idle_shards_quiesce_and_wake_on_write() {
     let many = client.keyspace("many");
     let before = sum(&cluster, &[1, 2, 3], "atoll_leading").expect("metrics");
     for key in 0..20_u8 {
-        many.put(vec![key * 12], "v").await.expect("a shard that rests takes a write");
+        many.put(vec![key * 12], "v").await.expect("a quiesced shard accepts a write");
     }
     // They quiesce again with the same leaders.
     wait_quiesced(&cluster, &[1, 2, 3], (limit, limit)).await;
@@ -123,7 +123,7 @@ async fn killed_leader_of_quiesced_shards_is_replaced() {
         let killed = Instant::now();
         let others: Vec<usize> = cluster.all().filter(|n| *n != gone).collect();
         lead(&cluster, &others, INITIAL_SHARDS).await;
-        println!("a killed leader of shards that rest was missed for {:?}", killed.elapsed());
+        println!("failover of quiesced shards took {:?}", killed.elapsed());
         let value = data.get("k").await.expect("a get");
         assert_eq!(value.expect("it is there").value, if round == 0 { "v" } else { "w" });
         data.put("k", "w").await.expect("a put");

@@ -46,7 +46,7 @@ async fn large_scan_uses_bounded_memory() {
         let (mut most_there, mut most_here) = (vec![0; nodes.len()], 0);
         let mut scan = keyspace.scan(Keys::all());
         let mut next = 0;
-        while let Some(page) = scan.next_page().await.expect("the scan goes on") {
+        while let Some(page) = scan.next_page().await.expect("a scan") {
             for kv in &page.kvs {
                 assert_eq!(kv.key, key(next));
                 assert_eq!(kv.value, vec![next as u8; VALUE_BYTES]);

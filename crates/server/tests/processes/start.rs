@@ -235,7 +235,7 @@ async fn idle_connections_do_not_delay_shutdown() {
     assert_eq!(cluster.node(1).exit_code(LONG).await, 0);
     let took = told.elapsed();
     println!("it took {took:?} to stop");
-    assert!(took < PROMPT, "nothing was under way, and it took {took:?} to stop");
+    assert!(took < PROMPT, "an idle node took {took:?} to stop");
     drop((watch, idlers));
 }
 
@@ -250,7 +250,7 @@ async fn node_of_another_cluster_is_refused() {
     let mut args = cluster.args(3);
     args.push("--cluster-name=foreign".to_owned());
     let stranger = Process::start(cluster.folder(), "stranger", &args);
-    eventually("the stranger says why", LONG, async || {
+    eventually("the refused node logs the reason", LONG, async || {
         let said = stranger.said();
         if said.contains("belongs to cluster") { Ok(()) } else { Err(said) }
     })

@@ -190,7 +190,7 @@ impl Feed {
                 format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
             }
             Err(failure) => {
-                // JetStream's codes: stream not found, message too large, store failed, unavailable.
+                // JetStream's codes: stream not found, too large, store failed, unavailable.
                 let (code, err_code) = match (failure.code, failure.happened) {
                     (Code::NotFound, Happened::No) => (404, 10059),
                     (Code::TooLarge, Happened::No) => (400, 10054),

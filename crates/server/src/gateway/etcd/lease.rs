@@ -58,8 +58,8 @@ impl lease_server::Lease for Etcd {
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let began = Instant::now();
-        // etcd's clients repeat an `Unavailable` grant a hundred times, so `etcdctl lock` would hang
-        // for minutes without a majority.
+        // etcd's clients repeat an `Unavailable` grant a hundred times, so `etcdctl lock` would
+        // hang for minutes without a majority.
         let give_up = |status: Status| match status.code() {
             tonic::Code::Unavailable if began.elapsed() >= GRANT_RETRIED_FOR => {
                 Status::with_metadata(

@@ -1,7 +1,7 @@
 //! Lock queues with local waiters.
 //!
-//! One watch per queue serves all local waiters. A deleted key is one event; the waiter whose key is
-//! then oldest is notified.
+//! One watch per queue serves all local waiters. When a key is deleted, the waiter whose key is now
+//! the oldest is notified.
 //!
 //! A lock is granted at a revision at which the waiter's key exists and no older one does. A
 //! lease's keys are deleted at the revision at which it ends, so a waiter whose lease has ended by
@@ -337,7 +337,7 @@ mod tests {
         state.begin(Revision(5), vec![pair(position(5, "a"))]);
         let waiter = wait(&mut state, position(6, "b"));
         assert!(!state.is_unused());
-        assert!(!state.is_unused(), "somebody still waits");
+        assert!(!state.is_unused(), "a waiter remains");
         drop(waiter);
         assert!(state.is_unused());
     }

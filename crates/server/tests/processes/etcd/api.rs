@@ -19,8 +19,8 @@ async fn stores(nodes: usize) -> (Cluster, Vec<Store>) {
     (cluster, stores)
 }
 
-fn events(told: &pb::WatchResponse) -> Vec<mvccpb::Event> {
-    told.decoded_events().expect("events")
+fn events(response: &pb::WatchResponse) -> Vec<mvccpb::Event> {
+    response.decoded_events().expect("events")
 }
 
 async fn grant(store: &Store, ttl: i64) -> i64 {
@@ -164,10 +164,13 @@ async fn watches_share_a_stream() {
     let txn = pb::TxnRequest { success: vec![put_op("k1"), put_op("k2")], ..Default::default() };
     store.kv().txn(txn).await.expect("a txn");
     for _ in 0..2 {
-        let told = watches.receive().await;
-        assert_eq!(told.events.len(), 2, "both changes of the revision: {told:?}");
-        let revisions: Vec<i64> =
-            events(&told).iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).collect();
+        let response = watches.receive().await;
+        assert_eq!(response.events.len(), 2, "both changes of the revision: {response:?}");
+        let revisions: Vec<i64> = events(&response)
+            .iter()
+            .filter_map(|e| e.kv.as_ref())
+            .map(|kv| kv.mod_revision)
+            .collect();
         assert_eq!(revisions, [2, 2]);
     }
 
@@ -179,9 +182,9 @@ async fn watches_share_a_stream() {
     let last = store.kv().put(put("k1", "w")).await.expect("a put").into_inner();
     let last = last.header.expect("a header").revision;
     watches.say(RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).await;
-    let told = watches.receive().await;
-    assert_eq!((told.watch_id, told.events.len()), (0, 1), "events come before progress");
-    assert_eq!(events(&told)[0].prev_kv.as_ref().map(|kv| kv.version), Some(1));
+    let response = watches.receive().await;
+    assert_eq!((response.watch_id, response.events.len()), (0, 1), "events come before progress");
+    assert_eq!(events(&response)[0].prev_kv.as_ref().map(|kv| kv.version), Some(1));
     let progress = watches.receive().await;
     let header = progress.header.expect("a header");
     assert_eq!((progress.watch_id, progress.events.len()), (-1, 0));
@@ -208,7 +211,7 @@ async fn leases_live_by_keep_alives() {
     let (sender, requests) = tokio::sync::mpsc::channel(4);
     let kept = stores[1].lease().lease_keep_alive(ReceiverStream::new(requests)).await;
     let mut kept = kept.expect("a stream").into_inner();
-    sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("it stands");
+    sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("an open stream");
     let answer = within("kept alive", SOON, kept.message()).await.expect("no end").expect("one");
     assert_eq!((answer.id, answer.ttl), (id, 2), "the least that there is");
     let mut watches = stores[2].watches();
@@ -224,7 +227,7 @@ async fn leases_live_by_keep_alives() {
     // Without keepalives the lease expires.
     let gone = watches.receive().await;
     assert_eq!(gone.events.len(), 2, "both keys in one revision: {gone:?}");
-    sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("it stands");
+    sender.send(pb::LeaseKeepAliveRequest { id }).await.expect("an open stream");
     let answer = within("answered", SOON, kept.message()).await.expect("no end").expect("one");
     assert_eq!((answer.id, answer.ttl), (id, 0), "a dead lease has no time left");
     let dead = pb::LeaseTimeToLiveRequest { id, keys: true };
@@ -248,7 +251,7 @@ async fn locks_are_granted_in_order() {
             client.lock(request).await.map(|held| held.into_inner().key)
         }
     };
-    let first = lock(&stores[0], leases[0]).await.expect("nobody has it");
+    let first = lock(&stores[0], leases[0]).await.expect("a free lock");
     assert_eq!(first, format!("door/{:x}", leases[0]));
     let again = lock(&stores[1], leases[0]).await.expect("it has it already");
     assert_eq!(again, first);
@@ -270,10 +273,10 @@ async fn locks_are_granted_in_order() {
     stores[2].lock().unlock(unlock).await.expect("unlocked");
     let mut waiting = waiting.into_iter();
     let dead = waiting.next().expect("a waiter");
-    let dead = within("the dead one is told", SOON, dead).await.expect("no panic");
+    let dead = within("the waiter fails", SOON, dead).await.expect("no panic");
     assert!(text(&dead.expect_err("its lease is gone")).contains("session is expired"));
     let second = waiting.next().expect("a waiter");
-    let held = within("it is its turn", SOON, second).await.expect("no panic").expect("it is had");
+    let held = within("it is its turn", SOON, second).await.expect("no panic").expect("the lock");
     assert_eq!(held, format!("door/{:x}", leases[2]));
     let third = waiting.next().expect("a waiter");
     assert!(!third.is_finished(), "one at a time");
@@ -293,7 +296,7 @@ async fn elections_are_won_observed_and_resigned() {
     let (_cluster, stores) = stores(3).await;
     let leases = [grant(&stores[0], 60).await, grant(&stores[0], 60).await];
     let name = v3electionpb::LeaderRequest { name: "chair".into() };
-    let none = stores[0].election().leader(name.clone()).await.expect_err("nobody stands");
+    let none = stores[0].election().leader(name.clone()).await.expect_err("no candidate");
     assert!(none.message().contains("no leader"), "{}", text(&none));
     let campaign = |store: &Store, lease: i64, value: &'static str| {
         let mut client = store.election();
@@ -307,8 +310,9 @@ async fn elections_are_won_observed_and_resigned() {
     let observed = stores[2].election().observe(name.clone()).await.expect("a stream");
     let mut observed = observed.into_inner();
     let mut next = async || {
-        let told = within("told", SOON, observed.message()).await.expect("no end").expect("one");
-        told.kv.expect("a leader").value
+        let response =
+            within("an event", SOON, observed.message()).await.expect("no end").expect("one");
+        response.kv.expect("a leader").value
     };
     assert_eq!(next().await, "one");
     let second = tokio::spawn(campaign(&stores[1], leases[1], "two"));
@@ -316,7 +320,7 @@ async fn elections_are_won_observed_and_resigned() {
         v3electionpb::ProclaimRequest { leader: Some(first.clone()), value: "uno".into() };
     stores[0].election().proclaim(proclaim.clone()).await.expect("it leads");
     assert_eq!(next().await, "uno");
-    eventually("the other one stands, too", SOON, async || {
+    eventually("the second candidate is queued", SOON, async || {
         let queue = stores[0].kv().range(prefix("chair/")).await.map_err(|s| text(&s))?;
         if queue.into_inner().count == 2 { Ok(()) } else { Err("it does not".to_owned()) }
     })
@@ -327,7 +331,7 @@ async fn elections_are_won_observed_and_resigned() {
     assert_eq!(next().await, "two");
     let refused = stores[0].election().proclaim(proclaim).await.expect_err("it does not lead");
     assert!(refused.message().contains("not leader"), "{}", text(&refused));
-    let leader = stores[1].election().leader(name).await.expect("somebody leads").into_inner();
+    let leader = stores[1].election().leader(name).await.expect("a leader").into_inner();
     assert_eq!(leader.kv.expect("a key").key, second.key);
 }
 
@@ -346,8 +350,8 @@ async fn lock_waiter_does_not_delay_shutdown() {
     })
     .await;
     cluster.send(1, crate::harness::Signal::Terminate);
-    let told = within("it is told", Duration::from_secs(8), waiter).await.expect("no panic");
-    assert_eq!(told.expect_err("the node stops").code(), Code::Unavailable);
+    let response = within("a response", Duration::from_secs(8), waiter).await.expect("no panic");
+    assert_eq!(response.expect_err("the node stops").code(), Code::Unavailable);
     assert_eq!(cluster.node(1).exit_code(SOON).await, 0);
 }
 

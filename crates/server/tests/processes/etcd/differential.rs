@@ -186,21 +186,21 @@ async fn sequence(stores: &[Store; 2], seed: u64) -> u64 {
         compared += 1;
     }
     let last = close(stores, &live).await;
-    let mut told =
+    let mut response =
         [events(&mut live_watches[0], last).await, events(&mut live_watches[1], last).await];
-    let [etcd, atoll] = &mut told;
+    let [etcd, atoll] = &mut response;
     remove_compacted_events(&etcd.0, &mut atoll.0);
-    assert_eq!(told[0], told[1], "seed {seed}: live watch {live:#?}");
+    assert_eq!(response[0], response[1], "seed {seed}: live watch {live:#?}");
 
     let from = generator.past().max(1);
     let past = watch_request(&mut generator, from);
     let last = close(stores, &past).await;
     let mut past_watches = start(stores, &past).await;
-    let mut told =
+    let mut response =
         [events(&mut past_watches[0], last).await, events(&mut past_watches[1], last).await];
-    let [etcd, atoll] = &mut told;
+    let [etcd, atoll] = &mut response;
     remove_compacted_events(&etcd.0, &mut atoll.0);
-    assert_eq!(told[0], told[1], "seed {seed}: watch of the past {past:#?}");
+    assert_eq!(response[0], response[1], "seed {seed}: watch of the past {past:#?}");
     assert!(duplicates < REQUESTS, "seed {seed}: there was nothing else to compare");
     compared + 2
 }

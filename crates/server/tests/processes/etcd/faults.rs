@@ -48,7 +48,7 @@ pub(super) async fn leader(stores: &[Store]) -> usize {
                 return Ok(n + 1);
             }
         }
-        Err("nobody says that it leads".to_owned())
+        Err("no node is the leader".to_owned())
     })
     .await
 }
@@ -78,7 +78,7 @@ async fn paused_holder_and_leader_are_fenced() {
     // The holder sends no keepalives, like a paused process.
     let lease = grant(&stores[one], 2).await;
     let held = v3lockpb::LockRequest { name: "door".into(), lease };
-    let held = stores[one].lock().lock(held).await.expect("nobody has it").into_inner();
+    let held = stores[one].lock().lock(held).await.expect("a free lock").into_inner();
     let created = held.header.expect("a header").revision;
     let write = fenced(&held.key, created, put("guarded", "by the first"));
     let done = stores[one].kv().txn(write.clone()).await.expect("an answer").into_inner();
@@ -98,7 +98,7 @@ async fn paused_holder_and_leader_are_fenced() {
     cluster.send(leads, Signal::Stop);
     let next = within("the next one has it", LONG, next).await.expect("no panic");
     cluster.send(leads, Signal::Continue);
-    let next = next.expect("it is had").into_inner();
+    let next = next.expect("the lock").into_inner();
     assert_eq!(next.key, place);
     let done = retry("an answer", async || stores[one].kv().txn(write.clone()).await).await;
     assert!(!done.into_inner().succeeded, "it slept past its lease");
@@ -117,7 +117,7 @@ async fn paused_holder_and_leader_are_fenced() {
     let queue = stores[two].kv().range(prefix("door/")).await.expect("a range").into_inner();
     assert_eq!(queue.kvs.len(), 1, "the second still has it");
     // The resumed old leader returns the new value too.
-    eventually("the old leader has the news", LONG, async || {
+    eventually("the old leader catches up", LONG, async || {
         let read = stores[leads - 1].kv().range(prefix("guarded")).await.map_err(|s| text(&s))?;
         let value = read.into_inner().kvs[0].value.clone();
         if value == "by the second" { Ok(()) } else { Err(format!("{value:?}")) }
@@ -155,8 +155,8 @@ async fn acknowledged_write_is_visible_on_every_node() {
     retry("a put", async || awake.kv().put(put("news", "of the next leader")).await).await;
     let asked = retry("a read", async || value_at(&stores[leads - 1], "news").await);
     let wake = async { cluster.send(leads, Signal::Continue) };
-    let (told, ()) = tokio::join!(asked, wake);
-    assert_eq!(told.as_deref(), Some("of the next leader"));
+    let (response, ()) = tokio::join!(asked, wake);
+    assert_eq!(response.as_deref(), Some("of the next leader"));
     cluster.check_sound();
 }
 
@@ -175,7 +175,7 @@ async fn a_killed_leader_shortens_no_lease() {
     other.kv().put(put).await.expect("a put");
     let (sender, requests) = tokio::sync::mpsc::channel(1);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-    sender.send(pb::LeaseKeepAliveRequest { id: lease }).await.expect("it stands");
+    sender.send(pb::LeaseKeepAliveRequest { id: lease }).await.expect("an open stream");
     let renewed_at = Instant::now();
     let mut kept = other.lease().lease_keep_alive(requests).await.expect("a stream").into_inner();
     let kept = within("kept alive", SOON, kept.message()).await.expect("no end").expect("one");
@@ -221,7 +221,7 @@ async fn waiters_keep_their_place_when_they_come_back() {
     for _ in 0..4 {
         leases.push(grant(&stores[other], 600).await);
     }
-    let mut held = lock(stores[other].clone(), leases[0]).await.expect("nobody has it");
+    let mut held = lock(stores[other].clone(), leases[0]).await.expect("a free lock");
     let mut waiting = Vec::new();
     for (n, lease) in leases.iter().enumerate().skip(1) {
         waiting.push(tokio::spawn(lock(stores[dying].clone(), *lease)));
@@ -266,12 +266,12 @@ struct Received {
 
 impl Received {
     /// Checks that events are ordered, unique and atomic per revision.
-    fn take(&mut self, told: &pb::WatchResponse, keys_per_txn: usize) {
-        let events = told.decoded_events().expect("events");
+    fn take(&mut self, response: &pb::WatchResponse, keys_per_txn: usize) {
+        let events = response.decoded_events().expect("events");
         let mut by_revision: BTreeMap<i64, usize> = BTreeMap::new();
         for event in events {
             let kv = event.kv.as_ref().expect("a pair");
-            assert!(kv.mod_revision > self.through, "told twice or too late: {kv:?}");
+            assert!(kv.mod_revision > self.through, "duplicate or late event: {kv:?}");
             let last = self.events.last().and_then(|e| e.kv.as_ref()).map_or(0, |k| k.mod_revision);
             assert!(kv.mod_revision >= last, "out of order: {kv:?} after {last}");
             *by_revision.entry(kv.mod_revision).or_default() += 1;
@@ -281,9 +281,9 @@ impl Received {
             assert_eq!(count, keys_per_txn, "revision {revision} came in pieces");
             self.through = revision;
         }
-        if !told.created && !told.canceled && told.events.is_empty() {
+        if !response.created && !response.canceled && response.events.is_empty() {
             // A progress notification: all events up to it were delivered.
-            let mark = told.header.as_ref().expect("a header").revision;
+            let mark = response.header.as_ref().expect("a header").revision;
             assert!(mark >= self.through, "a mark at {mark} behind {}", self.through);
             self.through = mark;
         }
@@ -304,11 +304,11 @@ async fn watch_until(stores: Vec<Store>, first: usize, last: impl Fn() -> Option
         };
         let mut watches = stores[turn % stores.len()].watches();
         watches.create(create).await;
-        while let Ok(Ok(Some(told))) =
+        while let Ok(Ok(Some(response))) =
             tokio::time::timeout(Duration::from_secs(8), watches.try_receive()).await
         {
-            assert!(!told.canceled, "{told:?}");
-            received.take(&told, 3);
+            assert!(!response.canceled, "{response:?}");
+            received.take(&response, 3);
             if last().is_some_and(|last| received.through >= last) {
                 return received;
             }
@@ -386,19 +386,19 @@ async fn watch_guarantees_hold_across_failovers() {
 fn assert_all_received(all: &[Received], written: &[i64]) {
     let end = written.last().copied().expect("there is one");
     for received in all {
-        let told: Vec<i64> = received
+        let response: Vec<i64> = received
             .events
             .iter()
             .filter_map(|e| e.kv.as_ref())
             .map(|kv| kv.mod_revision)
             .collect();
-        let is_told = |revision: &i64| told.binary_search(revision).is_ok();
-        assert!(written.iter().all(is_told), "every acknowledged write is told");
+        let is_told = |revision: &i64| response.binary_search(revision).is_ok();
+        assert!(written.iter().all(is_told), "every acknowledged write is delivered");
         let upto = |received: &Received| -> Vec<mvccpb::Event> {
             let is_before =
                 |e: &&mvccpb::Event| e.kv.as_ref().is_some_and(|kv| kv.mod_revision <= end);
             received.events.iter().filter(is_before).cloned().collect()
         };
-        assert_eq!(upto(received), upto(&all[0]), "all were told the same");
+        assert_eq!(upto(received), upto(&all[0]), "all watchers get the same events");
     }
 }

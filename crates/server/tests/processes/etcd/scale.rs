@@ -33,11 +33,11 @@ async fn watching(store: &Store, count: usize) -> Watches {
 async fn receives_all(mut watches: Watches, count: usize, first: i64, last: i64) {
     let mut next = vec![first; count];
     while next.iter().any(|next| *next <= last) {
-        let told = watches.receive().await;
-        let next = &mut next[usize::try_from(told.watch_id).expect("an id")];
-        for event in told.decoded_events().expect("events") {
+        let response = watches.receive().await;
+        let next = &mut next[usize::try_from(response.watch_id).expect("an id")];
+        for event in response.decoded_events().expect("events") {
             let revision = event.kv.expect("a pair").mod_revision;
-            assert_eq!(revision, *next, "watch {} is told each once, in order", told.watch_id);
+            assert_eq!(revision, *next, "watch {} skips or repeats", response.watch_id);
             *next += 1;
         }
     }
@@ -85,15 +85,15 @@ async fn many_watchers_share_one_history_and_a_slow_one_resumes() {
     for watches in streams {
         receiving.spawn(receives_all(watches, PER_STREAM, first, last));
     }
-    while let Some(received) = within("all are told", LONG, receiving.join_next()).await {
-        received.expect("all was told");
+    while let Some(received) = within("all events arrive", LONG, receiving.join_next()).await {
+        received.expect("no gaps");
     }
     let quick = watching(&Store::connect(&cluster.client_address(1)).await, 1).await;
     let quick = tokio::spawn(receives_all(quick, 1, last + 1, last + writes));
     for n in 0..writes {
         store.kv().put(put(&format!("w/{n}"), &value)).await.expect("a put");
     }
-    within("the quick one is not held up", LONG, quick).await.expect("all was told");
+    within("the quick one is not held up", LONG, quick).await.expect("no gaps");
     let grown = cluster.node(1).resident_bytes().saturating_sub(before);
     eprintln!("{watchers} watchers; the node grew by {} MiB", grown >> 20);
     within("the slow one has all", LONG, receives_all(slow, 1, first, last + writes)).await;
@@ -112,16 +112,16 @@ async fn a_prefix_of_very_many_keys_is_watched() {
         request: Some(pb::request_op::Request::RequestPut(put(&format!("w/{n:08}"), "v"))),
     };
     put_all(&store, keys, op).await;
-    within("all is told", LONG * 4, receiving).await.expect("each once, in order");
+    within("all events arrive", LONG * 4, receiving).await.expect("each once, in order");
     // A watch from now gets only new events; one from the past gets all.
     let now = watching(&store, 1).await;
     let last = store.kv().put(put("w/last", "v")).await.expect("a put").into_inner();
     let last = last.header.expect("a header").revision;
-    within("it is told", LONG, receives_all(now, 1, last, last)).await;
+    within("a response", LONG, receives_all(now, 1, last, last)).await;
     let mut past = store.watches();
     past.create(pb::WatchCreateRequest { start_revision: 2, ..watch_all("w/") }).await;
     assert!(past.receive().await.created);
-    within("history is told", LONG * 4, counts(past, keys)).await;
+    within("the history arrives", LONG * 4, counts(past, keys)).await;
     cluster.check_sound();
 }
 
@@ -163,9 +163,9 @@ async fn a_lease_with_very_many_keys_is_revoked_at_once() {
     let revoke = pb::LeaseRevokeRequest { id: lease };
     let revoked = store.lease().lease_revoke(revoke).await.expect("revoked").into_inner();
     let revision = revoked.header.expect("a header").revision;
-    let told = watches.receive().await;
-    assert!(!told.canceled, "{}", told.cancel_reason);
-    let events = told.decoded_events().expect("events");
+    let response = watches.receive().await;
+    assert!(!response.canceled, "{}", response.cancel_reason);
+    let events = response.decoded_events().expect("events");
     assert_eq!(events.len(), keys, "all in one piece");
     assert!(events.iter().all(|e| e.kv.as_ref().is_some_and(|kv| kv.mod_revision == revision)));
     let left = pb::RangeRequest {

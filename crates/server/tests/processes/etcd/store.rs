@@ -100,7 +100,7 @@ impl Watches {
         }
         let answers = self.answers.as_mut().expect("it was opened");
         let next = within("a watch answers", SOON, answers.message()).await;
-        next.expect("the stream stands").expect("it has not ended")
+        next.expect("no stream error").expect("it has not ended")
     }
 
     /// The next response, or how the stream ended.

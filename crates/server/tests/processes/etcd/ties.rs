@@ -37,13 +37,13 @@ pub(super) fn untie(request: &RangeRequest, answer: &mut RangeResponse) {
 /// The same in all ranges of a transaction, at any depth.
 pub(super) fn untie_all(request: &TxnRequest, answer: &mut TxnResponse) {
     let done = if answer.succeeded { &request.success } else { &request.failure };
-    for (asked, told) in done.iter().zip(&mut answer.responses) {
-        match (&asked.request, &mut told.response) {
-            (Some(Request::RequestRange(asked)), Some(Response::ResponseRange(told))) => {
-                untie(asked, told);
+    for (asked, reply) in done.iter().zip(&mut answer.responses) {
+        match (&asked.request, &mut reply.response) {
+            (Some(Request::RequestRange(asked)), Some(Response::ResponseRange(reply))) => {
+                untie(asked, reply);
             }
-            (Some(Request::RequestTxn(asked)), Some(Response::ResponseTxn(told))) => {
-                untie_all(asked, told);
+            (Some(Request::RequestTxn(asked)), Some(Response::ResponseTxn(reply))) => {
+                untie_all(asked, reply);
             }
             _ => {}
         }

@@ -329,7 +329,7 @@ async fn final_state(
         after.insert(shard.shard, FinalState::default());
     }
     let mut scan = keyspace.scan(Keys::all());
-    while let Some(page) = scan.next_page().await.expect("the scan goes on") {
+    while let Some(page) = scan.next_page().await.expect("a scan") {
         ends.insert(page.shard, page.revision);
         let final_state = after.get_mut(&page.shard).expect("a known shard");
         for kv in page.kvs {
@@ -342,7 +342,7 @@ async fn final_state(
     let mut watch = watch.expect("the whole history is kept");
     while !ends.is_empty() {
         let next = within("the history comes", WAIT_TIMEOUT, watch.next()).await;
-        let changes = next.expect("the watch goes on").expect("nothing was compacted");
+        let changes = next.expect("an open watch").expect("nothing was compacted");
         let final_state = after.get_mut(&changes.shard).expect("a known shard");
         for event in changes.events {
             let value = match event.kind {

@@ -118,7 +118,7 @@ impl Torture {
     async fn round(&mut self, rng: &mut Rng, length: Duration) {
         let begin = Instant::now();
         for step in schedule::round(rng, self.cluster.all().count(), length) {
-            eventually("the clock goes on", length * 2, async || {
+            eventually("the step is due", length * 2, async || {
                 let now = begin.elapsed();
                 if now >= step.at { Ok(()) } else { Err(format!("{now:?}")) }
             })

@@ -167,29 +167,29 @@ mod tests {
     use super::*;
 
     /// Runs under the preload and makes every kind of file change.
-    fn suffer() {
+    fn change_files() {
         let open = |name: &str| {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(false).open(name).expect("a file")
         };
         let mut synced = open("synced");
-        synced.write_all(b"kept").expect("room");
+        synced.write_all(b"kept").expect("a write");
         synced.sync_data().expect("a sync");
-        synced.write_all(b" lost").expect("room");
+        synced.write_all(b" lost").expect("a write");
         synced.rewind().expect("a file has positions");
-        synced.write_all(b"LOST").expect("room");
+        synced.write_all(b"LOST").expect("a write");
         let cut = open("cut");
-        cut.write_all_at(b"0123456789", 0).expect("room");
+        cut.write_all_at(b"0123456789", 0).expect("a write");
         cut.sync_all().expect("a sync");
         cut.set_len(3).expect("it can be cut");
-        cut.write_all_at(b"x", 5).expect("room");
+        cut.write_all_at(b"x", 5).expect("a write");
         std::fs::rename("cut", "renamed").expect("a new name");
-        open("never-synced").write_all(b"lost").expect("room");
+        open("never-synced").write_all(b"lost").expect("a write");
         let mut appended = OpenOptions::new().append(true).open("before").expect("it was there");
-        appended.write_all(b" and after").expect("room");
-        std::fs::write("replaced", "lost").expect("room");
+        appended.write_all(b" and after").expect("a write");
+        std::fs::write("replaced", "lost").expect("a write");
         std::fs::remove_file("never-synced").expect("it is there");
-        open("born-later").write_all(b"lost").expect("room");
+        open("born-later").write_all(b"lost").expect("a write");
     }
 
     #[test]
@@ -197,14 +197,14 @@ mod tests {
         const NAME: &str =
             "torture::unsynced::tests::only_what_was_synced_survives_a_power_failure";
         if std::env::var_os("UNSYNCED_FOLDER").is_some() {
-            return suffer();
+            return change_files();
         }
         let folder = tempfile::tempdir().expect("a temporary folder");
         let preload = Preload::compile(folder.path()).expect("there is a C compiler");
         let data = folder.path().join("data");
         std::fs::create_dir(&data).expect("a folder");
-        std::fs::write(data.join("before"), "before").expect("room");
-        std::fs::write(data.join("replaced"), "older").expect("room");
+        std::fs::write(data.join("before"), "before").expect("a write");
+        std::fs::write(data.join("replaced"), "older").expect("a write");
         let status = Command::new(std::env::current_exe().expect("it runs"))
             .args(["--exact", NAME])
             .current_dir(&data)

@@ -117,8 +117,8 @@ impl CatchUpWatch {
             let mut parts = fragments(&events, self.fragment_bytes_max).into_iter().peekable();
             while let Some(events) = parts.next() {
                 let fragment = parts.peek().is_some();
-                let told = pb::WatchResponse { header, fragment, events, ..blank.clone() };
-                self.params.outbox.send(Ok(told)).await?;
+                let response = pb::WatchResponse { header, fragment, events, ..blank.clone() };
+                self.params.outbox.send(Ok(response)).await?;
             }
         } else if self.params.filter.progress && self.sent_at.elapsed() >= PROGRESS_INTERVAL {
             self.sent_at = Instant::now();
