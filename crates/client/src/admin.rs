@@ -132,6 +132,7 @@ impl Client {
     /// # Errors
     /// `NotFound`, `PreconditionFailed` for the cluster's own keyspaces; otherwise as a put.
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), Failure> {
+        self.await_resolved(&[name]).await;
         self.change_catalog(|catalog| Ok((plan::drop_keyspace(catalog, name)?, ()))).await
     }
 
@@ -141,6 +142,8 @@ impl Client {
     /// # Errors
     /// `NotFound`, `PreconditionFailed` for the cluster's catalog; otherwise as a put.
     pub async fn rename_keyspaces(&self, names: &[(String, String)]) -> Result<(), Failure> {
+        let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
+        self.await_resolved(&replaced).await;
         self.change_catalog(|catalog| Ok((plan::rename_keyspaces(catalog, names)?, ()))).await
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, Revision};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, Revision};
 use atoll_cluster::retry::Attempts;
 use atoll_cluster::txn::{Attempt, Message, Outcome, Part, Settlement};
 use atoll_cluster::{Protocol, RequestBody, ResponseBody};
@@ -20,6 +20,8 @@ use crate::txn_ticket::with_ticket;
 
 /// Time allowed to finish a decided transaction. After that, the nodes finish it.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a drop waits for recovery. A keyspace that is unavailable must still be droppable.
+const DROP_WAIT: Duration = Duration::from_secs(5);
 
 impl Inner {
     /// Makes one commit attempt, in a task that continues if the caller is cancelled.
@@ -217,6 +219,26 @@ pub(crate) fn moved() -> Failure {
 }
 
 impl Client {
+    /// Waits, for a limited time, until no other shard needs the decisions in these keyspaces.
+    pub(crate) async fn await_resolved(&self, keyspaces: &[&str]) {
+        let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
+        let is_current = self.inner().newest_map(deadline).await.is_ok();
+        let map = self.inner().map.load_full();
+        if !is_current || map.catalog.format() < ClusterFormat::V2 {
+            return;
+        }
+        let mut requests = JoinSet::new();
+        for name in keyspaces {
+            for shard in map.find_range(name, b"", None).unwrap_or_default() {
+                let (inner, whom) = (Arc::clone(self.inner()), Where::Shard(shard.shard));
+                requests.spawn(async move {
+                    inner.read(whom, RequestBody::AwaitResolved, deadline).await
+                });
+            }
+        }
+        while requests.join_next().await.is_some() {}
+    }
+
     /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions
     /// that their shards report. Idempotent.
     pub async fn settle(&self, found: Unsettled) {

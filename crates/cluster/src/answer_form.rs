@@ -43,7 +43,7 @@ impl LeaderlessOp {
             RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
             RequestBody::Report => Err("reports"),
             RequestBody::Check { .. } => Err("conditions"),
-            RequestBody::DelayWrites { .. } => Err("transactions"),
+            RequestBody::DelayWrites { .. } | RequestBody::AwaitResolved => Err("transactions"),
             RequestBody::Lock { .. } | RequestBody::Locks { .. } | RequestBody::Observe { .. } => {
                 Err("locks")
             }

@@ -152,6 +152,9 @@ pub enum RequestBody {
         /// How long.
         time: Duration,
     },
+    /// Returns the revision once the transactions that the shard has committed so far are resolved
+    /// in all other shards.
+    AwaitResolved,
     /// An operation of a leaderless shard.
     Leaderless(LeaderlessRequest),
 }

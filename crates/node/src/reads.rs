@@ -40,6 +40,8 @@ pub(crate) enum What {
     },
     /// About streams; may wait for messages.
     Stream(StreamQuery),
+    /// The revision, once the decisions are deleted that existed when the read was confirmed.
+    Resolved(Option<Vec<TxnId>>),
 }
 
 /// A request that has waited this long for intents takes priority over new transactions.
@@ -65,7 +67,9 @@ impl What {
                 StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
-            Self::Revision { .. } | Self::Coordination(_) | Self::Stream(_) => false,
+            Self::Revision { .. } | Self::Resolved(_) | Self::Coordination(_) | Self::Stream(_) => {
+                false
+            }
         }
     }
 
@@ -83,6 +87,12 @@ impl What {
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
             ) => state_machine.is_stream_locked(stream),
+            Self::Resolved(decided) => {
+                let all = || state_machine.unsettled().map(|found| found.txn).collect();
+                let decided = decided.get_or_insert_with(all);
+                decided.retain(|txn| state_machine.has_decision(*txn));
+                !decided.is_empty()
+            }
             Self::Revision { range, writers } => {
                 let all = || state_machine.writers(&range.start, &range.key_end());
                 let writers = writers.get_or_insert_with(all);
@@ -326,7 +336,9 @@ pub(crate) fn read(
         What::Check(compares) => {
             state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)
         }
-        What::Revision { .. } => Ok(ResponseBody::Revision(state_machine.revision())),
+        What::Revision { .. } | What::Resolved(_) => {
+            Ok(ResponseBody::Revision(state_machine.revision()))
+        }
         What::Stream(query) => return leases.deliveries.ask(ask, query, state_machine, turn),
     };
     turn.answers.push(ask.answer(body));

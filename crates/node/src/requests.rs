@@ -93,6 +93,7 @@ impl Replica {
             RequestBody::Revision { range } => {
                 self.reads.push(ask, What::Revision { range, writers: None });
             }
+            RequestBody::AwaitResolved => self.reads.push(ask, What::Resolved(None)),
             RequestBody::KeepHistory { from, .. } => {
                 self.question(ask, Question::KeepHistory(from))
             }

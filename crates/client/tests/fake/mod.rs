@@ -434,7 +434,9 @@ impl State {
             RequestBody::Check { compares } => {
                 state_machine.check_compares(&self.engine, &compares).map(ResponseBody::Checked)
             }
-            RequestBody::Revision { .. } => Ok(ResponseBody::Revision(state_machine.revision())),
+            RequestBody::Revision { .. } | RequestBody::AwaitResolved => {
+                Ok(ResponseBody::Revision(state_machine.revision()))
+            }
             RequestBody::KeepHistory { .. } => {
                 Ok(ResponseBody::HistoryKept { from: state_machine.revision() })
             }

@@ -192,3 +192,19 @@ async fn keys_messages_and_a_guard_commit_over_shards() -> Result<(), Failure> {
     cluster.check_sound();
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropping_the_anchor_keeps_commits_and_releases_locks() -> Result<(), Failure> {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(Duration::from_secs(30)).await;
+    cluster.keyspace(&client, "audit", &[]).await;
+    for (step, written) in [(Step::Resolve, "committed"), (Step::Commit, "aborted")] {
+        cluster.keyspace(&client, "accounts", &["m"]).await;
+        abandon(&cluster, step, written).await;
+        client.drop_keyspace("accounts").await?;
+        let last = client.keyspace("audit").get("last").await?;
+        assert_eq!(last.map(|kv| kv.value), Some("committed".into()), "{step:?}");
+    }
+    Ok(())
+}

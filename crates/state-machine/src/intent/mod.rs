@@ -359,6 +359,12 @@ impl StateMachine {
         self.intents.intents().contains_key(&txn)
     }
 
+    /// Whether a transaction was committed here and may still have intents in other shards.
+    #[must_use]
+    pub fn has_decision(&self, txn: TxnId) -> bool {
+        self.intents.decisions().contains_key(&txn)
+    }
+
     /// Whether all conditions hold now.
     ///
     /// # Errors

@@ -134,6 +134,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::Check(check) => decode_check(check)?,
         Body::Revision(revision) => decode_revision(revision),
         Body::KeepHistory(keep) => decode_keep_history(keep),
+        Body::AwaitResolved(pb::AwaitResolvedRequest {}) => RequestBody::AwaitResolved,
         Body::DelayWrites(delay) => decode_delay_writes(&delay),
         Body::Stream(pb::StreamCall { id, command: wire }) => {
             command(id, Op::Stream(stream::decode_command(wire.unwrap_or_default())?))
@@ -240,6 +241,7 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::Check { compares } => encode_check(compares),
         RequestBody::Revision { range } => encode_revision(range),
         RequestBody::KeepHistory { range, from } => encode_keep_history(range, from),
+        RequestBody::AwaitResolved => Body::AwaitResolved(pb::AwaitResolvedRequest {}),
         RequestBody::DelayWrites { time } => encode_delay_writes(time),
         RequestBody::Leaderless(request) => Body::Leaderless(encode_request(request)),
     })

@@ -105,6 +105,7 @@ fn bodies() -> Vec<RequestBody> {
         RequestBody::Check { compares: txn().compares },
         RequestBody::Revision { range: KeyRange { start: "a".into(), end: Some("b".into()) } },
         RequestBody::KeepHistory { range: KeyRange::ALL, from: Revision(8) },
+        RequestBody::AwaitResolved,
         RequestBody::DelayWrites { time: Duration::from_millis(20) },
     ]
     .into_iter()
