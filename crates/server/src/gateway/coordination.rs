@@ -17,6 +17,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access::Login;
+use super::access::grpc::login_of;
 use super::kv::{Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused};
 use super::old_clients::OldClients;
 use super::request_timeout;
@@ -56,6 +58,7 @@ async fn lock(
 /// Follows a keep-alive stream; each message is answered before the next one is taken.
 async fn keep(
     client: Client,
+    login: Login,
     mut requests: Streaming<pb::KeepAliveRequest>,
     sender: mpsc::Sender<Result<pb::KeepAliveResponse, Status>>,
     stop: watch::Receiver<bool>,
@@ -75,7 +78,8 @@ async fn keep(
         let name = std::mem::take(&mut wire.keyspace);
         let keyspace = keyspace_of(&client, &Request::new(()), &name);
         let key = key_of(std::mem::take(&mut wire.key));
-        let answer = match decode_keep_alive(wire) {
+        let allowed = login.check_user_in("/atoll.v1.Coordination/KeepAlive", keyspace.name());
+        let answer = match allowed.and_then(|()| decode_keep_alive(wire)) {
             Ok(leases) => keyspace.keep_alive(&key, leases).await,
             Err(failure) => Err(failure),
         };
@@ -129,7 +133,8 @@ impl coordination_server::Coordination for Coordination {
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         let stop = self.stop.clone();
-        tokio::spawn(keep(self.client.clone(), request.into_inner(), sender, stop));
+        let login = login_of(&request)?;
+        tokio::spawn(keep(self.client.clone(), login, request.into_inner(), sender, stop));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 

@@ -205,6 +205,11 @@ impl Login {
         self.check(call, |_| Ok(()))
     }
 
+    /// Checks a call that any user may make, except in Atoll's own keyspaces.
+    pub(crate) fn check_user_in(&self, call: &str, keyspace: &str) -> Result<(), Failure> {
+        self.check(call, |rights| Check { rights, keyspace }.user())
+    }
+
     /// Checks a call that needs the role `root`.
     pub(crate) fn check_root(&self, call: &str) -> Result<(), Failure> {
         self.check(call, |rights| Check { rights, keyspace: "" }.root())

@@ -159,3 +159,21 @@ async fn many_wrong_passwords_are_bounded_and_never_logged() {
         assert!(!published.contains(secret), "{secret}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keep_alive_in_an_internal_keyspace_needs_root() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    enable(&cluster).await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let requests = ["default", "system"].map(|name| pb::KeepAliveRequest {
+        keyspace: name.into(),
+        leases: vec![1],
+        ..Default::default()
+    });
+    let mut client = stub::coordination_client::CoordinationClient::new(app.channel.clone());
+    let responses = client.keep_alive(app.request(tokio_stream::iter(requests))).await;
+    let mut responses = responses.unwrap().into_inner();
+    responses.message().await.unwrap();
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
+}
