@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   read (any replica, or the leader when asked to refresh) ──> watch from the next revision
-//!        ^                                                        │ lost, lagging, or asked
+//!        ^                                                        │ lost, lagging, or refresh
 //!        └────────────────────────────────────────────────────────┘
 //! ```
 //!

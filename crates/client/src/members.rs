@@ -64,8 +64,7 @@ impl Client {
     /// # use atoll_client::{Client, Failure, NodeId, Role};
     /// # async fn example(client: Client) -> Result<(), Failure> {
     /// client.change_members(NodeId(4)).add(Role::Voter).await?;
-    /// client.change_members(NodeId(1)).tell(|p| println!("{}: {}", p.shard,
-    /// p.text)).remove().await?;
+    /// client.change_members(NodeId(1)).tell(|p| println!("{}", p.text)).remove().await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -278,7 +277,7 @@ impl<'a> MemberChange<'a> {
             // The preference is recorded, so leadership still moves later.
             Err(mut failure) => {
                 failure.message +=
-                    &format!("; it is preferred now, and node {to} leads when it can");
+                    &format!("; node {to} is now the preferred leader and takes over later");
                 Err(failure)
             }
         }
@@ -351,7 +350,7 @@ impl<'a> MemberChange<'a> {
         shard: ShardId,
         plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
     ) -> Result<(), Failure> {
-        self.say(shard, "the catalog is told");
+        self.say(shard, "updating the catalog");
         let pin = self.pin;
         let plan = move |c: &Catalog| Ok(balance::with_pin(c, shard, pin, plan(c)?));
         let started = Instant::now();
@@ -378,7 +377,7 @@ impl<'a> MemberChange<'a> {
             let asked = self.client.inner().read(Where::Shard(shard), body, deadline).await;
             let failure = match asked {
                 Ok((_, ResponseBody::Members { epoch, index })) => return Ok((epoch, index)),
-                Ok((_, other)) => return Err(unexpected("a question about members", &other)),
+                Ok((_, other)) => return Err(unexpected("a members request", &other)),
                 Err(failure) if failure.code == Code::DeadlineExceeded => failure,
                 Err(failure) => return Err(failure),
             };
@@ -389,8 +388,8 @@ impl<'a> MemberChange<'a> {
             self.say(shard, waits_for.clone());
             if Instant::now() >= end {
                 let text = format!(
-                    "shard {shard} {waits_for}; the change goes on by itself, repeat the command \
-                     to wait on"
+                    "shard {shard} {waits_for}; the change continues in the background, repeat \
+                     the command to keep waiting"
                 );
                 return Err(Failure::new(Code::DeadlineExceeded, text));
             }
@@ -409,11 +408,11 @@ impl<'a> MemberChange<'a> {
                 Ok(other) => return Err(unexpected("a status", &other)),
                 Err(failure) => failure.message,
             };
-            let text = format!("waits for node {node} to begin as a witness: {state}");
+            let text = format!("waits for node {node} to start as a witness: {state}");
             if Instant::now() >= end {
                 let text = format!(
-                    "shard {shard} {text}; the change goes on by itself, repeat the command to \
-                     wait on"
+                    "shard {shard} {text}; the change continues in the background, repeat the \
+                     command to keep waiting"
                 );
                 return Err(Failure::new(Code::DeadlineExceeded, text));
             }
@@ -463,7 +462,7 @@ impl<'a> MemberChange<'a> {
                 self.say(
                     shard,
                     format!(
-                        "node {node} keeps its replica, which serves nothing any more: {}; {remedy}",
+                        "node {node} keeps its replica, which is no longer used: {}; {remedy}",
                         failure.message
                     ),
                 );
@@ -472,7 +471,10 @@ impl<'a> MemberChange<'a> {
             if told != failure.message {
                 self.say(
                     shard,
-                    format!("node {} is told to leave: {}", self.node, failure.message),
+                    format!(
+                        "waits for node {} to delete its replica: {}",
+                        self.node, failure.message
+                    ),
                 );
                 told = failure.message;
             }

@@ -110,7 +110,7 @@ impl Connector for RemoteLinks {
             });
             let (sent_ms, status) = call.await?;
             let own = status.nodes.into_iter().next().ok_or_else(|| {
-                Failure::new(Code::Internal, format!("node at {address} said nothing of itself"))
+                Failure::new(Code::Internal, format!("node at {address} returned no status"))
             })?;
             // Versions that only support format 1 leave these fields at 0.
             let format = |number: u32| ClusterFormat(u64::from(number.max(1)));
@@ -215,7 +215,7 @@ impl RemoteCalls {
         let bytes = wire.len() + CALL_OVERHEAD;
         if bytes > self.bytes_max {
             let max = self.bytes_max;
-            let text = format!("the call has {bytes} bytes, the limit of a message is {max}");
+            let text = format!("the call has {bytes} bytes, the message size limit is {max}");
             return Err(Failure::new(Code::TooLarge, text));
         }
         Ok(wire.into())

@@ -130,7 +130,7 @@ async fn transfer_to_down_node_completes_on_return() {
         cluster.run(&["cluster", "transfer-leader", "--shard=2", &format!("--to={to}")]).await;
     assert_ne!(code, 0, "{said}");
     let why = format!("node {to} was not heard from for ");
-    assert!(said.contains(&why) && said.contains("leads when it can"), "{said}");
+    assert!(said.contains(&why) && said.contains("takes over later"), "{said}");
     client.keyspace("default").put("k", "w").await.expect("the old leader serves");
     cluster.start_node(to);
     eventually("it leads", LONG, async || match leader(&client, DEFAULT).await {
