@@ -165,8 +165,8 @@ impl SupervisedCommand {
             tokio::select! {
                 ended = &mut self.ended => return code(ended),
                 Some(signal) = received.recv() => {
-                    let is_direct = matches!(signal, Signal::INT | Signal::QUIT) && self.has_terminal;
-                    if !is_direct {
+                    let by_tty = matches!(signal, Signal::INT | Signal::QUIT) && self.has_terminal;
+                    if !by_tty {
                         self.send(signal);
                     }
                 }

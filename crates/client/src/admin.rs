@@ -266,7 +266,7 @@ impl Client {
         for _ in 0..PLANS_MAX {
             inner.newest_map(deadline).await?;
             let (txn, result) = plan(&inner.map.load().catalog)?;
-            if self.carry_out(txn, deadline).await? {
+            if self.commit_catalog_txn(txn, deadline).await? {
                 return Ok(result);
             }
         }
@@ -274,7 +274,11 @@ impl Client {
     }
 
     /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
-    pub(crate) async fn carry_out(&self, txn: TxnOp, deadline: Instant) -> Result<bool, Failure> {
+    pub(crate) async fn commit_catalog_txn(
+        &self,
+        txn: TxnOp,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
         let dest = Where::Shard(ShardId::SYSTEM);
         let Applied { reply, .. } = self.inner().command(dest, Op::Txn(txn), deadline).await?;
         match reply {

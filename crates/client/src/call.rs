@@ -251,7 +251,7 @@ impl Inner {
     }
 
     /// Sends a request to one node's replica, without retries.
-    pub(crate) async fn ask_once(
+    pub(crate) async fn call_node(
         &self,
         shard: ShardId,
         node: NodeId,

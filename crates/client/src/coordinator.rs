@@ -230,9 +230,9 @@ impl Client {
         let mut requests = JoinSet::new();
         for name in keyspaces {
             for shard in map.find_range(name, b"", None).unwrap_or_default() {
-                let (inner, whom) = (Arc::clone(self.inner()), Where::Shard(shard.shard));
+                let (inner, dest) = (Arc::clone(self.inner()), Where::Shard(shard.shard));
                 requests.spawn(async move {
-                    inner.read(whom, RequestBody::AwaitResolved, deadline).await
+                    inner.read(dest, RequestBody::AwaitResolved, deadline).await
                 });
             }
         }

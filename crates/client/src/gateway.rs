@@ -48,6 +48,6 @@ impl Client {
         body: RequestBody,
         timeout: Duration,
     ) -> Result<ResponseBody, Failure> {
-        self.inner().ask_once(shard, node, body, Instant::now() + timeout).await
+        self.inner().call_node(shard, node, body, Instant::now() + timeout).await
     }
 }

@@ -20,7 +20,7 @@ use crate::call::{Where, unexpected};
 use crate::client::Client;
 
 /// Timeout of one poll, and so the interval between progress reports.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to retry a request to delete a replica.
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two such attempts.
@@ -135,7 +135,7 @@ impl Client {
         for _ in 0..PLANS_MAX {
             inner.newest_map(deadline).await?;
             let Some(txn) = plan(&inner.map.load().catalog)? else { return Ok(()) };
-            if self.carry_out(txn, deadline).await? {
+            if self.commit_catalog_txn(txn, deadline).await? {
                 return Ok(());
             }
         }
@@ -191,13 +191,13 @@ impl<'a> MemberChange<'a> {
             self.undo_auto_fill(shard).await?;
         }
         self.step(shard, |c| members::add(c, shard, node, first)).await?;
-        self.settle(shard).await?;
+        self.await_members(shard).await?;
         match role {
             Role::Learner => {}
             Role::Voter => return self.promote_replica(shard).await,
             Role::Witness => self.await_witness(shard).await?,
         }
-        self.say(shard, "done");
+        self.report(shard, "done");
         Ok(())
     }
 
@@ -215,8 +215,8 @@ impl<'a> MemberChange<'a> {
         let node = self.node;
         self.begin(shard).await?;
         self.step(shard, |c| members::promote(c, shard, node)).await?;
-        self.settle(shard).await?;
-        self.say(shard, "done");
+        self.await_members(shard).await?;
+        self.report(shard, "done");
         Ok(())
     }
 
@@ -259,9 +259,9 @@ impl<'a> MemberChange<'a> {
             self.step(shard, |c| members::remove(c, shard, node)).await?;
         }
         if is_member || self.has_replica(shard).await {
-            let (epoch, index) = self.settle(shard).await?;
+            let (epoch, index) = self.await_members(shard).await?;
             self.retire(shard, epoch, index).await;
-            self.say(shard, "done");
+            self.report(shard, "done");
         }
         Ok(())
     }
@@ -283,7 +283,7 @@ impl<'a> MemberChange<'a> {
         }
     }
 
-    pub(crate) fn say(&mut self, shard: ShardId, text: impl Into<String>) {
+    pub(crate) fn report(&mut self, shard: ShardId, text: impl Into<String>) {
         (self.tell)(MemberProgress { shard, text: text.into() });
     }
 
@@ -334,12 +334,12 @@ impl<'a> MemberChange<'a> {
     /// cannot derive them from a later descriptor.
     async fn begin(&mut self, shard: ShardId) -> Result<(), Failure> {
         self.await_move(shard).await?;
-        let is_founding = self
+        let is_initial = self
             .descriptors(&[shard])
             .iter()
             .any(|d| d.epoch == Epoch(1) && d.protocol != crate::Protocol::Leaderless);
-        if is_founding {
-            self.settle(shard).await?;
+        if is_initial {
+            self.await_members(shard).await?;
         }
         Ok(())
     }
@@ -350,7 +350,7 @@ impl<'a> MemberChange<'a> {
         shard: ShardId,
         plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
     ) -> Result<(), Failure> {
-        self.say(shard, "updating the catalog");
+        self.report(shard, "updating the catalog");
         let pin = self.pin;
         let plan = move |c: &Catalog| Ok(balance::with_pin(c, shard, pin, plan(c)?));
         let started = Instant::now();
@@ -358,24 +358,27 @@ impl<'a> MemberChange<'a> {
             let revision = self.client.inner().map.load().catalog.revision();
             match self.client.change_if_needed(&plan, self.client.default_deadline()).await {
                 Err(busy) if busy.code == Code::Overloaded && started.elapsed() < self.wait => {
-                    self.say(shard, busy.message);
+                    self.report(shard, busy.message);
                 }
                 result => return result,
             }
-            self.client.catalog_change(revision, LOOK).await;
+            self.client.catalog_change(revision, POLL_TIMEOUT).await;
             self.await_move(shard).await?;
         }
     }
 
     /// Waits until the group's membership matches the catalog.
-    pub(crate) async fn settle(&mut self, shard: ShardId) -> Result<(Epoch, LogIndex), Failure> {
+    pub(crate) async fn await_members(
+        &mut self,
+        shard: ShardId,
+    ) -> Result<(Epoch, LogIndex), Failure> {
         let end = Instant::now() + self.wait;
         loop {
             let now = Instant::now();
-            let deadline = end.min(now + LOOK);
+            let deadline = end.min(now + POLL_TIMEOUT);
             let body = RequestBody::Members(Vec::new());
-            let asked = self.client.inner().read(Where::Shard(shard), body, deadline).await;
-            let failure = match asked {
+            let response = self.client.inner().read(Where::Shard(shard), body, deadline).await;
+            let failure = match response {
                 Ok((_, ResponseBody::Members { epoch, index })) => return Ok((epoch, index)),
                 Ok((_, other)) => return Err(unexpected("a members request", &other)),
                 Err(failure) if failure.code == Code::DeadlineExceeded => failure,
@@ -385,7 +388,7 @@ impl<'a> MemberChange<'a> {
                 Some(text) => format!("waits for {text}"),
                 None => failure.message,
             };
-            self.say(shard, waits_for.clone());
+            self.report(shard, waits_for.clone());
             if Instant::now() >= end {
                 let text = format!(
                     "shard {shard} {waits_for}; the change continues in the background, repeat \
@@ -400,9 +403,9 @@ impl<'a> MemberChange<'a> {
     async fn await_witness(&mut self, shard: ShardId) -> Result<(), Failure> {
         let (node, end) = (self.node, Instant::now() + self.wait);
         loop {
-            let deadline = end.min(Instant::now() + LOOK);
+            let deadline = end.min(Instant::now() + POLL_TIMEOUT);
             let inner = self.client.inner();
-            let state = match inner.ask_once(shard, node, RequestBody::Status, deadline).await {
+            let state = match inner.call_node(shard, node, RequestBody::Status, deadline).await {
                 Ok(ResponseBody::Status(status)) if status.state == "witness" => return Ok(()),
                 Ok(ResponseBody::Status(status)) => format!("it is {}", status.state),
                 Ok(other) => return Err(unexpected("a status", &other)),
@@ -416,18 +419,18 @@ impl<'a> MemberChange<'a> {
                 );
                 return Err(Failure::new(Code::DeadlineExceeded, text));
             }
-            self.say(shard, text);
+            self.report(shard, text);
             tokio::time::sleep(WITNESS_PAUSE).await;
         }
     }
 
     /// The step that the group's leader reports as pending.
     async fn waits_for(&self, shard: ShardId) -> Option<String> {
-        let deadline = Instant::now() + LOOK;
-        let place = self.client.inner().locate(Where::Shard(shard), deadline).await.ok()?;
+        let deadline = Instant::now() + POLL_TIMEOUT;
+        let route = self.client.inner().locate(Where::Shard(shard), deadline).await.ok()?;
         let inner = self.client.inner();
-        let answer = inner.ask_once(shard, place.node, RequestBody::Status, deadline).await;
-        match answer {
+        let response = inner.call_node(shard, route.node, RequestBody::Status, deadline).await;
+        match response {
             Ok(ResponseBody::Status(status)) if !status.waits_for.is_empty() => {
                 Some(status.waits_for)
             }
@@ -436,20 +439,20 @@ impl<'a> MemberChange<'a> {
     }
 
     async fn has_replica(&self, shard: ShardId) -> bool {
-        let deadline = Instant::now() + LOOK;
+        let deadline = Instant::now() + POLL_TIMEOUT;
         let inner = self.client.inner();
-        inner.ask_once(shard, self.node, RequestBody::Status, deadline).await.is_ok()
+        inner.call_node(shard, self.node, RequestBody::Status, deadline).await.is_ok()
     }
 
     /// Requests that the node delete its replica. Failure is reported only as progress.
     async fn retire(&mut self, shard: ShardId, epoch: Epoch, index: LogIndex) {
         let end = Instant::now() + RETIRE_TIMEOUT.min(self.wait);
-        let mut told = String::new();
+        let mut last_error = String::new();
         loop {
             let body = RequestBody::Retire { epoch, index };
-            let deadline = end.min(Instant::now() + LOOK);
-            let asked = self.client.inner().ask_once(shard, self.node, body, deadline).await;
-            let failure = match asked {
+            let deadline = end.min(Instant::now() + POLL_TIMEOUT);
+            let response = self.client.inner().call_node(shard, self.node, body, deadline).await;
+            let failure = match response {
                 Ok(_) => return,
                 Err(failure) => failure,
             };
@@ -459,7 +462,7 @@ impl<'a> MemberChange<'a> {
                     Some(_) => format!("repeat the command once node {node} is up"),
                     None => "delete its data folder".to_owned(),
                 };
-                self.say(
+                self.report(
                     shard,
                     format!(
                         "node {node} keeps its replica, which is no longer used: {}; {remedy}",
@@ -468,15 +471,15 @@ impl<'a> MemberChange<'a> {
                 );
                 return;
             }
-            if told != failure.message {
-                self.say(
+            if last_error != failure.message {
+                self.report(
                     shard,
                     format!(
                         "waits for node {} to delete its replica: {}",
                         self.node, failure.message
                     ),
                 );
-                told = failure.message;
+                last_error = failure.message;
             }
             tokio::time::sleep(RETIRE_PAUSE).await;
         }

@@ -63,7 +63,7 @@ impl Client {
             if !self.colocate([left, right]).await?
                 && let Some(txn) = merge::begin(&catalog, keyspace, &key)?
             {
-                self.carry_out(txn, self.default_deadline()).await?;
+                self.commit_catalog_txn(txn, self.default_deadline()).await?;
             }
         }
         Err(too_many_plans())
@@ -86,7 +86,7 @@ impl Client {
             let missing = match merge::next(&catalog, left, &statuses) {
                 Step::Done => return Ok(()),
                 Step::Change(txn) => {
-                    if !self.carry_out(txn, self.default_deadline()).await? {
+                    if !self.commit_catalog_txn(txn, self.default_deadline()).await? {
                         self.newest_catalog().await?;
                     }
                     continue;
@@ -95,7 +95,7 @@ impl Client {
             };
             let (outcome, happened) = match merge::cancel(&catalog, left) {
                 Some(txn) if Instant::now() >= cancel_at => {
-                    if !self.carry_out(txn, self.default_deadline()).await? {
+                    if !self.commit_catalog_txn(txn, self.default_deadline()).await? {
                         self.newest_catalog().await?;
                         continue;
                     }

@@ -95,7 +95,7 @@ impl Client {
             Ok(_) => {}
         }
         let deadline = self.default_deadline();
-        if !self.carry_out(txn, deadline).await? {
+        if !self.commit_catalog_txn(txn, deadline).await? {
             return refuse("an in-sync replica became active meanwhile".to_owned());
         }
         let leads = |status: ReplicaStatus| status.term > old.term && status.leader.is_some();
@@ -126,7 +126,7 @@ impl Client {
 
     async fn replica_status(&self, shard: ShardId, node: NodeId) -> Result<ReplicaStatus, Failure> {
         let deadline = Instant::now() + STATUS_TIMEOUT;
-        match self.inner().ask_once(shard, node, RequestBody::Status, deadline).await? {
+        match self.inner().call_node(shard, node, RequestBody::Status, deadline).await? {
             ResponseBody::Status(status) => Ok(status),
             other => Err(unexpected("a status request", &other)),
         }

@@ -52,7 +52,7 @@ impl Client {
             let SplitPlan { txn, parent, .. } = plan;
             let whole = catalog.shard(parent.shard).map(|at| &at.record.descriptor);
             self.check_members(whole.unwrap_or(&parent), "split").await?;
-            if self.carry_out(txn, deadline).await? {
+            if self.commit_catalog_txn(txn, deadline).await? {
                 return self.await_child(keyspace, &key, deadline).await;
             }
         }
@@ -148,14 +148,14 @@ impl Client {
         };
         self.change_members(NodeId(0))
             .wait(self.inner().options.timeout)
-            .settle(shard.shard)
+            .await_members(shard.shard)
             .await?;
         let mut applied = Vec::new();
         for member in &shard.members {
             let node = member.node;
             let deadline = Instant::now() + STATUS_TIMEOUT;
             let inner = self.inner();
-            match inner.ask_once(shard.shard, node, RequestBody::Status, deadline).await {
+            match inner.call_node(shard.shard, node, RequestBody::Status, deadline).await {
                 Ok(ResponseBody::Status(status)) => {
                     if ["joining", "rebuilding", "installing"].contains(&status.state) {
                         return refuse(format!("the replica on node {node} is {}", status.state));

@@ -105,7 +105,7 @@ impl MemberChange<'_> {
             if started.elapsed() >= self.wait {
                 return Err(Failure::new(Code::DeadlineExceeded, format!("shard {shard} {text}")));
             }
-            self.say(shard, text);
+            self.report(shard, text);
             self.client.catalog_change(map.catalog.revision(), Duration::from_secs(1)).await;
         }
     }
@@ -129,7 +129,7 @@ impl MemberChange<'_> {
         if to.is_none() && is_needed {
             return Ok(());
         }
-        self.settle(id).await?;
+        self.await_members(id).await?;
         let back = Move { from: Some(node), to, reason: MoveReason::Rollback };
         self.step(id, |catalog| match catalog.balance().move_of(id) {
             None => balance::start_move(catalog, shard, back),

@@ -169,7 +169,7 @@ impl Client {
     async fn report(&self, node: NodeId) -> Option<NodeReport> {
         let (mut report, deadline) = (NodeReport::default(), Instant::now() + REPORT_TIMEOUT);
         while let Some(lane) = report.next_lane() {
-            match self.inner().ask_once(lane, node, RequestBody::Report, deadline).await {
+            match self.inner().call_node(lane, node, RequestBody::Report, deadline).await {
                 Ok(ResponseBody::Report(lane)) if lane.node == node => report.add(lane),
                 _ => return None,
             }

@@ -93,17 +93,17 @@ impl Balancer {
 async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
     let deadline = client.default_deadline();
     match action {
-        Action::Commit(txn) => client.carry_out(txn.clone(), deadline).await.map(drop),
+        Action::Commit(txn) => client.commit_catalog_txn(txn.clone(), deadline).await.map(drop),
         Action::Change { shard, epoch, txn } => {
             confirm_members(client, *shard, *epoch).await?;
-            client.carry_out(txn.clone(), deadline).await.map(drop)
+            client.commit_catalog_txn(txn.clone(), deadline).await.map(drop)
         }
         &Action::Retire { shard, epoch, node } => {
             let index = confirm_members(client, shard, epoch).await?;
             let body = RequestBody::Retire { epoch, index };
             client
                 .inner()
-                .ask_once(shard, node, body, Instant::now() + STEP_TIMEOUT)
+                .call_node(shard, node, body, Instant::now() + STEP_TIMEOUT)
                 .await
                 .map(drop)
         }

@@ -22,7 +22,7 @@ impl Jobs {
             }
             check_output(&catalog, name)?;
             let txn = rename_keyspaces(&catalog, &[(hidden.to_owned(), name.to_owned())])?;
-            if client.carry_out(txn, client.default_deadline()).await? {
+            if client.commit_catalog_txn(txn, client.default_deadline()).await? {
                 return Ok(());
             }
         }

@@ -178,7 +178,7 @@ impl Link for RemoteLink {
             let stream = opened.into_inner();
             let bytes_max = bytes_max.min(theirs);
             let calls = RemoteCalls { frames, bytes_max, started: Instant::now() };
-            Ok(Connection { calls: Box::new(calls), answers: Box::new(RemoteAnswers { stream }) })
+            Ok(Connection { calls: Box::new(calls), answers: Box::new(RemoteResponses { stream }) })
         })
     }
 }
@@ -262,11 +262,11 @@ impl CallSink for RemoteCalls {
     }
 }
 
-struct RemoteAnswers {
+struct RemoteResponses {
     stream: Streaming<ServerFrame>,
 }
 
-impl AnswerSource for RemoteAnswers {
+impl AnswerSource for RemoteResponses {
     fn receive<'a>(&'a mut self, out: &'a mut Vec<Reply>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let frame = self.stream.message().await.map_err(|status| from_status(&status))?;

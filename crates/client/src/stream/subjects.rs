@@ -80,7 +80,7 @@ impl Stream {
         for member in system.members.iter().filter(|it| it.role != crate::Role::Witness) {
             let deadline = Instant::now() + NODE_TIMEOUT;
             let status =
-                || inner.ask_once(system.shard, member.node, RequestBody::Status, deadline);
+                || inner.call_node(system.shard, member.node, RequestBody::Status, deadline);
             while let Ok(ResponseBody::Status(status)) = status().await
                 && status.revision < map.catalog.revision()
                 && Instant::now() < deadline
