@@ -5,7 +5,7 @@ use atoll_raft::Role;
 use atoll_state_machine::KeyRange;
 use bytes::Bytes;
 
-/// How the copies of a keyspace agree. The numbers are persisted.
+/// The replication protocol of a keyspace. The numbers are persisted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Protocol {
@@ -13,7 +13,7 @@ pub enum Protocol {
     Raft = 1,
     /// Strict; every in-sync replica acknowledges every write.
     PrimaryBackup = 2,
-    /// Every replica accepts writes; all become equal again.
+    /// Every replica accepts writes; replicas converge.
     Leaderless = 3,
 }
 
@@ -50,8 +50,7 @@ impl Protocol {
     }
 }
 
-/// The place of a key among the shards of a keyspace that divides keys by hash: `start` and `end`
-/// of its shards are such places.
+/// The hash of a key. In a keyspace partitioned by hash, `start` and `end` of shards are hashes.
 #[must_use]
 pub fn hash_place(key: &[u8]) -> [u8; 4] {
     atoll_base::checksum::crc32c(key).to_be_bytes()
@@ -60,16 +59,16 @@ pub fn hash_place(key: &[u8]) -> [u8; 4] {
 /// One replica of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaMember {
-    /// Where it is.
+    /// Its node.
     pub node: NodeId,
     /// Distinguishes replicas of a shard on one node: the shard's id for one that the split
     /// created, otherwise the node's incarnation (0 or 1).
     pub incarnation: Incarnation,
-    /// What it does in the group.
+    /// Its role in the group.
     pub role: Role,
 }
 
-/// What holds for every shard of a keyspace.
+/// Options shared by all shards of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ShardOptions {
     /// Serve reads under a leader lease (trusts a bounded clock drift).
@@ -78,33 +77,33 @@ pub struct ShardOptions {
     pub history_revisions: u64,
 }
 
-/// The epoch of a child's first descriptor. A group of epoch 1 is founded by its descriptor.
+/// The epoch of a child's first descriptor. Epoch 1 would bootstrap an empty group.
 pub const CHILD_EPOCH: Epoch = Epoch(2);
 
-/// A shard as the catalog knows it.
+/// A shard's entry in the catalog.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Descriptor {
     /// The shard.
     pub shard: ShardId,
-    /// The keyspace that it is a slice of.
+    /// Its keyspace.
     pub keyspace: KeyspaceId,
     /// Its first key, or the first [`hash_place`].
     pub start: Bytes,
-    /// The first one behind it; `None`: it reaches to the end.
+    /// The exclusive end; `None`: unbounded.
     pub end: Option<Bytes>,
     /// Grows with every change.
     pub epoch: Epoch,
     /// Its replicas.
     pub members: Vec<ReplicaMember>,
-    /// How they agree.
+    /// The replication protocol.
     pub protocol: Protocol,
-    /// What its keyspace asks for.
+    /// The options of its keyspace.
     pub options: ShardOptions,
-    /// The shard is gone: it was merged, or its keyspace was dropped and nodes delete the data.
+    /// The shard was merged, or its keyspace was dropped and nodes delete the data.
     pub dropped: bool,
     /// The shard that it was split from.
     pub parent: Option<ShardId>,
-    /// The shard that is to take over the keys behind `end`, until that split is finished.
+    /// During a split: the shard that takes the keys from `end` on.
     pub child: Option<ShardId>,
     /// Its part in a merge.
     pub merge: Option<Merge>,
@@ -130,7 +129,7 @@ pub enum Merge {
         /// The epoch that closed it.
         closed_at: Epoch,
     },
-    /// The right shard, for good. It is marked as dropped, but its keyspace is not.
+    /// The right shard's final state. It is marked as dropped, but its keyspace is not.
     Merged {
         /// The other shard.
         left: ShardId,
