@@ -77,11 +77,14 @@ struct ShardArgs {
 
 impl ShardArgs {
     async fn leases(&self) -> Result<Leases, Problem> {
-        let keyspace = self.data.keyspace().await?;
-        Ok(match &self.key {
+        Ok(self.leases_in(&self.data.keyspace().await?))
+    }
+
+    fn leases_in(&self, keyspace: &atoll_client::Keyspace) -> Leases {
+        match &self.key {
             Some(key) => keyspace.leases_for(Bytes::from(key.clone())),
             None => keyspace.leases(),
-        })
+        }
     }
 
     fn print(&self, object: Value, text: impl std::fmt::Display) -> Result<(), Problem> {
@@ -117,12 +120,21 @@ impl LeaseArgs {
 
 async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Problem> {
     let ttl = seconds("TTL", ttl)?;
-    let (id, ttl) = at.leases().await?.grant_only(id.map(LeaseId), ttl).await?;
+    let keyspace = at.data.keyspace().await?;
+    let (id, ttl) = at.leases_in(&keyspace).grant_only(id.map(LeaseId), ttl).await?;
     let object = json!({ "lease": id_json(id.0), "ttl_ms": ttl.as_millis() as u64 });
     match at.data.format() {
         Format::Json => print_line(object)?,
         Format::Table => {
             note!("lease granted with a TTL of {} s", ttl.as_secs_f64());
+            let catalog = keyspace.client().catalog();
+            let end = catalog.shard_of(keyspace.id().await?, b"").and_then(|it| it.end.as_ref());
+            if let (None, Some(end)) = (&at.key, end) {
+                note!(
+                    "it holds only keys before {}; --key selects another shard",
+                    end.escape_ascii()
+                );
+            }
             print_line(id.0)?;
         }
     }
