@@ -274,6 +274,9 @@ impl Replica {
         if self.applied >= self.commit || self.state_machine().is_none() && !is_witness {
             return false;
         }
+        if self.delays_apply(self.commit, turn.now) {
+            return false;
+        }
         let budget = turn.config.limits.apply_bytes_per_turn;
         let mut entries = Vec::new();
         if let Err(e) = self.group.committed(self.applied.next(), self.commit, budget, &mut entries)

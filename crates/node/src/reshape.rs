@@ -14,15 +14,19 @@ use crate::turn::TurnContext;
 const DRAIN_PERIOD_SECS: u64 = 10;
 /// How often a replica checks whether the shard that it absorbs has stopped.
 pub(crate) const STOP_POLL: Duration = Duration::from_millis(5);
+/// How long a leader waits between committing and applying a split or a step of a merge.
+const APPLY_DELAY: Duration = Duration::from_millis(5);
 
 /// A replica's progress in a split or merge.
 #[derive(Default)]
 pub(crate) struct Reshaping {
     /// The entry that it proposed last.
     proposed: Option<(Term, LogIndex)>,
+    /// When to apply that entry; set once it is committed.
+    apply_at: Option<Time>,
     /// Since when it waits for prepared transactions.
     draining_since: Option<Time>,
-    /// When to try again to absorb a shard.
+    /// When to try again to apply a split or merge.
     pub(crate) retry_at: Option<Time>,
     /// The range of a snapshot that was rejected because it overlaps another local shard.
     pub(crate) wanted: Option<KeyRange>,
@@ -55,8 +59,24 @@ impl Replica {
             batch.push(&Command::anonymous(op));
             // A rejected proposal is retried in the next turn.
             self.reshaping.proposed = self.propose(vec![batch.finish()], turn).ok();
+            self.reshaping.apply_at = None;
         }
         true
+    }
+
+    /// Whether the leader first lets the commit index of its split or merge reach the followers.
+    /// Applying moves the shard's change records and blocks the lane, which sends nothing meanwhile.
+    /// Without the delay, followers would start when the leader is done, doubling the pause.
+    pub(crate) fn delays_apply(&mut self, commit: LogIndex, now: Time) -> bool {
+        let is_next = |(_, index)| self.applied < index && index <= commit;
+        if !self.reshaping.proposed.is_some_and(is_next) {
+            return false;
+        }
+        let at = *self.reshaping.apply_at.get_or_insert(now.after(APPLY_DELAY));
+        if now < at {
+            self.reshaping.retry_at = Some(at);
+        }
+        now < at
     }
 
     /// Refuses requests that have to wait for a split or merge.

@@ -9,6 +9,7 @@ use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody, plan};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
+use atoll_state_machine::{Command, Op, StateMachine};
 use atoll_storage::MemDisk;
 use bytes::{Buf, Bytes};
 
@@ -62,6 +63,19 @@ fn split_shard_serves_both_halves_with_their_history() {
     cluster.settle(CHILD);
     cluster.assert_equal(DATA);
     cluster.assert_equal(CHILD);
+}
+
+#[test]
+fn followers_do_not_wait_for_the_leader_to_apply_a_split() {
+    let mut cluster = with_keys();
+    let (leader, catalog_leader) = (cluster.leader(DATA), cluster.leader(ShardId::SYSTEM));
+    let txn = Op::Txn(plan::split(&cluster.newest, "default", &M).unwrap().unwrap().txn);
+    cluster.call(catalog_leader, ShardId::SYSTEM, RequestBody::Command(Command::anonymous(txn)));
+    while cluster.round() {}
+    for (id, node) in &cluster.nodes {
+        assert_eq!(StateMachine::is_stored(CHILD, &node.engine).unwrap(), *id != leader, "{id}");
+    }
+    check_whole(&mut cluster);
 }
 
 #[test]

@@ -34,7 +34,7 @@ pub struct Node {
     pub lane: Lane,
     log: LogWriter,
     pub disk: MemDisk,
-    engine: MemEngine,
+    pub engine: MemEngine,
     pub inputs: Vec<Input>,
     pub is_up: bool,
     /// How often its lane had the engine persisted.
