@@ -31,13 +31,13 @@ pub(super) struct Coordination {
     pub(super) stop: watch::Receiver<bool>,
 }
 
-/// Why a long call ends early.
+/// The error that ends a waiting call on shutdown.
 fn stopping() -> Failure {
-    let text = "this node is stopping, ask another one; a request that waits keeps its place";
+    let text = "this node is stopping, retry on another one; a waiting request keeps its place";
     Failure::new(Code::ShuttingDown, text).with_happened(Happened::Maybe)
 }
 
-/// Where leases are that are for nothing in particular: in the first shard.
+/// The routing key of a lease. An empty key selects the first shard.
 fn key_of(key: Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key }
 }
@@ -55,7 +55,7 @@ async fn lock(
     }
 }
 
-/// Follows a keep-alive stream; each message is answered before the next one is taken.
+/// Serves a keepalive stream, one request at a time.
 async fn keep(
     client: Client,
     login: Login,
@@ -170,16 +170,16 @@ impl coordination_server::Coordination for Coordination {
         request: Request<pb::AcquireRequest>,
     ) -> Result<Response<pb::AcquireResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let patience = request_timeout(&request).unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+        let wait_max = request_timeout(&request).unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
         let op = decode_acquire(wire).map_err(refused)?;
         let asked = async {
             if id.is_some() {
                 let (key, op) = (op.claim.lock.clone(), Op::Lock(LockOp::Acquire(op)));
-                return execute(&keyspace.with_timeout(patience), key, id, op).await;
+                return execute(&keyspace.with_timeout(wait_max), key, id, op).await;
             }
-            let reply = keyspace.claim(&op, patience).await;
+            let reply = keyspace.claim(&op, wait_max).await;
             reply.map(Reply::Lock).and_then(encode_reply).map_err(refused)
         };
         let reply = tokio::select! {

@@ -46,7 +46,7 @@ async fn no_client_sees_an_error_while_a_shard_splits() {
     let mut cluster = Cluster::start(3, &[]).await;
     let client = cluster.client(LONG).await;
     let (orders, _) = cluster.keyspace(&client, "orders", &[]).await;
-    let mut watch = orders.watch(Keys::prefix("seen-")).start().await.expect("it stands");
+    let mut watch = orders.watch(Keys::prefix("seen-")).start().await.expect("an open stream");
     let stop = Arc::new(AtomicBool::new(false));
     let keys = ["a", "l", "m", "z"].map(str::to_owned);
     let mut writers = Vec::new();
