@@ -29,11 +29,11 @@ pub(crate) struct Deliveries {
     workers: BTreeMap<WorkerName, (PendingRequest, Token)>,
     readers: BTreeMap<Bytes, Vec<(PendingRequest, MessagesQuery)>>,
     /// Workers and streams that changed since the last `serve`.
-    news: BTreeSet<News>,
+    changed: BTreeSet<Change>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum News {
+enum Change {
     Worker(WorkerName),
     Stream(Bytes),
 }
@@ -45,16 +45,16 @@ impl Deliveries {
     }
 
     /// Responds to a request, or parks it if it is a long poll without a result.
-    pub(crate) fn ask(
+    pub(crate) fn on_request(
         &mut self,
-        ask: PendingRequest,
+        caller: PendingRequest,
         query: StreamQuery,
         state_machine: &StateMachine,
         turn: &mut TurnContext,
     ) {
         let response = match read(&query, state_machine, turn) {
             Ok(response) => response,
-            Err(failure) => return turn.refuse(ask, failure),
+            Err(failure) => return turn.refuse(caller, failure),
         };
         let is_empty = match &response {
             StreamQueryResponse::Messages { page, .. } => page.messages.is_empty(),
@@ -62,16 +62,16 @@ impl Deliveries {
             StreamQueryResponse::Info(_) | StreamQueryResponse::Names(_) => false,
         };
         if !is_empty || !query.may_wait() {
-            return turn.answer(ask, ResponseBody::Stream(response));
+            return turn.answer(caller, ResponseBody::Stream(response));
         }
         let max = turn.config.limits.requests_per_shard_max;
         if self.len() >= max {
             let text = format!("{max} calls wait for messages of this shard, which is the limit");
-            return turn.refuse(ask, Failure::new(Code::Overloaded, text));
+            return turn.refuse(caller, Failure::new(Code::Overloaded, text));
         }
         match query {
             StreamQuery::Deliveries { stream, consumer, worker, after } => {
-                let earlier = self.workers.insert((stream, consumer, worker), (ask, after));
+                let earlier = self.workers.insert((stream, consumer, worker), (caller, after));
                 if let Some((earlier, _)) = earlier {
                     // The worker has reconnected.
                     turn.answer(earlier, nothing());
@@ -81,7 +81,7 @@ impl Deliveries {
                 if let StreamQueryResponse::Messages { page, resume } = response {
                     (query.birth, query.from) = (Some(page.birth), ReadFrom::Offset(resume));
                 }
-                self.readers.entry(query.stream.clone()).or_default().push((ask, query));
+                self.readers.entry(query.stream.clone()).or_default().push((caller, query));
             }
             StreamQuery::Info { .. } | StreamQuery::List => {}
         }
@@ -92,14 +92,14 @@ impl Deliveries {
         match effect {
             StreamEffect::Changed { stream } => {
                 if self.readers.contains_key(&stream) {
-                    self.news.insert(News::Stream(stream));
+                    self.changed.insert(Change::Stream(stream));
                 }
             }
             StreamEffect::Delivered { stream, consumer, worker }
             | StreamEffect::Left { stream, consumer, worker } => {
                 let name = (stream, consumer, worker);
                 if self.workers.contains_key(&name) {
-                    self.news.insert(News::Worker(name));
+                    self.changed.insert(Change::Worker(name));
                 }
             }
             StreamEffect::Paused { .. }
@@ -110,23 +110,23 @@ impl Deliveries {
 
     /// Streams may have moved to another shard: every waiting request is checked again.
     pub(crate) fn note_reshaped(&mut self) {
-        self.news.extend(self.workers.keys().cloned().map(News::Worker));
-        self.news.extend(self.readers.keys().cloned().map(News::Stream));
+        self.changed.extend(self.workers.keys().cloned().map(Change::Worker));
+        self.changed.extend(self.readers.keys().cloned().map(Change::Stream));
     }
 
     /// Retries the marked requests.
     pub(crate) fn serve(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
-        for news in std::mem::take(&mut self.news) {
-            match news {
-                News::Worker(name) => {
-                    let Some((ask, after)) = self.workers.remove(&name) else { continue };
+        for changed in std::mem::take(&mut self.changed) {
+            match changed {
+                Change::Worker(name) => {
+                    let Some((caller, after)) = self.workers.remove(&name) else { continue };
                     let (stream, consumer, worker) = name;
                     let query = StreamQuery::Deliveries { stream, consumer, worker, after };
-                    self.ask(ask, query, state_machine, turn);
+                    self.on_request(caller, query, state_machine, turn);
                 }
-                News::Stream(stream) => {
-                    for (ask, query) in self.readers.remove(&stream).unwrap_or_default() {
-                        self.ask(ask, StreamQuery::Messages(query), state_machine, turn);
+                Change::Stream(stream) => {
+                    for (caller, query) in self.readers.remove(&stream).unwrap_or_default() {
+                        self.on_request(caller, StreamQuery::Messages(query), state_machine, turn);
                     }
                 }
             }
@@ -135,37 +135,37 @@ impl Deliveries {
 
     fn take_out(&mut self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
         let mut out = Vec::new();
-        self.workers.retain(|_, (ask, _)| {
-            let is_meant = is_meant(ask);
-            out.extend(is_meant.then_some(*ask));
+        self.workers.retain(|_, (caller, _)| {
+            let is_meant = is_meant(caller);
+            out.extend(is_meant.then_some(*caller));
             !is_meant
         });
         self.readers.retain(|_, waiting| {
-            out.extend(waiting.iter().map(|(ask, _)| *ask).filter(&is_meant));
-            waiting.retain(|(ask, _)| !is_meant(ask));
+            out.extend(waiting.iter().map(|(caller, _)| *caller).filter(&is_meant));
+            waiting.retain(|(caller, _)| !is_meant(caller));
             !waiting.is_empty()
         });
         out
     }
 
     pub(crate) fn caller_gone(&mut self, origin: CallerId) {
-        self.take_out(|ask| ask.origin == origin);
+        self.take_out(|caller| caller.origin == origin);
     }
 
     /// Sends an empty response to requests past their deadline.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let now: Time = turn.now;
-        for ask in self.take_out(|ask| ask.deadline <= now) {
-            turn.answer(ask, nothing());
+        for caller in self.take_out(|caller| caller.deadline <= now) {
+            turn.answer(caller, nothing());
         }
     }
 
     /// Fails all pending requests; callers retry at the next leader.
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
-        self.news.clear();
-        let gone = Failure::new(Code::NotLeader, "this replica does not lead any more");
-        for ask in self.take_out(|_| true) {
-            turn.refuse(ask, gone.clone());
+        self.changed.clear();
+        let gone = Failure::new(Code::NotLeader, "this replica is no longer the leader");
+        for caller in self.take_out(|_| true) {
+            turn.refuse(caller, gone.clone());
         }
     }
 }

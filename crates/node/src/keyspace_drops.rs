@@ -6,8 +6,8 @@
 //!    are deleted when all lanes have finished.
 //!
 //! In any other order a crash could leave an applied index without its keys, or an initial voter
-//! that forgot what it acknowledged. After a crash midway the catalog repeats `dropped` and deletion
-//! resumes.
+//! that forgot what it acknowledged. After a crash midway the catalog repeats `dropped` and
+//! deletion resumes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -34,13 +34,13 @@ pub(crate) struct KeyspaceDrops {
     begun: Vec<Dropped>,
     /// Shards that wait for the log write that removes them.
     logged: VecDeque<(LogWriteId, Dropped)>,
-    under_way: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
+    in_progress: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
 }
 
 impl KeyspaceDrops {
     /// Whether this lane may still hold data of the keyspace.
     pub(crate) fn is_under_way(&self, keyspace: KeyspaceId) -> bool {
-        self.under_way.contains_key(&keyspace)
+        self.in_progress.contains_key(&keyspace)
     }
 
     /// Takes the shards whose tombstones the next persist request covers.
@@ -50,11 +50,11 @@ impl KeyspaceDrops {
 
     /// Marks a shard as deleted. Returns whether it was the keyspace's last one in this lane.
     fn end(&mut self, Dropped { shard, keyspace }: Dropped) -> bool {
-        let Some(shards) = self.under_way.get_mut(&keyspace) else { return false };
+        let Some(shards) = self.in_progress.get_mut(&keyspace) else { return false };
         shards.remove(&shard);
         let is_last = shards.is_empty();
         if is_last {
-            self.under_way.remove(&keyspace);
+            self.in_progress.remove(&keyspace);
         }
         is_last
     }
@@ -67,7 +67,7 @@ impl Lane {
         self.waiting.remove(&shard);
         if self
             .keyspace_drops
-            .under_way
+            .in_progress
             .get(&keyspace)
             .is_some_and(|shards| shards.contains(&shard))
         {
@@ -89,7 +89,7 @@ impl Lane {
             records::put_replica_tombstone(&mut self.turn.applied, shard, descriptor.epoch);
         }
         self.keyspace_drops.begun.push(Dropped { shard, keyspace });
-        self.keyspace_drops.under_way.entry(keyspace).or_default().insert(shard);
+        self.keyspace_drops.in_progress.entry(keyspace).or_default().insert(shard);
         self.maintenance.persist_soon();
     }
 
@@ -98,7 +98,7 @@ impl Lane {
         match records::is_described(self.turn.engine.as_ref(), shard) {
             Ok(is_described) => is_described,
             Err(failure) => {
-                tracing::error!(shard = shard.0, %failure, "dropped replica can't be looked for");
+                tracing::error!(shard = shard.0, %failure, "dropped replica can't be read");
                 false
             }
         }

@@ -142,7 +142,7 @@ impl Lane {
         let turning = std::mem::replace(&mut self.touched, empty);
         for shard in &turning {
             self.guarded(*shard, |replica, turn| {
-                replica.follow_description(turn);
+                replica.reconcile(turn);
                 replica.flush(turn);
             });
         }
@@ -211,7 +211,7 @@ impl Lane {
     /// catalog reports none, so that its node reads the catalog remotely.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.replicas.get(&shard)?.leader_told()
+        self.replicas.get(&shard)?.reported_leader()
     }
 
     /// The applied index of the local replica of `shard`.
@@ -271,7 +271,7 @@ impl Lane {
                         replica.on_raft(message, turn);
                     }
                     PeerBody::Raft(message) => {
-                        tracing::warn!(from = from.0, says = message.from.0, "forged sender");
+                        tracing::warn!(from = from.0, claimed = message.from.0, "forged sender");
                     }
                     PeerBody::Leaderless(_) => {}
                     PeerBody::SnapshotPull { index, term, chunk } => {
@@ -297,9 +297,9 @@ impl Lane {
                 self.leaderless.on_request(request, &mut self.turn);
                 continue;
             }
-            let ask = crate::pending_request::PendingRequest::of(&request);
+            let caller = crate::pending_request::PendingRequest::of(&request);
             if let RequestBody::Retire { epoch, index } = request.body {
-                self.retire(shard, ask, epoch, index);
+                self.retire(shard, caller, epoch, index);
                 continue;
             }
             let mut request = Some(request);
@@ -313,7 +313,7 @@ impl Lane {
             if taken.is_none() && request.is_some_and(has_response) {
                 let node = self.turn.config.node;
                 let text = format!("node {node} has no working replica of shard {shard}");
-                self.turn.refuse(ask, Failure::new(Code::NotLeader, text));
+                self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
             }
         }
     }
@@ -347,7 +347,7 @@ impl Lane {
         self.turn.peers.insert(node, alive);
         let shards: Vec<ShardId> = self.replicas.keys().copied().collect();
         for shard in shards {
-            self.guarded(shard, |replica, turn| replica.hear_of(node, alive, turn));
+            self.guarded(shard, |replica, turn| replica.on_peer_liveness(node, alive, turn));
         }
         if alive {
             self.leaderless.reached(node, &mut self.turn);
@@ -483,7 +483,7 @@ impl Lane {
             }
             replica.timer = wanted;
         }
-        let leader = replica.leader_told();
+        let leader = replica.reported_leader();
         if self.leaders.insert(shard, leader) != Some(leader) {
             self.maintenance.leaders_changed.push((shard, leader));
         }

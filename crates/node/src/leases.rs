@@ -49,7 +49,7 @@ const LEASES_PER_PAGE: usize = 10_000;
 /// Locks in one response.
 const LOCKS_PER_PAGE: u32 = 1000;
 /// The maximum number of keys in a lease's status.
-const KEYS_TOLD: usize = 10_000;
+const LISTED_KEYS_MAX: usize = 10_000;
 
 /// Identifies a timer. Its numbers are never reused, so a recreated lease or lock gets a new timer.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -106,7 +106,7 @@ struct Timer {
 }
 
 /// A request about leases, locks or history holds that needs no log entry.
-pub(crate) enum Question {
+pub(crate) enum CoordinationQuery {
     KeepAlive(Vec<LeaseId>),
     Lease { id: LeaseId, keys: Include },
     Leases { after: Option<LeaseId>, limit: usize },
@@ -211,7 +211,7 @@ impl Leases {
                 self.count(&effect, turn.now);
                 match effect {
                     Effect::Stream(effect) => self.deliveries.note(effect),
-                    effect => self.lock_waiters.tell(effect, turn),
+                    effect => self.lock_waiters.notify(effect, turn),
                 }
             }
         }
@@ -358,43 +358,43 @@ impl Leases {
     /// Serves a query whose read index is confirmed and applied (TIMER-2).
     pub(crate) fn answer(
         &mut self,
-        ask: PendingRequest,
-        question: Question,
+        caller: PendingRequest,
+        question: CoordinationQuery,
         state_machine: &StateMachine,
         turn: &TurnContext,
     ) -> Result<ResponseBody, Failure> {
         if self.term.is_none() {
             atoll_base::cov_mark!("leadership ended under a question about leases");
             // Leadership was lost after the confirmation, and the timers with it.
-            let text = "leadership changed before the question was answered";
+            let text = "leadership changed before the request was served";
             return Err(Failure::new(Code::NotLeader, text));
         }
         Ok(match question {
-            Question::KeepAlive(leases) => {
+            CoordinationQuery::KeepAlive(leases) => {
                 let kept = leases.iter().map(|id| self.keep_alive(*id, state_machine, turn.now));
                 with_extent(ResponseBody::KeptAlive(kept.collect()), &leases, state_machine)
             }
-            Question::Lease { id, keys } => {
+            CoordinationQuery::Lease { id, keys } => {
                 let status = self.lease_status(id, keys, state_machine, turn)?;
                 with_extent(ResponseBody::Lease(status), &[id], state_machine)
             }
-            Question::Leases { after, limit } => {
+            CoordinationQuery::Leases { after, limit } => {
                 let limit = limit.min(LEASES_PER_PAGE);
                 let leases = state_machine.leases_after(after, limit).map(|(id, _)| id).collect();
                 ResponseBody::Leases(leases)
             }
-            Question::Lock(lock) => ResponseBody::Lock(state_machine.lock(&lock)),
-            Question::Locks { from, limit } => {
+            CoordinationQuery::Lock(lock) => ResponseBody::Lock(state_machine.lock(&lock)),
+            CoordinationQuery::Locks { from, limit } => {
                 let limit = limit.min(LOCKS_PER_PAGE) as usize;
                 ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
             }
-            Question::Observe(lock) => {
+            CoordinationQuery::Observe(lock) => {
                 let max = turn.config.limits.watches_per_shard_max;
-                self.lock_waiters.observe(ask, &lock, max)?;
+                self.lock_waiters.observe(caller, &lock, max)?;
                 let info = state_machine.lock(&lock);
                 ResponseBody::Observed(info.and_then(|info| info.leadership))
             }
-            Question::KeepHistory(from) => {
+            CoordinationQuery::KeepHistory(from) => {
                 let from = if from == Revision::ZERO { state_machine.revision() } else { from };
                 if from < state_machine.compact_revision() {
                     let oldest = state_machine.compact_revision();
@@ -447,7 +447,9 @@ impl Leases {
         };
         let at = self.timer_of(id, state_machine).and_then(|(_, timer)| timer.at);
         let keys = match keys {
-            Include::Yes => state_machine.lease_keys(turn.engine.as_ref(), id, None, KEYS_TOLD)?,
+            Include::Yes => {
+                state_machine.lease_keys(turn.engine.as_ref(), id, None, LISTED_KEYS_MAX)?
+            }
             Include::No => Vec::new(),
         };
         Ok(LeaseStatus {
@@ -505,7 +507,7 @@ impl Replica {
             Ok((_, index)) => self.leases.proposed(all, index),
             Err(failure) => {
                 atoll_base::cov_mark!("expiries could not be proposed");
-                tracing::debug!(shard = self.shard().0, %failure, "expiries wait");
+                tracing::debug!(shard = self.shard().0, %failure, "expiry proposal rejected");
                 let at = turn.now.after(RETRY_AFTER);
                 all.iter().for_each(|due| self.leases.rearm(due, Some(at), turn.now));
             }

@@ -3,11 +3,11 @@
 //! # One turn
 //!
 //! ```text
-//!   peers ─┐                                ┌─> messages that may leave at once
+//!   peers ─┐                                ┌─> messages to send immediately
 //! clients ─┤   ┌──────────────────────┐     ├─> one log write + messages that wait for it
-//! log done ┼──>│ turn(now, inputs)    │─────┼─> answers (their effects are durable and applied)
+//! log done ┼──>│ turn(now, inputs)    │─────┼─> responses (durable and applied)
 //! catalog ─┤   │ step, propose, apply,│     ├─> catalog events, leader hints
-//!  timers ─┘   │ serve, keep house    │     └─> persist / release requests
+//!  timers ─┘   │ serve, maintain      │     └─> persist / release requests
 //!              └──────────────────────┘
 //! ```
 //!
@@ -37,17 +37,18 @@
 //!
 //! # Map
 //!
-//! `lane` runs the turn; `replica` is one shard's copy; `requests` admits calls; `writes`, `reads`,
-//! `watches` follow them to their answers; `leases` counts what runs out while it leads,
-//! `lock_waiters` knows who waits for locks, `deliveries` who waits for messages; `leaderless` is a
-//! second kind of replica; `snapshot_sender` and `snapshot_receiver` move snapshots; `catalog` makes
-//! and deletes replicas, `bootstrap` begins those of new groups, `keyspace_drops` ends those of
-//! dropped keyspaces; `members` lets a group follow its descriptor, `retire` removes what a group
-//! left behind; `split` gives keys to new shards; `witness` is a replica without data; `quiesce`
-//! keeps groups that rest from sleeping forever; `unsettled` finds abandoned transactions over
-//! several shards; `maintenance` persists, cuts and forgets, but not what `history` holds for
-//! readers; `records` is what a lane itself keeps.
-//! `report` describes a lane to the balancer, with the sizes and loads that `usage` counts.
+//! | Area | Modules |
+//! |---|---|
+//! | Event loop | `lane`, `turn`, `replica` |
+//! | Requests | `requests` (admission), `writes`, `reads`, `watches` |
+//! | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries` |
+//! | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
+//! | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
+//! | Changing members and ranges | `members`, `reshape`, `split`, `merge` |
+//! | Raft snapshots | `snapshot_sender`, `snapshot_receiver`, `staged_snapshot` |
+//! | Other modes of a replica | `witness`, `quiesce`, `primary_backup`, `leaderless` |
+//! | Persistence and compaction | `maintenance`, `records` |
+//! | Reports for the balancer and for status | `report`, `usage`, `inspect` |
 
 mod bootstrap;
 pub mod catalog;

@@ -19,7 +19,7 @@ use crate::turn::TurnContext;
 struct Observer {
     credit: u32,
     /// The latest change that is unsent for lack of credit. Earlier ones are skipped.
-    news: Option<Option<Leadership>>,
+    unsent: Option<Option<Leadership>>,
 }
 
 /// The waiters and observers at one shard's leader.
@@ -39,9 +39,9 @@ impl LockWaiters {
     }
 
     /// Parks a call until its lock request is granted or leaves the queue.
-    pub(crate) fn wait(&mut self, claim: LockRequestId, ask: PendingRequest) {
+    pub(crate) fn wait(&mut self, claim: LockRequestId, caller: PendingRequest) {
         self.fresh.push(claim.clone());
-        self.waiting.entry(claim).or_default().push(ask);
+        self.waiting.entry(claim).or_default().push(caller);
     }
 
     /// Responds to newly parked calls whose lock requests are no longer queued.
@@ -59,7 +59,7 @@ impl LockWaiters {
                     let (session, request) = (claim.session, claim.request);
                     let lock = claim.lock.escape_ascii();
                     let text = format!(
-                        "request {request} of session {session} is no longer with lock {lock}"
+                        "request {request} of session {session} no longer waits for lock {lock}"
                     );
                     self.refuse(&claim, &Failure::new(Code::NotFound, text), turn);
                 }
@@ -79,26 +79,26 @@ impl LockWaiters {
     }
 
     fn acquired(&mut self, claim: &LockRequestId, token: Token, turn: &mut TurnContext) {
-        for ask in self.waiting.remove(claim).unwrap_or_default() {
+        for caller in self.waiting.remove(claim).unwrap_or_default() {
             let reply = Reply::Lock(LockReply::Acquired { token });
-            turn.answer(ask, ResponseBody::Command(reply));
+            turn.answer(caller, ResponseBody::Command(reply));
         }
     }
 
     fn refuse(&mut self, claim: &LockRequestId, failure: &Failure, turn: &mut TurnContext) {
-        for ask in self.waiting.remove(claim).unwrap_or_default() {
-            turn.refuse(ask, failure.clone());
+        for caller in self.waiting.remove(claim).unwrap_or_default() {
+            turn.refuse(caller, failure.clone());
         }
     }
 
     /// Notifies the waiters or observers that `effect` concerns.
-    pub(crate) fn tell(&mut self, effect: Effect, turn: &mut TurnContext) {
+    pub(crate) fn notify(&mut self, effect: Effect, turn: &mut TurnContext) {
         match effect {
             Effect::Granted { claim, token, .. } => self.acquired(&claim, token, turn),
             Effect::LeftQueue { claim, why, .. } => {
                 self.refuse(&claim, &left(&claim, why), turn);
             }
-            Effect::Leads { lock, leadership } => self.news(&lock, &leadership, turn),
+            Effect::Leads { lock, leadership } => self.notify_observers(&lock, &leadership, turn),
             _ => {}
         }
     }
@@ -106,7 +106,7 @@ impl LockWaiters {
     /// Registers an observer. Its first response, the current leader, uses one credit.
     pub(crate) fn observe(
         &mut self,
-        ask: PendingRequest,
+        caller: PendingRequest,
         lock: &Bytes,
         max: usize,
     ) -> Result<(), Failure> {
@@ -114,23 +114,28 @@ impl LockWaiters {
             let text = format!("{max} calls observe elections, which is the limit");
             return Err(Failure::new(Code::Overloaded, text));
         }
-        if self.observed.insert((ask.origin, ask.id), lock.clone()).is_some() {
-            let text = format!("call {} observes an election already", ask.id);
+        if self.observed.insert((caller.origin, caller.id), lock.clone()).is_some() {
+            let text = format!("call {} observes an election already", caller.id);
             return Err(Failure::new(Code::AlreadyExists, text));
         }
-        let observer = Observer { credit: WATCH_CREDIT - 1, news: None };
-        self.observers.insert((lock.clone(), ask.origin, ask.id), observer);
+        let observer = Observer { credit: WATCH_CREDIT - 1, unsent: None };
+        self.observers.insert((lock.clone(), caller.origin, caller.id), observer);
         Ok(())
     }
 
-    fn news(&mut self, lock: &Bytes, leadership: &Option<Leadership>, turn: &mut TurnContext) {
+    fn notify_observers(
+        &mut self,
+        lock: &Bytes,
+        leadership: &Option<Leadership>,
+        turn: &mut TurnContext,
+    ) {
         let from = (lock.clone(), CallerId(0), 0);
         for ((of, origin, call), observer) in self.observers.range_mut(from..) {
             if of != lock {
                 break;
             }
             if observer.credit == 0 {
-                observer.news = Some(leadership.clone());
+                observer.unsent = Some(leadership.clone());
                 continue;
             }
             observer.credit -= 1;
@@ -143,7 +148,7 @@ impl LockWaiters {
     pub(crate) fn credit(&mut self, origin: CallerId, call: u64, turn: &mut TurnContext) {
         let Some(lock) = self.observed.get(&(origin, call)) else { return };
         let Some(observer) = self.observers.get_mut(&(lock.clone(), origin, call)) else { return };
-        match observer.news.take() {
+        match observer.unsent.take() {
             Some(leadership) => {
                 let body = Ok(ResponseBody::Observed(leadership));
                 turn.answers.push(ShardResponse { origin, id: call, body });
@@ -160,9 +165,9 @@ impl LockWaiters {
 
     /// Drops a disconnected caller. Its lock requests stay queued until their session ends.
     pub(crate) fn caller_gone(&mut self, origin: CallerId) {
-        self.waiting.retain(|_, asks| {
-            asks.retain(|ask| ask.origin != origin);
-            !asks.is_empty()
+        self.waiting.retain(|_, callers| {
+            callers.retain(|caller| caller.origin != origin);
+            !callers.is_empty()
         });
         self.observed.retain(|(of, _), _| *of != origin);
         self.observers.retain(|(_, of, _), _| *of != origin);
@@ -170,18 +175,17 @@ impl LockWaiters {
 
     /// Fails calls past their deadline. Their lock requests stay queued.
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
-        let text =
-            "deadline passed in the queue of a lock; asked again, the request keeps its place";
+        let text = "deadline passed while waiting for a lock; on retry the request keeps its place";
         let late = Failure::new(Code::DeadlineExceeded, text);
         let now = turn.now;
         let mut expired = Vec::new();
-        self.waiting.retain(|_, asks| {
-            expired.extend(asks.iter().filter(|ask| ask.deadline <= now));
-            asks.retain(|ask| ask.deadline > now);
-            !asks.is_empty()
+        self.waiting.retain(|_, callers| {
+            expired.extend(callers.iter().filter(|caller| caller.deadline <= now));
+            callers.retain(|caller| caller.deadline > now);
+            !callers.is_empty()
         });
-        for ask in expired {
-            turn.refuse(ask, late.clone());
+        for caller in expired {
+            turn.refuse(caller, late.clone());
         }
     }
 
@@ -194,10 +198,10 @@ impl LockWaiters {
         }
         let text = "leadership changed while the request waited for a lock; it keeps its place";
         let maybe = Failure::new(Code::Indeterminate, text);
-        for ask in std::mem::take(&mut self.waiting).into_values().flatten() {
-            turn.refuse(ask, maybe.clone());
+        for caller in std::mem::take(&mut self.waiting).into_values().flatten() {
+            turn.refuse(caller, maybe.clone());
         }
-        let gone = Failure::new(Code::NotLeader, "this replica does not lead any more");
+        let gone = Failure::new(Code::NotLeader, "this replica is no longer the leader");
         for (_, origin, id) in std::mem::take(&mut self.observers).into_keys() {
             turn.refuse(PendingRequest { origin, id, deadline: Time::MAX }, gone.clone());
         }
@@ -207,8 +211,8 @@ impl LockWaiters {
 /// The error for a request that left the queue.
 fn left(claim: &LockRequestId, why: LeaveReason) -> Failure {
     let (code, reason) = match why {
-        LeaveReason::WaitOver => (Code::DeadlineExceeded, "waited as long as it wanted to"),
-        LeaveReason::Cancelled => (Code::PreconditionFailed, "was called back"),
+        LeaveReason::WaitOver => (Code::DeadlineExceeded, "timed out"),
+        LeaveReason::Cancelled => (Code::PreconditionFailed, "was cancelled"),
         LeaveReason::SessionEnded => (Code::NotFound, "lost its session"),
         LeaveReason::LimitShrunk => {
             (Code::InvalidArgument, "asks for more permits than there are now")

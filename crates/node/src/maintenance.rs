@@ -44,7 +44,7 @@ struct Persisting {
     /// Replicas to delete once their tombstones are persisted.
     pending_retirements: Vec<PendingRetirement>,
     /// Initial replicas to start once their configuration is persisted.
-    founded: Vec<ShardId>,
+    bootstrapped: Vec<ShardId>,
     /// Shards of dropped keyspaces whose tombstones this persist covers.
     dropped: Vec<Dropped>,
     /// Merged shards whose tombstones this persist covers.
@@ -120,7 +120,7 @@ impl LaneMaintenance {
 impl Lane {
     pub(crate) fn run_lane_maintenance(&mut self, output: &mut Output) {
         self.maintenance.pinned |= std::mem::take(&mut self.turn.wants_persist);
-        self.ask_to_persist(output);
+        self.request_persist(output);
         self.sweep_sessions();
         let catalog = self.replicas.get_mut(&ShardId::SYSTEM);
         if catalog.is_some_and(|r| std::mem::take(&mut r.catalog_changed)) {
@@ -129,7 +129,7 @@ impl Lane {
         output.release.append(&mut self.maintenance.release);
     }
 
-    fn ask_to_persist(&mut self, output: &mut Output) {
+    fn request_persist(&mut self, output: &mut Output) {
         let settings = &self.turn.config.maintenance;
         let maintenance = &mut self.maintenance;
         if !maintenance.persisting.is_empty() {
@@ -163,7 +163,7 @@ impl Lane {
         let request = maintenance.last_request;
         let retired = self.retirements.take_unpersisted();
         let pending_retirements = self.retirements.take_pending();
-        let (founded, dropped) =
+        let (bootstrapped, dropped) =
             (self.bootstrap_replicas.take_unasked(), self.keyspace_drops.take_begun());
         let merged = std::mem::take(&mut self.merges.stopped);
         let asked = Persisting {
@@ -172,7 +172,7 @@ impl Lane {
             installed,
             retired,
             pending_retirements,
-            founded,
+            bootstrapped,
             dropped,
             merged,
         };
@@ -186,13 +186,13 @@ impl Lane {
                 break;
             }
             let done = self.maintenance.persisting.pop_front().expect("it was just seen");
-            for ask in done.retired {
-                self.turn.answer(ask, ResponseBody::Retired);
+            for caller in done.retired {
+                self.turn.answer(caller, ResponseBody::Retired);
             }
             for retirement in done.pending_retirements {
                 self.retire_persisted(retirement);
             }
-            self.end_founding(done.founded);
+            self.end_founding(done.bootstrapped);
             self.forget_logs(done.dropped);
             self.drop_merged_logs(done.merged);
             for shard in done.installed {
@@ -200,7 +200,7 @@ impl Lane {
             }
             self.maintenance.release.extend(self.leaderless.end_persist(&mut self.turn));
             for (shard, applied) in done.applied {
-                let cut = self.guarded(shard, |replica, turn| replica.cut_log(applied, turn));
+                let cut = self.guarded(shard, |replica, turn| replica.compact_log(applied, turn));
                 if let Some(Some(first)) = cut {
                     self.maintenance.release.push((shard, first));
                 }
@@ -227,14 +227,14 @@ impl Lane {
         let leading = self.replicas.iter().filter(|(_, replica)| replica.leads());
         let leading: Vec<ShardId> = leading.map(|(shard, _)| *shard).collect();
         for shard in leading {
-            self.guarded(shard, Replica::forget_sessions);
+            self.guarded(shard, Replica::expire_sessions);
         }
     }
 }
 
 impl Replica {
     /// Compacts the log, at most through `persisted`. Returns the new first index if it changed.
-    fn cut_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
+    fn compact_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
         let persisted = if injected_bug!(LogCutTooFar) { self.applied } else { persisted };
         self.persisted = self.persisted.max(persisted);
         if self.keeps_log_for_child() {
@@ -288,27 +288,27 @@ impl Replica {
             }
             self.trimmed_to = Revision(now - keep / 2);
             atoll_base::cov_mark!("a leader trimmed history");
-            self.propose_to_forget(Op::Compact { revision }, turn);
+            self.propose_cleanup(Op::Compact { revision }, turn);
         }
     }
 
     /// Proposes to expire idle sessions.
-    fn forget_sessions(&mut self, turn: &mut TurnContext) {
+    fn expire_sessions(&mut self, turn: &mut TurnContext) {
         if self.state_machine().is_some() && turn.wall.0 > 0 {
             let ttl = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
             let unused_since = Timestamp(turn.wall.0.saturating_sub(ttl));
-            self.propose_to_forget(Op::ExpireSessions { unused_since }, turn);
+            self.propose_cleanup(Op::ExpireSessions { unused_since }, turn);
         }
     }
 
-    fn propose_to_forget(&mut self, op: Op, turn: &mut TurnContext) {
+    fn propose_cleanup(&mut self, op: Op, turn: &mut TurnContext) {
         if turn.disk_full.is_some() {
             return;
         }
         let mut batch = BatchWriter::new(turn.wall);
         batch.push(&Command::anonymous(op));
         if let Err(failure) = self.propose(vec![batch.finish()], turn) {
-            tracing::debug!(shard = self.shard().0, %failure, "nothing is forgotten now");
+            tracing::debug!(shard = self.shard().0, %failure, "cleanup proposal rejected");
         }
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Members {
     is_settled: bool,
     /// What blocks the next step, as status text.
     waits_for: String,
-    asks: Vec<PendingRequest>,
+    callers: Vec<PendingRequest>,
 }
 
 /// What a leader does next.
@@ -59,7 +59,7 @@ enum Step {
     /// Propose these members.
     Change(Membership),
     /// Transfer leadership to this node.
-    HandOver(NodeId),
+    Transfer(NodeId),
 }
 
 impl Members {
@@ -78,14 +78,14 @@ impl Members {
         &self.waits_for
     }
 
-    pub(crate) fn has_asks(&self) -> bool {
-        !self.asks.is_empty()
+    pub(crate) fn has_callers(&self) -> bool {
+        !self.callers.is_empty()
     }
 
     /// Fails all pending requests.
     pub(crate) fn refuse_all(&mut self, failure: &Failure, turn: &mut TurnContext) {
-        for ask in self.asks.drain(..) {
-            turn.refuse(ask, failure.clone());
+        for caller in self.callers.drain(..) {
+            turn.refuse(caller, failure.clone());
         }
     }
 }
@@ -95,26 +95,26 @@ impl Replica {
     /// not empty and differs from the descriptor.
     pub(crate) fn await_members(
         &mut self,
-        ask: PendingRequest,
+        caller: PendingRequest,
         expected: &[Member],
         turn: &mut TurnContext,
     ) {
         let shard = self.shard();
-        let wish = wished(&self.descriptor);
-        let same = expected.len() == wish.members.len()
-            && expected.iter().all(|m| wish.members.get(&m.node) == Some(&m.role));
+        let desired = wished(&self.descriptor);
+        let same = expected.len() == desired.members.len()
+            && expected.iter().all(|m| desired.members.get(&m.node) == Some(&m.role));
         if !expected.is_empty() && !same {
             let epoch = self.descriptor.epoch;
             let text = format!("shard {shard} has other members at epoch {epoch}");
-            turn.refuse(ask, Failure::new(Code::StaleEpoch, text));
+            turn.refuse(caller, Failure::new(Code::StaleEpoch, text));
             return;
         }
-        self.members.asks.push(ask);
+        self.members.callers.push(caller);
         self.members.unsettle();
     }
 
     /// Makes the next step towards the descriptor, if this replica leads.
-    pub(crate) fn follow_description(&mut self, turn: &mut TurnContext) {
+    pub(crate) fn reconcile(&mut self, turn: &mut TurnContext) {
         if self.members.is_settled || !self.leads() {
             return;
         }
@@ -125,14 +125,14 @@ impl Replica {
             return;
         }
         let silent_after = silent_after(turn);
-        let heard = |at: atoll_base::Time| turn.now.since(at) <= silent_after;
-        let step = next_step(self.group.core(), &self.descriptor, self.is_recorded(), heard);
+        let is_recent = |at: atoll_base::Time| turn.now.since(at) <= silent_after;
+        let step = next_step(self.group.core(), &self.descriptor, self.is_recorded(), is_recent);
         match step {
             Step::Settled => self.settle_members(turn),
             Step::Wait(reason) => self.members.waits_for = reason,
             Step::Change(target) => self.propose_members(target, turn),
-            Step::HandOver(to) => {
-                self.members.waits_for = format!("leadership to be handed to node {to}");
+            Step::Transfer(to) => {
+                self.members.waits_for = format!("a leadership transfer to node {to}");
                 self.step(Input::Transfer(to), turn);
                 self.absorb(turn);
             }
@@ -148,7 +148,7 @@ impl Replica {
         let outcome = self.group.output().proposal.take();
         self.members.waits_for = match outcome {
             Some(ProposalOutcome::Appended { .. }) => {
-                tracing::info!(shard = shard.0, members = ?target.members, "members are changed");
+                tracing::info!(shard = shard.0, members = ?target.members, "changing members");
                 "the group to agree on its members".to_owned()
             }
             _ if self.group.core().in_sync().is_some() => {
@@ -163,8 +163,8 @@ impl Replica {
         self.members.is_settled = true;
         self.members.waits_for.clear();
         let (epoch, index) = (self.descriptor.epoch, self.group.core().membership_index());
-        for ask in std::mem::take(&mut self.members.asks) {
-            turn.answer(ask, ResponseBody::Members { epoch, index });
+        for caller in std::mem::take(&mut self.members.callers) {
+            turn.answer(caller, ResponseBody::Members { epoch, index });
         }
     }
 
@@ -177,20 +177,21 @@ impl Replica {
 
     pub(crate) fn expire_members(&mut self, turn: &mut TurnContext) {
         let (now, shard) = (turn.now, self.shard());
-        let (late, waiting) = self.members.asks.drain(..).partition(|ask| ask.deadline <= now);
-        self.members.asks = waiting;
+        let (late, waiting) =
+            self.members.callers.drain(..).partition(|caller| caller.deadline <= now);
+        self.members.callers = waiting;
         let late: Vec<PendingRequest> = late;
-        for ask in late {
+        for caller in late {
             let text = format!("shard {shard} waits for {}", self.members.waits_for);
-            turn.refuse(ask, Failure::new(Code::DeadlineExceeded, text));
+            turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         }
     }
 
     /// The error, if leadership can't be transferred to `to` now.
-    fn cannot_hand_over(&self, to: NodeId, turn: &TurnContext) -> Option<Failure> {
+    fn transfer_error(&self, to: NodeId, turn: &TurnContext) -> Option<Failure> {
         let (core, shard) = (self.group.core(), self.shard());
         if let Some((_, other)) = &self.transfer {
-            let text = format!("shard {shard} is being handed to node {other} at the moment");
+            let text = format!("shard {shard} is transferring leadership to node {other}");
             return Some(Failure::new(Code::Overloaded, text));
         }
         if core.is_out_of_sync(to) {
@@ -215,43 +216,43 @@ impl Replica {
     pub(crate) fn follow_transfer(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
         let (leader, is_under_way) = (core.leader(), core.is_transferring());
-        let Some((ask, to)) = self
+        let Some((caller, to)) = self
             .transfer
             .take_if(|(_, to)| leader == Some(*to) || leader.is_some() && !is_under_way)
         else {
             return;
         };
         if leader == Some(to) {
-            turn.answer(ask, ResponseBody::Transferred);
+            turn.answer(caller, ResponseBody::Transferred);
         } else if self.leads() {
             let text = format!("node {to} did not take shard {} over in time", self.shard());
-            turn.refuse(ask, Failure::new(Code::DeadlineExceeded, text));
+            turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         } else {
-            turn.refuse(ask, not_leader(self.shard(), leader));
+            turn.refuse(caller, not_leader(self.shard(), leader));
         }
     }
 
     /// Starts a leadership transfer.
-    pub(crate) fn transfer(&mut self, ask: PendingRequest, to: NodeId, turn: &mut TurnContext) {
+    pub(crate) fn transfer(&mut self, caller: PendingRequest, to: NodeId, turn: &mut TurnContext) {
         let core = self.group.core();
         if core.leader() == Some(to) {
-            turn.answer(ask, ResponseBody::Transferred);
+            turn.answer(caller, ResponseBody::Transferred);
             return;
         }
         if !core.membership().can_lead(to) {
             let what = match core.membership().role(to) {
                 Some(Role::Witness) => "a witness",
-                _ => "no voter",
+                _ => "not a voter",
             };
             let text = format!("node {to} is {what} of shard {} and can't lead it", self.shard());
-            turn.refuse(ask, Failure::new(Code::InvalidArgument, text));
+            turn.refuse(caller, Failure::new(Code::InvalidArgument, text));
             return;
         }
-        if let Some(refusal) = self.cannot_hand_over(to, turn) {
-            turn.refuse(ask, refusal);
+        if let Some(refusal) = self.transfer_error(to, turn) {
+            turn.refuse(caller, refusal);
             return;
         }
-        self.transfer = Some((ask, to));
+        self.transfer = Some((caller, to));
         self.step(Input::Transfer(to), turn);
         self.absorb(turn);
     }
@@ -270,12 +271,12 @@ pub(crate) fn wished(descriptor: &Descriptor) -> Membership {
     membership
 }
 
-/// Plans the leader's next step. `heard` returns whether a time of last contact is recent.
+/// Plans the leader's next step. `is_recent` returns whether a time of last contact is recent.
 fn next_step(
     core: &RaftCore,
     descriptor: &Descriptor,
     is_recorded: bool,
-    heard: impl Fn(atoll_base::Time) -> bool,
+    is_recent: impl Fn(atoll_base::Time) -> bool,
 ) -> Step {
     let current = core.membership();
     if current.epoch > descriptor.epoch {
@@ -285,36 +286,36 @@ fn next_step(
             current.epoch
         ));
     }
-    let wish = Membership { epoch: current.epoch, ..wished(&reachable(current, descriptor)) };
+    let desired = Membership { epoch: current.epoch, ..wished(&reachable(current, descriptor)) };
     // Below min-in-sync the last change may commit only with a member that the next one adds.
     let needs_member = core.in_sync_shortage().is_some()
-        && wish.members.keys().any(|node| !current.contains(*node));
+        && desired.members.keys().any(|node| !current.contains(*node));
     if current.is_joint() || core.membership_index() > core.applied() && !needs_member {
         return Step::Wait("the group to agree on its members".to_owned());
     }
-    if *current == wish {
+    if *current == desired {
         if let Some(node) = core.returning_backup() {
             return Step::Wait(format!("node {node} to be in sync"));
         }
         // MEMBER-4: the initial configuration may not be in the log yet.
-        return if is_recorded { Step::Settled } else { Step::Change(wish) };
+        return if is_recorded { Step::Settled } else { Step::Change(desired) };
     }
-    let newcomers = newcomers(current, &wish);
-    if !newcomers.is_empty() {
+    let new_learners = new_learners(current, &desired);
+    if !new_learners.is_empty() {
         let mut target = current.clone();
-        target.members.extend(newcomers);
+        target.members.extend(new_learners);
         return Step::Change(target);
     }
-    if let Some(reason) = lagging(core, &wish) {
+    if let Some(reason) = lagging(core, &desired) {
         return Step::Wait(reason);
     }
-    let target = match hand_over(core, &wish) {
-        HandOver::NotNeeded => wish,
-        HandOver::Step(step) => return step,
-        HandOver::Later(target) => target,
+    let target = match plan_transfer(core, &desired) {
+        Transfer::NotNeeded => desired,
+        Transfer::Step(step) => return step,
+        Transfer::Later(target) => target,
     };
     // A primary-backup group needs no majority.
-    match silent(core, &target, heard).filter(|_| core.in_sync().is_none()) {
+    match silent(core, &target, is_recent).filter(|_| core.in_sync().is_none()) {
         Some(reason) => Step::Wait(reason),
         None => Step::Change(target),
     }
@@ -333,17 +334,17 @@ fn reachable(current: &Membership, descriptor: &Descriptor) -> Descriptor {
 
 /// The new voters, which start as learners (MEMBER-2). A witness has no data to catch up on and is
 /// added with the voter change.
-fn newcomers(current: &Membership, wish: &Membership) -> Vec<(NodeId, Role)> {
+fn new_learners(current: &Membership, desired: &Membership) -> Vec<(NodeId, Role)> {
     let is_new = |node: &NodeId| !current.members.contains_key(node);
-    let new = wish.members.iter().filter(|(node, role)| is_new(node) && **role == Role::Voter);
+    let new = desired.members.iter().filter(|(node, role)| is_new(node) && **role == Role::Voter);
     new.map(|(node, _)| (*node, Role::Learner)).collect()
 }
 
 /// Describes a learner that is too far behind for its promotion, if any.
-fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
+fn lagging(core: &RaftCore, desired: &Membership) -> Option<String> {
     let current = core.membership();
     let becomes_voter = |node: &NodeId| {
-        wish.members.get(node) == Some(&Role::Voter)
+        desired.members.get(node) == Some(&Role::Voter)
             && current.members.get(node) == Some(&Role::Learner)
     };
     let last = core.last_index();
@@ -364,7 +365,7 @@ fn lagging(core: &RaftCore, wish: &Membership) -> Option<String> {
     })
 }
 
-enum HandOver {
+enum Transfer {
     NotNeeded,
     /// Take this step first.
     Step(Step),
@@ -373,18 +374,18 @@ enum HandOver {
 }
 
 /// Plans the transfer by a leader that is removed or demoted. Its successor makes the change.
-fn hand_over(core: &RaftCore, wish: &Membership) -> HandOver {
+fn plan_transfer(core: &RaftCore, desired: &Membership) -> Transfer {
     let (me, current) = (core.id(), core.membership());
-    if wish.members.get(&me) == Some(&Role::Voter) {
-        return HandOver::NotNeeded;
+    if desired.members.get(&me) == Some(&Role::Voter) {
+        return Transfer::NotNeeded;
     }
     let stays = |node: &NodeId| {
-        wish.members.get(node) == Some(&Role::Voter)
+        desired.members.get(node) == Some(&Role::Voter)
             && current.members.get(node) == Some(&Role::Voter)
     };
     if !current.members.keys().any(stays) {
         atoll_base::cov_mark!("a group moved as a whole");
-        return HandOver::Later(wish.clone().with(me, Role::Voter));
+        return Transfer::Later(desired.clone().with(me, Role::Voter));
     }
     let able = core
         .progress()
@@ -392,36 +393,36 @@ fn hand_over(core: &RaftCore, wish: &Membership) -> HandOver {
         .filter(|(node, p)| stays(node) && p.alive && p.state == SendState::Replicate)
         .filter(|(node, _)| !core.is_out_of_sync(*node));
     let best =
-        able.max_by_key(|(node, p)| (wish.priority(*node), p.matched)).map(|(node, _)| *node);
+        able.max_by_key(|(node, p)| (desired.priority(*node), p.matched)).map(|(node, _)| *node);
     let Some(to) = best else {
         let text = "a remaining voter that can take over the leadership";
-        return HandOver::Step(Step::Wait(text.to_owned()));
+        return Transfer::Step(Step::Wait(text.to_owned()));
     };
     if current.priority(to) <= current.priority(me) && current.priority(me) > 0 {
         atoll_base::cov_mark!("a leader gave up being preferred before it left");
         // Otherwise the successor would transfer leadership back.
         let mut target = current.clone();
         target.priorities = [(to, 1)].into();
-        return HandOver::Step(Step::Change(target));
+        return Transfer::Step(Step::Change(target));
     }
     if core.is_transferring() {
-        return HandOver::Step(Step::Wait(format!("leadership to be handed to node {to}")));
+        return Transfer::Step(Step::Wait(format!("a leadership transfer to node {to}")));
     }
     atoll_base::cov_mark!("a leader that is to leave handed over");
-    HandOver::Step(Step::HandOver(to))
+    Transfer::Step(Step::Transfer(to))
 }
 
 /// Describes the unresponsive voters of `target`, if it has no majority without them (MEMBER-3).
 fn silent(
     core: &RaftCore,
     target: &Membership,
-    heard: impl Fn(atoll_base::Time) -> bool,
+    is_recent: impl Fn(atoll_base::Time) -> bool,
 ) -> Option<String> {
     let answers = |node: NodeId| {
         let known = core.progress().iter().find(|(n, _)| *n == node);
         // A rebuilding replica responds, but can't acknowledge entries.
         let is_whole = |p: &Progress| p.state != SendState::Snapshot && p.recovery_target.is_none();
-        let counts = |p: &Progress| p.alive && heard(p.last_contact) && is_whole(p);
+        let counts = |p: &Progress| p.alive && is_recent(p.last_contact) && is_whole(p);
         node == core.id() || known.is_some_and(|(_, p)| counts(p))
     };
     let voters: Vec<NodeId> =
@@ -490,7 +491,7 @@ mod tests {
         }
     }
 
-    fn says(core: &mut RaftCore, now: Time, body: Body) {
+    fn receive(core: &mut RaftCore, now: Time, body: Body) {
         let (from, to, term) = (LEARNER, LEADER, core.term());
         step(core, now, Input::Message(Message { from, to, term, body }));
     }
@@ -506,27 +507,27 @@ mod tests {
         assert!(core.is_leader());
         step(&mut core, now, Input::Propose(vec![Bytes::from_static(b"one")]));
         let last = core.last_index();
-        let wish = Membership::of_voters([LEADER, LEARNER]);
+        let desired = Membership::of_voters([LEADER, LEARNER]);
         let acknowledges = |log_generation| Body::AppendReply { matched: last, log_generation };
-        says(&mut core, now, acknowledges(0));
-        assert_eq!(lagging(&core, &wish), None);
+        receive(&mut core, now, acknowledges(0));
+        assert_eq!(lagging(&core, &desired), None);
         // The learner loses its log and recovers all but the last entry.
-        says(
+        receive(
             &mut core,
             now,
             Body::EntriesLost { log_generation: 1, log_is_lost: false, vote_is_lost: false },
         );
         let (prev_index, conflict_index, conflict_term) = (last, LogIndex(1), Term::ZERO);
-        says(&mut core, now, Body::AppendReject { prev_index, conflict_index, conflict_term });
-        says(&mut core, now, Body::AppendReply { matched: last.prev(), log_generation: 1 });
+        receive(&mut core, now, Body::AppendReject { prev_index, conflict_index, conflict_term });
+        receive(&mut core, now, Body::AppendReply { matched: last.prev(), log_generation: 1 });
         let follower = &core.progress().iter().find(|(node, _)| *node == LEARNER).unwrap().1;
         assert_eq!((follower.state, follower.recovery_target), (SendState::Replicate, Some(last)));
-        let reason = lagging(&core, &wish).unwrap();
+        let reason = lagging(&core, &desired).unwrap();
         assert!(reason.contains("node 2 to catch up: it is being rebuilt"), "{reason}");
-        let reason = silent(&core, &wish, |_| true).unwrap();
+        let reason = silent(&core, &desired, |_| true).unwrap();
         assert!(reason.contains("2 of 2 must answer, silent: node 2"), "{reason}");
-        says(&mut core, now, acknowledges(1));
-        assert_eq!(lagging(&core, &wish), None);
-        assert_eq!(silent(&core, &wish, |_| true), None);
+        receive(&mut core, now, acknowledges(1));
+        assert_eq!(lagging(&core, &desired), None);
+        assert_eq!(silent(&core, &desired, |_| true), None);
     }
 }

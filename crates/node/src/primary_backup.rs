@@ -49,7 +49,7 @@ impl Replica {
             let reason = "the shard was recovered from another replica".to_owned();
             tracing::warn!(shard = self.shard().0, reason, "replica is rebuilt");
             self.watches.end_all(turn);
-            self.begin_anew(reason, turn);
+            self.start_rebuild(reason, turn);
         }
     }
 

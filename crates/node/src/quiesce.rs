@@ -19,7 +19,7 @@ use crate::turn::TurnContext;
 
 impl Replica {
     /// Rejects a `Quiesce` from a node not known to be alive (QUIESCE-1). Returns whether it did.
-    pub(crate) fn refuses_quiet(&self, message: &Message, turn: &mut TurnContext) -> bool {
+    pub(crate) fn rejects_quiesce(&self, message: &Message, turn: &mut TurnContext) -> bool {
         let is_known = turn.peers.get(&message.from).copied().unwrap_or(false);
         if is_known || !matches!(message.body, Body::Quiesce { .. }) {
             return false;
@@ -32,7 +32,7 @@ impl Replica {
     }
 
     /// Passes a peer's liveness change to the core.
-    pub(crate) fn hear_of(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
+    pub(crate) fn on_peer_liveness(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
         self.step(Input::PeerLiveness { node, alive }, turn);
         self.absorb(turn);
     }
@@ -41,12 +41,12 @@ impl Replica {
     pub(crate) fn hear_who_is_gone(&mut self, turn: &mut TurnContext) {
         let gone = turn.peers.iter().filter(|(_, alive)| !**alive).map(|(node, _)| *node);
         for node in gone.collect::<Vec<NodeId>>() {
-            self.hear_of(node, false, turn);
+            self.on_peer_liveness(node, false, turn);
         }
     }
 
     /// Wakes the other members before this replica stops (QUIESCE-3).
-    pub(crate) fn say_goodbye(&self, turn: &mut TurnContext) {
+    pub(crate) fn wake_peers(&self, turn: &mut TurnContext) {
         for node in self.group.core().membership().nodes() {
             if node != turn.config.node {
                 self.send_wake(node, turn);

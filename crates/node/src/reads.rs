@@ -17,19 +17,19 @@ use atoll_cluster::{MessagesQuery, ResponseBody, StreamQuery};
 use atoll_state_machine::{Compare, KeyEnd, KeyRange, RangeQuery, StateMachine, TxnId, TxnOp};
 use bytes::Bytes;
 
-use crate::leases::{Leases, Question};
+use crate::leases::{CoordinationQuery, Leases};
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
 /// A read operation.
-pub(crate) enum What {
+pub(crate) enum ReadOp {
     Get {
         key: Bytes,
         at: Option<Revision>,
     },
     Range(RangeQuery),
     /// About leases and locks.
-    Coordination(Question),
+    Coordination(CoordinationQuery),
     /// Whether conditions hold.
     Check(Vec<Compare>),
     /// The shard's revision, after the transactions are resolved that had intents in the range when
@@ -47,7 +47,7 @@ pub(crate) enum What {
 /// A request that has waited this long for intents takes priority over new transactions.
 pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
 
-impl What {
+impl ReadOp {
     /// The shard may have been split or closed since the read was admitted.
     fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
         match self {
@@ -108,23 +108,23 @@ impl What {
 struct Group {
     /// When the confirmation was requested.
     asked_at: Time,
-    reads: Vec<(PendingRequest, What)>,
+    reads: Vec<(PendingRequest, ReadOp)>,
 }
 
 /// A shard's pending reads.
 #[derive(Default)]
 pub(crate) struct Reads {
-    queued: Vec<(PendingRequest, What)>,
+    queued: Vec<(PendingRequest, ReadOp)>,
     asked: BTreeMap<u64, Group>,
     confirmed: VecDeque<(LogIndex, Group)>,
     /// Reads that are confirmed and applied, but blocked by intents.
-    locked: Vec<(PendingRequest, What)>,
+    locked: Vec<(PendingRequest, ReadOp)>,
     /// When `locked` became non-empty.
     locked_since: Option<Time>,
     context: u64,
     count: usize,
     /// A confirmation is wanted although no read waits for it.
-    wants_news: bool,
+    wants_refresh: bool,
     /// The local state includes every write acknowledged before this time.
     complete_at: Option<Time>,
 }
@@ -134,9 +134,9 @@ impl Reads {
         self.count
     }
 
-    pub(crate) fn push(&mut self, ask: PendingRequest, what: What) {
+    pub(crate) fn push(&mut self, caller: PendingRequest, what: ReadOp) {
         self.count += 1;
-        self.queued.push((ask, what));
+        self.queued.push((caller, what));
     }
 
     /// An upper bound on the staleness of the local state; `None` before the first confirmation.
@@ -145,8 +145,8 @@ impl Reads {
     }
 
     /// Requests a confirmation with the next batch, unless one is in progress.
-    pub(crate) fn want_news(&mut self) {
-        self.wants_news = self.asked.is_empty();
+    pub(crate) fn request_refresh(&mut self) {
+        self.wants_refresh = self.asked.is_empty();
     }
 
     /// Invalidates the staleness bound, because the state may be replaced by an older one.
@@ -160,10 +160,10 @@ impl Reads {
 
     /// Batches the queued reads and returns the context to confirm, if one is needed.
     pub(crate) fn take_queued(&mut self, now: Time) -> Option<u64> {
-        if self.queued.is_empty() && !self.wants_news {
+        if self.queued.is_empty() && !self.wants_refresh {
             return None;
         }
-        self.wants_news = false;
+        self.wants_refresh = false;
         self.context += 1;
         let group = Group { asked_at: now, reads: std::mem::take(&mut self.queued) };
         self.asked.insert(self.context, group);
@@ -191,30 +191,32 @@ impl Reads {
         self.refuse_all(reads, leader, turn);
     }
 
-    /// The shard's range changed: refuses the reads whose keys are not checked when they are served.
+    /// The shard's range changed: refuses the reads whose keys are not checked when they are
+    /// served.
     pub(crate) fn refuse_keyless(&mut self, failure: &Failure, turn: &mut TurnContext) {
-        let is_keyless =
-            |what: &What| matches!(what, What::Coordination(_) | What::Stream(StreamQuery::List));
+        let is_keyless = |what: &ReadOp| {
+            matches!(what, ReadOp::Coordination(_) | ReadOp::Stream(StreamQuery::List))
+        };
         let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
         for reads in groups.map(|group| &mut group.reads).chain([&mut self.queued]) {
-            for (ask, _) in reads.extract_if(.., |(_, what)| is_keyless(what)) {
+            for (caller, _) in reads.extract_if(.., |(_, what)| is_keyless(what)) {
                 self.count -= 1;
-                turn.refuse(ask, failure.clone());
+                turn.refuse(caller, failure.clone());
             }
         }
     }
 
     fn refuse_all(
         &mut self,
-        reads: Vec<(PendingRequest, What)>,
+        reads: Vec<(PendingRequest, ReadOp)>,
         leader: Option<NodeId>,
         turn: &mut TurnContext,
     ) {
         let failure = Failure::new(Code::NotLeader, "leadership could not be confirmed for a read")
             .with_leader(leader);
         self.count -= reads.len();
-        for (ask, _) in reads {
-            turn.refuse(ask, failure.clone());
+        for (caller, _) in reads {
+            turn.refuse(caller, failure.clone());
         }
     }
 
@@ -226,8 +228,8 @@ impl Reads {
         leases: &mut Leases,
         turn: &mut TurnContext,
     ) {
-        for (ask, what) in std::mem::take(&mut self.locked) {
-            self.serve_one(ask, what, state_machine, leases, turn);
+        for (caller, what) in std::mem::take(&mut self.locked) {
+            self.serve_one(caller, what, state_machine, leases, turn);
         }
         self.serve_confirmed(applied, state_machine, leases, turn);
         let since = self.locked_since.unwrap_or(turn.now);
@@ -260,8 +262,8 @@ impl Reads {
             if group.asked_at > Time::ZERO {
                 self.complete_at = self.complete_at.max(Some(group.asked_at));
             }
-            for (ask, what) in group.reads {
-                self.serve_one(ask, what, state_machine, leases, turn);
+            for (caller, what) in group.reads {
+                self.serve_one(caller, what, state_machine, leases, turn);
             }
         }
         self.confirmed = waiting;
@@ -270,19 +272,19 @@ impl Reads {
     /// Serves a read, or parks it behind an intent, whose transaction may already be committed.
     fn serve_one(
         &mut self,
-        ask: PendingRequest,
-        mut what: What,
+        caller: PendingRequest,
+        mut what: ReadOp,
         state_machine: &StateMachine,
         leases: &mut Leases,
         turn: &mut TurnContext,
     ) {
         if what.is_locked(state_machine) {
             atoll_base::cov_mark!("a read waited for the lock of a transaction");
-            self.locked.push((ask, what));
+            self.locked.push((caller, what));
             return;
         }
         self.count -= 1;
-        read(ask, state_machine, leases, what, Duration::ZERO, turn);
+        read(caller, state_machine, leases, what, Duration::ZERO, turn);
     }
 
     /// Fails reads past their deadline.
@@ -293,53 +295,55 @@ impl Reads {
         let mut expired = Vec::new();
         let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
         for group in groups {
-            group.reads.retain(|(ask, _)| {
-                let live = ask.deadline > now;
+            group.reads.retain(|(caller, _)| {
+                let live = caller.deadline > now;
                 if !live {
-                    expired.push(*ask);
+                    expired.push(*caller);
                 }
                 live
             });
         }
-        let locked = self.locked.extract_if(.., |(ask, _)| ask.deadline <= now);
-        expired.extend(locked.map(|(ask, _)| ask));
+        let locked = self.locked.extract_if(.., |(caller, _)| caller.deadline <= now);
+        expired.extend(locked.map(|(caller, _)| caller));
         self.count -= expired.len();
-        for ask in expired {
+        for caller in expired {
             atoll_base::cov_mark!("a read's deadline passed while it waited");
-            turn.refuse(ask, late.clone());
+            turn.refuse(caller, late.clone());
         }
     }
 }
 
 /// Serves a read from the current state.
 pub(crate) fn read(
-    ask: PendingRequest,
+    caller: PendingRequest,
     state_machine: &StateMachine,
     leases: &mut Leases,
-    what: What,
+    what: ReadOp,
     staleness: Duration,
     turn: &mut TurnContext,
 ) {
     if let Err(failure) = what.check_served(state_machine) {
-        return turn.refuse(ask, failure);
+        return turn.refuse(caller, failure);
     }
     let engine = turn.engine.as_ref();
     let body = match what {
-        What::Get { key, at } => state_machine.get(engine, &key, at).map(|kv| {
+        ReadOp::Get { key, at } => state_machine.get(engine, &key, at).map(|kv| {
             let revision = at.unwrap_or(state_machine.revision());
             ResponseBody::Get { kv, revision, staleness }
         }),
-        What::Range(query) => state_machine
+        ReadOp::Range(query) => state_machine
             .range(engine.view().as_ref(), &query)
             .map(|page| ResponseBody::Range { page, newest: state_machine.revision(), staleness }),
-        What::Coordination(question) => leases.answer(ask, question, state_machine, turn),
-        What::Check(compares) => {
+        ReadOp::Coordination(question) => leases.answer(caller, question, state_machine, turn),
+        ReadOp::Check(compares) => {
             state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)
         }
-        What::Revision { .. } | What::Resolved(_) => {
+        ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
             Ok(ResponseBody::Revision(state_machine.revision()))
         }
-        What::Stream(query) => return leases.deliveries.ask(ask, query, state_machine, turn),
+        ReadOp::Stream(query) => {
+            return leases.deliveries.on_request(caller, query, state_machine, turn);
+        }
     };
-    turn.answers.push(ask.answer(body));
+    turn.answers.push(caller.answer(body));
 }

@@ -22,9 +22,9 @@ use bytes::Bytes;
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';
 const MEMBERSHIP: u8 = b'm';
-const FOUNDING: u8 = b'f';
-const GRAVESTONE: u8 = b'g';
-const GRAVESTONE_VERSION: u8 = 1;
+const INITIAL: u8 = b'f';
+const TOMBSTONE: u8 = b'g';
+const TOMBSTONE_VERSION: u8 = 1;
 const WITNESS: u8 = b'w';
 const INSTALLED: u8 = b's';
 const RANGE: u8 = b'r';
@@ -72,7 +72,7 @@ pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, MEMBERSHIP));
     remove_witness(batch, shard);
     batch.delete(Tree::Meta, key(shard, INSTALLED));
-    batch.delete(Tree::Meta, key(shard, FOUNDING));
+    batch.delete(Tree::Meta, key(shard, INITIAL));
     batch.delete(Tree::Meta, key(shard, RANGE));
 }
 
@@ -186,7 +186,7 @@ pub(crate) fn holder(
 
 /// Stores the initial configuration, which may be in no log entry or later descriptor.
 pub(crate) fn put_founding(batch: &mut WriteBatch, shard: ShardId, founding: &Membership) {
-    batch.put(Tree::Meta, key(shard, FOUNDING), founding.encode());
+    batch.put(Tree::Meta, key(shard, INITIAL), founding.encode());
 }
 
 /// Whether a descriptor of `shard` is stored.
@@ -240,12 +240,12 @@ fn place(
     let letter = char::from(letter);
     let damaged = |reason: String| RecordsError::Damaged { shard, reason };
     let mut r = Reader::new(bytes);
-    let version = r.u8("version of a place").map_err(|e| damaged(e.to_string()))?;
+    let version = r.u8("version of a log position").map_err(|e| damaged(e.to_string()))?;
     if version != PLACE_VERSION {
         return Err(damaged(format!("its record {letter} has version {version}")));
     }
-    let index = r.varint("index of a place").map_err(|e| damaged(e.to_string()))?;
-    let term = r.varint("term of a place").map_err(|e| damaged(e.to_string()))?;
+    let index = r.varint("index of a log position").map_err(|e| damaged(e.to_string()))?;
+    let term = r.varint("term of a log position").map_err(|e| damaged(e.to_string()))?;
     Ok(Some((LogIndex(index), Term(term))))
 }
 
@@ -309,7 +309,7 @@ pub(crate) fn founding(
     engine: &dyn Engine,
     shard: ShardId,
 ) -> Result<Option<Membership>, RecordsError> {
-    read_membership(engine, shard, FOUNDING)
+    read_membership(engine, shard, INITIAL)
 }
 
 fn read_membership(
@@ -326,12 +326,12 @@ fn read_membership(
 /// Prevents descriptors up to `epoch` from recreating the replica.
 pub(crate) fn put_replica_tombstone(batch: &mut WriteBatch, shard: ShardId, epoch: Epoch) {
     let mut w = Writer::with_capacity(8);
-    w.u8(GRAVESTONE_VERSION).varint(epoch.0);
-    batch.put(Tree::Meta, key(shard, GRAVESTONE), Bytes::from(w.finish()));
+    w.u8(TOMBSTONE_VERSION).varint(epoch.0);
+    batch.put(Tree::Meta, key(shard, TOMBSTONE), Bytes::from(w.finish()));
 }
 
 pub(crate) fn remove_replica_tombstone(batch: &mut WriteBatch, shard: ShardId) {
-    batch.delete(Tree::Meta, key(shard, GRAVESTONE));
+    batch.delete(Tree::Meta, key(shard, TOMBSTONE));
 }
 
 /// The epoch at which this node left the group of `shard`.
@@ -339,18 +339,18 @@ pub(crate) fn replica_tombstone(
     engine: &dyn Engine,
     shard: ShardId,
 ) -> Result<Option<Epoch>, RecordsError> {
-    let Some(bytes) = engine.get(Tree::Meta, &key(shard, GRAVESTONE))? else { return Ok(None) };
+    let Some(bytes) = engine.get(Tree::Meta, &key(shard, TOMBSTONE))? else { return Ok(None) };
     let mut r = Reader::new(bytes);
     let damaged = |reason: String| RecordsError::Damaged { shard, reason };
-    let version = r.u8("gravestone version").map_err(|e| damaged(e.to_string()))?;
-    if version != GRAVESTONE_VERSION {
-        return Err(damaged(format!("its gravestone has version {version}")));
+    let version = r.u8("tombstone version").map_err(|e| damaged(e.to_string()))?;
+    if version != TOMBSTONE_VERSION {
+        return Err(damaged(format!("its tombstone has version {version}")));
     }
-    r.varint("gravestone epoch").map(|e| Some(Epoch(e))).map_err(|e| damaged(e.to_string()))
+    r.varint("tombstone epoch").map(|e| Some(Epoch(e))).map_err(|e| damaged(e.to_string()))
 }
 
-/// Records durably that this node's log has lost a section of unknown shards. The log itself reports
-/// that only until it recycles the segment.
+/// Records durably that this node's log has lost a section of unknown shards. The log itself
+/// reports that only until it recycles the segment.
 pub(crate) fn persist_lost_section(engine: &dyn Engine) -> Result<(), RecordsError> {
     if !has_lost_section(engine)? {
         let mut batch = WriteBatch::new();
@@ -386,15 +386,15 @@ mod tests {
         let shard = ShardId(7);
         let mut batch = WriteBatch::new();
         put_witness(&mut batch, shard, LogIndex(300), Term(5));
-        engine.write(batch).expect("memory takes it");
+        engine.write(batch).expect("in-memory write");
         let name = [0xfe, 0, 0, 0, 0, 0, 0, 0, 7, b'w'];
-        let bytes = engine.get(Tree::Meta, &name).expect("memory gives it").expect("it is there");
+        let bytes = engine.get(Tree::Meta, &name).expect("in-memory read").expect("it is there");
         assert_eq!(bytes[..], [1, 0xac, 0x02, 5]);
         let read = witness(&engine, shard).expect("it can be read");
         assert_eq!(read, Some((LogIndex(300), Term(5))));
         let mut batch = WriteBatch::new();
         remove(&mut batch, shard);
-        engine.write(batch).expect("memory takes it");
+        engine.write(batch).expect("in-memory write");
         assert_eq!(witness(&engine, shard).expect("it can be read"), None);
     }
 }

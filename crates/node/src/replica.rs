@@ -231,10 +231,10 @@ impl Replica {
             if injected_bug!(AnsweredUnapplied) {
                 self.writes.answer_puts(self.revision().next(), turn);
             }
-            let (payloads, asks) = self.writes.take_queued(turn).split();
+            let (payloads, callers) = self.writes.take_queued(turn).split();
             match self.propose(payloads, turn) {
-                Ok(place) => self.writes.appended(asks, place, turn.now),
-                Err(failure) => self.writes.refused(asks, &failure, turn),
+                Ok(place) => self.writes.appended(callers, place, turn.now),
+                Err(failure) => self.writes.refused(callers, &failure, turn),
             }
         }
         if let Some(context) = self.reads.take_queued(turn.now) {
@@ -259,8 +259,8 @@ impl Replica {
             Some(ProposalOutcome::Refused) | None => {
                 let limit = turn.config.raft.uncommitted_bytes_max;
                 let text = format!(
-                    "shard {shard} takes no write now: {limit} bytes wait for agreement, or \
-                     leadership is being handed over"
+                    "shard {shard} rejects writes for now: {limit} bytes are uncommitted, or \
+                     leadership is being transferred"
                 );
                 Err(Failure::new(Code::Overloaded, text))
             }
@@ -317,8 +317,8 @@ impl Replica {
         for entry in entries {
             let mut replies = Vec::new();
             batch.apply(entry, &mut replies)?;
-            let asks = self.writes.applied(entry.term, entry.index, turn);
-            hold_replies(asks, replies, &mut self.leases.lock_waiters, turn);
+            let callers = self.writes.applied(entry.term, entry.index, turn);
+            hold_replies(callers, replies, &mut self.leases.lock_waiters, turn);
             if entry.kind == EntryKind::Membership {
                 records::put_membership(&mut turn.applied, self.descriptor.shard, &entry.payload);
             }
@@ -385,11 +385,11 @@ impl Replica {
             reason,
             "replica is damaged, rebuilding from peers"
         );
-        self.begin_anew(reason, turn);
+        self.start_rebuild(reason, turn);
     }
 
     /// Discards the state, treats the log as lost and waits for a snapshot.
-    pub(crate) fn begin_anew(&mut self, reason: String, turn: &mut TurnContext) {
+    pub(crate) fn start_rebuild(&mut self, reason: String, turn: &mut TurnContext) {
         self.condition = ReplicaState::Rebuilding { reason };
         self.reads.forget_age();
         self.drop_incoming(turn);
@@ -418,7 +418,7 @@ impl Replica {
         }
         let waits = self.writes.len() + self.reads.len() + self.leases.waiting() > 0
             || self.transfer.is_some()
-            || self.members.has_asks();
+            || self.members.has_callers();
         if !waits {
             self.sweep_at = None;
         } else if due || self.sweep_at.is_none() {
@@ -428,10 +428,11 @@ impl Replica {
 
     fn expire_admin(&mut self, turn: &mut TurnContext) {
         let now = turn.now;
-        let transfer = self.transfer.take_if(|(ask, _)| ask.deadline <= now).map(|(ask, _)| ask);
-        if let Some(ask) = transfer {
+        let transfer =
+            self.transfer.take_if(|(caller, _)| caller.deadline <= now).map(|(caller, _)| caller);
+        if let Some(caller) = transfer {
             let text = format!("shard {} did not change its leader in time", self.descriptor.shard);
-            turn.refuse(ask, Failure::new(Code::DeadlineExceeded, text));
+            turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         }
         self.expire_members(turn);
     }
@@ -524,7 +525,7 @@ impl Replica {
     /// Stops the replica after a failed assertion and wakes its group.
     pub(crate) fn quarantine(&mut self, reason: String, turn: &mut TurnContext) {
         tracing::error!(shard = self.shard().0, reason, "replica is quarantined");
-        self.say_goodbye(turn);
+        self.wake_peers(turn);
         self.abandon(reason, turn);
     }
 
@@ -533,8 +534,8 @@ impl Replica {
         *self.group.output() = Output::default();
         self.condition = ReplicaState::Quarantined { reason };
         let gone = not_leader(self.shard(), None);
-        if let Some((ask, _)) = self.transfer.take() {
-            turn.refuse(ask, gone.clone());
+        if let Some((caller, _)) = self.transfer.take() {
+            turn.refuse(caller, gone.clone());
         }
         self.members.refuse_all(&gone, turn);
         self.writes.leadership_lost(None, turn);

@@ -19,15 +19,15 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use crate::leases::Question;
+use crate::leases::CoordinationQuery;
 use crate::pending_request::PendingRequest;
-use crate::reads::{What, read};
+use crate::reads::{ReadOp, read};
 use crate::replica::{Replica, ReplicaState, not_leader};
 use crate::turn::TurnContext;
 
 impl Replica {
     pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
-        if self.refuses_quiet(&message, turn) {
+        if self.rejects_quiesce(&message, turn) {
             return;
         }
         self.discard_if_superseded(&message, turn);
@@ -37,69 +37,75 @@ impl Replica {
 
     /// Admits and dispatches a request, or rejects it.
     pub(crate) fn on_request(&mut self, request: ShardRequest, turn: &mut TurnContext) {
-        let ask = PendingRequest::of(&request);
+        let caller = PendingRequest::of(&request);
         if let RequestBody::Status = request.body {
-            turn.answer(ask, ResponseBody::Status(self.status(turn.config.node)));
+            turn.answer(caller, ResponseBody::Status(self.status(turn.config.node)));
             return;
         }
         if let RequestBody::Leaderless(_) = request.body {
-            return turn.refuse(ask, only_leaderless(format!("shard {}", self.shard())));
+            return turn.refuse(caller, only_leaderless(format!("shard {}", self.shard())));
         }
         if let RequestBody::WatchCredit { watch } = request.body {
             // Never refused: it has the id of its watch, which would end twice.
-            self.watches.credit(ask.origin, watch);
-            return self.leases.lock_waiters.credit(ask.origin, watch, turn);
+            self.watches.credit(caller.origin, watch);
+            return self.leases.lock_waiters.credit(caller.origin, watch, turn);
         }
         if let Err(failure) = self.admit(&request, turn) {
             self.wake_if_needed(&failure, turn);
             let stored = self.stored_response(&request.body, &failure);
-            turn.answers.push(ask.answer(stored.unwrap_or(Err(failure))));
+            turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
             return;
         }
         self.load.on_request(&request.body);
         match request.body {
             RequestBody::Command(mut command) => {
                 if let Op::Lease(LeaseOp::Grant { id: id @ None, .. }) = &mut command.op {
-                    *id = Some(new_lease_id(&ask, turn));
+                    *id = Some(new_lease_id(&caller, turn));
                 }
-                self.writes.push(ask, command);
+                self.writes.push(caller, command);
             }
             RequestBody::Get { key, at, consistency } => {
-                self.start_read(ask, What::Get { key, at }, consistency, turn);
+                self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
             }
             RequestBody::Range { query, consistency } => {
-                self.start_read(ask, What::Range(query), consistency, turn);
+                self.start_read(caller, ReadOp::Range(query), consistency, turn);
             }
-            RequestBody::Watch(watch) => self.start_watch(ask, watch, turn),
+            RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),
             RequestBody::CancelWatch { watch } => {
-                self.watches.cancel(ask.origin, watch);
-                self.leases.lock_waiters.cancel(ask.origin, watch);
-                turn.answer(ask, ResponseBody::WatchCancelled);
+                self.watches.cancel(caller.origin, watch);
+                self.leases.lock_waiters.cancel(caller.origin, watch);
+                turn.answer(caller, ResponseBody::WatchCancelled);
             }
-            RequestBody::KeepAlive { leases } => self.question(ask, Question::KeepAlive(leases)),
-            RequestBody::Lease { id, keys } => self.question(ask, Question::Lease { id, keys }),
+            RequestBody::KeepAlive { leases } => {
+                self.question(caller, CoordinationQuery::KeepAlive(leases))
+            }
+            RequestBody::Lease { id, keys } => {
+                self.question(caller, CoordinationQuery::Lease { id, keys })
+            }
             RequestBody::Leases { after, limit } => {
-                self.question(ask, Question::Leases { after, limit });
+                self.question(caller, CoordinationQuery::Leases { after, limit });
             }
-            RequestBody::Lock { lock } => self.question(ask, Question::Lock(lock)),
+            RequestBody::Lock { lock } => self.question(caller, CoordinationQuery::Lock(lock)),
             RequestBody::Locks { from, limit } => {
-                self.question(ask, Question::Locks { from, limit })
+                self.question(caller, CoordinationQuery::Locks { from, limit })
             }
-            RequestBody::Observe { lock } => self.question(ask, Question::Observe(lock)),
-            RequestBody::Stream(query) => self.reads.push(ask, What::Stream(query)),
-            RequestBody::Transfer(to) => self.transfer(ask, to, turn),
-            RequestBody::Members(members) => self.await_members(ask, &members, turn),
-            RequestBody::Check { compares } => self.reads.push(ask, What::Check(compares)),
+            RequestBody::Observe { lock } => {
+                self.question(caller, CoordinationQuery::Observe(lock))
+            }
+            RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
+            RequestBody::Transfer(to) => self.transfer(caller, to, turn),
+            RequestBody::Members(members) => self.await_members(caller, &members, turn),
+            RequestBody::Check { compares } => self.reads.push(caller, ReadOp::Check(compares)),
             RequestBody::Revision { range } => {
-                self.reads.push(ask, What::Revision { range, writers: None });
+                self.reads.push(caller, ReadOp::Revision { range, writers: None });
             }
-            RequestBody::AwaitResolved => self.reads.push(ask, What::Resolved(None)),
+            RequestBody::AwaitResolved => self.reads.push(caller, ReadOp::Resolved(None)),
             RequestBody::KeepHistory { from, .. } => {
-                self.question(ask, Question::KeepHistory(from))
+                self.question(caller, CoordinationQuery::KeepHistory(from))
             }
             RequestBody::DelayWrites { time } => match self.writes.delay(time, turn.now) {
-                Ok(()) => turn.answer(ask, ResponseBody::WritesDelayed),
-                Err(failure) => turn.refuse(ask, failure),
+                Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
+                Err(failure) => turn.refuse(caller, failure),
             },
             // The lane handles this, because the response outlives the replica.
             RequestBody::Retire { .. } => {}
@@ -111,8 +117,8 @@ impl Replica {
     }
 
     /// Queues a query as a linearizable read.
-    fn question(&mut self, ask: PendingRequest, question: Question) {
-        self.reads.push(ask, What::Coordination(question));
+    fn question(&mut self, caller: PendingRequest, question: CoordinationQuery) {
+        self.reads.push(caller, ReadOp::Coordination(question));
     }
 
     fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
@@ -148,7 +154,7 @@ impl Replica {
         }
         if !core.is_leader() && !self.is_member(turn.config.node) {
             let node = turn.config.node;
-            let text = format!("node {node} is no member of shard {shard} any more");
+            let text = format!("node {node} is no longer a member of shard {shard}");
             return Err(Failure::new(Code::NotLeader, text).with_leader(core.leader()));
         }
         self.check_reshaping(&request.body, turn.now)?;
@@ -214,9 +220,9 @@ impl Replica {
     }
 
     fn check_op(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
-        if names_nobody(op) {
+        if has_zero_lease(op) {
             // The log entry could not be decoded.
-            let text = "the request names lease 0, which is none";
+            let text = "the request names lease 0, which is not a valid id";
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         match op {
@@ -231,11 +237,11 @@ impl Replica {
                     || self.writes.have_waited_for(part, turn.now) =>
             {
                 atoll_base::cov_mark!("a transaction had to wait for those before it");
-                let text = "others have waited for keys of the transaction";
+                let text = "earlier requests are waiting for keys of the transaction";
                 Err(Failure::new(Code::Conflict, text))
             }
             Op::Intent(IntentOp::Prepare { .. }) if self.writes.is_delayed(turn.now) => {
-                let text = "writes wait for a moment, a snapshot is being taken";
+                let text = "writes are paused briefly while a snapshot is taken";
                 Err(Failure::new(Code::Conflict, text))
             }
             Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
@@ -251,7 +257,7 @@ impl Replica {
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 // Only the leader has the timers; a client could end a live lease (known failure
                 // T28).
-                let text = "what ran out is said by a shard's leader alone";
+                let text = "only a shard's leader proposes expiries";
                 Err(Failure::new(Code::Unsupported, text))
             }
             Op::Lock(LockOp::Acquire(_))
@@ -266,7 +272,7 @@ impl Replica {
                 Err(Failure::new(Code::Unsupported, text))
             }
             Op::Lock(LockOp::RaiseFence { .. }) => {
-                let text = "from where tokens grow is said by a shard's leader alone";
+                let text = "only a shard's leader raises the minimum fencing token";
                 Err(Failure::new(Code::Unsupported, text))
             }
             Op::Lock(op) => {
@@ -328,13 +334,13 @@ impl Replica {
 
     fn start_read(
         &mut self,
-        ask: PendingRequest,
-        mut what: What,
+        caller: PendingRequest,
+        mut what: ReadOp,
         consistency: Consistency,
         turn: &mut TurnContext,
     ) {
         let Consistency::Stale { max } = consistency else {
-            self.reads.push(ask, what);
+            self.reads.push(caller, what);
             return;
         };
         let age = self.reads.age(turn.now);
@@ -342,20 +348,20 @@ impl Replica {
         if max.is_some_and(|max| age.is_none_or(|age| age > max || max.is_zero())) {
             atoll_base::cov_mark!("a stale read was too old and asked for a confirmation");
             // Serve it as a linearizable read, which fails without a confirmation.
-            self.reads.push(ask, what);
+            self.reads.push(caller, what);
             return;
         }
         if age.is_none_or(|age| age > turn.config.raft.heartbeat_interval) {
-            self.reads.want_news();
+            self.reads.request_refresh();
         }
         if let ReplicaState::Serving(state_machine) = &self.condition {
             if max.is_some() && what.is_locked(state_machine) {
                 // The transaction may have committed longer ago than the bound.
-                self.reads.push(ask, what);
+                self.reads.push(caller, what);
                 return;
             }
             let age = age.unwrap_or(Duration::MAX);
-            read(ask, state_machine, &mut self.leases, what, age, turn);
+            read(caller, state_machine, &mut self.leases, what, age, turn);
         }
     }
 
@@ -414,14 +420,14 @@ fn check_id(id: &CommandId) -> Result<(), Failure> {
 
 /// Returns a random id, so that a client of a previous cluster at the same address can't renew an
 /// unrelated lease.
-fn new_lease_id(ask: &PendingRequest, turn: &TurnContext) -> LeaseId {
-    let place = ask.origin.0.rotate_left(32) ^ ask.id;
+fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
+    let place = caller.origin.0.rotate_left(32) ^ caller.id;
     let seed = turn.config.seed ^ turn.wall.0.rotate_left(8) ^ turn.now.0;
     LeaseId((Rng::new(seed ^ place).next_u64() >> 1).max(1))
 }
 
 /// Whether `op` uses the invalid lease or session id 0.
-fn names_nobody(op: &Op) -> bool {
+fn has_zero_lease(op: &Op) -> bool {
     let id = match op {
         Op::Put(put) => put.lease,
         Op::Lease(LeaseOp::Grant { id, .. }) => *id,

@@ -36,7 +36,7 @@ struct Retiring {
     /// The log write that removes the shard.
     logged: LogWriteId,
     writer: Option<SnapshotWriter>,
-    asks: Vec<PendingRequest>,
+    callers: Vec<PendingRequest>,
     /// Its last descriptor, emitted afterwards to wake replicas that wait for its range.
     descriptor: Descriptor,
     /// A descriptor that arrived during the deletion.
@@ -46,18 +46,18 @@ struct Retiring {
 /// A retire request that waits for its replica tombstone to be persisted.
 pub(crate) struct PendingRetirement {
     shard: ShardId,
-    ask: PendingRequest,
+    caller: PendingRequest,
     epoch: Epoch,
     index: LogIndex,
     /// The tombstone's epoch.
-    stone: Epoch,
+    tombstone: Epoch,
 }
 
 /// The retirements in progress on one lane.
 #[derive(Default)]
 pub(crate) struct Retirements {
     pending_retirements: Vec<PendingRetirement>,
-    under_way: BTreeMap<ShardId, Retiring>,
+    in_progress: BTreeMap<ShardId, Retiring>,
     /// Requests to acknowledge after the next persist.
     unpersisted: Vec<PendingRequest>,
     /// Per shard, the last log write that may belong to a removed replica.
@@ -71,7 +71,7 @@ impl Retirements {
     pub(crate) fn is_idle(&self) -> bool {
         let waits =
             |retiring: &Retiring| retiring.writer.is_none() && self.durable < retiring.logged;
-        self.under_way.values().all(waits)
+        self.in_progress.values().all(waits)
     }
 
     /// Notes that all log writes up to `ticket` are durable.
@@ -81,7 +81,7 @@ impl Retirements {
 
     /// Defers a descriptor while its shard's old replica is being deleted. Returns whether it did.
     pub(crate) fn postpone(&mut self, descriptor: &Descriptor) -> bool {
-        match self.under_way.get_mut(&descriptor.shard) {
+        match self.in_progress.get_mut(&descriptor.shard) {
             Some(retiring) => {
                 retiring.later = Some(descriptor.clone());
                 true
@@ -92,7 +92,7 @@ impl Retirements {
 
     /// Drops the deferred descriptor of a merged shard. Returns whether a deletion is in progress.
     pub(crate) fn cancel_return(&mut self, shard: ShardId) -> bool {
-        self.under_way.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
+        self.in_progress.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
     }
 
     /// Takes the retirements to start after the next persist.
@@ -121,12 +121,12 @@ impl Lane {
     pub(crate) fn retire(
         &mut self,
         shard: ShardId,
-        ask: PendingRequest,
+        caller: PendingRequest,
         epoch: Epoch,
         index: LogIndex,
     ) {
-        if let Some(retiring) = self.retirements.under_way.get_mut(&shard) {
-            retiring.asks.push(ask);
+        if let Some(retiring) = self.retirements.in_progress.get_mut(&shard) {
+            retiring.callers.push(caller);
             return;
         }
         let left = match self.replicas.get(&shard) {
@@ -134,70 +134,71 @@ impl Lane {
                 || self.bootstrap_replicas.is_waiting(shard) =>
             {
                 let text =
-                    format!("shard {shard} is not at work here yet, order has epoch {epoch}");
-                return self.turn.refuse(ask, Failure::new(Code::StaleEpoch, text));
+                    format!("shard {shard} has not started here yet, request has epoch {epoch}");
+                return self.turn.refuse(caller, Failure::new(Code::StaleEpoch, text));
             }
             // There is no replica, but a tombstone must block delayed older descriptors.
             None => epoch,
             Some(replica) => {
                 let known = replica.descriptor.epoch;
                 if let Err(failure) = self.check_retirement(shard, epoch, index) {
-                    return self.turn.refuse(ask, failure);
+                    return self.turn.refuse(caller, failure);
                 }
                 known
             }
         };
-        let stone = match self.stone(shard, left) {
-            Ok(stone) => stone,
-            Err(error) => return self.turn.refuse(ask, unreadable(&error)),
+        let tombstone = match self.tombstone(shard, left) {
+            Ok(tombstone) => tombstone,
+            Err(error) => return self.turn.refuse(caller, unreadable(&error)),
         };
-        records::put_replica_tombstone(&mut self.turn.applied, shard, stone);
+        records::put_replica_tombstone(&mut self.turn.applied, shard, tombstone);
         self.retirements.pending_retirements.push(PendingRetirement {
             shard,
-            ask,
+            caller,
             epoch,
             index,
-            stone,
+            tombstone,
         });
         self.maintenance.persist_soon();
     }
 
     /// The tombstone epoch for a replica removed at `left`. A late or repeated request never lowers
     /// it.
-    fn stone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, RecordsError> {
+    fn tombstone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, RecordsError> {
         let stands = records::replica_tombstone(self.turn.engine.as_ref(), shard)?;
         let waiting = self
             .retirements
             .pending_retirements
             .iter()
             .filter(|retirement| retirement.shard == shard);
-        let stone = waiting.map(|retirement| retirement.stone).chain(stands).fold(left, Epoch::max);
-        if stone > left {
+        let tombstone =
+            waiting.map(|retirement| retirement.tombstone).chain(stands).fold(left, Epoch::max);
+        if tombstone > left {
             atoll_base::cov_mark!("an order to retire was older than the gravestone");
         }
-        Ok(stone)
+        Ok(tombstone)
     }
 
     /// Starts the deletion once the tombstone is persisted, if the request is still valid.
     pub(crate) fn retire_persisted(&mut self, retirement: PendingRetirement) {
-        let PendingRetirement { shard, ask, epoch, index, .. } = retirement;
-        if let Some(retiring) = self.retirements.under_way.get_mut(&shard) {
-            retiring.asks.push(ask);
+        let PendingRetirement { shard, caller, epoch, index, .. } = retirement;
+        if let Some(retiring) = self.retirements.in_progress.get_mut(&shard) {
+            retiring.callers.push(caller);
             return;
         }
         if !self.replicas.contains_key(&shard) {
-            self.turn.answer(ask, ResponseBody::Retired);
+            self.turn.answer(caller, ResponseBody::Retired);
             return;
         }
         if let Err(failure) = self.check_retirement(shard, epoch, index) {
             atoll_base::cov_mark!("a replica was taken in again before it was gone");
-            return self.turn.refuse(ask, failure);
+            return self.turn.refuse(caller, failure);
         }
-        let stone = match self.stone(shard, self.replicas[&shard].descriptor.epoch) {
-            Ok(stone) => stone,
-            Err(error) => return self.turn.refuse(ask, unreadable(&error)),
+        let tombstone = match self.tombstone(shard, self.replicas[&shard].descriptor.epoch) {
+            Ok(tombstone) => tombstone,
+            Err(error) => return self.turn.refuse(caller, unreadable(&error)),
         };
-        let batch = self.begin_retirement(shard, ask, stone);
+        let batch = self.begin_retirement(shard, caller, tombstone);
         if let Err(reason) = self.turn.engine.write(batch) {
             tracing::error!(shard = shard.0, %reason, "retired replica can't be cleared");
         }
@@ -215,7 +216,7 @@ impl Lane {
         if known < epoch {
             atoll_base::cov_mark!("an order to retire came before its description");
             let text =
-                format!("shard {shard} is at epoch {known} on node {node}, order has {epoch}");
+                format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
             return Err(Failure::new(Code::StaleEpoch, text));
         }
         let refuse = |why: String| Err(Failure::new(Code::PreconditionFailed, why));
@@ -229,7 +230,7 @@ impl Lane {
             atoll_base::cov_mark!("an order to retire met a later configuration");
             return refuse(format!(
                 "node {node} is in the configuration of shard {shard} at entry {at}, \
-                 order has {index}"
+                 request has {index}"
             ));
         }
         Ok(())
@@ -238,8 +239,8 @@ impl Lane {
     fn begin_retirement(
         &mut self,
         shard: ShardId,
-        ask: PendingRequest,
-        stone: Epoch,
+        caller: PendingRequest,
+        tombstone: Epoch,
     ) -> WriteBatch {
         let (descriptor, held) =
             (self.replicas[&shard].descriptor.clone(), self.replicas[&shard].held.clone());
@@ -251,11 +252,11 @@ impl Lane {
         // Reserve the range until its keys are deleted.
         records::put_held(&mut batch, shard, &held);
         staged_snapshot::forget(self.turn.engine.as_ref(), &mut batch, shard);
-        records::put_replica_tombstone(&mut batch, shard, stone);
+        records::put_replica_tombstone(&mut batch, shard, tombstone);
         let logged = self.next_ticket();
-        let (writer, asks) = (Some(writer), vec![ask]);
-        let retiring = Retiring { logged, writer, asks, descriptor, later: None };
-        self.retirements.under_way.insert(shard, retiring);
+        let (writer, callers) = (Some(writer), vec![caller]);
+        let retiring = Retiring { logged, writer, callers, descriptor, later: None };
+        self.retirements.in_progress.insert(shard, retiring);
         batch
     }
 
@@ -263,7 +264,7 @@ impl Lane {
     /// had removed this node, or a power loss interrupted its deletion.
     pub(crate) fn clear_leftover(&mut self, descriptor: Descriptor, held: &Held) {
         let shard = descriptor.shard;
-        if self.retirements.under_way.contains_key(&shard) {
+        if self.retirements.in_progress.contains_key(&shard) {
             return;
         }
         atoll_base::cov_mark!("keys without a replica were deleted");
@@ -275,9 +276,9 @@ impl Lane {
             tracing::error!(shard = shard.0, %reason, "leftover keys can't be cleared");
             return;
         }
-        let (writer, asks, logged) = (Some(writer), Vec::new(), LogWriteId::ZERO);
-        let retiring = Retiring { logged, writer, asks, descriptor, later: None };
-        self.retirements.under_way.insert(shard, retiring);
+        let (writer, callers, logged) = (Some(writer), Vec::new(), LogWriteId::ZERO);
+        let retiring = Retiring { logged, writer, callers, descriptor, later: None };
+        self.retirements.in_progress.insert(shard, retiring);
     }
 
     /// Continues deletions and merges that a restart interrupted: other shards wait for their keys.
@@ -304,21 +305,21 @@ impl Lane {
 
     /// Advances the deletions in progress.
     pub(crate) fn run_retirements(&mut self) {
-        if self.retirements.under_way.is_empty() {
+        if self.retirements.in_progress.is_empty() {
             return;
         }
-        let shards: Vec<ShardId> = self.retirements.under_way.keys().copied().collect();
+        let shards: Vec<ShardId> = self.retirements.in_progress.keys().copied().collect();
         for shard in shards {
             let engine = self.turn.engine.clone();
-            let Some(retiring) = self.retirements.under_way.get_mut(&shard) else { continue };
+            let Some(retiring) = self.retirements.in_progress.get_mut(&shard) else { continue };
             let done = match clear_some(shard, retiring, engine.as_ref()) {
                 Ok(done) => done,
                 Err(reason) => {
                     tracing::error!(shard = shard.0, reason, "retired replica can't be cleared");
                     let text = format!("data of shard {shard} can't be deleted: {reason}");
                     let failure = Failure::new(Code::Internal, text);
-                    for ask in retiring.asks.drain(..) {
-                        self.turn.refuse(ask, failure.clone());
+                    for caller in retiring.callers.drain(..) {
+                        self.turn.refuse(caller, failure.clone());
                     }
                     true
                 }
@@ -330,10 +331,10 @@ impl Lane {
     }
 
     fn end_retirement(&mut self, shard: ShardId) {
-        let Some(retiring) = self.retirements.under_way.remove(&shard) else { return };
+        let Some(retiring) = self.retirements.in_progress.remove(&shard) else { return };
         atoll_base::cov_mark!("a replica retired");
         // Respond only when the replica tombstone is durable.
-        self.retirements.unpersisted.extend(retiring.asks);
+        self.retirements.unpersisted.extend(retiring.callers);
         self.maintenance.persist_soon();
         self.turn.described.push(retiring.descriptor);
         if let Some(descriptor) = retiring.later {

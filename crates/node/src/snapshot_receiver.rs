@@ -1,8 +1,8 @@
 //! Receives snapshots: chunks are fetched, staged, installed and persisted before Raft is notified.
 //!
 //! ```text
-//! fetching     chunks come and are kept (`spool`); the old state serves on
-//! installing   all are here: the old state goes, some of it each turn, then the chunks go in
+//! fetching     chunks are pulled and staged (`staged_snapshot`); the old state still serves
+//! installing   the old state is deleted and the chunks are written, a part per turn
 //! complete     the new state is in the engine, and durable with its next persist
 //! ```
 //!
@@ -99,7 +99,7 @@ impl Replica {
         if !self.group.core().accepts_snapshot(index, term) {
             return;
         }
-        tracing::info!(shard = self.shard().0, from = from.0, index = index.0, "snapshot fetched");
+        tracing::info!(shard = self.shard().0, from = from.0, index = index.0, "fetching snapshot");
         let is_for_witness = self.role_by(&membership, turn.config.node) == Role::Witness;
         self.drop_incoming(turn);
         self.incoming = Some(SnapshotReceiver {
@@ -144,7 +144,7 @@ impl Replica {
         staged_snapshot::remove(&mut batch, shard, incoming.staged_snapshot.chunks);
         if let Err(error) = turn.engine.write(batch) {
             // The chunks are overwritten, or deleted at the next start.
-            tracing::warn!(shard = shard.0, %error, "what came of a snapshot is not deleted");
+            tracing::warn!(shard = shard.0, %error, "staged snapshot can't be deleted");
         }
     }
 
@@ -188,7 +188,7 @@ impl Replica {
     fn abandon_incoming(&mut self, reason: &str, turn: &mut TurnContext) {
         let Some(incoming) = &self.incoming else { return };
         let (shard, index) = (self.descriptor.shard, incoming.staged_snapshot.index);
-        tracing::warn!(shard = shard.0, index = index.0, reason, "snapshot given up");
+        tracing::warn!(shard = shard.0, index = index.0, reason, "snapshot aborted");
         let is_cleared = !matches!(incoming.stage, Stage::Fetching(_));
         self.drop_incoming(turn);
         if is_cleared {
@@ -215,7 +215,7 @@ impl Replica {
             return;
         }
         if checksum::crc32c(&piece.data) != piece.crc32c {
-            tracing::warn!(shard = self.shard().0, chunk = piece.chunk, "chunk damaged on its way");
+            tracing::warn!(shard = self.shard().0, chunk = piece.chunk, "chunk checksum mismatch");
             return;
         }
         incoming.retries = 0;
@@ -333,7 +333,7 @@ impl Replica {
             let number = writer.next_chunk();
             let data = staged_snapshot::chunk(turn.engine.as_ref(), shard, number);
             let data = data.map_err(|e| e.to_string())?;
-            let data = data.ok_or_else(|| format!("chunk {number} is not in the spool"))?;
+            let data = data.ok_or_else(|| format!("chunk {number} is not staged"))?;
             bytes += data.len();
             let chunk = Chunk::decode(&data).map_err(|e| e.to_string())?;
             let batch = writer.install(&chunk).map_err(|e| e.to_string())?;

@@ -176,7 +176,7 @@ impl Replica {
         if self.outgoing.is_empty() {
             return;
         }
-        let (mut over, mut unheard) = (Vec::new(), Vec::new());
+        let (mut over, mut to_repeat) = (Vec::new(), Vec::new());
         let core = self.group.core();
         self.outgoing.retain(|to, out| {
             // Every follower matches index 0, also before it has installed an empty snapshot.
@@ -194,11 +194,11 @@ impl Replica {
             if turn.now.since(out.used_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
                 // The offer may have been lost.
                 out.announced_at = turn.now;
-                unheard.push((*to, out.offer.clone()));
+                to_repeat.push((*to, out.offer.clone()));
             }
             true
         });
-        for (to, offer) in unheard {
+        for (to, offer) in to_repeat {
             atoll_base::cov_mark!("a snapshot was announced again");
             turn.sink.send(to, offer);
         }

@@ -73,13 +73,13 @@ pub(crate) fn whole(
     let damaged = |reason: String| RecordsError::Damaged { shard, reason };
     let mut r = Reader::new(bytes);
     let mut read = || -> Result<(u8, u64, u64, u64, Bytes), atoll_base::codec::DecodeError> {
-        let version = r.u8("version of a spool")?;
-        let (index, term) = (r.varint("index of a spool")?, r.varint("term of a spool")?);
-        Ok((version, index, term, r.varint("chunks of a spool")?, r.bytes("configuration")?))
+        let version = r.u8("snapshot version")?;
+        let (index, term) = (r.varint("snapshot index")?, r.varint("snapshot term")?);
+        Ok((version, index, term, r.varint("snapshot chunks")?, r.bytes("configuration")?))
     };
     let (version, index, term, chunks, membership) = read().map_err(|e| damaged(e.to_string()))?;
     if version != VERSION {
-        return Err(damaged(format!("its spool has version {version}")));
+        return Err(damaged(format!("its staged snapshot has version {version}")));
     }
     let membership = Membership::decode(&membership).map_err(|e| damaged(e.to_string()))?;
     Ok(Some(StagedSnapshot { index: LogIndex(index), term: Term(term), membership, chunks }))
@@ -130,7 +130,7 @@ mod tests {
     fn write(engine: &MemEngine, fill: impl FnOnce(&mut WriteBatch)) {
         let mut batch = WriteBatch::new();
         fill(&mut batch);
-        engine.write(batch).expect("memory takes it");
+        engine.write(batch).expect("in-memory write");
     }
 
     #[test]

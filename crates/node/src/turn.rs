@@ -74,11 +74,11 @@ impl TurnContext {
         }
     }
 
-    pub(crate) fn answer(&mut self, ask: PendingRequest, body: ResponseBody) {
-        self.answers.push(ask.answer(Ok(body)));
+    pub(crate) fn answer(&mut self, caller: PendingRequest, body: ResponseBody) {
+        self.answers.push(caller.answer(Ok(body)));
     }
 
-    pub(crate) fn refuse(&mut self, ask: PendingRequest, failure: Failure) {
-        self.answers.push(ask.answer(Err(failure)));
+    pub(crate) fn refuse(&mut self, caller: PendingRequest, failure: Failure) {
+        self.answers.push(caller.answer(Err(failure)));
     }
 }

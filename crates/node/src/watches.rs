@@ -52,7 +52,7 @@ pub(crate) struct Watches {
     held: Vec<Event>,
     last_id: u64,
     /// The number of watchers with progress notifications, to avoid a scan per turn.
-    told_progress: usize,
+    progress_watchers: usize,
     progress_at: Option<Time>,
     /// Watchers with progress and without values, and when their progress is sent next.
     caches: BTreeSet<WatchId>,
@@ -69,7 +69,7 @@ impl Watches {
             parked: BTreeSet::new(),
             held: Vec::new(),
             last_id: 0,
-            told_progress: 0,
+            progress_watchers: 0,
             progress_at: None,
             caches: BTreeSet::new(),
             caches_at: None,
@@ -89,12 +89,12 @@ impl Watches {
 
     fn start(
         &mut self,
-        ask: PendingRequest,
+        caller: PendingRequest,
         spec: WatchSpec,
         state_machine: &StateMachine,
     ) -> Result<ShardResponse, Failure> {
-        if self.calls.contains_key(&(ask.origin, ask.id)) {
-            let text = format!("call {} is a watch already", ask.id);
+        if self.calls.contains_key(&(caller.origin, caller.id)) {
+            let text = format!("call {} is a watch already", caller.id);
             return Err(Failure::new(Code::AlreadyExists, text));
         }
         self.last_id += 1;
@@ -117,21 +117,21 @@ impl Watches {
         };
         self.hub.register(id, request, state_machine)?;
         let watcher = Watcher {
-            origin: ask.origin,
-            call: ask.id,
+            origin: caller.origin,
+            call: caller.id,
             credit: WATCH_CREDIT,
             progress: spec.progress,
             values: spec.values,
             through: from.prev(),
             keys,
         };
-        self.told_progress += usize::from(watcher.progress == Include::Yes);
+        self.progress_watchers += usize::from(watcher.progress == Include::Yes);
         if (spec.progress, spec.values) == (Include::Yes, Include::No) {
             self.caches.insert(id);
         }
         self.watchers.insert(id, watcher);
-        self.calls.insert((ask.origin, ask.id), id);
-        Ok(ask.answer(Ok(ResponseBody::WatchStarted { from })))
+        self.calls.insert((caller.origin, caller.id), id);
+        Ok(caller.answer(Ok(ResponseBody::WatchStarted { from })))
     }
 
     pub(crate) fn cancel(&mut self, origin: CallerId, call: u64) {
@@ -145,7 +145,7 @@ impl Watches {
         self.caches.remove(&id);
         self.parked.remove(&id);
         if let Some(watcher) = self.watchers.remove(&id) {
-            self.told_progress -= usize::from(watcher.progress == Include::Yes);
+            self.progress_watchers -= usize::from(watcher.progress == Include::Yes);
             self.calls.remove(&(watcher.origin, watcher.call));
         }
     }
@@ -157,16 +157,16 @@ impl Watches {
         let beyond: Vec<WatchId> = beyond.map(|(id, _)| *id).collect();
         for id in beyond {
             if let Some(watcher) = self.watchers.get(&id) {
-                let (ask, mut through) = (watcher.ask(), watcher.through);
+                let (caller, mut through) = (watcher.caller(), watcher.through);
                 if self.hub.is_caught_up(id) && watcher.credit > 0 && through < self.hub.through() {
                     // An idle watch would resume from its last event, which may be compacted.
                     through = self.hub.through();
                     let progress = WatchEvents { events: Vec::new(), through };
-                    turn.answers.push(ask.answer(Ok(ResponseBody::Watch(progress))));
+                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(progress))));
                 }
                 // Nothing that it needs is compacted, so it resumes. Clients of format 1 stop.
                 let compacted = through.next();
-                turn.answers.push(ask.answer(Ok(ResponseBody::WatchCompacted { compacted })));
+                turn.answers.push(caller.answer(Ok(ResponseBody::WatchCompacted { compacted })));
             }
             self.forget(id);
         }
@@ -212,7 +212,7 @@ impl Watches {
         }
         while budget > 0 {
             let Some(id) = self.hub.next_ready() else {
-                self.tell_progress(turn);
+                self.send_progress(turn);
                 self.send_cache_progress(turn);
                 return Ok(false);
             };
@@ -235,7 +235,7 @@ impl Watches {
             return Ok(());
         }
         let engine = turn.engine.clone();
-        let ask = watcher.ask();
+        let caller = watcher.caller();
         match self.hub.poll(id, state_machine, engine.as_ref(), PollLimits::default())? {
             Poll::Batch(mut batch) => {
                 if watcher.values == Include::No {
@@ -246,8 +246,8 @@ impl Watches {
                 if !batch.events.is_empty() {
                     watcher.through = watcher.through.max(batch.through);
                     watcher.credit -= 1;
-                    let told = WatchEvents { events: batch.events, through: batch.through };
-                    turn.answers.push(ask.answer(Ok(ResponseBody::Watch(told))));
+                    let response = WatchEvents { events: batch.events, through: batch.through };
+                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(response))));
                 }
             }
             Poll::Ended(end) => {
@@ -256,9 +256,11 @@ impl Watches {
                         atoll_base::cov_mark!("a watch ended because its history is gone");
                         Ok(ResponseBody::WatchCompacted { compacted: compact_revision })
                     }
-                    WatchEnd::Unknown => Err(Failure::new(Code::Internal, "watch was forgotten")),
+                    WatchEnd::Unknown => {
+                        Err(Failure::new(Code::Internal, "watch is not registered"))
+                    }
                 };
-                turn.answers.push(ask.answer(body));
+                turn.answers.push(caller.answer(body));
                 self.forget(id);
             }
         }
@@ -267,9 +269,9 @@ impl Watches {
 
     /// Sends progress to idle watchers. Queued or parked watchers are not idle, so progress never
     /// overtakes events (known failure T41).
-    fn tell_progress(&mut self, turn: &mut TurnContext) {
+    fn send_progress(&mut self, turn: &mut TurnContext) {
         let due = self.progress_at.is_none_or(|at| at <= turn.now);
-        if self.told_progress == 0 {
+        if self.progress_watchers == 0 {
             self.progress_at = None;
             return;
         }
@@ -283,8 +285,8 @@ impl Watches {
             if watcher.progress == Include::Yes && idle && watcher.through < through {
                 watcher.through = through;
                 watcher.credit -= 1;
-                let told = WatchEvents { events: Vec::new(), through };
-                turn.answers.push(watcher.ask().answer(Ok(ResponseBody::Watch(told))));
+                let response = WatchEvents { events: Vec::new(), through };
+                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(response))));
             }
         }
     }
@@ -302,7 +304,7 @@ impl Watches {
                 watcher.through = through;
                 watcher.credit -= 1;
                 let progress = WatchEvents { events: Vec::new(), through };
-                turn.answers.push(watcher.ask().answer(Ok(ResponseBody::Watch(progress))));
+                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(progress))));
                 self.caches_at = Some(turn.now.after(CACHE_PROGRESS_INTERVAL));
             }
         }
@@ -318,7 +320,7 @@ impl Watches {
         for id in ids {
             if let Some(watcher) = self.watchers.get(&id) {
                 let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
-                turn.answers.push(watcher.ask().answer(Err(gone)));
+                turn.answers.push(watcher.caller().answer(Err(gone)));
             }
             self.forget(id);
         }
@@ -332,7 +334,7 @@ fn drop_value(event: &mut Event) {
 }
 
 impl Watcher {
-    fn ask(&self) -> PendingRequest {
+    fn caller(&self) -> PendingRequest {
         PendingRequest { origin: self.origin, id: self.call, deadline: Time::MAX }
     }
 }
@@ -341,19 +343,19 @@ impl Replica {
     /// Starts a watch. Without a start revision it needs the leader, which has the latest one.
     pub(crate) fn start_watch(
         &mut self,
-        ask: PendingRequest,
+        caller: PendingRequest,
         spec: WatchSpec,
         turn: &mut TurnContext,
     ) {
         if spec.from.is_none() && !self.leads() {
             let leader = self.group.core().leader();
-            turn.refuse(ask, crate::replica::not_leader(self.shard(), leader));
+            turn.refuse(caller, crate::replica::not_leader(self.shard(), leader));
             return;
         }
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
-        match self.watches.start(ask, spec, state_machine) {
+        match self.watches.start(caller, spec, state_machine) {
             Ok(answer) => turn.answers.push(answer),
-            Err(failure) => turn.refuse(ask, failure),
+            Err(failure) => turn.refuse(caller, failure),
         }
     }
 }

@@ -33,9 +33,10 @@ impl Replica {
         membership.role(node).or_else(described).unwrap_or(Role::Learner)
     }
 
-    /// The leader this replica reports. For the catalog's shard only while it serves data: a witness
-    /// or a rebuilding replica can't supply the catalog and may not learn of its own removal.
-    pub(crate) fn leader_told(&self) -> Option<NodeId> {
+    /// The leader this replica reports. For the catalog's shard only while it serves data: a
+    /// witness or a rebuilding replica can't supply the catalog and may not learn of its own
+    /// removal.
+    pub(crate) fn reported_leader(&self) -> Option<NodeId> {
         let mut serves = matches!(self.condition, ReplicaState::Serving(_));
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
@@ -45,11 +46,11 @@ impl Replica {
 
     /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
     pub(crate) fn follow_role(&mut self, turn: &mut TurnContext) {
-        if let Some(reason) = self.misfit(turn.config.node) {
+        if let Some(reason) = self.role_mismatch(turn.config.node) {
             atoll_base::cov_mark!("a replica turned between a witness and a holder of data");
-            tracing::info!(shard = self.shard().0, reason, "replica begins anew");
+            tracing::info!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
             self.watches.end_all(turn);
-            self.begin_anew(reason, turn);
+            self.start_rebuild(reason, turn);
         }
     }
 
@@ -57,14 +58,14 @@ impl Replica {
     /// return as a witness (WITNESS-1).
     pub(crate) fn give_up_data(&mut self, index: LogIndex, turn: &mut TurnContext) {
         atoll_base::cov_mark!("a holder of data was sent what witnesses are sent");
-        let reason = format!("entry {index} came without its commands, as witnesses have them");
-        tracing::warn!(shard = self.shard().0, reason, "replica begins anew");
+        let reason = format!("entry {index} has no payload: it was meant for a witness");
+        tracing::warn!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
         self.watches.end_all(turn);
-        self.begin_anew(reason, turn);
+        self.start_rebuild(reason, turn);
     }
 
     /// Describes a mismatch between the replica's state and its role, if any.
-    pub(crate) fn misfit(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn role_mismatch(&self, node: NodeId) -> Option<String> {
         let role = self.group.core().membership().role(node)?;
         match (&self.condition, role) {
             (ReplicaState::Serving(_), Role::Witness) => {

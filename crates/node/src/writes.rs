@@ -33,7 +33,7 @@ struct Pending {
     term: Term,
     index: LogIndex,
     proposed_at: Time,
-    asks: Vec<PendingRequest>,
+    callers: Vec<PendingRequest>,
 }
 
 /// A shard's pending commands.
@@ -54,7 +54,7 @@ pub(crate) struct Writes {
 /// Entry payloads, and the requests in each.
 pub(crate) struct Proposal {
     pub(crate) payloads: Vec<Bytes>,
-    asks: Vec<Vec<PendingRequest>>,
+    callers: Vec<Vec<PendingRequest>>,
 }
 
 impl Writes {
@@ -62,9 +62,9 @@ impl Writes {
         self.count
     }
 
-    pub(crate) fn push(&mut self, ask: PendingRequest, command: Command) {
+    pub(crate) fn push(&mut self, caller: PendingRequest, command: Command) {
         self.count += 1;
-        self.queued.push((ask, command));
+        self.queued.push((caller, command));
     }
 
     /// Whether the queued commands are proposed in this turn.
@@ -144,10 +144,13 @@ impl Writes {
 
     /// Injected bug: acknowledges puts before they are applied, with a guessed revision.
     pub(crate) fn answer_puts(&mut self, revision: Revision, turn: &mut TurnContext) {
-        for (ask, command) in &mut self.queued {
+        for (caller, command) in &mut self.queued {
             if let Op::Put(_) = command.op {
-                turn.answer(*ask, ResponseBody::Command(Reply::Put { revision, previous: None }));
-                ask.id = EXPIRED;
+                turn.answer(
+                    *caller,
+                    ResponseBody::Command(Reply::Put { revision, previous: None }),
+                );
+                caller.id = EXPIRED;
             }
         }
     }
@@ -155,22 +158,22 @@ impl Writes {
     /// The queued commands as entry payloads of about `entry_bytes_max` each.
     pub(crate) fn take_queued(&mut self, turn: &TurnContext) -> Proposal {
         let limit = turn.config.limits.entry_bytes_max;
-        let mut proposal = Proposal { payloads: Vec::new(), asks: Vec::new() };
+        let mut proposal = Proposal { payloads: Vec::new(), callers: Vec::new() };
         let mut batch = BatchWriter::new(turn.wall);
-        let mut asks = Vec::with_capacity(self.queued.len());
-        for (ask, command) in self.queued.drain(..) {
+        let mut callers = Vec::with_capacity(self.queued.len());
+        for (caller, command) in self.queued.drain(..) {
             batch.push(&command);
-            asks.push(ask);
+            callers.push(caller);
             if batch.len() >= limit {
                 atoll_base::cov_mark!("a turn's commands took several entries");
                 let full = std::mem::replace(&mut batch, BatchWriter::new(turn.wall));
                 proposal.payloads.push(full.finish());
-                proposal.asks.push(std::mem::take(&mut asks));
+                proposal.callers.push(std::mem::take(&mut callers));
             }
         }
-        if !asks.is_empty() {
+        if !callers.is_empty() {
             proposal.payloads.push(batch.finish());
-            proposal.asks.push(asks);
+            proposal.callers.push(callers);
         }
         proposal
     }
@@ -182,22 +185,22 @@ impl Writes {
         (term, first): (Term, LogIndex),
         proposed_at: Time,
     ) {
-        for (offset, asks) in proposal.into_iter().enumerate() {
+        for (offset, callers) in proposal.into_iter().enumerate() {
             let index = first.plus(offset as u64);
-            self.pending.push_back(Pending { term, index, proposed_at, asks });
+            self.pending.push_back(Pending { term, index, proposed_at, callers });
         }
     }
 
     /// Fails the requests of a rejected proposal, which had no effect.
     pub(crate) fn refused(
         &mut self,
-        asks: Vec<Vec<PendingRequest>>,
+        callers: Vec<Vec<PendingRequest>>,
         failure: &Failure,
         turn: &mut TurnContext,
     ) {
-        for ask in asks.into_iter().flatten() {
+        for caller in callers.into_iter().flatten() {
             self.count -= 1;
-            turn.refuse(ask, failure.clone());
+            turn.refuse(caller, failure.clone());
         }
     }
 
@@ -213,15 +216,15 @@ impl Writes {
                 break;
             }
             let front = self.pending.pop_front().expect("it was just seen");
-            self.count -= front.asks.len();
+            self.count -= front.callers.len();
             if front.index == index && front.term == term {
                 turn.replicated.push(turn.now.since(front.proposed_at));
-                return front.asks;
+                return front.callers;
             }
             atoll_base::cov_mark!("a proposed entry was replaced by another leader's");
             let lost = Failure::new(Code::Indeterminate, "entry was replaced by another leader's");
-            for ask in front.asks {
-                turn.refuse(ask, lost.clone().with_happened(Happened::No));
+            for caller in front.callers {
+                turn.refuse(caller, lost.clone().with_happened(Happened::No));
             }
         }
         Vec::new()
@@ -233,17 +236,17 @@ impl Writes {
             .with_leader(leader);
         for pending in std::mem::take(&mut self.pending) {
             atoll_base::cov_mark!("leadership ended under proposed writes");
-            self.count -= pending.asks.len();
-            for ask in pending.asks {
-                turn.refuse(ask, maybe.clone());
+            self.count -= pending.callers.len();
+            for caller in pending.callers {
+                turn.refuse(caller, maybe.clone());
             }
         }
         let not_leader =
             Failure::new(Code::NotLeader, "this replica does not lead").with_leader(leader);
         let waiting = std::mem::take(&mut self.aside);
-        for (ask, _) in std::mem::take(&mut self.queued).into_iter().chain(waiting) {
+        for (caller, _) in std::mem::take(&mut self.queued).into_iter().chain(waiting) {
             self.count -= 1;
-            turn.refuse(ask, not_leader.clone());
+            turn.refuse(caller, not_leader.clone());
         }
     }
 
@@ -251,18 +254,18 @@ impl Writes {
     pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
         let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the write waited");
         let now = turn.now;
-        for (ask, _) in self.aside.extract_if(.., |(ask, _)| ask.deadline <= now) {
+        for (caller, _) in self.aside.extract_if(.., |(caller, _)| caller.deadline <= now) {
             self.count -= 1;
             let text = "deadline passed while the write waited for the lock of a transaction";
             let late = Failure::new(Code::DeadlineExceeded, text);
-            turn.refuse(ask, late.with_happened(Happened::No));
+            turn.refuse(caller, late.with_happened(Happened::No));
         }
         for pending in &mut self.pending {
-            for ask in &mut pending.asks {
-                if ask.deadline <= now && ask.id != EXPIRED {
+            for caller in &mut pending.callers {
+                if caller.deadline <= now && caller.id != EXPIRED {
                     atoll_base::cov_mark!("a write's deadline passed while it waited");
-                    turn.refuse(*ask, late.clone());
-                    ask.id = EXPIRED;
+                    turn.refuse(*caller, late.clone());
+                    caller.id = EXPIRED;
                 }
             }
         }
@@ -275,33 +278,33 @@ const EXPIRED: u64 = u64::MAX;
 
 impl Proposal {
     pub(crate) fn split(self) -> (Vec<Bytes>, Vec<Vec<PendingRequest>>) {
-        (self.payloads, self.asks)
+        (self.payloads, self.callers)
     }
 }
 
 /// Matches replies to requests, and buffers the responses until after the turn's engine write.
 pub(crate) fn hold_replies(
-    asks: Vec<PendingRequest>,
+    callers: Vec<PendingRequest>,
     replies: Vec<Reply>,
     lock_waiters: &mut LockWaiters,
     turn: &mut TurnContext,
 ) {
-    if asks.is_empty() {
+    if callers.is_empty() {
         return;
     }
-    assert_eq!(asks.len(), replies.len(), "one reply per command");
-    for (ask, reply) in asks.into_iter().zip(replies) {
-        if ask.id == EXPIRED {
+    assert_eq!(callers.len(), replies.len(), "one reply per command");
+    for (caller, reply) in callers.into_iter().zip(replies) {
+        if caller.id == EXPIRED {
             continue;
         }
         let body = match reply {
             Reply::Failed(failure) => Err(failure),
             Reply::Lock(LockReply::Queued { claim }) => {
-                lock_waiters.wait(claim, ask);
+                lock_waiters.wait(claim, caller);
                 continue;
             }
             reply => Ok(ResponseBody::Command(reply)),
         };
-        turn.held.push(ask.answer(body));
+        turn.held.push(caller.answer(body));
     }
 }

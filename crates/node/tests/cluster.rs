@@ -83,7 +83,7 @@ fn lagging_follower_gets_a_snapshot() {
 }
 
 #[test]
-fn a_pause_persists_what_is_worth_it() {
+fn idle_engine_is_persisted_early() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     let interval = Maintenance::default().persist_interval;
     let persists =

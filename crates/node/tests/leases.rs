@@ -1,5 +1,5 @@
 //! Leases and locks in lanes: timers, notifications and leader changes.
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod lanes;
 
@@ -329,12 +329,12 @@ fn an_election_is_observed_leader_by_leader() {
     }
     let leader = shard.leader();
     let observe = shard.0.call(leader, DATA, RequestBody::Observe { lock: key("e") });
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let mut next = |shard: &mut Shard| match shard.0.answer(observe).unwrap() {
         ResponseBody::Observed(news) => {
             let leader = shard.leader();
             shard.0.call(leader, DATA, RequestBody::WatchCredit { watch: observe });
-            told.push(news.map(|l| (l.session, String::from_utf8(l.value.to_vec()).unwrap())));
+            received.push(news.map(|l| (l.session, String::from_utf8(l.value.to_vec()).unwrap())));
         }
         other => panic!("observe answered {other:?}"),
     };
@@ -350,7 +350,7 @@ fn an_election_is_observed_leader_by_leader() {
     next(&mut shard);
     assert!(token_of(shard.0.answer(campaign)) > token);
     let at = |session: LeaseId, value: &str| Some((session, value.to_owned()));
-    assert_eq!(told, [None, at(A, "at 1"), at(A, "moved"), None, at(B, "at 2")]);
+    assert_eq!(received, [None, at(A, "at 1"), at(A, "moved"), None, at(B, "at 2")]);
     // After a leader change the observer must reconnect.
     shard.0.crash(leader);
     shard.0.start(leader);

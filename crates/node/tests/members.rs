@@ -95,7 +95,7 @@ fn every_step_can_be_repeated() {
 }
 
 #[test]
-fn a_leader_that_is_removed_hands_over_first() {
+fn removed_leader_transfers_leadership_first() {
     for shard in [DATA, ShardId::SYSTEM] {
         let mut cluster = Cluster::new(3, Maintenance::default());
         cluster.put(DATA, "before", "v");
@@ -251,7 +251,7 @@ fn a_cluster_moves_to_other_machines_under_load() {
 }
 
 #[test]
-fn the_preferred_leader_changes_with_the_description() {
+fn preferred_leader_follows_the_descriptor() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     cluster.put(DATA, "k", "v");
     for node in [2, 3, 1] {

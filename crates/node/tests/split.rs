@@ -163,7 +163,7 @@ fn voter_that_missed_the_split_forms_a_majority() {
         cluster.loses = Box::new(|_, _, _| false);
         cluster.start(NodeId(3));
         cluster.put(CHILD, "z", "new");
-        assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+        assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
     }
 }
 
@@ -175,7 +175,7 @@ fn child_survives_a_missed_split_and_a_damaged_log() {
     cluster.nodes.get_mut(&leader).unwrap().inputs.push(damage);
     cluster.run(SECOND);
     cluster.start(NodeId(3));
-    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
     cluster.assert_equal(CHILD);
 }
 
@@ -246,7 +246,7 @@ fn child_without_state_passes_on_its_log() {
     cluster.loses = Box::new(|_, _, _| false);
     cluster.start(NodeId(3));
     cluster.run(10 * SECOND);
-    assert_eq!(cluster.get(CHILD, "n").unwrap(), "n");
+    assert_eq!(cluster.get(CHILD, "n"), Some("n".into()));
 }
 
 #[test]

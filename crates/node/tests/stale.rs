@@ -2,7 +2,7 @@
 //! gets heartbeats but no entries, or a deposed leader. With a bound of zero, a read at any replica
 //! sees every acknowledged write.
 
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod lanes;
 

@@ -1,6 +1,6 @@
 //! Stress tests: ten thousand waiters on one lock, ten thousand watchers on one node, and a clock
 //! jump while a lock is held.
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod lanes;
 
@@ -110,10 +110,10 @@ fn many_waiters_keep_order_across_failover() {
     cluster.run(SECOND * 2);
     assert_eq!(lock(&mut cluster).busy.waiting, WAITERS, "each is in the queue once");
     // Waiters at a deposed leader get `Indeterminate`.
-    let told = answers(&mut cluster);
-    assert!(told.len() as u64 >= WAITERS, "{} were told", told.len());
-    assert!(told.iter().all(|a| a.body.as_ref().is_err_and(|f| f.code == Code::Indeterminate)));
-    if told.len() as u64 > WAITERS {
+    let received = answers(&mut cluster);
+    assert!(received.len() as u64 >= WAITERS, "{} were told", received.len());
+    assert!(received.iter().all(|a| a.body.as_ref().is_err_and(|f| f.code == Code::Indeterminate)));
+    if received.len() as u64 > WAITERS {
         ask_all(&mut cluster);
         assert_eq!(lock(&mut cluster).busy.waiting, WAITERS, "still once");
     }
@@ -122,17 +122,17 @@ fn many_waiters_keep_order_across_failover() {
         let leader = cluster.leader(DATA);
         let release = LockOp::Release { lock: Bytes::from("m"), session: holder, token: last };
         cluster.call(leader, DATA, command(Op::Lock(release)));
-        let mut told = Vec::new();
-        while told.is_empty() {
+        let mut received = Vec::new();
+        while received.is_empty() {
             cluster.run(Duration::from_millis(1));
-            told = answers(&mut cluster);
+            received = answers(&mut cluster);
         }
-        assert_eq!(told[0].id, n, "the next in the queue");
-        let token = token_of(told.remove(0).body.unwrap());
+        assert_eq!(received[0].id, n, "the next in the queue");
+        let token = token_of(received.remove(0).body.unwrap());
         assert_eq!(token, Token(last.0 + 1));
         (holder, last) = (LeaseId(n % SESSIONS + 2), token);
         if n < alone {
-            assert!(told.is_empty(), "only one holds it");
+            assert!(received.is_empty(), "only one holds it");
         }
     }
     // After the last exclusive holder, all shared requests are granted together.
@@ -140,8 +140,8 @@ fn many_waiters_keep_order_across_failover() {
     let leader = cluster.leader(DATA);
     cluster.call(leader, DATA, command(Op::Lock(release)));
     cluster.run(SECOND);
-    let told = answers(&mut cluster);
-    let ids: Vec<u64> = told.iter().map(|a| a.id).collect();
+    let received = answers(&mut cluster);
+    let ids: Vec<u64> = received.iter().map(|a| a.id).collect();
     assert!(ids.iter().copied().eq(alone + 1..=WAITERS), "{} were told", ids.len());
     if alone < WAITERS {
         assert_eq!(lock(&mut cluster).busy.held, WAITERS - alone);
@@ -202,7 +202,7 @@ fn watch(prefix: &str, progress: Include) -> RequestBody {
 
 /// The events and progress that each watcher received.
 struct Readers {
-    told: BTreeMap<u64, Vec<Vec<Revision>>>,
+    received: BTreeMap<u64, Vec<Vec<Revision>>>,
     marks: BTreeMap<u64, Revision>,
 }
 
@@ -213,15 +213,16 @@ impl Readers {
         for answer in answers(cluster) {
             match answer.body.unwrap() {
                 ResponseBody::Watch(batch) if batch.events.is_empty() => {
-                    let last = self.told.get(&answer.id).and_then(|b| b.last()?.last().copied());
-                    assert!(last.is_none_or(|last| last <= batch.through), "trap T41");
+                    let last =
+                        self.received.get(&answer.id).and_then(|b| b.last()?.last().copied());
+                    assert!(last.is_none_or(|last| last <= batch.through), "known failure T41");
                     self.marks.insert(answer.id, batch.through);
                 }
                 ResponseBody::Watch(batch) => {
                     let revisions: Vec<Revision> =
                         batch.events.iter().map(|e| e.revision).collect();
                     assert_eq!(batch.through, *revisions.last().unwrap());
-                    self.told.entry(answer.id).or_default().push(revisions);
+                    self.received.entry(answer.id).or_default().push(revisions);
                 }
                 ResponseBody::WatchStarted { .. } => continue,
                 other => panic!("watch answered {other:?}"),
@@ -235,7 +236,7 @@ impl Readers {
     }
 
     fn all(&self, watcher: u64) -> Vec<Revision> {
-        self.told.get(&watcher).into_iter().flatten().flatten().copied().collect()
+        self.received.get(&watcher).into_iter().flatten().flatten().copied().collect()
     }
 }
 
@@ -263,7 +264,7 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
     assert_eq!(refused.code, Code::Overloaded, "{refused}");
 
     let is_slow = |n: u64| n <= SLOW;
-    let mut readers = Readers { told: BTreeMap::new(), marks: BTreeMap::new() };
+    let mut readers = Readers { received: BTreeMap::new(), marks: BTreeMap::new() };
     let mut wanted: Vec<Revision> = Vec::new();
     for n in 0..changes {
         let put = |key: String| PutOp { key: Bytes::from(key), ..PutOp::default() };
@@ -281,15 +282,15 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
     let offset = readers.all(SLOW + 1).first().unwrap().0 - wanted[0].0;
     let wanted: Vec<Revision> = wanted.iter().map(|r| Revision(r.0 + offset)).collect();
     for n in (1..=WATCHERS).filter(|n| !is_idle(*n)) {
-        let told = readers.all(n);
+        let received = readers.all(n);
         if is_slow(n) {
-            let batches = readers.told[&n].len();
+            let batches = readers.received[&n].len();
             assert_eq!(batches, (WATCH_CREDIT as usize).min(changes as usize), "watcher {n}");
-            assert!(wanted.starts_with(&told));
+            assert!(wanted.starts_with(&received));
         } else {
-            assert_eq!(told, wanted, "watcher {n}");
+            assert_eq!(received, wanted, "watcher {n}");
         }
-        let whole = readers.told[&n].iter().all(|batch| batch.len() % 2 == 0);
+        let whole = readers.received[&n].iter().all(|batch| batch.len() % 2 == 0);
         assert!(whole, "watcher {n} was told a part of a transaction");
     }
     // The slow watchers start to read: each credit releases one batch.
@@ -307,7 +308,7 @@ fn ten_thousand_watchers_and_slow_ones_among_them() {
     readers.take(&mut cluster, leader, |_| true);
     let newest = *wanted.last().unwrap();
     for n in (1..=WATCHERS).filter(|n| is_idle(*n)) {
-        assert!(!readers.told.contains_key(&n), "watcher {n} wants other keys");
+        assert!(!readers.received.contains_key(&n), "watcher {n} wants other keys");
         assert_eq!(readers.marks.get(&n), Some(&newest), "watcher {n} knows how far it is");
     }
 }

@@ -118,7 +118,7 @@ impl Replica {
         let (shard, known, node) = (self.descriptor.shard, self.descriptor.epoch, turn.config.node);
         if known < epoch {
             let text =
-                format!("shard {shard} is at epoch {known} on node {node}, order has {epoch}");
+                format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
             return Err(Failure::new(Code::StaleEpoch, text));
         }
         if self.is_member(turn) {

@@ -2,7 +2,7 @@
 //! except for injected faults. Each node gets the catalog from its replica of shard 1, or remotely.
 
 #![allow(dead_code, reason = "each test program uses its part of it")]
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 #![allow(unreachable_pub, reason = "a module of test programs")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -228,7 +228,7 @@ impl Cluster {
                 self.call(leader, ShardId::SYSTEM, RequestBody::Command(Command::anonymous(txn)));
             }
         }
-        self.tell_outsiders();
+        self.update_remote_views();
         for (from, to, mut messages) in mail {
             messages.retain(|m| !(self.loses)(from, to, m));
             let lost = self.cut.contains(&from) || self.cut.contains(&to);
@@ -240,7 +240,7 @@ impl Cluster {
     }
 
     /// Supplies the catalog to nodes whose replica of it is missing or has no leader.
-    fn tell_outsiders(&mut self) {
+    fn update_remote_views(&mut self) {
         let Some(system) = self.newest.shard(ShardId::SYSTEM) else { return };
         let members = system.record.descriptor.members.iter();
         let members: Vec<NodeId> =

@@ -30,7 +30,7 @@ pub enum StartError {
     #[error("log can't be read")]
     Log(#[from] LogError),
     /// An entry is not a valid update.
-    #[error("log entry is no update")]
+    #[error("log entry is not a valid update")]
     Entry(#[from] DecodeError),
     /// The log does not match the engine.
     #[error("log does not match the engine at entry {0}")]
