@@ -237,7 +237,7 @@ impl Leases {
                 continue;
             }
             if due.is_live(state_machine) {
-                atoll_base::cov_mark!("a proposed expiry had no effect and is counted anew");
+                atoll_base::cov_mark!("an expiry had no effect and its timer restarted");
                 // A closed shard rejects every expiry until its merge ends.
                 let at = (!state_machine.is_closed()).then(|| now.after(RETRY_AFTER));
                 self.rearm(&due, at, now);
@@ -364,7 +364,7 @@ impl Leases {
         turn: &TurnContext,
     ) -> Result<ResponseBody, Failure> {
         if self.term.is_none() {
-            atoll_base::cov_mark!("leadership ended under a question about leases");
+            atoll_base::cov_mark!("leadership ended during a lease query");
             // Leadership was lost after the confirmation, and the timers with it.
             let text = "leadership changed before the request was served";
             return Err(Failure::new(Code::NotLeader, text));

@@ -359,7 +359,7 @@ fn lagging(core: &RaftCore, desired: &Membership) -> Option<String> {
             _ => "has",
         };
         (!is_near || !is_whole).then(|| {
-            atoll_base::cov_mark!("a change waited for a newcomer to catch up");
+            atoll_base::cov_mark!("a change waited for a learner to catch up");
             format!("node {node} to catch up: it {state}, {} of {last} entries", p.matched)
         })
     })
@@ -408,7 +408,7 @@ fn plan_transfer(core: &RaftCore, desired: &Membership) -> Transfer {
     if core.is_transferring() {
         return Transfer::Step(Step::Wait(format!("a leadership transfer to node {to}")));
     }
-    atoll_base::cov_mark!("a leader that is to leave handed over");
+    atoll_base::cov_mark!("a leader transferred leadership before its removal");
     Transfer::Step(Step::Transfer(to))
 }
 

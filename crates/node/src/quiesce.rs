@@ -24,9 +24,7 @@ impl Replica {
         if is_known || !matches!(message.body, Body::Quiesce { .. }) {
             return false;
         }
-        atoll_base::cov_mark!(
-            "a follower does not rest for a leader whose end it would not notice"
-        );
+        atoll_base::cov_mark!("a follower did not quiesce under an unmonitored leader");
         self.send_wake(message.from, turn);
         true
     }

@@ -174,7 +174,7 @@ impl Lane {
         let tombstone =
             waiting.map(|retirement| retirement.tombstone).chain(stands).fold(left, Epoch::max);
         if tombstone > left {
-            atoll_base::cov_mark!("an order to retire was older than the gravestone");
+            atoll_base::cov_mark!("a retire request was older than the tombstone");
         }
         Ok(tombstone)
     }
@@ -191,7 +191,7 @@ impl Lane {
             return;
         }
         if let Err(failure) = self.check_retirement(shard, epoch, index) {
-            atoll_base::cov_mark!("a replica was taken in again before it was gone");
+            atoll_base::cov_mark!("a replica was added again before its deletion");
             return self.turn.refuse(caller, failure);
         }
         let tombstone = match self.tombstone(shard, self.replicas[&shard].descriptor.epoch) {
@@ -214,20 +214,20 @@ impl Lane {
         let replica = &self.replicas[&shard];
         let known = replica.descriptor.epoch;
         if known < epoch {
-            atoll_base::cov_mark!("an order to retire came before its description");
+            atoll_base::cov_mark!("a retire request came before its descriptor");
             let text =
                 format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
             return Err(Failure::new(Code::StaleEpoch, text));
         }
         let refuse = |why: String| Err(Failure::new(Code::PreconditionFailed, why));
         if replica.descriptor.members.iter().any(|m| m.node == node) {
-            atoll_base::cov_mark!("an order to retire met a member");
+            atoll_base::cov_mark!("a retire request reached a member");
             return refuse(format!("node {node} is a member of shard {shard} at epoch {known}"));
         }
         let core = replica.group.core();
         let at = core.membership_index();
         if core.membership().contains(node) && at > index || core.is_leader() {
-            atoll_base::cov_mark!("an order to retire met a later configuration");
+            atoll_base::cov_mark!("a retire request found a later configuration");
             return refuse(format!(
                 "node {node} is in the configuration of shard {shard} at entry {at}, \
                  request has {index}"

@@ -119,7 +119,7 @@ impl Replica {
 
     /// Resumes the installation of a fully staged snapshot after a restart.
     pub(crate) fn resume_incoming(&mut self, staged_snapshot: StagedSnapshot, turn: &TurnContext) {
-        atoll_base::cov_mark!("a snapshot that was spooled is installed after a restart");
+        atoll_base::cov_mark!("a staged snapshot is installed after a restart");
         let is_for_witness =
             self.role_by(&staged_snapshot.membership, turn.config.node) == Role::Witness;
         let mut writer = self.snapshot_writer();

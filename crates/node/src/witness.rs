@@ -47,7 +47,7 @@ impl Replica {
     /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
     pub(crate) fn follow_role(&mut self, turn: &mut TurnContext) {
         if let Some(reason) = self.role_mismatch(turn.config.node) {
-            atoll_base::cov_mark!("a replica turned between a witness and a holder of data");
+            atoll_base::cov_mark!("a replica switched between witness and data replica");
             tracing::info!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
             self.watches.end_all(turn);
             self.start_rebuild(reason, turn);
@@ -57,7 +57,7 @@ impl Replica {
     /// Rebuilds a data replica whose entry at `index` has no payload: it missed its removal and its
     /// return as a witness (WITNESS-1).
     pub(crate) fn give_up_data(&mut self, index: LogIndex, turn: &mut TurnContext) {
-        atoll_base::cov_mark!("a holder of data was sent what witnesses are sent");
+        atoll_base::cov_mark!("a data replica received entries for a witness");
         let reason = format!("entry {index} has no payload: it was meant for a witness");
         tracing::warn!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
         self.watches.end_all(turn);

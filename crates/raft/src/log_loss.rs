@@ -150,7 +150,7 @@ impl RaftCore {
     /// too. The replica then continues after `known`.
     fn resync_generation(&mut self, t: &mut StepContext<'_>, leader: NodeId, known: u64) {
         if known > self.log_generation || known == self.log_generation && self.log_is_lost {
-            atoll_base::cov_mark!("a replica lost the count of its lives");
+            atoll_base::cov_mark!("a replica lost its log generation");
             self.log_generation = known + 1;
             self.recovery.recovery_target = None;
             if !self.report_loss(t, leader) && !self.is_recovering() {
@@ -168,7 +168,7 @@ impl RaftCore {
         if self.recovery.recovery_target.is_some_and(|to| has >= to)
             || injected_bug!(self.config, RecoveredTooEarly)
         {
-            atoll_base::cov_mark!("a replica with amnesia became whole");
+            atoll_base::cov_mark!("a replica recovered from log loss");
             if self.log_loss == LogLoss::Votes {
                 // It may have voted in this term. A vote for itself refuses every candidate.
                 self.vote.get_or_insert(self.config.id);
@@ -265,7 +265,7 @@ impl RaftCore {
         {
             return self.send_generation(t, from, known);
         }
-        atoll_base::cov_mark!("a follower said that it lost entries");
+        atoll_base::cov_mark!("a follower reported lost entries");
         progress.observe_generation(log_generation, last);
         if !self.may_rebuild(t, at, lost) {
             return;

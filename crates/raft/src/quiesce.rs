@@ -81,7 +81,7 @@ impl RaftCore {
     }
 
     pub(crate) fn quiesce(&mut self, t: &mut StepContext<'_>) {
-        atoll_base::cov_mark!("a group went quiet");
+        atoll_base::cov_mark!("a group quiesced");
         self.counters.quiesced += 1;
         let commit = self.commit;
         for at in 0..self.progress.len() {
@@ -103,7 +103,7 @@ impl RaftCore {
             || self.down.contains(&from)
             || self.is_recovering()
         {
-            atoll_base::cov_mark!("a follower that is behind refused to go quiet");
+            atoll_base::cov_mark!("a lagging follower refused to quiesce");
             return self.send(t, from, Body::Wake);
         }
         self.commit_to(commit);
@@ -136,7 +136,7 @@ impl RaftCore {
             && self.role != CoreRole::Leader
             && let Some(leader) = self.leader
         {
-            atoll_base::cov_mark!("a quiet follower was needed and woke its leader");
+            atoll_base::cov_mark!("a quiesced follower woke its leader on demand");
             self.send(t, leader, Body::Wake);
         }
     }
@@ -152,14 +152,14 @@ impl RaftCore {
         // The sender of these messages has lost contact with the leader.
         let lost = matches!(body, Body::PreVote { .. } | Body::Vote { .. } | Body::Wake);
         if lost && self.role == CoreRole::Leader {
-            atoll_base::cov_mark!("a quiet leader was woken by a follower that lost sight of it");
+            atoll_base::cov_mark!("a follower without contact woke its quiesced leader");
             self.heartbeat(t);
         }
         if lost
             && has_quiesced_leader
             && let Some(leader) = self.leader.filter(|leader| *leader != from)
         {
-            atoll_base::cov_mark!("a quiet follower was asked for a vote and protected its leader");
+            atoll_base::cov_mark!("a quiesced follower refused a vote to protect its leader");
             self.last_contact = Some(t.now);
             self.send(t, leader, Body::Wake);
         }
@@ -168,7 +168,7 @@ impl RaftCore {
     /// Wakes the followers when a quiesced leader steps down, which they could not detect.
     pub(crate) fn wake_all(&mut self, t: &mut StepContext<'_>) {
         if self.quiesced {
-            atoll_base::cov_mark!("a quiet leader ceased to lead and said so");
+            atoll_base::cov_mark!("a quiesced leader stepped down and woke its followers");
             for at in 0..self.progress.len() {
                 self.send(t, self.progress[at].0, Body::Wake);
             }

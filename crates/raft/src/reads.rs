@@ -143,7 +143,7 @@ impl RaftCore {
             || atoll_base::injected_bug!(BackupsNotAsked) && self.config.primary_backup;
         if !first_pending && (is_certain || injected_bug!(self.config, ReadWithoutRound)) {
             if is_confirmed {
-                atoll_base::cov_mark!("a question for a read index was its own confirmation");
+                atoll_base::cov_mark!("a read index request needed no round");
             }
             return self.serve(t, readers, self.commit);
         }
@@ -324,7 +324,7 @@ impl RaftCore {
     /// Fails the forwarded reads after an election timeout without a response.
     pub(crate) fn expire_forwarded_reads(&mut self, t: &mut StepContext<'_>) {
         if self.forwarded.deadline().is_some_and(|d| d <= t.now) {
-            atoll_base::cov_mark!("a follower's question for a read index was not answered");
+            atoll_base::cov_mark!("a follower's read index request timed out");
             self.fail_forwarded_reads(t);
             self.on_wake(t);
         }

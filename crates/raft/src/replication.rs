@@ -212,7 +212,7 @@ impl RaftCore {
         };
         if resumes {
             if progress.state == SendState::Snapshot {
-                atoll_base::cov_mark!("a follower in the snapshot state met the log again");
+                atoll_base::cov_mark!("a follower left the snapshot state by an acknowledgement");
             }
             progress.become_replicate();
         }
@@ -262,7 +262,7 @@ impl RaftCore {
             return;
         }
         let (index, term) = conflict;
-        atoll_base::cov_mark!("a leader went back to where a log meets its own");
+        atoll_base::cov_mark!("a leader backtracked after a rejected append");
         self.counters.conflicts += 1;
         let meets = self.log.last_at_most(index.min(prev_index), term).min(prev_index.prev());
         progress.become_probe(meets.next());
@@ -332,7 +332,7 @@ impl RaftCore {
 
     pub(crate) fn on_heartbeat_due(&mut self, t: &mut StepContext<'_>) {
         if !self.is_quorum_active(t.now) && !injected_bug!(self.config, NoCheckQuorum) {
-            atoll_base::cov_mark!("a leader that hears no quorum stepped down");
+            atoll_base::cov_mark!("a leader without an active quorum stepped down");
             self.counters.check_quorum_failures += 1;
             return self.become_follower(t, self.term, None);
         }

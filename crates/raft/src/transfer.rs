@@ -71,7 +71,7 @@ impl RaftCore {
         if self.config.primary_backup {
             self.on_transfer_request(t);
         } else if self.can_lead() {
-            atoll_base::cov_mark!("a successor campaigned because it was told to");
+            atoll_base::cov_mark!("a transfer target campaigned");
             self.campaign(t, Cause::Transfer);
         }
     }
