@@ -8,7 +8,10 @@ use atoll_base::{ClusterFormat, Code, Failure, Happened, Revision};
 use atoll_cluster::retry::Attempts;
 use atoll_cluster::txn::{Attempt, Message, Outcome, Part, Settlement};
 use atoll_cluster::{Protocol, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, CommandId, IntentOp, IntentReply, Op, Reply, Unsettled};
+use atoll_state_machine::{
+    Command, CommandId, Decision, IntentOp, IntentReply, Op, PartKey, Reply, TxnId, TxnStep,
+    Unsettled,
+};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -43,6 +46,45 @@ impl Inner {
             let text = "the runtime ended while a transaction was being committed";
             Failure::new(Code::Indeterminate, text)
         })
+    }
+
+    /// Sends the remaining messages of an attempt whose outcome is known.
+    async fn finish(self: &Arc<Self>, attempt: &mut Attempt, mut messages: Vec<Message>) {
+        while !messages.is_empty() {
+            let take = |number, reply| attempt.on_reply(number, reply);
+            messages = self.exchange(messages, None, Instant::now() + SETTLE_TIMEOUT, take).await;
+        }
+    }
+
+    /// Ensures that a committed transaction is applied outside its anchor's keyspace.
+    pub(crate) async fn confirm_commit(
+        &self,
+        txn: TxnId,
+        anchor: &PartKey,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let unknown = |why: &str| {
+            let text = format!("the commit is not confirmed in all keyspaces: {why}");
+            Failure::new(Code::Indeterminate, text)
+        };
+        let failed = |failure: Failure| unknown(&failure.message);
+        let send =
+            |to, op| self.deliver(Message { number: 0, to, shard: None, op }, None, deadline);
+        let query = IntentOp::Outcome { txn, key: anchor.key.clone() };
+        let reply = send(anchor.clone(), query).await.map_err(failed)?;
+        if let IntentReply::Outcome(Some(intents)) = reply {
+            for to in intents.into_iter().filter(|part| part.keyspace != anchor.keyspace) {
+                let op = IntentOp::Resolve { txn, key: to.key.clone(), decision: Decision::Commit };
+                send(to, op).await.map_err(failed)?;
+            }
+        }
+        // The intents are gone. Recovery can only have aborted one if it saw the anchor's keyspace
+        // dropped, and then this later read sees that, too.
+        self.newest_map(deadline).await.map_err(failed)?;
+        match self.map.load().catalog.keyspace_name(anchor.keyspace) {
+            Some(_) => Ok(()),
+            None => Err(unknown("the keyspace with its decision was dropped")),
+        }
     }
 
     /// Sends the messages concurrently and returns the follow-up messages for their replies.
@@ -140,8 +182,8 @@ impl Inner {
     }
 }
 
-/// Runs one attempt to completion. Reports a commit immediately, and any other outcome only after
-/// the locks are released, so that the caller can retry.
+/// Runs one attempt to completion. Reports a commit as early as it is safe, and any other outcome
+/// only after the locks are released, so that the caller can retry.
 async fn coordinate(
     open: Open,
     id_guard: CommandIdGuard,
@@ -150,34 +192,51 @@ async fn coordinate(
     deadline: Instant,
     caller: oneshot::Sender<Outcome>,
 ) {
-    let inner = &open.inner;
+    let (inner, id) = (&open.inner, id_guard.id);
     let anchor = parts[0].key.clone();
-    let (mut attempt, mut messages) = Attempt::begin(id_guard.id.into(), parts);
-    let mut caller = Some(caller);
-    while !messages.is_empty() {
-        let deadline = match attempt.outcome() {
-            Some(_) => Instant::now() + SETTLE_TIMEOUT,
-            None => deadline,
-        };
+    // These writes would be lost with the decision if the anchor's keyspace were dropped.
+    let mut unresolved: Vec<PartKey> = parts
+        .iter()
+        .filter(|part| part.key.keyspace != anchor.keyspace)
+        .filter(|part| part.op.then.iter().any(|step| !matches!(step, TxnStep::Range(_))))
+        .map(|part| part.key.clone())
+        .collect();
+    let (mut attempt, mut messages) = Attempt::begin(id.into(), parts);
+    while attempt.outcome().is_none() && !messages.is_empty() {
         let take = |number, reply| attempt.on_reply(number, reply);
-        messages = inner.exchange(messages, Some(id_guard.id), deadline, take).await;
-        let is_committed = matches!(attempt.outcome(), Some(Outcome::Done { succeeded: true, .. }));
-        if let Some(outcome) = attempt.outcome().filter(|_| is_committed || messages.is_empty())
-            && let Some(caller) = caller.take()
-        {
-            if matches!(outcome, Outcome::Repeat(failure) if failure.code == Code::SessionExpired) {
-                id_guard.retire();
+        messages = inner.exchange(messages, Some(id), deadline, take).await;
+    }
+    let Some(mut outcome) = attempt.outcome().cloned() else { return };
+    let is_applied = match &outcome {
+        Outcome::Done { succeeded, .. } => *succeeded,
+        Outcome::Repeat(failure) | Outcome::Failed(failure) => failure.happened == Happened::Yes,
+    };
+    if !is_applied {
+        inner.finish(&mut attempt, std::mem::take(&mut messages)).await;
+    } else if !unresolved.is_empty() {
+        let targets: Vec<PartKey> = messages.iter().map(|message| message.to.clone()).collect();
+        let take = |number: usize, reply| {
+            if let Ok(IntentReply::Resolved { had_intent: true, .. }) = reply {
+                unresolved.retain(|part| *part != targets[number]);
             }
-            let outcome = match outcome.clone() {
-                Outcome::Failed(failure) => {
-                    Outcome::Failed(with_ticket(failure, &id_guard, &anchor, selected))
-                }
-                other => other,
-            };
-            // The caller may have been cancelled.
-            let _ = caller.send(outcome);
+            attempt.on_reply(number, reply)
+        };
+        messages = inner.exchange(messages, None, deadline, take).await;
+        if !unresolved.is_empty()
+            && let Err(failure) = inner.confirm_commit(id.into(), &anchor, deadline).await
+        {
+            outcome = Outcome::Failed(failure);
         }
     }
+    if matches!(&outcome, Outcome::Repeat(failure) if failure.code == Code::SessionExpired) {
+        id_guard.retire();
+    }
+    if let Outcome::Failed(failure) = outcome {
+        outcome = Outcome::Failed(with_ticket(failure, &id_guard, &anchor, selected));
+    }
+    // The caller may have been cancelled.
+    let _ = caller.send(outcome);
+    inner.finish(&mut attempt, messages).await;
 }
 
 /// Counts a transaction as unfinished until dropped.
@@ -208,7 +267,7 @@ fn reply_without_shard(op: &IntentOp, route: &Result<Route, Failure>) -> Option<
     match op {
         IntentOp::Outcome { .. } if is_empty => Some(IntentReply::Outcome(None)),
         IntentOp::Resolve { .. } if is_empty => {
-            Some(IntentReply::Resolved { revision: Revision::ZERO })
+            Some(IntentReply::Resolved { revision: Revision::ZERO, had_intent: false })
         }
         _ => None,
     }

@@ -161,9 +161,12 @@ impl Client {
     /// # }
     /// ```
     pub async fn txn_outcome(&self, ticket: &TxnTicket) -> Result<TxnOutcome, Failure> {
-        let reply =
-            self.inner().recorded_reply(ticket.txn, &ticket.anchor, self.default_deadline());
-        let held = match reply.await? {
+        let deadline = self.default_deadline();
+        let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
+        if let Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) = reply {
+            self.inner().confirm_commit(ticket.txn, &ticket.anchor, deadline).await?;
+        }
+        let held = match reply? {
             None => return Ok(TxnOutcome::Aborted),
             Some(Reply::Intent(IntentReply::Outcome(_))) => true,
             Some(

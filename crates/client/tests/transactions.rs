@@ -12,7 +12,8 @@ use atoll_client::{
     Bytes, Client, Code, Happened, KeyEnd, Keys, KeyspaceSpec, Options, RangeQuery, Revision,
     TxnOp, TxnOutcome, TxnResult, TxnStep, TxnTicket, when,
 };
-use atoll_state_machine::{Command, CommandId, IntentOp, Op, PartKey, PutOp, Unsettled};
+use atoll_cluster::RequestBody;
+use atoll_state_machine::{Command, CommandId, Decision, IntentOp, Op, PartKey, PutOp, Unsettled};
 use fake::{Fake, Fault};
 
 /// A cluster whose keyspace `split` has four shards.
@@ -402,4 +403,54 @@ async fn closure_reads_again_after_its_commit_meets_a_lock() {
         Ok(runs.fetch_add(1, Relaxed) + 1)
     });
     assert_eq!(done.await, Ok(2));
+}
+
+/// Refuses to commit intents, and reports their transactions.
+fn refuse_resolves(fake: &Fake) -> tokio::sync::mpsc::Receiver<atoll_state_machine::TxnId> {
+    let (sender, refused) = tokio::sync::mpsc::channel(1);
+    fake.filter(move |request| {
+        let RequestBody::Command(Command { op: Op::Intent(op), .. }) = &request.body else {
+            return None;
+        };
+        let IntentOp::Resolve { txn, decision: Decision::Commit, .. } = op else { return None };
+        let _ = sender.try_send(*txn);
+        Some(Fault::Refuse(Code::Overloaded))
+    });
+    refused
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_is_acknowledged_only_when_other_keyspaces_have_its_writes() {
+    let (fake, client) = cluster().await;
+    let split = client.keyspace("split");
+    refuse_resolves(&fake);
+    split.txn().put("b", "1").put("z", "1").keyspace("default").get("b").commit().await.unwrap();
+    let txn = split.txn().put("a", "1").keyspace("default").put("a", "1");
+    let ticket = TxnTicket::of(&txn.commit().await.unwrap_err()).unwrap();
+    assert_eq!(client.txn_outcome(&ticket).await.unwrap_err().happened, Happened::Maybe);
+    fake.filter(|_| None);
+    assert_eq!(client.txn_outcome(&ticket).await, Ok(TxnOutcome::Applied { succeeded: true }));
+    client.drop_keyspace("split").await.unwrap();
+    assert_eq!(value(&client, "default", "a").await.unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_that_recovery_resolved_first_is_acknowledged_unless_aborted() {
+    for is_dropped in [false, true] {
+        let (fake, client) = cluster().await;
+        let (anchor, part) = (part_key(&client, "split").await, part_key(&client, "default").await);
+        let mut refused = refuse_resolves(&fake);
+        let txn = client.keyspace("split").txn().put("a", "1").keyspace("default").put("a", "1");
+        let commit = tokio::spawn(txn.commit());
+        let txn = refused.recv().await.unwrap();
+        if is_dropped {
+            client.drop_keyspace("split").await.unwrap();
+        }
+        // The clock is paused, so the coordinator's backoff outlasts the recovery.
+        fake.filter(|_| None);
+        client.settle(Unsettled { txn, anchor, part }).await;
+        let happened = commit.await.unwrap().err().map(|failure| failure.happened);
+        assert_eq!(value(&client, "default", "a").await.is_none(), is_dropped);
+        assert_eq!(happened, is_dropped.then_some(Happened::Maybe));
+    }
 }

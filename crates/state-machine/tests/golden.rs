@@ -198,7 +198,7 @@ fn intent_replies() -> Vec<(&'static str, Reply)> {
     [
         ("prepared", IntentReply::Prepared { revision, succeeded: true, results: results.clone() }),
         ("committed", IntentReply::Committed { revision, succeeded: true, results }),
-        ("resolved", IntentReply::Resolved { revision }),
+        ("resolved", IntentReply::Resolved { revision, had_intent: true }),
         ("outcome, none", IntentReply::Outcome(None)),
         ("outcome, committed", IntentReply::Outcome(Some(vec![part_key("k")]))),
         ("forgotten", IntentReply::Forgotten),

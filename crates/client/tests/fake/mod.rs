@@ -56,6 +56,9 @@ pub enum Fault {
     Refuse(Code),
 }
 
+/// Selects requests that are not executed: `Refuse` rejects one, any other fault ignores it.
+type Filter = Box<dyn FnMut(&ShardRequest) -> Option<Fault> + Send>;
+
 struct State {
     engine: MemEngine,
     catalog: Catalog,
@@ -65,6 +68,7 @@ struct State {
     next_watch: u64,
     down: Vec<NodeId>,
     faults: VecDeque<Fault>,
+    filter: Filter,
     applied: Vec<Command>,
     requests: BTreeMap<NodeId, u64>,
     /// Whether keepalives are dropped.
@@ -91,6 +95,7 @@ impl Fake {
             next_watch: 0,
             down: Vec::new(),
             faults: VecDeque::new(),
+            filter: Box::new(|_| None),
             applied: Vec::new(),
             requests: BTreeMap::new(),
             drops_keepalives: false,
@@ -131,6 +136,10 @@ impl Fake {
 
     pub fn fault(&self, fault: Fault) {
         self.lock().faults.push_back(fault);
+    }
+
+    pub fn filter(&self, filter: impl FnMut(&ShardRequest) -> Option<Fault> + Send + 'static) {
+        self.lock().filter = Box::new(filter);
     }
 
     pub fn clear_faults(&self) {
@@ -314,6 +323,13 @@ impl State {
 
     fn on_request(&mut self, node: NodeId, request: ShardRequest) {
         *self.requests.entry(node).or_default() += 1;
+        if let Some(fault) = (self.filter)(&request) {
+            if let Fault::Refuse(code) = fault {
+                let failure = Failure::new(code, "refused by the test");
+                self.respond(node, request.origin, request.id, Err(failure));
+            }
+            return;
+        }
         let ShardRequest { origin, id, shard: shard_id, epoch, body, .. } = request;
         let Some(shard) = self.shards.get(&shard_id) else {
             let text = format!("node {node} has no replica of shard {shard_id}");

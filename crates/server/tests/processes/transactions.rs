@@ -158,12 +158,13 @@ async fn keys_messages_and_a_guard_commit_over_shards() -> Result<(), Failure> {
     released.release().await?;
     let lock = shop.lock("lock").acquire().await?;
 
-    // Five shards take part. The one commit is resolved by the nodes, not by its coordinator.
+    // Five shards take part. The one commit is resolved by the nodes, not by its coordinator, which
+    // therefore can't confirm the ack in the other keyspace.
     let (stopping, _) = cut_client(&cluster, Step::Resolve).await;
     let refused = Some(Code::PreconditionFailed);
     for (coordinator, guard, code, count) in [
         (&client, stale, refused, 0),
-        (&stopping, lock.guard(), None, 1),
+        (&stopping, lock.guard(), Some(Code::Indeterminate), 1),
         (&client, lock.guard(), refused, 1),
     ] {
         let done = coordinator.transaction(async |t| {

@@ -232,13 +232,14 @@ impl ApplyBatch<'_> {
 
     fn resolve(&mut self, txn: TxnId, decision: Decision) -> Result<IntentReply, MachineError> {
         let intent = self.intents.resolve(txn, &self.kv.scope, &mut self.kv.overlay);
+        let had_intent = intent.is_some();
         if let (Some(Intent { part, guards, .. }), Decision::Commit) = (intent, decision) {
             let before = self.kv.state.revision;
             self.kv.apply_part(&part)?;
             self.remember_tokens(&guards, &touched(&part), before)?;
             self.resolve_stream_steps(part)?;
         }
-        Ok(IntentReply::Resolved { revision: self.kv.state.revision })
+        Ok(IntentReply::Resolved { revision: self.kv.state.revision, had_intent })
     }
 
     /// Returns the reply of transaction `id` if it was or may have been applied; else aborts it.

@@ -30,6 +30,8 @@ pub enum IntentReply {
     Resolved {
         /// The revision of the change; the current one when nothing changed.
         revision: Revision,
+        /// False if the intent was resolved before, perhaps with another decision.
+        had_intent: bool,
     },
     /// The reply to an outcome query: the prepared parts, if a commit decision is stored. `None`
     /// means that any remaining intents must be dropped.
@@ -45,7 +47,7 @@ impl IntentReply {
         match self {
             Self::Prepared { revision, .. }
             | Self::Committed { revision, .. }
-            | Self::Resolved { revision } => Some(*revision),
+            | Self::Resolved { revision, .. } => Some(*revision),
             Self::Outcome(_) | Self::Forgotten => None,
         }
     }

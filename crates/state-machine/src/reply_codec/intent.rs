@@ -19,7 +19,9 @@ impl IntentReply {
                 w.u8(COMMIT).varint(revision.0).u8(u8::from(*succeeded));
                 encode_results(results, w);
             }
-            Self::Resolved { revision } => drop(w.u8(RESOLVE).varint(revision.0)),
+            Self::Resolved { revision, had_intent } => {
+                w.u8(RESOLVE).varint(revision.0).u8(u8::from(*had_intent));
+            }
             Self::Outcome(None) => drop(w.u8(OUTCOME).u8(0)),
             Self::Outcome(Some(intents)) => PartKey::encode_all(intents, w.u8(OUTCOME).u8(1)),
             Self::Forgotten => drop(w.u8(FORGET)),
@@ -48,7 +50,10 @@ impl IntentReply {
                 succeeded: flag(r)?,
                 results: decode_results(r, DEPTH_MAX)?,
             },
-            RESOLVE => Self::Resolved { revision: Revision(r.varint("reply revision")?) },
+            RESOLVE => Self::Resolved {
+                revision: Revision(r.varint("reply revision")?),
+                had_intent: flag(r)?,
+            },
             OUTCOME => Self::Outcome(flag(r)?.then(|| PartKey::decode_all(r)).transpose()?),
             FORGET => Self::Forgotten,
             other => return Err(unknown("reply", other)),

@@ -369,7 +369,7 @@ fn intent_replies() -> Vec<ResponseBody> {
     [
         IntentReply::Prepared { revision, succeeded: true, results: results.clone() },
         IntentReply::Committed { revision, succeeded: true, results },
-        IntentReply::Resolved { revision },
+        IntentReply::Resolved { revision, had_intent: true },
         IntentReply::Outcome(None),
         IntentReply::Outcome(Some(vec![key])),
         IntentReply::Forgotten,

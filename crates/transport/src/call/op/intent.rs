@@ -114,8 +114,8 @@ pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> WireResponse {
         IntentReply::Committed { revision, succeeded, results } => {
             WireResponse::Commit(txn(revision, succeeded, results))
         }
-        IntentReply::Resolved { revision } => {
-            WireResponse::Resolve(pb::ResolveResponse { revision: revision.0 })
+        IntentReply::Resolved { revision, had_intent } => {
+            WireResponse::Resolve(pb::ResolveResponse { revision: revision.0, had_intent })
         }
         IntentReply::Outcome(intents) => WireResponse::Outcome(pb::OutcomeResponse {
             committed: intents.is_some(),
@@ -143,7 +143,10 @@ pub(in crate::call) fn decode_committed(wire: pb::TxnResponse) -> Result<Reply, 
 }
 
 pub(in crate::call) fn decode_resolved(wire: &pb::ResolveResponse) -> Reply {
-    Reply::Intent(IntentReply::Resolved { revision: Revision(wire.revision) })
+    Reply::Intent(IntentReply::Resolved {
+        revision: Revision(wire.revision),
+        had_intent: wire.had_intent,
+    })
 }
 
 pub(in crate::call) fn decode_decision(wire: pb::OutcomeResponse) -> Reply {
