@@ -454,3 +454,26 @@ async fn commit_that_recovery_resolved_first_is_acknowledged_unless_aborted() {
         assert_eq!(happened, is_dropped.then_some(Happened::Maybe));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn transaction_succeeds_once_a_full_shard_has_room() {
+    let (_fake, client) = cluster().await;
+    let (anchor, part) = (part_key(&client, "split").await, part_key(&client, "default").await);
+    for sequence in (1..=10_000).map(Sequence) {
+        let (txn, key) = (CommandId { sequence, ..ABANDONED }.into(), part.key.clone());
+        let op = IntentOp::Prepare {
+            txn,
+            key,
+            anchor: anchor.clone(),
+            part: TxnOp::default(),
+            guards: Vec::new(),
+        };
+        let prepare = Command::anonymous(Op::Intent(op));
+        client.keyspace("default").carry_out(&part.key, prepare).await.unwrap();
+    }
+    let txn = client.keyspace("split").txn().put("b", "1").keyspace("default").put("b", "1");
+    let mut commit = tokio::spawn(txn.commit());
+    tokio::time::timeout(Duration::from_secs(1), &mut commit).await.unwrap_err();
+    client.settle(Unsettled { txn: ABANDONED.into(), anchor, part }).await;
+    assert!(commit.await.unwrap().unwrap().succeeded);
+}

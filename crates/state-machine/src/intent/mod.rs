@@ -59,7 +59,8 @@ use crate::reply::{IntentReply, Reply};
 use crate::session::Admission;
 use crate::state_machine::{StateMachine, damaged};
 
-/// Maximum number of intents, and of decisions, in one shard.
+/// Maximum number of intents, and of decisions, in one shard. One more is refused with `conflict`,
+/// which starts a new attempt: a retry with the same id would only get the stored refusal.
 const INTENTS_MAX: usize = 10_000;
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;
@@ -165,7 +166,7 @@ impl ApplyBatch<'_> {
         }
         if intents.len() >= INTENTS_MAX {
             let text = format!("shard {shard} has {INTENTS_MAX} transactions open, the limit");
-            return refuse(Code::Overloaded, text);
+            return refuse(Code::Conflict, text);
         }
         let revision = self.kv.state.revision;
         let Some(mut results) = self.kv.prepare_part(&intent.part)? else {
@@ -195,7 +196,7 @@ impl ApplyBatch<'_> {
         }
         if self.intents.decisions().len() >= INTENTS_MAX {
             let text = format!("shard {shard} has {INTENTS_MAX} decisions open, the limit");
-            return refuse(Code::Overloaded, text);
+            return refuse(Code::Conflict, text);
         }
         let (before, guarded) =
             (self.kv.state.revision, (!guards.is_empty()).then(|| part.clone()));
