@@ -241,6 +241,8 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
     loop {
         ticks.tick().await;
         let deadline = Instant::now() + RENEW_EVERY;
+        // Concurrently, so that an unavailable shard does not delay the others.
+        let mut requests = JoinSet::new();
         for (_, part) in &parts {
             let (start, end) = (&part.range.start, part.range.end.as_ref());
             let found = inner.map.load().find_range(&part.keyspace, start, end.map(|e| &e[..]));
@@ -252,11 +254,15 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
                 let keys = keys.clip(&shard.start, shard.end.as_ref());
                 let range = KeyRange { start: keys.start().clone(), end: keys.end().cloned() };
                 let body = keep_history(&range, part.revision);
-                if let Err(failure) = send(&inner, shard.shard, body, deadline).await {
-                    tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
-                }
+                let inner = Arc::clone(&inner);
+                requests.spawn(async move {
+                    if let Err(failure) = send(&inner, shard.shard, body, deadline).await {
+                        tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
+                    }
+                });
             }
         }
+        while requests.join_next().await.is_some() {}
     }
 }
 

@@ -477,3 +477,20 @@ async fn transaction_succeeds_once_a_full_shard_has_room() {
     client.settle(Unsettled { txn: ABANDONED.into(), anchor, part }).await;
     assert!(commit.await.unwrap().unwrap().succeeded);
 }
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_is_renewed_in_all_shards_while_some_hang() {
+    let (fake, client) = cluster().await;
+    let snapshot = client.snapshot(["split"]).await.unwrap();
+    let (sender, mut renewals) = tokio::sync::mpsc::channel(4);
+    fake.filter(move |request| {
+        let RequestBody::KeepHistory { .. } = request.body else { return None };
+        let _ = sender.try_send(request.shard);
+        Some(Fault::DropResponse)
+    });
+    let mut missing: Vec<_> = snapshot.parts().map(|part| part.shard).collect();
+    while !missing.is_empty() {
+        let next = tokio::time::timeout(Duration::from_secs(1), renewals.recv()).await.unwrap();
+        missing.retain(|shard| Some(*shard) != next);
+    }
+}
