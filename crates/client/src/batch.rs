@@ -88,8 +88,8 @@ impl Batch {
     /// Commits all parts concurrently.
     ///
     /// # Errors
-    /// The first failure, with `Happened::Maybe` if another part was applied. Repeating the batch
-    /// writes the same values again.
+    /// The first failure, with `Happened::Maybe` if another part may have been applied. Repeating
+    /// the batch writes the same values again.
     pub async fn commit(self) -> Result<BatchResponse, Failure> {
         let deadline = self.keyspace.deadline();
         if let Some(key) = self.steps.keys().next() {
@@ -110,8 +110,9 @@ impl Batch {
         for (_, then) in parts {
             running.spawn(commit_part(self.keyspace.clone(), then, deadline));
         }
-        let (mut done, mut failed) = (0, None);
+        let (mut has_no_effect, mut failed) = (true, None);
         while let Some(part) = running.join_next().await {
+            has_no_effect &= matches!(&part, Ok(Err(failure)) if failure.happened == Happened::No);
             match part {
                 Ok(Ok(applied)) => {
                     debug_assert!(
@@ -119,7 +120,6 @@ impl Batch {
                         "{:?}",
                         applied.reply
                     );
-                    done += 1;
                 }
                 Ok(Err(failure)) => failed = failed.or(Some(failure)),
                 Err(panic) => {
@@ -130,7 +130,7 @@ impl Batch {
         }
         match failed {
             None => Ok(BatchResponse { changes, parts: count }),
-            Some(failure) if done == 0 => Err(failure),
+            Some(failure) if has_no_effect || count == 1 => Err(failure),
             Some(failure) => Err(failure.with_happened(Happened::Maybe)),
         }
     }

@@ -353,3 +353,16 @@ async fn status_lists_live_and_unreachable_nodes() {
     let shard = status.nodes[0].replicas.as_ref().unwrap().iter().find(|r| r.shard.0 == 2);
     assert_eq!(shard.unwrap().state, "leader");
 }
+
+#[tokio::test(start_paused = true)]
+async fn batch_has_no_effect_only_if_no_part_has_one() {
+    let refusal = Fault::Refuse(Code::TooLarge);
+    for (second, happened) in [(refusal, Happened::No), (Fault::DropResponse, Happened::Maybe)] {
+        let fake = Fake::new(3);
+        let keyspace = split(&fake).await.keyspace("split");
+        fake.fault(refusal);
+        (0..1000).for_each(|_| fake.fault(second));
+        let failure = keyspace.batch().put("a", "1").put("z", "1").commit().await.unwrap_err();
+        assert_eq!(failure.happened, happened);
+    }
+}
