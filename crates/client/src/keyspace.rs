@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use atoll_state_machine::{
     Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, PutOp, Reply,
@@ -266,14 +266,27 @@ impl Keyspace {
     /// failure may leave the later ones unchanged.
     ///
     /// # Errors
-    /// As [`Keyspace::put`].
+    /// As [`Keyspace::put`], with `Happened::Maybe` if an earlier shard was processed.
     pub async fn delete_range(
         &self,
         keys: Keys,
         previous: Previous,
     ) -> Result<DeleteResponse, Failure> {
-        let deadline = self.deadline();
         let mut all = DeleteResponse { count: 0, previous: Vec::new(), revisions: Vec::new() };
+        match self.delete_by_shard(keys, previous, &mut all).await {
+            Ok(()) => Ok(all),
+            Err(failure) if all.revisions.is_empty() => Err(failure),
+            Err(failure) => Err(failure.with_happened(Happened::Maybe)),
+        }
+    }
+
+    async fn delete_by_shard(
+        &self,
+        keys: Keys,
+        previous: Previous,
+        all: &mut DeleteResponse,
+    ) -> Result<(), Failure> {
+        let deadline = self.deadline();
         let delete = |part: &Keys| {
             let (key, end) = (part.start().clone(), part.key_end());
             self.guard(Op::Delete(DeleteOp { key, end, prev_kv: previous.wanted() }))
@@ -303,7 +316,7 @@ impl Keyspace {
             }
             rest = shard.end.as_ref().map(|end| keys.clip(end, None)).filter(|k| !k.is_empty());
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Compacts each shard's history to its last `keep` revisions. Returns the oldest readable

@@ -366,3 +366,16 @@ async fn batch_has_no_effect_only_if_no_part_has_one() {
         assert_eq!(failure.happened, happened);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn range_delete_that_fails_in_a_later_shard_may_have_happened() {
+    let fake = Fake::new(3);
+    let keyspace = split(&fake).await.keyspace("split");
+    keyspace.put("a", "1").await.unwrap();
+    let last = keyspace.put("z", "1").await.unwrap().shard;
+    fake.filter(move |request| (request.shard == last).then_some(Fault::Refuse(Code::TooLarge)));
+    for (start, happened) in [("z", Happened::No), ("a", Happened::Maybe)] {
+        let failure = keyspace.delete_range(Keys::from(start), Previous::Drop).await.unwrap_err();
+        assert_eq!(failure.happened, happened);
+    }
+}
