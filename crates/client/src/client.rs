@@ -214,7 +214,7 @@ impl ClientBuilder {
         let seed = |address: &String| NodeSessions::start(address, &*links, &options).map(Arc::new);
         let seeds = addresses.iter().map(seed).collect::<Result<Vec<_>, _>>()?;
         let (sender, outcome) = watch::channel(Outcome::NONE);
-        let inner = Arc::new(Inner::new(options, links, self.addresses.clone(), outcome));
+        let inner = Arc::new(Inner::new(options, links, addresses.clone(), outcome));
         let catalog_watcher = CatalogWatcher { inner: Arc::clone(&inner), seeds, outcome: sender };
         let catalog_watcher = tokio::spawn(catalog_watcher.run());
         let lease_keeper = Arc::new(LeaseKeeper::default());

@@ -379,3 +379,19 @@ async fn range_delete_that_fails_in_a_later_shard_may_have_happened() {
         assert_eq!(failure.happened, happened);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
+    let fake = Fake::new(3);
+    let protocol = atoll_client::Protocol::Leaderless;
+    let spec = KeyspaceSpec { protocol, ..KeyspaceSpec::new("carts") };
+    fake.filter(|it| (it.shard != ShardId::SYSTEM).then_some(Fault::Refuse(Code::TooLarge)));
+    fake.client().await.create_keyspace(&spec).await.unwrap();
+    for node in 1..=3 {
+        let builder = atoll_client::Client::builder().links(std::sync::Arc::new(fake.clone()));
+        let client = builder.addresses([format!("http://node{node}:1/")]).connect().await.unwrap();
+        let before = fake.requests(node);
+        client.keyspace("carts").get("a").await.unwrap_err();
+        assert!(fake.requests(node) > before, "node {node}");
+    }
+}
