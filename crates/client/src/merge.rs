@@ -1,8 +1,11 @@
 //! Merges shards in idempotent steps.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_cluster::balance::Pin;
+use atoll_cluster::plan::balance;
 use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, ResponseBody};
 use atoll_raft::Role;
@@ -45,7 +48,26 @@ impl Client {
         keyspace: &str,
         key: impl Into<Bytes>,
     ) -> Result<Descriptor, Failure> {
-        let key = key.into();
+        let mut pins = BTreeMap::new();
+        let result = self.merge_at(keyspace, key.into(), &mut pins).await;
+        if result.is_err() {
+            for (shard, pin) in pins {
+                let plan = |catalog: &Catalog| balance::restore_pin(catalog, shard, pin);
+                if let Err(failure) = self.change_if_needed(plan, self.default_deadline()).await {
+                    tracing::warn!(%shard, %failure, "shard may stay pinned after a failed merge");
+                }
+            }
+        }
+        result
+    }
+
+    /// Moving a shard pins it. `pins` receives the previous pins of such shards.
+    async fn merge_at(
+        &self,
+        keyspace: &str,
+        key: Bytes,
+        pins: &mut BTreeMap<ShardId, Pin>,
+    ) -> Result<Descriptor, Failure> {
         for _ in 0..PLANS_MAX {
             let catalog = self.catalog_after_moves(keyspace, &key).await?;
             let id = catalog.keyspace(keyspace).map(|at| at.record.id);
@@ -60,9 +82,11 @@ impl Client {
             self.check_members(left, "merged").await?;
             self.check_members(right, "merged").await?;
             self.check_lease_ids(keyspace, [left, right]).await?;
-            if !self.colocate([left, right]).await?
-                && let Some(txn) = merge::begin(&catalog, keyspace, &key)?
-            {
+            let moved = self.colocate([left, right]).await;
+            if moved != Ok(false) {
+                pins.entry(right.shard).or_insert(catalog.balance().shard(right.shard).pin);
+            }
+            if !moved? && let Some(txn) = merge::begin(&catalog, keyspace, &key)? {
                 self.commit_catalog_txn(txn, self.default_deadline()).await?;
             }
         }

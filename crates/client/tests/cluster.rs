@@ -395,3 +395,17 @@ async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
         assert!(fake.requests(node) > before, "node {node}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn failed_merge_leaves_no_pin() {
+    let fake = Fake::new(4);
+    let client = split(&fake).await;
+    let right = client.keyspace("split").put("m", "1").await.unwrap().shard;
+    let before = client.catalog();
+    // The fake's replicas never report that they are closed.
+    let failure = client.merge("split", "m").await.unwrap_err();
+    let after = client.newest_catalog().await.unwrap();
+    let [old, new] = [&before, &after].map(|it| &it.live_shard(right).unwrap().members);
+    assert_ne!(old, new, "{failure}");
+    assert_eq!(after.balance().shard(right), before.balance().shard(right));
+}
