@@ -46,6 +46,12 @@ impl TxnTicket {
     pub fn of(failure: &Failure) -> Option<Self> {
         failure.message.rsplit_once(MARKER)?.1.parse().ok()
     }
+
+    /// The key that locates the deciding shard. A query needs read or write permission for it.
+    #[must_use]
+    pub fn anchor(&self) -> &PartKey {
+        &self.anchor
+    }
 }
 
 /// Appends the ticket to a failure whose outcome is unknown.

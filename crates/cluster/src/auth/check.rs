@@ -123,7 +123,7 @@ impl Check<'_> {
 
     /// Checks the key that routes a step of a transaction: the first one that its part reads or
     /// writes. Beyond that, a transaction is protected by the random id of its client.
-    fn part_key(self, key: &[u8]) -> Result<(), Denied> {
+    pub fn part_key(self, key: &[u8]) -> Result<(), Denied> {
         self.user()?;
         self.key(Action::Read, key).or_else(|_| self.key(Action::Write, key))
     }

@@ -1,6 +1,7 @@
 //! What each gRPC method and HTTP route requires. The tests fail for one that is not listed.
 
 use atoll_base::{KeyspaceId, LeaseId};
+use atoll_client::TxnTicket;
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::{Check, Denied, Level, Rights};
 use atoll_state_machine::KeyEnd;
@@ -138,8 +139,7 @@ fn kv(method: &str) -> Option<Rule> {
                 decode_leaderless(pb::LeaderlessRequest { token: Bytes::new(), ..m.clone() });
             request.map_or(check.root(), |request| check.leaderless(&request))
         })),
-        // The ticket holds the random id of its client.
-        "TxnOutcome" => Unary(USER),
+        "TxnOutcome" => Unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
         "Scan" => Stream(range),
         "Watch" => Stream(message!(|call, m: pb::WatchRequest| {
             call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
@@ -311,6 +311,15 @@ impl Call<'_> {
             }?;
         }
         Ok(self.keyspace(name))
+    }
+
+    /// The service refuses a malformed ticket.
+    fn ticket(&self, text: &str) -> Result<(), Denied> {
+        let Ok(ticket) = text.parse::<TxnTicket>() else { return Ok(()) };
+        self.catalog.with(|catalog| match catalog.keyspace_name(ticket.anchor().keyspace) {
+            Some(keyspace) => Check { keyspace, ..self.etcd }.part_key(&ticket.anchor().key),
+            None => self.etcd.root(),
+        })
     }
 
     fn etcd_read(&self, key: &Bytes, end: Bytes) -> Result<(), Denied> {

@@ -177,3 +177,20 @@ async fn keep_alive_in_an_internal_keyspace_needs_root() {
     responses.message().await.unwrap();
     assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn txn_outcome_needs_a_permission_for_the_key_of_the_ticket() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    enable(&cluster).await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let mut kv = stub::kv_client::KvClient::new(app.channel.clone());
+    let denied = Some(Code::PermissionDenied);
+    // Keys `app/` and `z` of `default`, then `app/` of `system` and of an unknown keyspace.
+    for (key, code) in
+        [("2-6170702f", None), ("2-7a", denied), ("1-6170702f", denied), ("ff-6170702f", denied)]
+    {
+        let request = app.request(pb::TxnOutcomeRequest { ticket: format!("7-1-2-{key}") });
+        assert_eq!(kv.txn_outcome(request).await.err().map(|status| status.code()), code, "{key}");
+    }
+}
