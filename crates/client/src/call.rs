@@ -449,7 +449,11 @@ pub(crate) struct CommandIdGuard {
 
 impl CommandIdGuard {
     pub(crate) fn new(route: &Route) -> Result<Self, Failure> {
-        Self::from(route, |state| &state.ids)
+        Self::for_user(route, None)
+    }
+
+    pub(crate) fn for_user(route: &Route, user: Option<&str>) -> Result<Self, Failure> {
+        Self::from(route, user, |state| &state.ids)
     }
 
     /// Stops using this client id, whose session has expired on the shard.
@@ -458,11 +462,15 @@ impl CommandIdGuard {
     }
 
     fn for_wait(route: &Route) -> Result<Self, Failure> {
-        Self::from(route, |state| &state.wait_ids)
+        Self::from(route, None, |state| &state.wait_ids)
     }
 
-    fn from(route: &Route, ids: fn(&ShardState) -> &CommandIds) -> Result<Self, Failure> {
-        let id = ids(&route.state).take()?;
+    fn from(
+        route: &Route,
+        user: Option<&str>,
+        ids: fn(&ShardState) -> &CommandIds,
+    ) -> Result<Self, Failure> {
+        let id = ids(&route.state).take(user)?;
         Ok(Self { id, state: Arc::clone(&route.state), ids })
     }
 }

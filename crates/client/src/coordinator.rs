@@ -32,13 +32,14 @@ impl Inner {
         self: &Arc<Self>,
         parts: Vec<Part>,
         selected: Option<bool>,
+        user: Option<&str>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let anchor = self.locate(Where::Part(&parts[0].key), deadline).await?;
         if anchor.shard != parts[0].shard {
             return Ok(Outcome::Repeat(moved()));
         }
-        let id_guard = CommandIdGuard::new(&anchor)?;
+        let id_guard = CommandIdGuard::for_user(&anchor, user)?;
         let (sender, outcome) = oneshot::channel();
         let open = Open::new(self);
         tokio::spawn(coordinate(open, id_guard, parts, selected, deadline, sender));

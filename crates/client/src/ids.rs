@@ -18,8 +18,10 @@ use atoll_state_machine::CommandId;
 
 /// Maximum span between an identity's oldest unacknowledged sequence and its next one.
 pub(crate) const WINDOW: u32 = 128;
-/// Maximum identities per shard. When all windows are full, writes are rejected.
+/// Maximum identities per shard and user. When all windows are full, writes are rejected.
 const IDENTITIES_MAX: usize = 64;
+/// At this many identities of all users, the idle ones are discarded.
+const IDLE_MAX: usize = 1024;
 
 /// The identities of one shard.
 #[derive(Debug, Default)]
@@ -30,6 +32,8 @@ pub(crate) struct CommandIds {
 #[derive(Debug)]
 struct Identity {
     client: ClientId,
+    /// The user of a gateway that it is reserved for.
+    user: Option<Box<str>>,
     /// The oldest unacknowledged sequence.
     first: u64,
     /// The next sequence to assign.
@@ -39,8 +43,14 @@ struct Identity {
 }
 
 impl Identity {
-    fn new() -> Self {
-        Self { client: random_client(), first: 1, next: 1, acknowledged: 0 }
+    fn new(user: Option<&str>) -> Self {
+        Self {
+            client: random_client(),
+            user: user.map(Box::from),
+            first: 1,
+            next: 1,
+            acknowledged: 0,
+        }
     }
 
     fn take(&mut self) -> Option<CommandId> {
@@ -68,12 +78,13 @@ impl CommandIds {
     ///
     /// # Errors
     /// `Overloaded` when every window is full.
-    pub(crate) fn take(&self) -> Result<CommandId, Failure> {
+    pub(crate) fn take(&self, user: Option<&str>) -> Result<CommandId, Failure> {
         let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(id) = identities.iter_mut().find_map(Identity::take) {
+        let is_own = |identity: &Identity| identity.user.as_deref() == user;
+        if let Some(id) = identities.iter_mut().filter(|i| is_own(i)).find_map(Identity::take) {
             return Ok(id);
         }
-        if identities.len() >= IDENTITIES_MAX {
+        if identities.iter().filter(|i| is_own(i)).count() >= IDENTITIES_MAX {
             let open = IDENTITIES_MAX * WINDOW as usize;
             return Err(Failure::new(
                 Code::Overloaded,
@@ -82,7 +93,10 @@ impl CommandIds {
                 ),
             ));
         }
-        let mut identity = Identity::new();
+        if identities.len() >= IDLE_MAX {
+            identities.retain(|i| i.first < i.next);
+        }
+        let mut identity = Identity::new(user);
         let id = identity.take().expect("a new window is empty");
         identities.push(identity);
         Ok(id)
@@ -127,22 +141,22 @@ mod tests {
     #[test]
     fn first_unacknowledged_advances_with_replies() {
         let ids = CommandIds::default();
-        let taken: Vec<CommandId> = (0..5).map(|_| ids.take().unwrap()).collect();
+        let taken: Vec<CommandId> = (0..5).map(|_| ids.take(None).unwrap()).collect();
         assert!(taken.iter().all(|id| id.first_unacknowledged == Sequence(1)));
         for i in [1, 2, 0] {
             ids.acknowledge(taken[i]);
         }
-        let next = ids.take().unwrap();
+        let next = ids.take(None).unwrap();
         assert_eq!((next.sequence, next.first_unacknowledged), (Sequence(6), Sequence(4)));
     }
 
     #[test]
     fn stuck_request_rotates_the_client_id() {
         let ids = CommandIds::default();
-        let stuck = ids.take().unwrap();
+        let stuck = ids.take(None).unwrap();
         let others: Vec<CommandId> = (0..300)
             .map(|_| {
-                let id = ids.take().unwrap();
+                let id = ids.take(None).unwrap();
                 ids.acknowledge(id);
                 id
             })
@@ -152,7 +166,7 @@ mod tests {
         }
         assert_ne!(others[299].client, stuck.client);
         ids.acknowledge(stuck);
-        let next = ids.take().unwrap();
+        let next = ids.take(None).unwrap();
         assert_eq!(next.client, stuck.client);
         assert_eq!(next.sequence, next.first_unacknowledged);
     }
@@ -160,14 +174,25 @@ mod tests {
     #[test]
     fn full_windows_reject_new_ids() {
         let ids = CommandIds::default();
-        let taken: Vec<CommandId> = std::iter::from_fn(|| ids.take().ok()).collect();
+        let taken: Vec<CommandId> = std::iter::from_fn(|| ids.take(None).ok()).collect();
         assert_eq!(taken.len(), IDENTITIES_MAX * WINDOW as usize);
-        assert_eq!(ids.take().unwrap_err().code, Code::Overloaded);
+        assert_eq!(ids.take(None).unwrap_err().code, Code::Overloaded);
         for id in &taken {
             ids.acknowledge(*id);
         }
         ids.retire(taken[0]);
         ids.acknowledge(taken[0]);
-        assert_ne!(ids.take().unwrap().client, taken[0].client);
+        assert_ne!(ids.take(None).unwrap().client, taken[0].client);
+    }
+
+    #[test]
+    fn idle_identities_of_users_are_discarded() {
+        let ids = CommandIds::default();
+        let open = ids.take(None).unwrap();
+        for user in 0..IDLE_MAX {
+            ids.acknowledge(ids.take(Some(&user.to_string())).unwrap());
+        }
+        assert_eq!(ids.identities.lock().unwrap().len(), 2);
+        assert_eq!(ids.take(None).unwrap().client, open.client);
     }
 }

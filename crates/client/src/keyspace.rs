@@ -28,6 +28,7 @@ pub struct Keyspace {
     pub(crate) name: Arc<str>,
     timeout: Option<Duration>,
     guards: Arc<[Guard]>,
+    pub(crate) user: Option<Arc<str>>,
     pub(crate) leaderless: LeaderlessOptions,
 }
 
@@ -93,7 +94,14 @@ impl Client {
 impl Keyspace {
     pub(crate) fn new(client: Client, name: &str) -> Self {
         let leaderless = LeaderlessOptions::default();
-        Self { client, name: Arc::from(name), timeout: None, guards: Arc::new([]), leaderless }
+        Self {
+            client,
+            name: Arc::from(name),
+            timeout: None,
+            guards: Arc::new([]),
+            user: None,
+            leaderless,
+        }
     }
 
     /// The keyspace name.
@@ -124,6 +132,14 @@ impl Keyspace {
     #[must_use]
     pub fn guarded_by(mut self, guard: Guard) -> Self {
         self.guards = self.guards.iter().cloned().chain([guard]).collect();
+        self
+    }
+
+    /// For gateways: transactions through this handle use client ids reserved for `user`. A ticket
+    /// reveals its client id, which gives access to the stored replies. Permissions are unchanged.
+    #[must_use]
+    pub fn on_behalf_of(mut self, user: &str) -> Self {
+        self.user = Some(user.into());
         self
     }
 

@@ -125,7 +125,7 @@ impl Client {
         plan: &Plan,
         deadline: Instant,
     ) -> Result<Option<Failure>, Failure> {
-        match self.inner().attempt_plan(plan, Some(true), deadline).await? {
+        match self.inner().attempt_plan(plan, Some(true), None, deadline).await? {
             Outcome::Done { succeeded, .. } => Ok((!succeeded).then(changed)),
             Outcome::Repeat(failure) => Ok(Some(failure)),
             Outcome::Failed(failure) => Err(failure),

@@ -204,9 +204,10 @@ impl Txn {
     pub async fn commit(self) -> Result<TxnResponse, Failure> {
         let deadline = self.home.deadline();
         let plan = self.plan(deadline).await?;
+        let user = self.home.user.as_deref();
         let mut backoff = Backoff::new();
         loop {
-            let failure = match self.home.inner().attempt_plan(&plan, None, deadline).await? {
+            let failure = match self.home.inner().attempt_plan(&plan, None, user, deadline).await? {
                 Outcome::Done { shard, revision, succeeded, results } => {
                     self.note_acknowledged(succeeded);
                     return Ok(TxnResponse { shard, revision, succeeded, results });

@@ -19,6 +19,7 @@ impl Inner {
         self: &Arc<Self>,
         plan: &Plan,
         selected: Option<bool>,
+        user: Option<&str>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let division = {
@@ -31,15 +32,15 @@ impl Inner {
                     guards if guards.is_empty() => Op::Txn(op),
                     guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
                 };
-                let id_guard =
-                    CommandIdGuard::new(&self.locate(Where::Part(&key), deadline).await?)?;
+                let route = self.locate(Where::Part(&key), deadline).await?;
+                let id_guard = CommandIdGuard::for_user(&route, user)?;
                 let outcome = self.commit_in_one(&id_guard, &key, op, selected, deadline).await;
                 outcome.map_err(|failure| with_ticket(failure, &id_guard, &key, selected))
             }
-            Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, deadline).await,
+            Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, user, deadline).await,
             // A range that was read lies in several shards now.
             Ok(Division::ReadFirst) if selected.is_some() => Err(crate::coordinator::moved()),
-            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, deadline)).await,
+            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, user, deadline)).await,
             Err(failure) => Err(failure),
         };
         match outcome {
@@ -104,13 +105,15 @@ impl Inner {
     async fn commit_branch(
         self: &Arc<Self>,
         plan: &Plan,
+        user: Option<&str>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         let mut branch = Branch::new(plan);
         while let Some(read) = branch.next_read() {
             branch.on_read(self.read_range(read, deadline).await?);
         }
-        let outcome = self.attempt_plan(branch.plan(), Some(branch.succeeded()), deadline).await?;
+        let outcome =
+            self.attempt_plan(branch.plan(), Some(branch.succeeded()), user, deadline).await?;
         Ok(branch.outcome(outcome))
     }
 

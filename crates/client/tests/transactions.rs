@@ -494,3 +494,20 @@ async fn snapshot_is_renewed_in_all_shards_while_some_hang() {
         missing.retain(|shard| Some(*shard) != next);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn users_of_a_gateway_share_no_client_id() {
+    for second in ["b", "z"] {
+        let (fake, client) = cluster().await;
+        let split = client.keyspace("split");
+        split.put("a", "1").await.unwrap();
+        for user in ["ann", "bob", "ann"] {
+            let txn = split.clone().on_behalf_of(user).txn();
+            txn.put("a", "1").put(second, "1").commit().await.unwrap();
+        }
+        let commits = fake.applied().into_iter().filter(|command| !is_prepare(&command.op));
+        let ids: Vec<_> = commits.filter_map(|command| Some(command.id?.client)).collect();
+        let [own, ann, bob, again] = ids[..] else { panic!("{ids:?}") };
+        assert!(own != ann && own != bob && ann != bob && ann == again, "{ids:?}");
+    }
+}

@@ -27,6 +27,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::access::Login;
 use super::in_flight::InFlight;
 use super::old_clients::{OldClients, has_several_keys};
 use super::request_timeout;
@@ -321,7 +322,8 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);

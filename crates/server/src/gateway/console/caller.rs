@@ -52,7 +52,8 @@ impl Caller {
             let end = keys.end().cloned().map_or(KeyEnd::ToEnd, KeyEnd::Until);
             login.check_keys(CALL, action, name, keys.start(), &end)?;
         }
-        Ok(self.client.keyspace(name))
+        let user = self.login.as_ref().and_then(Login::user).unwrap_or_default();
+        Ok(self.client.keyspace(name).on_behalf_of(&user))
     }
 
     pub(super) fn jobs(&self) -> Result<Jobs, ApiError> {
