@@ -52,8 +52,7 @@ impl Target {
             Err(e) if e.kind() == io::ErrorKind::NotFound => None,
             Err(e) => return Err(e),
         };
-        let is_open_already = path.starts_with("/dev") || path.starts_with("/proc");
-        if is_open_already || old.as_ref().is_some_and(|old| !old.is_file()) {
+        if is_descriptor(path) || old.as_ref().is_some_and(|old| !old.is_file()) {
             return stream(File::options().append(true).open(path)?);
         }
         let path = resolve_links(path)?;
@@ -129,6 +128,12 @@ fn failed(path: &Path, error: &io::Error) -> Problem {
     Problem::local(format!("write of {}", path.display()), error)
 }
 
+/// Whether the path names an open file descriptor, whose file must not be replaced.
+fn is_descriptor(path: &Path) -> bool {
+    let names = ["/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr", "/proc"];
+    names.iter().any(|name| path.starts_with(name))
+}
+
 /// Follows symbolic links. The target need not exist.
 fn resolve_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
@@ -201,5 +206,18 @@ mod tests {
         drop(Target::open(Some(&at("new"))).unwrap());
         export(Path::new("/dev/null"), "5");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 7, "nothing temporary is left");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn file_under_dev_is_replaced_unless_named_by_descriptor() {
+        use std::os::fd::AsRawFd as _;
+        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+        let path = folder.path().join("x.jsonl");
+        export(&path, "1");
+        export(&path, "2");
+        let open = File::open(&path).unwrap();
+        export(Path::new(&format!("/dev/fd/{}", open.as_raw_fd())), "3");
+        assert_eq!(fs::read_to_string(path).unwrap(), "23");
     }
 }
