@@ -1,7 +1,7 @@
 //! `stream`: manages, writes and reads durable streams. `stream consume` is in `consume.rs`.
 
 use std::ffi::OsString;
-use std::io::{BufRead as _, Read as _};
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
@@ -257,9 +257,9 @@ async fn publish_lines(
     const LINES: usize = 500;
     const BYTES: u64 = 1 << 19;
     let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0_u64);
-    let mut lines = std::io::stdin().lock().split(b'\n');
+    let mut input = BufReader::with_capacity(BYTES as usize, std::io::stdin().lock());
     loop {
-        let line = lines.next().transpose();
+        let line = input.by_ref().split(b'\n').next().transpose();
         let line = line.map_err(|e| Problem::local("read of standard input", &e))?;
         let is_last = line.is_none();
         if let Some(line) = line {
@@ -267,7 +267,9 @@ async fn publish_lines(
             bytes += message.cost();
             batch.push(message);
         }
-        if batch.len() >= LINES || bytes >= BYTES || (is_last && !batch.is_empty()) {
+        // The next read may block for any time, as after `tail -f`.
+        let is_drained = !input.buffer().contains(&b'\n');
+        if batch.len() >= LINES || bytes >= BYTES || (is_drained && !batch.is_empty()) {
             count += batch.len() as u64;
             bytes = 0;
             // Publish one by one, so that only an oversized message is rejected.

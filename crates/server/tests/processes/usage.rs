@@ -246,3 +246,25 @@ async fn imports(sh: &Shell<'_>) {
     assert_eq!(ended.status.code(), Some(6), "{err}");
     assert!(err.contains("interrupted") && err.contains("1 records are stored"), "{err}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lines_are_published_while_the_input_stays_open() {
+    let _turn = Turn::among_others();
+    let cluster = cluster().await;
+    let sh = shell(&cluster);
+    sh.text(&["stream", "create", "s"]);
+    let mut child = command(sh.folder)
+        .args(["stream", "publish", "s", "--lines", "--endpoints", &sh.endpoint])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    child.stdin.as_mut().unwrap().write_all(b"first\nunfinished").unwrap();
+    eventually("the first line is published", LONG, async || {
+        let text = sh.text(&["stream", "read", "s"]);
+        if text.contains("first") { Ok(()) } else { Err(text) }
+    })
+    .await;
+    assert!(child.wait().unwrap().success());
+    assert!(sh.text(&["stream", "read", "s"]).contains("unfinished"));
+}
