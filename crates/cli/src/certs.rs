@@ -14,6 +14,7 @@ use rcgen::{
 };
 
 use super::exit::{Ended, Problem};
+use super::output::show;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Validity of the CA certificate.
@@ -69,10 +70,10 @@ impl CertsArgs {
         let local = |error: io::Error| Problem::local("creation of certificates", &error);
         fs::create_dir_all(&folder).map_err(local)?;
         let authority = Authority::open(&folder)?;
-        println!("{}: keep it off the nodes", folder.join("ca.key").display());
+        show!("{}: keep it off the nodes", folder.join("ca.key").display());
         for owner in owners {
             let until = authority.sign(&folder, owner)?;
-            println!("{}: valid until {until}", folder.join(owner.name()).display());
+            show!("{}: valid until {until}", folder.join(owner.name()).display());
         }
         Ok(Ended::Success)
     }

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
-use super::output::Printer;
+use super::output::{Printer, note};
 use super::supervised_command::{interrupted, seconds};
 use crate::quantity;
 
@@ -147,13 +147,13 @@ impl Runner {
         let settled = match code {
             0 => delivery.ack().await,
             code => {
-                eprintln!("atoll: message {offset} of {stream} failed: exit code {code}");
+                note!("atoll: message {offset} of {stream} failed: exit code {code}");
                 delivery.nak(None).await
             }
         };
         match settled {
             Err(failure) if failure.code == Code::PreconditionFailed => {
-                eprintln!("atoll: this worker no longer holds message {offset}: {failure}");
+                note!("atoll: this worker no longer holds message {offset}: {failure}");
                 Ok(())
             }
             other => Ok(other?),

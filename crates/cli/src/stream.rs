@@ -16,7 +16,7 @@ use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
-use super::output::{Format, Printer, print_line, table};
+use super::output::{Format, Printer, note, print_line, table};
 use super::text::{Encoding, TextArgs};
 use crate::quantity;
 
@@ -329,7 +329,7 @@ impl ReadArgs {
             let (page, _) = page?;
             if reader.skipped() > skipped {
                 let missed = reader.skipped() - skipped;
-                eprintln!("atoll: {missed} messages were removed before they were read");
+                note!("atoll: {missed} messages were removed before they were read");
                 skipped = reader.skipped();
             }
             let mut printer = Printer::new();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, table};
+use crate::output::{Format, Printer, note, print_line, table};
 
 use super::run::{Progress, wait_reason};
 
@@ -54,7 +54,7 @@ fn parse_task(text: &str) -> Result<Task, String> {
 impl ListArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let jobs = self.connect.client().await?.jobs().list().await?;
-        show(&jobs, self.connect.output);
+        show(&jobs, self.connect.output)?;
         Ok(Ended::Success)
     }
 }
@@ -65,16 +65,16 @@ impl StatusArgs {
         let job = self.connect.client().await?.jobs().get(id).state().await?;
         if self.connect.output == Format::Table {
             if let Some(why) = wait_reason(&job) {
-                eprintln!("waiting: {why}");
+                note!("waiting: {why}");
             }
             for (name, total) in job.counters() {
-                println!("{name}\t{total}");
+                print_line(format_args!("{name}\t{total}"))?;
             }
             if !job.record.error.is_empty() {
-                eprintln!("{}", job.record.error);
+                note!("{}", job.record.error);
             }
         }
-        show(&[(id, job)], self.connect.output);
+        show(&[(id, job)], self.connect.output)?;
         Ok(Ended::Success)
     }
 }
@@ -82,21 +82,23 @@ impl StatusArgs {
 impl LogsArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let job = self.connect.client().await?.jobs().get(JobId(self.job)).state().await?;
+        let mut printer = Printer::new();
         let is_selected = |task: Task| self.task.is_none_or(|selected| selected == task);
         for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_selected(*task)) {
             let (node, error) = (fail.node, &fail.error);
-            println!("{task}, failure {} on node {node}: {error}", number + 1);
-            print!("{}", fail.log);
+            printer.line(format_args!("{task}, failure {} on node {node}: {error}", number + 1))?;
+            printer.bytes(fail.log.as_bytes())?;
         }
         for (task, (done, _)) in job.done.iter().filter(|(task, _)| is_selected(**task)) {
             for record in &done.skipped {
-                println!("{task} skipped a {record}");
+                printer.line(format_args!("{task} skipped a {record}"))?;
             }
             if !done.log.is_empty() {
-                println!("{task} on node {}:", done.node);
-                print!("{}", done.log);
+                printer.line(format_args!("{task} on node {}:", done.node))?;
+                printer.bytes(done.log.as_bytes())?;
             }
         }
+        printer.flush()?;
         Ok(Ended::Success)
     }
 }
@@ -105,15 +107,14 @@ impl CancelArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let was_running = self.connect.client().await?.jobs().get(JobId(self.job)).cancel().await?;
         let state = if was_running { "is cancelled" } else { "was finished before" };
-        println!("job {} {state}", self.job);
+        print_line(format_args!("job {} {state}", self.job))?;
         Ok(Ended::Success)
     }
 }
 
-fn show(jobs: &[(JobId, JobState)], format: Format) {
+fn show(jobs: &[(JobId, JobState)], format: Format) -> Result<(), Problem> {
     if format == Format::Json {
-        jobs.iter().for_each(|(id, job)| println!("{}", in_json(*id, job)));
-        return;
+        return jobs.iter().try_for_each(|(id, job)| print_line(in_json(*id, job)));
     }
     let mut rows = table(["job", "what", "phase", "map", "reduce", "running on", "output"]);
     for (id, job) in jobs {
@@ -131,7 +132,7 @@ fn show(jobs: &[(JobId, JobState)], format: Format) {
             job.record.job.output.clone().unwrap_or_default(),
         ]);
     }
-    println!("{rows}");
+    print_line(rows)
 }
 
 /// Describes a job as `atoll job list --output json` and the console show it.

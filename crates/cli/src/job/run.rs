@@ -8,7 +8,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::connect::EndpointArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::Printer;
+use crate::output::{Printer, note, print_line};
 
 use super::work::{Summary, WorkArgs};
 
@@ -38,7 +38,7 @@ impl RunArgs {
         let client = self.endpoints.client_with(Options::default()).await?;
         let handle = client.jobs().run_with(job, self.attempts).await?;
         if self.detach {
-            println!("{}", handle.id());
+            print_line(handle.id())?;
             return Ok(Ended::Success);
         }
         let job = tokio::select! {
@@ -73,7 +73,7 @@ async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
             && let Some(why) = job.and_then(wait_reason)
             && why != last_printed
         {
-            bar.suspend(|| eprintln!("job {} waits: {why}", handle.id()));
+            bar.suspend(|| note!("job {} waits: {why}", handle.id()));
             last_printed = why;
         }
         changed.unwrap_or(Ok(()))?;

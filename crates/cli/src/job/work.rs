@@ -8,6 +8,7 @@ use clap::Args;
 use indicatif::HumanBytes;
 
 use crate::exit::Problem;
+use crate::output::note;
 
 /// Functions, inputs and output of a job.
 #[derive(Args, Clone, Debug)]
@@ -113,14 +114,12 @@ impl Summary {
             }
             (Some(folder), parts) => format!("{folder}: {} parts, {lines} lines", parts.len()),
         };
-        eprintln!(
-            "map {maps}/{maps}  reduce {reduces}/{reduces}  {input} in {took:.1} s  {output}"
-        );
+        note!("map {maps}/{maps}  reduce {reduces}/{reduces}  {input} in {took:.1} s  {output}");
         for record in &self.skipped {
-            eprintln!("skipped a {record}");
+            note!("skipped a {record}");
         }
         for (name, total) in &self.counters {
-            eprintln!("{name}\t{total}");
+            note!("{name}\t{total}");
         }
     }
 }

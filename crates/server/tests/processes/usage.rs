@@ -268,3 +268,17 @@ async fn lines_are_published_while_the_input_stays_open() {
     assert!(child.wait().unwrap().success());
     assert!(sh.text(&["stream", "read", "s"]).contains("unfinished"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn closed_output_pipe_is_no_error() {
+    let _turn = Turn::among_others();
+    let cluster = cluster().await;
+    let sh = shell(&cluster);
+    for line in ["job list", "certs create tls --user ann"] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let mut command = command(sh.folder);
+        command.args(line.split(' ')).env("ATOLL_ENDPOINTS", &sh.endpoint).stdout(closed);
+        assert!(command.status().unwrap().success(), "{line}");
+    }
+    assert!(sh.folder.join("tls/ann/tls.crt").exists());
+}
