@@ -32,7 +32,7 @@ pub struct SimArgs {
     seed: u64,
     /// Range of seeds to run; B is exclusive
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
-    seeds: Option<std::ops::Range<u64>>,
+    seeds: Option<std::ops::RangeInclusive<u64>>,
     /// Run the separate simulation of this component
     #[arg(long, value_enum, conflicts_with_all = [
         "nodes", "faults", "script", "steps", "jobs", "bug", "lines", "trace"
@@ -72,7 +72,7 @@ enum Component {
 }
 
 impl Component {
-    fn run(self, seeds: std::ops::Range<u64>) -> Ended {
+    fn run(self, seeds: std::ops::RangeInclusive<u64>) -> Ended {
         let fails = |seed: &u64| {
             let violation = match self {
                 Self::Leaderless => atoll_sim::leaderless::run_leaderless(*seed, None).err(),
@@ -90,11 +90,15 @@ impl Component {
 #[derive(Clone)]
 struct Faults(Vec<FaultKind>);
 
-fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
+fn parse_seeds(text: &str) -> Result<std::ops::RangeInclusive<u64>, String> {
     let (from, to) = text.split_once("..").ok_or("expected A..B, for example 0..1000")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("`{text}`: {error}"));
     let seeds = number(from)?..number(to)?;
-    if seeds.is_empty() { Err(format!("range {text} is empty")) } else { Ok(seeds) }
+    if seeds.is_empty() {
+        Err(format!("range {text} is empty"))
+    } else {
+        Ok(seeds.start..=seeds.end - 1)
+    }
 }
 
 fn parse_faults(text: &str) -> Result<Faults, String> {
@@ -119,7 +123,7 @@ fn parse_injected_bug(text: &str) -> Result<ShellBug, String> {
 
 impl SimArgs {
     pub(crate) fn run(self) -> Result<Ended, Problem> {
-        let seeds = self.seeds.clone().unwrap_or(self.seed..self.seed + 1);
+        let seeds = self.seeds.clone().unwrap_or(self.seed..=self.seed);
         if let Some(component) = self.only {
             return Ok(component.run(seeds));
         }
@@ -191,20 +195,24 @@ impl SimArgs {
 }
 
 /// Runs the seeds on `jobs` threads. Stops early after `FAILURES_MAX` failures.
-fn run_all(options: &Options, seeds: &std::ops::Range<u64>, jobs: u64) -> BTreeMap<u64, Outcome> {
-    let next = AtomicU64::new(seeds.start);
+fn run_all(
+    options: &Options,
+    seeds: &std::ops::RangeInclusive<u64>,
+    jobs: u64,
+) -> BTreeMap<u64, Outcome> {
+    let next = AtomicU64::new(0);
     let (sender, receiver) = mpsc::sync_channel::<Outcome>(1024);
-    let total = seeds.end - seeds.start;
+    let total = seeds.end() - seeds.start() + 1;
     let progress = ProgressBar::new(total);
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             let (next, sender) = (&next, sender.clone());
             scope.spawn(move || {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let wanted = seed < seeds.end;
-                    let options = Options { seed, ..options.clone() };
-                    if !wanted || sender.send(atoll_sim::run(&options)).is_err() {
+                let advance = |index| (index < total).then(|| index + 1);
+                while let Ok(index) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, advance)
+                {
+                    let options = Options { seed: seeds.start() + index, ..options.clone() };
+                    if sender.send(atoll_sim::run(&options)).is_err() {
                         return;
                     }
                 }
@@ -218,7 +226,7 @@ fn run_all(options: &Options, seeds: &std::ops::Range<u64>, jobs: u64) -> BTreeM
             failures += usize::from(!outcome.is_ok());
             outcomes.insert(outcome.seed, outcome);
             if failures >= FAILURES_MAX {
-                next.store(seeds.end, Ordering::Relaxed);
+                next.store(total, Ordering::Relaxed);
             }
         }
         progress.finish_and_clear();

@@ -282,3 +282,12 @@ async fn closed_output_pipe_is_no_error() {
     }
     assert!(sh.folder.join("tls/ann/tls.crt").exists());
 }
+
+#[test]
+fn simulator_runs_the_largest_seed() {
+    let _turn = Turn::among_others();
+    let folder = tempfile::tempdir().unwrap();
+    let sh = Shell { folder: folder.path(), endpoint: String::new() };
+    let text = sh.text(&["sim", "--seed", &u64::MAX.to_string(), "--nodes=1", "--faults=none"]);
+    assert!(text.contains("runs 1,"), "{text}");
+}
