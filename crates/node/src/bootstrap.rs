@@ -14,14 +14,23 @@ use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Term};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::Role;
+use atoll_storage::{RecoveredShard, StoredLogLoss};
 
 use crate::lane::Lane;
 use crate::leaderless::create_initial;
 use crate::members::wished;
-use crate::records::{self, Held};
+use crate::records::{self, Held, RecordsError};
 
 /// The epoch of a shard's first descriptor.
 pub(crate) const FOUNDING: Epoch = Epoch(1);
+
+/// Whether `node` is known to have been a member ever since the shard was created. The catalog gives
+/// such members the shard's id as incarnation; that of shard 1 is also a node's incarnation.
+pub(crate) fn is_initial_member(descriptor: &Descriptor, node: NodeId) -> bool {
+    let shard = descriptor.shard;
+    shard != ShardId::SYSTEM
+        && descriptor.members.iter().any(|m| m.node == node && m.incarnation.0 == shard.0)
+}
 
 /// A witness can't read the entry of a split: it starts from the child's first descriptor.
 pub(crate) fn is_witness_of_child(descriptor: &Descriptor, node: NodeId) -> bool {
@@ -57,6 +66,27 @@ impl BootstrapReplicas {
 }
 
 impl Lane {
+    /// Whether `recovered`, which may be empty, is all that this node ever logged for the shard.
+    ///
+    /// Votes and entries are logged before they are acknowledged, so they are missing only if:
+    ///
+    /// * An earlier replica or disk had them. Then the node has left the shard at some time: a
+    ///   node that lost its disk can't start while it is a member.
+    /// * The log is damaged. A child votes before the engine has persisted it, so a lost section of
+    ///   unknown shards may have held its only trace.
+    pub(crate) fn has_complete_log(
+        &self,
+        descriptor: &Descriptor,
+        recovered: &RecoveredShard,
+    ) -> Result<bool, RecordsError> {
+        let engine = self.turn.engine.as_ref();
+        Ok(is_initial_member(descriptor, self.turn.config.node)
+            && records::replica_tombstone(engine, descriptor.shard)?.is_none()
+            && recovered.damaged.is_none()
+            && recovered.hard_state.is_none_or(|state| state.log_loss == StoredLogLoss::None)
+            && !records::has_lost_section(engine)?)
+    }
+
     /// Records this node as an initial member. The replica is created once the record is persisted.
     pub(crate) fn begin_founding(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
@@ -71,6 +101,12 @@ impl Lane {
         if descriptor.protocol == Protocol::Leaderless {
             create_initial(&descriptor, &mut self.turn);
         }
+        self.create_when_persisted(descriptor);
+    }
+
+    /// Creates the replica after the next persist, which must cover its descriptor.
+    pub(crate) fn create_when_persisted(&mut self, descriptor: Descriptor) {
+        let shard = descriptor.shard;
         self.bootstrap_replicas.waiting.insert(shard, descriptor);
         self.bootstrap_replicas.unasked.push(shard);
         self.maintenance.persist_soon();

@@ -8,7 +8,8 @@
 //! entry, and store it apart from later descriptors (`bootstrap`). A replica created at a later
 //! epoch without local state is uninitialized: it has no configuration, neither votes nor
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
-//! outvote those that have the data. Only a member that missed a split votes (SHARD-6).
+//! outvote those that have the data. The exception is an initial member that missed the first
+//! descriptor or the split (SHARD-6): it votes if [`Lane::has_complete_log`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use atoll_storage::{
 };
 use bytes::Bytes;
 
-use crate::bootstrap::{FOUNDING, is_witness_of_child};
+use crate::bootstrap::{FOUNDING, is_initial_member, is_witness_of_child};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
@@ -174,11 +175,15 @@ impl Lane {
         // A removed replica is opened too, and shows in the status until it is retired.
         let is_here = self.undescribed.contains_key(&shard);
         let is_member = descriptor.members.iter().any(|m| m.node == node);
+        let missed_bootstrap = is_initial_member(&descriptor, node)
+            && descriptor.parent.is_none()
+            && descriptor.protocol != Protocol::Leaderless;
         let made = match (is_here, is_member) {
             (false, false) => return,
             (false, true) if descriptor.epoch == FOUNDING => self.found(descriptor),
             (false, true) if is_witness_of_child(&descriptor, node) => self.found(descriptor),
             _ if self.waits_for_keys(&descriptor) => return,
+            (false, true) if missed_bootstrap => return self.create_when_persisted(descriptor),
             _ => self.create(descriptor).map(|()| self.begin_child(shard)),
         };
         if let Err(e) = made {
@@ -232,7 +237,7 @@ impl Lane {
         let unfinished = matches!(held, Err(MachineError::SnapshotUnfinished { .. }));
         let only_state_lost = unfinished && damage.is_none();
         let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
-        let missed_split = has_complete_log && (is_empty || unfinished);
+        let missed_start = has_complete_log && (is_empty || unfinished);
         let spooled = match only_state_lost {
             true => self.unfinished_snapshot(shard)?,
             false => None,
@@ -248,9 +253,9 @@ impl Lane {
         let founding = founding.filter(|_| !injected_bug!(FoundingForgotten));
         let start_of_log = recovered.log.first_index().prev();
         // A child that kept its log but not its state may have to pass it on as interim leader.
-        let kept_log = missed_split && start_of_log == CHILD_START;
+        let kept_log = missed_start && start_of_log == CHILD_START;
         let founding = founding.unwrap_or_else(|| match descriptor.epoch {
-            CHILD_EPOCH if kept_log => wished(&descriptor),
+            CHILD_EPOCH if kept_log && descriptor.parent.is_some() => wished(&descriptor),
             _ => founding_members(&descriptor, self.turn.config.node),
         });
         let start = GroupStart {
@@ -263,7 +268,13 @@ impl Lane {
         let config = raft_config(&self.turn.config, &descriptor, self.turn.now);
         let group = RaftGroup::new(config, self.turn.now, start)
             .map_err(|source| OpenError::Log { shard, source })?;
-        let is_newcomer = group.core().membership().members.is_empty();
+        // A log can't be replayed without the initial range, which only the first descriptor has.
+        let lacks_start = is_empty
+            && start_of_log == LogIndex::ZERO
+            && left.is_none()
+            && !is_recorded
+            && founding.members.is_empty();
+        let is_newcomer = lacks_start || group.core().membership().members.is_empty();
         if is_newcomer {
             atoll_base::cov_mark!("a newcomer waits for its first snapshot");
             let reason = "it is new and waits for a snapshot from the leader".to_owned();
@@ -287,7 +298,7 @@ impl Lane {
         }
         self.replicas.insert(shard, replica);
         self.guarded(shard, |replica, turn| {
-            let input = match (rebuilding, missed_split || only_state_lost && !is_newcomer) {
+            let input = match (rebuilding, missed_start || only_state_lost && !is_newcomer) {
                 (false, _) => Input::Tick,
                 (true, true) => Input::StateLost,
                 (true, false) => Input::Damaged(forgot),

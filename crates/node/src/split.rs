@@ -24,7 +24,7 @@ use atoll_base::{LogIndex, ShardId, Time, injected_bug};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
 use atoll_state_machine::{AppliedSplit, CHILD_START, MachineError, SplitOp, StateMachine};
-use atoll_storage::{RecoveredShard, StoredLogLoss, WriteBatch};
+use atoll_storage::WriteBatch;
 use bytes::Bytes;
 
 use crate::lane::Lane;
@@ -128,27 +128,6 @@ impl Replica {
 }
 
 impl Lane {
-    /// Whether `recovered`, which may be empty, is all that this node ever logged for a child.
-    ///
-    /// Votes and entries are logged before they are acknowledged, so they are missing only if:
-    ///
-    /// * An earlier replica or disk had them. Then the node has left the shard since the split: a
-    ///   node that lost its disk can't start while it is a member.
-    /// * The log is damaged. A child votes before the engine has persisted it, so a lost section of
-    ///   unknown shards may have held its only trace.
-    pub(crate) fn has_complete_log(
-        &self,
-        child: &Descriptor,
-        recovered: &RecoveredShard,
-    ) -> Result<bool, RecordsError> {
-        let engine = self.turn.engine.as_ref();
-        Ok(child.is_member_since_split(self.turn.config.node)
-            && records::replica_tombstone(engine, child.shard)?.is_none()
-            && recovered.damaged.is_none()
-            && recovered.hard_state.is_none_or(|state| state.log_loss == StoredLogLoss::None)
-            && !records::has_lost_section(engine)?)
-    }
-
     /// Defers a descriptor whose range overlaps another local replica (SHARD-1). Returns `false` if
     /// the replica may be created.
     pub(crate) fn waits_for_keys(&mut self, descriptor: &Descriptor) -> bool {

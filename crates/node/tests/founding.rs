@@ -12,6 +12,7 @@ use atoll_cluster::plan::{self, KeyspaceSpec, members};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
+use atoll_replica::PeerBody;
 use atoll_storage::MemDisk;
 use bytes::Bytes;
 
@@ -161,4 +162,36 @@ fn replica_with_lost_log_does_not_vote() {
     cluster.run(5 * SECOND);
     let status = cluster.status(hurt, DATA);
     assert!(status.applied_index > LogIndex(0), "it is rebuilt: {status:?}");
+}
+
+#[test]
+fn initial_member_that_missed_the_first_descriptor_forms_a_majority() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let late = NodeId(3);
+    cluster.crash(late);
+    let shard = create(&mut cluster, "orders");
+    cluster.put(shard, "k", "v");
+    for node in [1, 2].map(NodeId) {
+        cluster.change(|c| members::prefer(c, shard, node));
+    }
+    cluster.settle(shard);
+    cluster.crash(NodeId(2));
+    cluster.loses =
+        Box::new(move |_, _, m| m.shard == shard && !matches!(m.body, PeerBody::Raft(_)));
+    cluster.start(late);
+    cluster.tell(late, vec![cluster.descriptor(shard)]);
+    cluster.run(15 * SECOND);
+    // It has received the log but no snapshot, and must not replay that log after a restart.
+    cluster.crash(late);
+    cluster.cut.insert(late);
+    cluster.start(late);
+    let status = cluster.status(late, shard);
+    assert!(status.last_index > LogIndex::ZERO, "{status:?}");
+    assert_eq!(status.state, "joining");
+    cluster.cut.clear();
+    cluster.loses = Box::new(|_, _, _| false);
+    cluster.run(5 * SECOND);
+    cluster.put(shard, "l", "w");
+    assert_eq!(cluster.get(shard, "k").unwrap(), "v");
+    cluster.assert_equal(shard);
 }

@@ -107,9 +107,11 @@ fn default_descriptor(system: &Descriptor) -> Descriptor {
     }
     let replicas = if loads.len() >= REPLICAS { REPLICAS } else { 1 };
     let nodes = placement::place(1, replicas, Catalog::new().balance(), &mut loads).remove(0);
-    let member = |node| ReplicaMember { node, incarnation: Incarnation(1), role: Role::Voter };
+    let shard = ShardId(ShardId::SYSTEM.0 + 1);
+    let member =
+        |node| ReplicaMember { node, incarnation: Incarnation(shard.0), role: Role::Voter };
     Descriptor {
-        shard: ShardId(ShardId::SYSTEM.0 + 1),
+        shard,
         keyspace: KeyspaceId::DEFAULT,
         members: nodes.into_iter().map(member).collect(),
         ..system.clone()

@@ -1,6 +1,6 @@
 //! Creating and dropping keyspaces.
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, KeyspaceId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, ShardId};
 use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 use bytes::Bytes;
@@ -52,7 +52,7 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
         options: spec.options,
         unknown: Bytes::new(),
     };
-    let shards = descriptors(catalog, &keyspace, next.record.shard, &starts, places);
+    let shards = descriptors(&keyspace, next.record.shard, &starts, places);
     let mut txn = create_txn(next, &keyspace, &shards);
     if catalog.format() >= ClusterFormat::V2 {
         txn.then.push(super::balance::enable_auto_split(keyspace.id));
@@ -61,14 +61,13 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
 }
 
 fn descriptors(
-    catalog: &Catalog,
     keyspace: &KeyspaceRecord,
     first: ShardId,
     starts: &[Bytes],
     places: Vec<Vec<NodeId>>,
 ) -> Vec<Descriptor> {
-    let member = |node| {
-        let incarnation = catalog.node(node).map_or_else(Default::default, |n| n.incarnation);
+    let member = |i: usize, node| {
+        let incarnation = Incarnation(first.0 + i as u64);
         ReplicaMember { node, incarnation, role: Role::Voter }
     };
     let shard = |(i, nodes): (usize, Vec<NodeId>)| Descriptor {
@@ -77,7 +76,7 @@ fn descriptors(
         start: starts[i].clone(),
         end: starts.get(i + 1).cloned(),
         epoch: Epoch(1),
-        members: nodes.into_iter().map(member).collect(),
+        members: nodes.into_iter().map(|node| member(i, node)).collect(),
         protocol: keyspace.protocol,
         options: keyspace.options,
         dropped: false,
