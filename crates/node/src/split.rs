@@ -80,6 +80,8 @@ impl Replica {
         atoll_base::cov_mark!("a shard was split");
         tracing::info!(shard = shard.0, child = op.child.0, index = index.0, "shard split");
         records::put_descriptor(&mut turn.applied, &child);
+        // The replica may be created from a later descriptor, which has another range.
+        records::put_held(&mut turn.applied, child.shard, &Held::described(&child));
         records::put_membership(&mut turn.applied, child.shard, &wished(&child).encode());
         // Without this record, a child that finds no log counts as having lost it (SHARD-6).
         if index > self.reshaping.suspect_through {

@@ -375,3 +375,25 @@ fn watch_credit_for_a_closed_or_missing_shard_has_no_response() {
     cluster.run(SECOND);
     assert!(cluster.take_answers().is_empty());
 }
+
+#[test]
+fn lagging_child_starts_with_the_range_of_its_split() {
+    let (mut cluster, late) = (with_keys(), NodeId(3));
+    cluster.loses = Box::new(move |_, to, message| message.shard == DATA && to == late);
+    split(&mut cluster);
+    cluster.put(CHILD, "z", "new");
+    cluster.change(|c| plan::finish_split(c, CHILD));
+    cluster.change(|c| Ok(plan::split(c, "default", &"x".into())?.map(|plan| plan.txn)));
+    cluster.settle(CHILD);
+    cluster.loses = Box::new(|_, _, _| false);
+    // The child's newest descriptor reaches the lane before the one from the split entry.
+    for _ in 0..1000 {
+        let newest = Input::Catalog(vec![cluster.descriptor(CHILD)]);
+        cluster.nodes.get_mut(&late).unwrap().inputs.insert(0, newest);
+        cluster.now = cluster.now.after(SECOND / 1000);
+        cluster.round();
+    }
+    cluster.assert_equal(CHILD);
+    let hashes = NODES.map(|node| cluster.nodes[&node].lane.check(CHILD).unwrap().unwrap());
+    assert_eq!(hashes, [hashes[0]; 3]);
+}
