@@ -390,6 +390,8 @@ async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
     for node in 1..=3 {
         let builder = atoll_client::Client::builder().links(std::sync::Arc::new(fake.clone()));
         let client = builder.addresses([format!("http://node{node}:1/")]).connect().await.unwrap();
+        // The client's watch of the catalog starts meanwhile and must not be counted.
+        client.keyspace("carts").get("a").await.unwrap_err();
         let before = fake.requests(node);
         client.keyspace("carts").get("a").await.unwrap_err();
         assert!(fake.requests(node) > before, "node {node}");
