@@ -18,14 +18,14 @@ use atoll_storage::{RecoveredShard, StoredLogLoss};
 
 use crate::lane::Lane;
 use crate::leaderless::create_initial;
-use crate::members::wished;
+use crate::members::desired_members;
 use crate::records::{self, Held, RecordsError};
 
 /// The epoch of a shard's first descriptor.
-pub(crate) const FOUNDING: Epoch = Epoch(1);
+pub(crate) const INITIAL_EPOCH: Epoch = Epoch(1);
 
-/// Whether `node` is known to have been a member ever since the shard was created. The catalog gives
-/// such members the shard's id as incarnation; that of shard 1 is also a node's incarnation.
+/// Whether `node` is known to have been a member ever since the shard was created. The catalog
+/// gives such members the shard's id as incarnation; that of shard 1 is also a node's incarnation.
 pub(crate) fn is_initial_member(descriptor: &Descriptor, node: NodeId) -> bool {
     let shard = descriptor.shard;
     shard != ShardId::SYSTEM
@@ -44,7 +44,7 @@ pub(crate) fn is_witness_of_child(descriptor: &Descriptor, node: NodeId) -> bool
 pub(crate) struct BootstrapReplicas {
     waiting: BTreeMap<ShardId, Descriptor>,
     /// Shards that no persist request covers yet.
-    unasked: Vec<ShardId>,
+    unpersisted: Vec<ShardId>,
     /// Shards whose initial range is recorded, because a later descriptor has a different one.
     reshaped: BTreeSet<ShardId>,
 }
@@ -60,8 +60,8 @@ impl BootstrapReplicas {
     }
 
     /// Takes the shards that the next persist request covers.
-    pub(crate) fn take_unasked(&mut self) -> Vec<ShardId> {
-        std::mem::take(&mut self.unasked)
+    pub(crate) fn take_unpersisted(&mut self) -> Vec<ShardId> {
+        std::mem::take(&mut self.unpersisted)
     }
 }
 
@@ -88,10 +88,10 @@ impl Lane {
     }
 
     /// Records this node as an initial member. The replica is created once the record is persisted.
-    pub(crate) fn begin_founding(&mut self, descriptor: Descriptor) {
+    pub(crate) fn begin_bootstrap(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         records::put_descriptor(&mut self.turn.applied, &descriptor);
-        records::put_founding(&mut self.turn.applied, shard, &wished(&descriptor));
+        records::put_initial(&mut self.turn.applied, shard, &desired_members(&descriptor));
         if is_witness_of_child(&descriptor, self.turn.config.node) {
             atoll_base::cov_mark!("a witness followed a split");
             let batch = &mut self.turn.applied;
@@ -108,12 +108,12 @@ impl Lane {
     pub(crate) fn create_when_persisted(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         self.bootstrap_replicas.waiting.insert(shard, descriptor);
-        self.bootstrap_replicas.unasked.push(shard);
+        self.bootstrap_replicas.unpersisted.push(shard);
         self.maintenance.persist_soon();
     }
 
     /// Updates the descriptor of a shard whose bootstrap is pending.
-    pub(crate) fn describe_founder(&mut self, descriptor: Descriptor) {
+    pub(crate) fn update_bootstrap(&mut self, descriptor: Descriptor) {
         let Some(known) = self.bootstrap_replicas.waiting.get_mut(&descriptor.shard) else {
             return;
         };
@@ -133,13 +133,13 @@ impl Lane {
     }
 
     /// Creates the replicas whose initial configuration is now persisted.
-    pub(crate) fn end_founding(&mut self, shards: Vec<ShardId>) {
+    pub(crate) fn finish_bootstrap(&mut self, shards: Vec<ShardId>) {
         for shard in shards {
             self.bootstrap_replicas.reshaped.remove(&shard);
             let Some(descriptor) = self.bootstrap_replicas.waiting.remove(&shard) else { continue };
-            tracing::debug!(shard = shard.0, "replica is founded");
+            tracing::debug!(shard = shard.0, "replica bootstrapped");
             if let Err(e) = self.create(descriptor) {
-                tracing::error!(shard = shard.0, error = %e, "replica can't be made");
+                tracing::error!(shard = shard.0, error = %e, "replica can't be created");
             }
         }
     }

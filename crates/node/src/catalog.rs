@@ -28,11 +28,11 @@ use atoll_storage::{
 };
 use bytes::Bytes;
 
-use crate::bootstrap::{FOUNDING, is_initial_member, is_witness_of_child};
+use crate::bootstrap::{INITIAL_EPOCH, is_initial_member, is_witness_of_child};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
-use crate::members::wished;
+use crate::members::desired_members;
 use crate::merge::MERGED;
 use crate::output::Output;
 use crate::records::{self, Held, RecordsError};
@@ -97,12 +97,12 @@ impl Lane {
         // A shard without records in the engine never voted here, except a child (SHARD-6).
         this.lost = None;
         this.resume_deletions()?;
-        this.tell_catalog();
+        this.emit_catalog();
         Ok(this)
     }
 
     /// Emits the whole catalog as events, to initialize the node's view of it.
-    pub(crate) fn tell_catalog(&mut self) {
+    pub(crate) fn emit_catalog(&mut self) {
         let Some(replica) = self.replicas.get(&ShardId::SYSTEM) else { return };
         let Some(state_machine) = replica.state_machine() else { return };
         let engine = self.turn.engine.clone();
@@ -144,7 +144,7 @@ impl Lane {
             }
         }
         self.retry_waiting();
-        dropped.retain(|keyspace| !self.keyspace_drops.is_under_way(*keyspace));
+        dropped.retain(|keyspace| !self.keyspace_drops.is_in_progress(*keyspace));
         output.dropped.extend(dropped);
     }
 
@@ -165,7 +165,7 @@ impl Lane {
             return;
         }
         if self.bootstrap_replicas.is_waiting(shard) {
-            return self.describe_founder(descriptor);
+            return self.update_bootstrap(descriptor);
         }
         if self.retirements.postpone(&descriptor) {
             atoll_base::cov_mark!("a replica was described again while it retired");
@@ -180,21 +180,21 @@ impl Lane {
             && descriptor.protocol != Protocol::Leaderless;
         let made = match (is_here, is_member) {
             (false, false) => return,
-            (false, true) if descriptor.epoch == FOUNDING => self.found(descriptor),
-            (false, true) if is_witness_of_child(&descriptor, node) => self.found(descriptor),
+            (false, true) if descriptor.epoch == INITIAL_EPOCH => self.bootstrap(descriptor),
+            (false, true) if is_witness_of_child(&descriptor, node) => self.bootstrap(descriptor),
             _ if self.waits_for_keys(&descriptor) => return,
             (false, true) if missed_bootstrap => return self.create_when_persisted(descriptor),
             _ => self.create(descriptor).map(|()| self.begin_child(shard)),
         };
         if let Err(e) = made {
-            tracing::error!(shard = shard.0, error = %e, "replica can't be made");
+            tracing::error!(shard = shard.0, error = %e, "replica can't be created");
         }
     }
 
-    fn found(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
+    fn bootstrap(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
         match records::replica_tombstone(self.turn.engine.as_ref(), descriptor.shard)? {
             Some(_) => atoll_base::cov_mark!("a gravestone kept a founding description out"),
-            None => self.begin_founding(descriptor),
+            None => self.begin_bootstrap(descriptor),
         }
         Ok(())
     }
@@ -238,31 +238,32 @@ impl Lane {
         let only_state_lost = unfinished && damage.is_none();
         let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
         let missed_start = has_complete_log && (is_empty || unfinished);
-        let spooled = match only_state_lost {
+        let staged = match only_state_lost {
             true => self.unfinished_snapshot(shard)?,
             false => None,
         };
-        let (mut condition, applied, log_is) = self.take_up(held, damage, left, &mut recovered)?;
+        let (mut condition, applied, log_state) =
+            self.recover_state(held, damage, left, &mut recovered)?;
         if may_be_lost {
             atoll_base::cov_mark!("a stretch of the log may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
         let recorded = records::membership(engine.as_ref(), shard)?;
         let is_recorded = recorded.is_some();
-        let founding = records::founding(engine.as_ref(), shard)?;
-        let founding = founding.filter(|_| !injected_bug!(FoundingForgotten));
+        let initial = records::initial(engine.as_ref(), shard)?;
+        let initial = initial.filter(|_| !injected_bug!(FoundingForgotten));
         let start_of_log = recovered.log.first_index().prev();
         // A child that kept its log but not its state may have to pass it on as interim leader.
         let kept_log = missed_start && start_of_log == CHILD_START;
-        let founding = founding.unwrap_or_else(|| match descriptor.epoch {
-            CHILD_EPOCH if kept_log && descriptor.parent.is_some() => wished(&descriptor),
-            _ => founding_members(&descriptor, self.turn.config.node),
+        let initial = initial.unwrap_or_else(|| match descriptor.epoch {
+            CHILD_EPOCH if kept_log && descriptor.parent.is_some() => desired_members(&descriptor),
+            _ => initial_members(&descriptor, self.turn.config.node),
         });
         let start = GroupStart {
             shard,
             epoch: descriptor.epoch,
             recovered,
-            membership: recorded.unwrap_or_else(|| founding.clone()),
+            membership: recorded.unwrap_or_else(|| initial.clone()),
             applied,
         };
         let config = raft_config(&self.turn.config, &descriptor, self.turn.now);
@@ -273,40 +274,40 @@ impl Lane {
             && start_of_log == LogIndex::ZERO
             && left.is_none()
             && !is_recorded
-            && founding.members.is_empty();
-        let is_newcomer = lacks_start || group.core().membership().members.is_empty();
-        if is_newcomer {
+            && initial.members.is_empty();
+        let is_uninitialized = lacks_start || group.core().membership().members.is_empty();
+        if is_uninitialized {
             atoll_base::cov_mark!("a newcomer waits for its first snapshot");
             let reason = "it is new and waits for a snapshot from the leader".to_owned();
             condition = ReplicaState::Rebuilding { reason };
         }
-        self.record(&descriptor, &founding, left);
+        self.record(&descriptor, &initial, left);
         let forgot = match forgot {
             StoredLogLoss::Votes => LogLoss::Votes,
-            _ if is_newcomer || log_is == LogIs::Lost || may_be_lost => LogLoss::Votes,
+            _ if is_uninitialized || log_state == LogState::Lost || may_be_lost => LogLoss::Votes,
             StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
         };
         let rebuilding = matches!(condition, ReplicaState::Rebuilding { .. });
         let limits = &self.turn.config.limits;
         let mut replica = Replica::new((descriptor, range), group, condition, limits);
-        replica.is_newcomer = is_newcomer;
+        replica.is_uninitialized = is_uninitialized;
         if self.opened_with_loss {
             replica.reshaping.suspect_through = replica.group.last_index();
         }
         if !is_recorded {
-            replica.founded_at(start_of_log);
+            replica.mark_unrecorded(start_of_log);
         }
         self.replicas.insert(shard, replica);
         self.guarded(shard, |replica, turn| {
-            let input = match (rebuilding, missed_start || only_state_lost && !is_newcomer) {
+            let input = match (rebuilding, missed_start || only_state_lost && !is_uninitialized) {
                 (false, _) => Input::Tick,
                 (true, true) => Input::StateLost,
                 (true, false) => Input::Damaged(forgot),
             };
-            replica.hear_who_is_gone(turn);
+            replica.report_down_peers(turn);
             replica.step(input, turn);
-            replica.absorb(turn);
-            match spooled {
+            replica.drain_output(turn);
+            match staged {
                 Some(staged_snapshot) => replica.resume_incoming(staged_snapshot, turn),
                 None => staged_snapshot::forget(engine.as_ref(), &mut turn.applied, shard),
             }
@@ -349,14 +350,14 @@ impl Lane {
         staged_snapshot::whole(self.turn.engine.as_ref(), shard)
     }
 
-    /// Calls [`judge`], and redoes a snapshot's log reset if a power loss prevented it.
-    fn take_up(
+    /// Calls [`classify`], and redoes a snapshot's log reset if a power loss prevented it.
+    fn recover_state(
         &mut self,
         held: Result<State, MachineError>,
         damage: Option<String>,
         replica_tombstone: Option<Epoch>,
         recovered: &mut RecoveredShard,
-    ) -> Result<(ReplicaState, LogIndex, LogIs), RecordsError> {
+    ) -> Result<(ReplicaState, LogIndex, LogState), RecordsError> {
         let log = &mut recovered.log;
         let shard = log.shard();
         let snapshot = records::installed(self.turn.engine.as_ref(), shard)?;
@@ -365,8 +366,8 @@ impl Lane {
         let is_begun = recovered.hard_state.is_some() || replica_tombstone.is_none();
         let is_known = is_begun && damage.is_none() && !injected_bug!(SnapshotEndForgotten);
         let snapshot = snapshot.filter(|_| is_known);
-        let found = judge(held, damage, snapshot, log);
-        if found.2 == LogIs::Unbegun {
+        let found = classify(held, damage, snapshot, log);
+        if found.2 == LogState::NotReset {
             let state = recovered.hard_state.get_or_insert_default();
             atoll_base::cov_mark!("power was lost between a snapshot and the start of its log");
             let (first, prev_term) = (log.first_index(), log.last_term());
@@ -387,13 +388,13 @@ impl Lane {
     fn record(
         &mut self,
         descriptor: &Descriptor,
-        founding: &Membership,
+        initial: &Membership,
         replica_tombstone: Option<Epoch>,
     ) {
         let applied = &mut self.turn.applied;
         records::put_descriptor(applied, descriptor);
-        if !founding.members.is_empty() {
-            records::put_founding(applied, descriptor.shard, founding);
+        if !initial.members.is_empty() {
+            records::put_initial(applied, descriptor.shard, initial);
         }
         if replica_tombstone.is_some_and(|epoch| descriptor.epoch > epoch) {
             records::remove_replica_tombstone(applied, descriptor.shard);
@@ -436,43 +437,48 @@ impl State {
 
 /// The state of a recovered log, compared with the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum LogIs {
+enum LogState {
     /// No loss was detected.
-    Whole,
+    Intact,
     /// Power failed after a snapshot was installed and before the log was reset. Nothing
     /// acknowledged is lost.
-    Unbegun,
+    NotReset,
     /// Entries were lost.
     Lost,
 }
 
 /// Compares engine and log at startup. Returns the replica's state, the core's applied index and
 /// the log's state. `snapshot` is the last entry of the latest installed snapshot.
-fn judge(
+fn classify(
     held: Result<State, MachineError>,
     damage: Option<String>,
     snapshot: Option<(LogIndex, Term)>,
     log: &mut ShardLog,
-) -> (ReplicaState, LogIndex, LogIs) {
+) -> (ReplicaState, LogIndex, LogState) {
     let before_log = log.first_index().prev();
     let held = match held {
         Ok(held) => held,
         Err(e) => {
-            return (ReplicaState::Rebuilding { reason: text_of(&e) }, before_log, LogIs::Whole);
+            return (
+                ReplicaState::Rebuilding { reason: text_of(&e) },
+                before_log,
+                LogState::Intact,
+            );
         }
     };
     let (applied, term) = held.applied();
     let last = log.last_index();
-    let mut log_is = LogIs::Whole;
+    let mut log_state = LogState::Intact;
     // A snapshot also replaces a longer log whose uncommitted entries conflict with it.
     if applied > last || log.term(applied).is_some_and(|logged| logged != term) {
-        log_is = if snapshot == Some((applied, term)) { LogIs::Unbegun } else { LogIs::Lost };
+        log_state =
+            if snapshot == Some((applied, term)) { LogState::NotReset } else { LogState::Lost };
         log.reset(applied, term);
     }
     let reason = if applied < before_log {
         atoll_base::cov_mark!("an engine ended before its log began");
         format!("its engine ends at entry {applied}, its log begins after {before_log}")
-    } else if log_is == LogIs::Lost {
+    } else if log_state == LogState::Lost {
         atoll_base::cov_mark!("an engine was ahead of its log");
         // Durable entries were lost (known failure T3). The replica may have acknowledged more than
         // the engine has.
@@ -483,12 +489,12 @@ fn judge(
     } else {
         return match held {
             State::Machine(state_machine) => {
-                (ReplicaState::Serving(state_machine), applied, log_is)
+                (ReplicaState::Serving(state_machine), applied, log_state)
             }
-            State::Witness { .. } => (ReplicaState::Witness, applied, log_is),
+            State::Witness { .. } => (ReplicaState::Witness, applied, log_state),
         };
     };
-    (ReplicaState::Rebuilding { reason }, log.first_index().prev(), log_is)
+    (ReplicaState::Rebuilding { reason }, log.first_index().prev(), log_state)
 }
 
 /// The damage mark that becomes the first record of a replica whose log may be lost.
@@ -517,9 +523,9 @@ fn put_event(kv: KeyValue) -> Event {
 
 /// The configuration before the log, if none is recorded: that of the epoch 1 descriptor if it
 /// names this node, else empty; the replica then starts uninitialized.
-fn founding_members(descriptor: &Descriptor, node: NodeId) -> Membership {
+fn initial_members(descriptor: &Descriptor, node: NodeId) -> Membership {
     match descriptor.epoch {
-        FOUNDING => Some(wished(descriptor)).filter(|it| it.role(node).is_some()),
+        INITIAL_EPOCH => Some(desired_members(descriptor)).filter(|it| it.role(node).is_some()),
         _ => None,
     }
     .unwrap_or_default()
@@ -553,10 +559,10 @@ mod tests {
     fn unlisted_node_is_no_initial_member() {
         let bootstrap_replicas = [NodeId(1), NodeId(2)];
         let descriptor = Catalog::system_descriptor(&bootstrap_replicas);
-        assert_eq!(founding_members(&descriptor, NodeId(2)), wished(&descriptor));
-        assert_eq!(founding_members(&descriptor, NodeId(3)), Membership::default());
+        assert_eq!(initial_members(&descriptor, NodeId(2)), desired_members(&descriptor));
+        assert_eq!(initial_members(&descriptor, NodeId(3)), Membership::default());
         let later = Descriptor { epoch: Epoch(2), ..descriptor };
-        assert_eq!(founding_members(&later, NodeId(2)), Membership::default());
+        assert_eq!(initial_members(&later, NodeId(2)), Membership::default());
     }
 
     #[test]
@@ -565,12 +571,12 @@ mod tests {
         let found = |snapshot| {
             let held = Ok(State::Witness { applied: place.0, term: place.1 });
             let mut log = ShardLog::new(ShardId(7), 1 << 20, None);
-            let (condition, applied, log_is) = judge(held, None, snapshot, &mut log);
+            let (condition, applied, log_state) = classify(held, None, snapshot, &mut log);
             assert_eq!((applied, log.first_index()), (LogIndex(5), LogIndex(6)));
-            (matches!(condition, ReplicaState::Witness), log_is)
+            (matches!(condition, ReplicaState::Witness), log_state)
         };
-        assert_eq!(found(Some(place)), (true, LogIs::Unbegun));
-        assert_eq!(found(Some((LogIndex(4), Term(2)))), (false, LogIs::Lost));
-        assert_eq!(found(None), (false, LogIs::Lost));
+        assert_eq!(found(Some(place)), (true, LogState::NotReset));
+        assert_eq!(found(Some((LogIndex(4), Term(2)))), (false, LogState::Lost));
+        assert_eq!(found(None), (false, LogState::Lost));
     }
 }

@@ -39,7 +39,7 @@ pub(crate) struct KeyspaceDrops {
 
 impl KeyspaceDrops {
     /// Whether this lane may still hold data of the keyspace.
-    pub(crate) fn is_under_way(&self, keyspace: KeyspaceId) -> bool {
+    pub(crate) fn is_in_progress(&self, keyspace: KeyspaceId) -> bool {
         self.in_progress.contains_key(&keyspace)
     }
 

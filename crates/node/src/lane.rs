@@ -338,7 +338,7 @@ impl Lane {
             }
             self.guarded(write.shard, |replica, turn| {
                 replica.group.written(turn.now, write, &mut turn.sink);
-                replica.absorb(turn);
+                replica.drain_output(turn);
             });
         }
     }
@@ -365,7 +365,7 @@ impl Lane {
             }
             self.guarded(shard, |replica, turn| {
                 replica.step(atoll_raft::Input::Tick, turn);
-                replica.absorb(turn);
+                replica.drain_output(turn);
                 replica.retry_incoming(turn);
                 replica.campaign_first(turn);
             });

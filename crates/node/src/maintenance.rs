@@ -124,7 +124,7 @@ impl Lane {
         self.sweep_sessions();
         let catalog = self.replicas.get_mut(&ShardId::SYSTEM);
         if catalog.is_some_and(|r| std::mem::take(&mut r.catalog_changed)) {
-            self.tell_catalog();
+            self.emit_catalog();
         }
         output.release.append(&mut self.maintenance.release);
     }
@@ -164,7 +164,7 @@ impl Lane {
         let retired = self.retirements.take_unpersisted();
         let pending_retirements = self.retirements.take_pending();
         let (bootstrapped, dropped) =
-            (self.bootstrap_replicas.take_unasked(), self.keyspace_drops.take_begun());
+            (self.bootstrap_replicas.take_unpersisted(), self.keyspace_drops.take_begun());
         let merged = std::mem::take(&mut self.merges.stopped);
         let asked = Persisting {
             request,
@@ -192,7 +192,7 @@ impl Lane {
             for retirement in done.pending_retirements {
                 self.retire_persisted(retirement);
             }
-            self.end_founding(done.bootstrapped);
+            self.finish_bootstrap(done.bootstrapped);
             self.forget_logs(done.dropped);
             self.drop_merged_logs(done.merged);
             for shard in done.installed {
@@ -255,7 +255,7 @@ impl Replica {
         first = first.max(self.pinned_through.min(self.persisted).next());
         let before = self.group.first_index();
         self.group.compact(turn.now, first, &mut turn.sink);
-        self.absorb(turn);
+        self.drain_output(turn);
         (self.group.first_index() > before).then(|| self.group.first_index())
     }
 

@@ -100,7 +100,7 @@ impl Replica {
         turn: &mut TurnContext,
     ) {
         let shard = self.shard();
-        let desired = wished(&self.descriptor);
+        let desired = desired_members(&self.descriptor);
         let same = expected.len() == desired.members.len()
             && expected.iter().all(|m| desired.members.get(&m.node) == Some(&m.role));
         if !expected.is_empty() && !same {
@@ -134,7 +134,7 @@ impl Replica {
             Step::Transfer(to) => {
                 self.members.waits_for = format!("a leadership transfer to node {to}");
                 self.step(Input::Transfer(to), turn);
-                self.absorb(turn);
+                self.drain_output(turn);
             }
         }
     }
@@ -156,7 +156,7 @@ impl Replica {
             }
             _ => "its leader to be able to change members".to_owned(),
         };
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 
     fn settle_members(&mut self, turn: &mut TurnContext) {
@@ -215,10 +215,10 @@ impl Replica {
     /// Responds to a pending transfer request once its outcome is known.
     pub(crate) fn follow_transfer(&mut self, turn: &mut TurnContext) {
         let core = self.group.core();
-        let (leader, is_under_way) = (core.leader(), core.is_transferring());
+        let (leader, is_in_progress) = (core.leader(), core.is_transferring());
         let Some((caller, to)) = self
             .transfer
-            .take_if(|(_, to)| leader == Some(*to) || leader.is_some() && !is_under_way)
+            .take_if(|(_, to)| leader == Some(*to) || leader.is_some() && !is_in_progress)
         else {
             return;
         };
@@ -254,12 +254,12 @@ impl Replica {
         }
         self.transfer = Some((caller, to));
         self.step(Input::Transfer(to), turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 }
 
 /// The target configuration of a descriptor.
-pub(crate) fn wished(descriptor: &Descriptor) -> Membership {
+pub(crate) fn desired_members(descriptor: &Descriptor) -> Membership {
     let mut membership = Membership::default();
     for member in &descriptor.members {
         membership.members.insert(member.node, member.role);
@@ -286,7 +286,8 @@ fn next_step(
             current.epoch
         ));
     }
-    let desired = Membership { epoch: current.epoch, ..wished(&reachable(current, descriptor)) };
+    let desired =
+        Membership { epoch: current.epoch, ..desired_members(&reachable(current, descriptor)) };
     // Below min-in-sync the last change may commit only with a member that the next one adds.
     let needs_member = core.in_sync_shortage().is_some()
         && desired.members.keys().any(|node| !current.contains(*node));

@@ -32,11 +32,11 @@ impl Replica {
     /// Passes a peer's liveness change to the core.
     pub(crate) fn on_peer_liveness(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
         self.step(Input::PeerLiveness { node, alive }, turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 
     /// Notifies a new replica of the peers that are down (QUIESCE-2).
-    pub(crate) fn hear_who_is_gone(&mut self, turn: &mut TurnContext) {
+    pub(crate) fn report_down_peers(&mut self, turn: &mut TurnContext) {
         let gone = turn.peers.iter().filter(|(_, alive)| !**alive).map(|(node, _)| *node);
         for node in gone.collect::<Vec<NodeId>>() {
             self.on_peer_liveness(node, false, turn);
@@ -58,7 +58,7 @@ impl Replica {
         let core = self.group.core();
         if is_for_leader && core.is_quiesced() && !core.is_leader() {
             self.step(Input::Wake, turn);
-            self.absorb(turn);
+            self.drain_output(turn);
         }
     }
 

@@ -185,8 +185,8 @@ pub(crate) fn holder(
 }
 
 /// Stores the initial configuration, which may be in no log entry or later descriptor.
-pub(crate) fn put_founding(batch: &mut WriteBatch, shard: ShardId, founding: &Membership) {
-    batch.put(Tree::Meta, key(shard, INITIAL), founding.encode());
+pub(crate) fn put_initial(batch: &mut WriteBatch, shard: ShardId, initial: &Membership) {
+    batch.put(Tree::Meta, key(shard, INITIAL), initial.encode());
 }
 
 /// Whether a descriptor of `shard` is stored.
@@ -305,7 +305,7 @@ pub(crate) fn membership(
 }
 
 /// The initial configuration of `shard`, if this node was in it.
-pub(crate) fn founding(
+pub(crate) fn initial(
     engine: &dyn Engine,
     shard: ShardId,
 ) -> Result<Option<Membership>, RecordsError> {

@@ -83,7 +83,7 @@ pub(crate) struct Replica {
     /// The index before the first entry, if no applied configuration was stored at startup.
     unrecorded: Option<LogIndex>,
     /// It joined an existing group and awaits its first snapshot.
-    pub(crate) is_newcomer: bool,
+    pub(crate) is_uninitialized: bool,
     sweep_at: Option<Time>,
     /// Its deadline in the lane's timer set.
     pub(crate) timer: Option<Time>,
@@ -132,7 +132,7 @@ impl Replica {
             transfer: None,
             members: Members::default(),
             unrecorded: None,
-            is_newcomer: false,
+            is_uninitialized: false,
             sweep_at: None,
             timer: None,
             touched: false,
@@ -170,7 +170,7 @@ impl Replica {
     }
 
     /// Handles the core's output other than messages and log writes.
-    pub(crate) fn absorb(&mut self, turn: &mut TurnContext) {
+    pub(crate) fn drain_output(&mut self, turn: &mut TurnContext) {
         let output = self.group.output();
         if let Some(commit) = output.commit.take() {
             self.commit = commit;
@@ -239,7 +239,7 @@ impl Replica {
         }
         if let Some(context) = self.reads.take_queued(turn.now) {
             self.step(Input::Read(ReadContext(context)), turn);
-            self.absorb(turn);
+            self.drain_output(turn);
         }
     }
 
@@ -252,7 +252,7 @@ impl Replica {
         self.step(Input::Propose(payloads), turn);
         let shard = self.shard();
         let outcome = self.group.output().proposal.take();
-        self.absorb(turn);
+        self.drain_output(turn);
         match outcome {
             Some(ProposalOutcome::Appended { term, first }) => Ok((term, first)),
             Some(ProposalOutcome::NotLeader { leader }) => Err(not_leader(shard, leader)),
@@ -301,7 +301,7 @@ impl Replica {
             self.on_absorbed(op, turn);
         }
         self.step(Input::Applied(self.applied), turn);
-        self.absorb(turn);
+        self.drain_output(turn);
         self.applied < self.commit
     }
 
@@ -394,7 +394,7 @@ impl Replica {
         self.reads.forget_age();
         self.drop_incoming(turn);
         self.step(Input::Damaged(LogLoss::Entries), turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 
     /// Discards the state and waits for a snapshot. The log and the hard state stay valid.
@@ -403,7 +403,7 @@ impl Replica {
         self.condition = ReplicaState::Rebuilding { reason };
         self.reads.forget_age();
         self.step(Input::StateLost, turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 
     /// Fails requests past their deadline.
@@ -487,7 +487,7 @@ impl Replica {
     }
 
     /// Notes that the configuration at `start` is the initial one, which no entry recorded.
-    pub(crate) fn founded_at(&mut self, start: LogIndex) {
+    pub(crate) fn mark_unrecorded(&mut self, start: LogIndex) {
         self.unrecorded = Some(start);
     }
 
@@ -513,7 +513,7 @@ impl Replica {
             (_, Some(_), _) => "installing",
             (_, _, CoreRole::Leader) => "leader",
             _ if !self.is_member(node) => "removed",
-            _ if self.is_newcomer => "joining",
+            _ if self.is_uninitialized => "joining",
             (ReplicaState::Witness, _, _) => "witness",
             (ReplicaState::Rebuilding { .. }, _, _) => "rebuilding",
             _ if core.membership().role(node) == Some(Role::Learner) => "learner",

@@ -305,7 +305,7 @@ impl Replica {
             incoming.stage = Stage::Installing(Box::new(writer));
         }
         self.step(atoll_raft::Input::InstallBegun, turn);
-        self.absorb(turn);
+        self.drain_output(turn);
         wider.map_or(Ok(()), |range| self.widen(range, turn))
     }
 
@@ -399,10 +399,10 @@ impl Replica {
         }
         tracing::info!(shard = shard.0, index = index.0, "snapshot installed");
         atoll_base::cov_mark!("a snapshot was installed");
-        self.is_newcomer = false;
+        self.is_uninitialized = false;
         self.group.snapshot_installed(turn.now, index, term, membership, &mut turn.sink);
         self.jump_to(index);
-        self.absorb(turn);
+        self.drain_output(turn);
         self.catalog_changed = shard == atoll_base::ShardId::SYSTEM;
     }
 

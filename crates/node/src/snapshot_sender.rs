@@ -70,7 +70,7 @@ impl Replica {
             atoll_base::cov_mark!("a snapshot could not be made");
             // Report the failure, so that the core retries.
             self.step(Input::SnapshotSent { to, index, ok: false }, turn);
-            self.absorb(turn);
+            self.drain_output(turn);
             return;
         };
         let Some(offer) = self.group.core().snapshot_message(to, index) else { return };
@@ -109,7 +109,7 @@ impl Replica {
             turn.sink.send(to, envelope);
         }
         self.step(Input::SnapshotSent { to, index, ok }, turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 
     fn snapshot_reader(&self, index: LogIndex, turn: &TurnContext) -> Option<SnapshotReader> {
@@ -152,7 +152,7 @@ impl Replica {
             atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
             self.outgoing.remove(&from);
             self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
-            self.absorb(turn);
+            self.drain_output(turn);
         }
         let (data, end) = match found {
             Ok(Some(found)) => found,
@@ -160,7 +160,7 @@ impl Replica {
             Err(reason) => {
                 self.outgoing.remove(&from);
                 self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
-                self.absorb(turn);
+                self.drain_output(turn);
                 tracing::error!(shard = self.shard().0, reason, "snapshot can't be read");
                 (Bytes::new(), ChunkEnd::Gone)
             }
@@ -206,7 +206,7 @@ impl Replica {
         // request another one.
         for (to, index, ok) in over {
             self.step(Input::SnapshotSent { to, index, ok }, turn);
-            self.absorb(turn);
+            self.drain_output(turn);
         }
     }
 }

@@ -28,7 +28,7 @@ use atoll_storage::WriteBatch;
 use bytes::Bytes;
 
 use crate::lane::Lane;
-use crate::members::wished;
+use crate::members::desired_members;
 use crate::records::{self, Held, RecordsError};
 use crate::replica::Replica;
 use crate::turn::TurnContext;
@@ -82,7 +82,7 @@ impl Replica {
         records::put_descriptor(&mut turn.applied, &child);
         // The replica may be created from a later descriptor, which has another range.
         records::put_held(&mut turn.applied, child.shard, &Held::described(&child));
-        records::put_membership(&mut turn.applied, child.shard, &wished(&child).encode());
+        records::put_membership(&mut turn.applied, child.shard, &desired_members(&child).encode());
         // Without this record, a child that finds no log counts as having lost it (SHARD-6).
         if index > self.reshaping.suspect_through {
             records::put_installed(&mut turn.applied, child.shard, CHILD_START, term);
@@ -125,7 +125,7 @@ impl Replica {
             left: campaigns.left - 1,
         });
         self.step(atoll_raft::Input::Campaign, turn);
-        self.absorb(turn);
+        self.drain_output(turn);
     }
 }
 

@@ -155,7 +155,7 @@ fn snapshot_before_first_entry_is_no_loss() {
     let descriptor = shards.find(|d| d.keyspace == keyspace).expect("it has a shard").clone();
     drop(shards);
     let shard = descriptor.shard;
-    cluster.tell(away, vec![descriptor]);
+    cluster.describe(away, vec![descriptor]);
     cluster.run(SECOND);
     for n in 0..KEYS {
         cluster.put(shard, &format!("new{n}"), "seen");
@@ -198,7 +198,7 @@ fn snapshot_may_end_before_the_commit_index() {
     cluster.run(SECOND);
     let leader = cluster.leader(DATA);
     let mut others = cluster.nodes.keys().copied().filter(|id| *id != leader);
-    let (next, hurt) = (others.next().expect("a second"), others.next().expect("a third"));
+    let (next, damaged) = (others.next().expect("a second"), others.next().expect("a third"));
     drop(others);
     // The next leader has the last entry, but does not learn that it is committed.
     cluster.loses = Box::new(move |_, to, message| {
@@ -206,7 +206,7 @@ fn snapshot_may_end_before_the_commit_index() {
     });
     cluster.put(DATA, "new", "seen");
     cluster.run(Duration::from_millis(10));
-    let known = cluster.nodes[&hurt].lane.applied(DATA);
+    let known = cluster.nodes[&damaged].lane.applied(DATA);
     assert!(cluster.nodes[&next].lane.applied(DATA) < known);
     cluster.crash(leader);
     cluster.start(leader);
@@ -217,12 +217,12 @@ fn snapshot_may_end_before_the_commit_index() {
     });
     let reason = "a bit turned over".to_owned();
     let damage = Input::Damaged { shard: DATA, reason };
-    cluster.nodes.get_mut(&hurt).expect("it is there").inputs.push(damage);
+    cluster.nodes.get_mut(&damaged).expect("it is there").inputs.push(damage);
     cluster.run(5 * SECOND);
     assert_eq!(cluster.leader(DATA), next);
-    assert_eq!(trouble(&cluster, hurt), "");
-    assert!(cluster.nodes[&hurt].lane.applied(DATA) > known);
-    assert_eq!(cluster.nodes[&hurt].lane.counters().log_corruptions, 1);
+    assert_eq!(trouble(&cluster, damaged), "");
+    assert!(cluster.nodes[&damaged].lane.applied(DATA) > known);
+    assert_eq!(cluster.nodes[&damaged].lane.counters().log_corruptions, 1);
 }
 
 #[test]

@@ -345,7 +345,7 @@ fn old_retire_does_not_weaken_a_tombstone() {
         assert!(matches!(cluster.ask(FOUR, DATA, old), Ok(ResponseBody::Retired)));
         cluster.crash(FOUR);
         cluster.start(FOUR);
-        cluster.tell(FOUR, vec![member]);
+        cluster.describe(FOUR, vec![member]);
         cluster.run(SECOND);
         assert!(!cluster.has_replica(FOUR, DATA), "at once: {is_at_once}");
     }

@@ -15,7 +15,7 @@ use atoll_storage::{LogRecord, RecoveredShard, ShardLog, StartReason};
 
 use super::replica::Phase;
 use super::running::Running;
-use crate::bootstrap::FOUNDING;
+use crate::bootstrap::INITIAL_EPOCH;
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -71,8 +71,9 @@ pub(super) fn first_phase(
         store.save(&mut turn.applied, |_| {});
     }
     // Whether both its incarnation and its epoch were read from the engine.
-    let is_persisted =
-        is_stored && checked.is_ok() && (descriptor.epoch == FOUNDING || applied > LogIndex::ZERO);
+    let is_persisted = is_stored
+        && checked.is_ok()
+        && (descriptor.epoch == INITIAL_EPOCH || applied > LogIndex::ZERO);
     let VersionState { applied, has, .. } = store.state().clone();
     let log = UpdateLog::new(log, checked.unwrap_or_default(), applied, has);
     let running = Box::new(Running::new(descriptor, store, log, turn));

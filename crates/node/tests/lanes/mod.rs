@@ -283,7 +283,7 @@ impl Cluster {
     }
 
     /// Passes descriptors to a node, as if from the catalog.
-    pub fn tell(&mut self, node: NodeId, descriptors: Vec<Descriptor>) {
+    pub fn describe(&mut self, node: NodeId, descriptors: Vec<Descriptor>) {
         self.nodes.get_mut(&node).unwrap().inputs.push(Input::Catalog(descriptors));
     }
 

@@ -1,6 +1,6 @@
 //! Group bootstrap and deletion under power loss.
 
-#![allow(clippy::unwrap_used, reason = "a test stops where it is surprised")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod lanes;
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use lanes::{Cluster, DATA, SECOND};
 
-const FOUNDING: Epoch = Epoch(1);
+const INITIAL_EPOCH: Epoch = Epoch(1);
 const SEGMENT: &str = "log/0000000000000001.seg";
 
 /// Creates a keyspace with one shard on all nodes, and returns the shard.
@@ -53,7 +53,7 @@ fn initial_members_keep_their_first_configuration() {
         cluster.join(4);
         cluster.change(|c| members::add(c, shard, NodeId(4), Role::Learner));
         cluster.run(persisted);
-        assert!(cluster.descriptor(shard).epoch > FOUNDING);
+        assert!(cluster.descriptor(shard).epoch > INITIAL_EPOCH);
         restart_all(&mut cluster);
         cluster.loses = Box::new(|_, _, _| false);
         cluster.settle(shard);
@@ -78,7 +78,7 @@ fn keyspace_drop_survives_power_loss() {
         dropped.dropped = true;
         // The log works for some rounds; later writes are lost in the crash.
         cluster.cut.insert(node);
-        cluster.tell(node, vec![dropped.clone()]);
+        cluster.describe(node, vec![dropped.clone()]);
         let works = rounds / 2;
         for round in 0..works + 3 {
             if round == works {
@@ -102,7 +102,7 @@ fn keyspace_drop_survives_power_loss() {
         } else {
             went += 1;
         }
-        cluster.tell(node, vec![dropped]);
+        cluster.describe(node, vec![dropped]);
         cluster.run(SECOND);
         assert!(!cluster.has_replica(node, shard), "after {rounds} rounds");
     }
@@ -110,7 +110,7 @@ fn keyspace_drop_survives_power_loss() {
 }
 
 /// Overwrites the segment through the last record of `shard`, including the records' shard ids.
-fn lose_stretch(disk: &MemDisk, shard: ShardId) {
+fn corrupt_section(disk: &MemDisk, shard: ShardId) {
     let bytes = disk.contents(Path::new(SEGMENT)).unwrap();
     let word = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
     let (mut at, mut end) = (64, 64);
@@ -121,7 +121,7 @@ fn lose_stretch(disk: &MemDisk, shard: ShardId) {
         }
         at = next;
     }
-    assert!(64 < end && end < at, "a later record shows that the stretch was durable");
+    assert!(64 < end && end < at, "a later record shows that the section was durable");
     disk.overwrite(Path::new(SEGMENT), 64, &vec![0xee; end - 64]).unwrap();
 }
 
@@ -131,7 +131,7 @@ fn replica_with_lost_log_does_not_vote() {
     let mut cluster = Cluster::new(3, Maintenance::default());
     let leader = cluster.leader(DATA);
     let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|n| *n != leader).collect();
-    let (hurt, behind) = (others[0], others[1]);
+    let (damaged, behind) = (others[0], others[1]);
     // Only the leader and the replica to be damaged get the last write.
     cluster.cut.insert(behind);
     cluster.put(DATA, "k", "v");
@@ -141,26 +141,26 @@ fn replica_with_lost_log_does_not_vote() {
         cluster.crash(NodeId(n));
     }
     (1..=3).for_each(|n| cluster.crash(NodeId(n)));
-    lose_stretch(&cluster.nodes[&hurt].disk, DATA);
+    corrupt_section(&cluster.nodes[&damaged].disk, DATA);
     cluster.cut.clear();
     for restarts in 0..3 {
         // New writes of the damaged replica must not hide the loss.
-        cluster.start(hurt);
+        cluster.start(damaged);
         cluster.start(behind);
         cluster.run(5 * SECOND);
-        let status = cluster.status(hurt, DATA);
+        let status = cluster.status(damaged, DATA);
         assert_eq!(status.state, "rebuilding", "restart {restarts}: {status:?}");
         let status = cluster.status(behind, DATA);
-        assert_ne!(status.state, "leader", "restart {restarts}: elected by who forgot");
-        cluster.crash(hurt);
+        assert_ne!(status.state, "leader", "restart {restarts}: elected by a damaged replica");
+        cluster.crash(damaged);
         cluster.crash(behind);
     }
-    for node in [leader, hurt, behind] {
+    for node in [leader, damaged, behind] {
         cluster.start(node);
     }
     assert_eq!(cluster.get(DATA, "k").as_deref(), Some(&b"v"[..]));
     cluster.run(5 * SECOND);
-    let status = cluster.status(hurt, DATA);
+    let status = cluster.status(damaged, DATA);
     assert!(status.applied_index > LogIndex(0), "it is rebuilt: {status:?}");
 }
 
@@ -179,7 +179,7 @@ fn initial_member_that_missed_the_first_descriptor_forms_a_majority() {
     cluster.loses =
         Box::new(move |_, _, m| m.shard == shard && !matches!(m.body, PeerBody::Raft(_)));
     cluster.start(late);
-    cluster.tell(late, vec![cluster.descriptor(shard)]);
+    cluster.describe(late, vec![cluster.descriptor(shard)]);
     cluster.run(15 * SECOND);
     // It has received the log but no snapshot, and must not replay that log after a restart.
     cluster.crash(late);
