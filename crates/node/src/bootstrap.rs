@@ -118,7 +118,7 @@ impl Lane {
             return;
         };
         if known.epoch < descriptor.epoch {
-            atoll_base::cov_mark!("a founder was described again before it took part");
+            atoll_base::cov_mark!("a descriptor changed during bootstrap");
             // The replica starts with its initial range; only its log changes that.
             if (&known.start, &known.end) != (&descriptor.start, &descriptor.end)
                 && self.bootstrap_replicas.reshaped.insert(known.shard)

@@ -193,7 +193,7 @@ impl Lane {
 
     fn bootstrap(&mut self, descriptor: Descriptor) -> Result<(), OpenError> {
         match records::replica_tombstone(self.turn.engine.as_ref(), descriptor.shard)? {
-            Some(_) => atoll_base::cov_mark!("a gravestone kept a founding description out"),
+            Some(_) => atoll_base::cov_mark!("a tombstone blocked a bootstrap descriptor"),
             None => self.begin_bootstrap(descriptor),
         }
         Ok(())
@@ -245,7 +245,7 @@ impl Lane {
         let (mut condition, applied, log_state) =
             self.recover_state(held, damage, left, &mut recovered)?;
         if may_be_lost {
-            atoll_base::cov_mark!("a stretch of the log may have held all of a shard");
+            atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
         let recorded = records::membership(engine.as_ref(), shard)?;
@@ -277,7 +277,7 @@ impl Lane {
             && initial.members.is_empty();
         let is_uninitialized = lacks_start || group.core().membership().members.is_empty();
         if is_uninitialized {
-            atoll_base::cov_mark!("a newcomer waits for its first snapshot");
+            atoll_base::cov_mark!("a new replica waits for its first snapshot");
             let reason = "it is new and waits for a snapshot from the leader".to_owned();
             condition = ReplicaState::Rebuilding { reason };
         }
@@ -331,7 +331,7 @@ impl Lane {
         let is_split_off = StateMachine::is_stored(shard, engine.as_ref());
         let is_split_off = !is_here && is_split_off.map_err(RecordsError::from)?;
         if left.is_some_and(|epoch| descriptor.epoch <= epoch) && !is_here {
-            atoll_base::cov_mark!("a gravestone kept an old description out");
+            atoll_base::cov_mark!("a tombstone blocked an old descriptor");
             let stored = records::descriptor(engine.as_ref(), shard)?;
             let stored = stored.filter(|stored| stored.protocol != Protocol::Leaderless);
             if is_split_off || stored.is_some() {
