@@ -132,7 +132,7 @@ impl RaftCore {
             self.log.reset(index, term);
             self.history = History::new(index, membership);
             self.writes.forget();
-            // The owner logs the new start with this write: acknowledgements wait for it (RAFT-8).
+            // The driver logs the new start in this write: acknowledgements wait for it (RAFT-8).
             self.open_write(t);
             self.commit = index;
             self.verified = index;
