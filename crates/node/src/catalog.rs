@@ -9,7 +9,7 @@
 //! epoch without local state is uninitialized: it has no configuration, neither votes nor
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
 //! outvote those that have the data. The exception is an initial member that missed the first
-//! descriptor or the split (SHARD-6): it votes if [`Lane::has_complete_log`].
+//! descriptor or the split (SHARD-6): it votes if `Lane::has_complete_log`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
