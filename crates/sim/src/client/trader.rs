@@ -280,6 +280,7 @@ impl Trader {
             End::Refused(failure) => Err(failure),
             End::Unknown => Err(unknown()),
         };
+        let acknowledged_before = self.acknowledged;
         let coordinator = &mut self.coordinators[at];
         coordinator.open -= 1;
         let messages = match &mut coordinator.work {
@@ -298,7 +299,13 @@ impl Trader {
                 messages
             }
         };
-        if !self.is_closing && at < COORDINATORS && self.rng.chance(1, 25) {
+        // Abandoned intents delay splits, so those runs mostly crash where a decision has to move.
+        let crash_odds = match ctx.shell.shape.reshapes {
+            true if self.acknowledged > acknowledged_before => 2,
+            true => 200,
+            false => 25,
+        };
+        if !self.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
             return self.stop(at, ctx);
         }
         self.send(at, messages, ctx);
