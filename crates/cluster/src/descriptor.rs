@@ -61,8 +61,8 @@ pub fn hash_place(key: &[u8]) -> [u8; 4] {
 pub struct ReplicaMember {
     /// Its node.
     pub node: NodeId,
-    /// Distinguishes replicas of a shard on one node: the shard's id for one that the split
-    /// created, otherwise the node's incarnation (0 or 1).
+    /// Distinguishes replicas of a shard on one node: the shard's id for an initial member,
+    /// otherwise the node's incarnation (0 or 1).
     pub incarnation: Incarnation,
     /// Its role in the group.
     pub role: Role,
@@ -169,14 +169,6 @@ impl Descriptor {
             child: None,
             ..self.clone()
         })
-    }
-
-    /// Whether a split created this shard, and `node` has been a member ever since.
-    #[must_use]
-    pub fn is_member_since_split(&self, node: NodeId) -> bool {
-        let by_split = Incarnation(self.shard.0);
-        self.parent.is_some()
-            && self.members.iter().any(|m| m.node == node && m.incarnation == by_split)
     }
 
     /// The role of `node`, if it is a member.
