@@ -464,7 +464,10 @@ impl Leases {
 
 /// Adds to a response where these leases have other copies.
 fn with_extent(body: ResponseBody, ids: &[LeaseId], state_machine: &StateMachine) -> ResponseBody {
-    if state_machine.shape_epoch() == Epoch::ZERO {
+    let mut leases = ids.iter().filter_map(|id| state_machine.lease(*id));
+    if state_machine.shape_epoch() == Epoch::ZERO
+        && !leases.any(|lease| lease.has_copy_before || lease.has_copy_after)
+    {
         return body;
     }
     let those = |has: fn(Lease) -> bool| {

@@ -59,7 +59,10 @@ impl Replica {
         self.load.on_request(&request.body);
         match request.body {
             RequestBody::Command(mut command) => {
-                if let Op::Lease(LeaseOp::Grant { id: id @ None, .. }) = &mut command.op {
+                if let Op::Lease(
+                    LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
+                ) = &mut command.op
+                {
                     *id = Some(new_lease_id(&caller, turn));
                 }
                 self.writes.push(caller, command);
@@ -283,6 +286,7 @@ impl Replica {
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.leases.history.check(self.shard(), *revision, turn.now)
             }
+            Op::Lease(LeaseOp::GrantCopy { start, .. }) => self.check_range(start, &KeyEnd::Single),
             Op::Lease(_) | Op::Compact { .. } | Op::ExpireSessions { .. } => Ok(()),
         }
     }
@@ -430,7 +434,7 @@ fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
 fn has_zero_lease(op: &Op) -> bool {
     let id = match op {
         Op::Put(put) => put.lease,
-        Op::Lease(LeaseOp::Grant { id, .. }) => *id,
+        Op::Lease(LeaseOp::Grant { id, .. } | LeaseOp::GrantCopy { id, .. }) => *id,
         Op::Lease(LeaseOp::Revoke { id } | LeaseOp::Expire { id, .. }) => Some(*id),
         Op::Lock(LockOp::Acquire(AcquireOp { claim, .. }) | LockOp::Cancel(claim)) => {
             Some(claim.session)

@@ -89,6 +89,7 @@ impl Op {
             Self::Load(_) => Some("bulk loads"),
             Self::Intent(_) => Some("transactions over several shards"),
             Self::Stream(_) => Some("streams"),
+            Self::Lease(LeaseOp::GrantCopy { .. }) => Some("leases over several shards"),
             Self::Split(_) => Some("splits"),
             Self::Merge(_) => Some("merges"),
             Self::Txn(txn) if txn.counts_keys() => Some("comparisons of the number of keys"),

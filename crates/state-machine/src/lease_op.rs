@@ -2,13 +2,16 @@
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{LeaseId, Revision, Term};
+use bytes::Bytes;
 
 pub(crate) const GRANT: u8 = 6;
 pub(crate) const REVOKE: u8 = 7;
 pub(crate) const EXPIRE: u8 = 8;
+const GRANT_COPY: u8 = 9;
 
 pub(crate) const REPLY_GRANTED: u8 = 16;
 pub(crate) const REPLY_ENDED: u8 = 17;
+const REPLY_COPY_GRANTED: u8 = 22;
 
 /// A lease command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,6 +25,17 @@ pub enum LeaseOp {
         /// How long its locks can't be granted after it *expires*, milliseconds; 0 for no delay.
         /// For locks on resources that can't check fencing tokens.
         lock_delay_ms: u64,
+    },
+    /// Creates one copy of a lease that has a copy in every shard of the keyspace. Format 2.
+    GrantCopy {
+        /// As in [`Self::Grant`].
+        id: Option<LeaseId>,
+        /// As in [`Self::Grant`].
+        ttl_ms: u64,
+        /// As in [`Self::Grant`].
+        lock_delay_ms: u64,
+        /// Where the previous copy ends; empty for the first. The shard must start there.
+        start: Bytes,
     },
     /// Ends a lease: deletes its keys in one revision and releases its locks.
     Revoke {
@@ -49,6 +63,15 @@ pub enum LeaseReply {
         /// Its time to live, milliseconds.
         ttl_ms: u64,
     },
+    /// One copy was granted.
+    CopyGranted {
+        /// The lease.
+        id: LeaseId,
+        /// Its time to live, milliseconds.
+        ttl_ms: u64,
+        /// The shard's end at that time, where the next copy starts; `None` for the last.
+        end: Option<Bytes>,
+    },
     /// The lease ended.
     Ended {
         /// The revision of the deletion of its keys; the current one if it had none.
@@ -69,6 +92,7 @@ impl LeaseOp {
     pub(crate) fn number(&self) -> u8 {
         match self {
             Self::Grant { .. } => GRANT,
+            Self::GrantCopy { .. } => GRANT_COPY,
             Self::Revoke { .. } => REVOKE,
             Self::Expire { .. } => EXPIRE,
         }
@@ -81,6 +105,10 @@ impl LeaseOp {
                 // Lease ids are never 0.
                 w.varint(id.map_or(0, |id| id.0)).varint(*ttl_ms).varint(*lock_delay_ms);
             }
+            Self::GrantCopy { id, ttl_ms, lock_delay_ms, start } => {
+                w.varint(id.map_or(0, |id| id.0)).varint(*ttl_ms).varint(*lock_delay_ms);
+                w.bytes(start);
+            }
             Self::Revoke { id } => drop(w.varint(id.0)),
             Self::Expire { id, birth, term } => drop(w.varint(id.0).varint(*birth).varint(term.0)),
         }
@@ -88,7 +116,7 @@ impl LeaseOp {
 
     /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(number, GRANT | REVOKE | EXPIRE).then(|| Self::decode_body(number, r))
+        matches!(number, GRANT | REVOKE | EXPIRE | GRANT_COPY).then(|| Self::decode_body(number, r))
     }
 
     fn decode_body(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
@@ -97,6 +125,12 @@ impl LeaseOp {
                 id: Some(r.varint("lease id")?).filter(|id| *id != 0).map(LeaseId),
                 ttl_ms: r.varint("lease ttl")?,
                 lock_delay_ms: r.varint("lock delay")?,
+            },
+            GRANT_COPY => Self::GrantCopy {
+                id: Some(r.varint("lease id")?).filter(|id| *id != 0).map(LeaseId),
+                ttl_ms: r.varint("lease ttl")?,
+                lock_delay_ms: r.varint("lock delay")?,
+                start: r.bytes("shard start")?,
             },
             REVOKE => Self::Revoke { id: lease_id(r)? },
             _ => Self::Expire {
@@ -112,6 +146,10 @@ impl LeaseReply {
     pub(crate) fn encode(&self, w: &mut Writer) {
         match self {
             Self::Granted { id, ttl_ms } => w.u8(REPLY_GRANTED).varint(id.0).varint(*ttl_ms),
+            Self::CopyGranted { id, ttl_ms, end } => {
+                let end = end.as_deref().unwrap_or_default();
+                w.u8(REPLY_COPY_GRANTED).varint(id.0).varint(*ttl_ms).bytes(end)
+            }
             Self::Ended { revision, deleted } => {
                 w.u8(REPLY_ENDED).varint(revision.0).varint(*deleted)
             }
@@ -120,12 +158,18 @@ impl LeaseReply {
 
     /// Returns `None` for the tag of another kind of reply.
     pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(tag, REPLY_GRANTED | REPLY_ENDED).then(|| Self::decode_body(tag, r))
+        matches!(tag, REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED)
+            .then(|| Self::decode_body(tag, r))
     }
 
     fn decode_body(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
             REPLY_GRANTED => Self::Granted { id: lease_id(r)?, ttl_ms: r.varint("lease ttl")? },
+            REPLY_COPY_GRANTED => Self::CopyGranted {
+                id: lease_id(r)?,
+                ttl_ms: r.varint("lease ttl")?,
+                end: Some(r.bytes("shard end")?).filter(|end| !end.is_empty()),
+            },
             _ => Self::Ended {
                 revision: Revision(r.varint("reply revision")?),
                 deleted: r.varint("reply deleted")?,

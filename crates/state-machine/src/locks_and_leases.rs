@@ -9,11 +9,12 @@ use crate::command::{GuardedOp, Op, TxnOp, TxnStep};
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
-use crate::kv::Stop;
+use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
 use crate::lease_op::{LeaseOp, LeaseReply};
 use crate::lock::{LockTable, Step, Touched, stale};
 use crate::lock_op::{Guard, ListedLock, LockInfo, LockOp, LockRequestId, LockRequestState};
+use crate::query::KeyEnd;
 use crate::reply::Reply;
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::StreamTable;
@@ -60,12 +61,22 @@ impl<'a> ApplyBatch<'a> {
     pub(crate) fn lease(&mut self, op: LeaseOp) -> Result<Reply, Stop> {
         let reply = match op {
             LeaseOp::Grant { id, ttl_ms, lock_delay_ms } => {
-                let (shard, kv) = (self.kv.scope.shard, &mut self.kv);
-                let times = (ttl_ms, lock_delay_ms);
-                let (id, Lease { ttl_ms, birth, .. }) =
-                    kv.leases.grant(shard, id, times, &kv.limits, &mut kv.counters)?;
-                self.effects.push(Effect::LeaseGranted { id, birth, ttl_ms });
+                let (id, ttl_ms) = self.grant_lease(id, (ttl_ms, lock_delay_ms))?;
                 LeaseReply::Granted { id, ttl_ms }
+            }
+            LeaseOp::GrantCopy { id, ttl_ms, lock_delay_ms, start } => {
+                check_covers(&self.kv.scope, &start, &KeyEnd::Single)?;
+                let (shard, range) = (self.kv.scope.shard, self.kv.scope.range.clone());
+                // A merge followed by a split at the same key leaves a lost copy here.
+                let found = id.and_then(|id| self.kv.leases.get(id));
+                if range.start != start || found.is_some_and(|it| it.is_lost && it.has_copy_before)
+                {
+                    let text = format!("shard {shard} was merged during the grant of a lease");
+                    return Err(Failure::new(Code::PreconditionFailed, text).into());
+                }
+                let (id, ttl_ms) = self.grant_lease(id, (ttl_ms, lock_delay_ms))?;
+                self.kv.leases.mark_copies(id, &range);
+                LeaseReply::CopyGranted { id, ttl_ms, end: range.end }
             }
             LeaseOp::Revoke { id } => {
                 self.kv.leases.check_exists(id)?;
@@ -87,6 +98,19 @@ impl<'a> ApplyBatch<'a> {
             }
         };
         Ok(Reply::Lease(reply))
+    }
+
+    /// Creates a lease with a TTL and a lock delay. Returns its id and the granted TTL.
+    fn grant_lease(
+        &mut self,
+        id: Option<LeaseId>,
+        times: (u64, u64),
+    ) -> Result<(LeaseId, u64), Failure> {
+        let (shard, kv) = (self.kv.scope.shard, &mut self.kv);
+        let (id, Lease { ttl_ms, birth, .. }) =
+            kv.leases.grant(shard, id, times, &kv.limits, &mut kv.counters)?;
+        self.effects.push(Effect::LeaseGranted { id, birth, ttl_ms });
+        Ok((id, ttl_ms))
     }
 
     /// Deletes the lease's keys in one revision; removes its lock requests and workers (LEASE-3).

@@ -125,6 +125,7 @@ fn coordination() -> impl Iterator<Item = (&'static str, Op)> {
     let leases = [
         ("lease grant", LeaseOp::Grant { id, ttl_ms, lock_delay_ms }),
         ("lease grant of any id", LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 }),
+        ("lease grant copy", LeaseOp::GrantCopy { id, ttl_ms, lock_delay_ms, start: "m".into() }),
         ("lease revoke", LeaseOp::Revoke { id: session }),
         ("lease expire", LeaseOp::Expire { id: session, birth: 300, term }),
     ];
@@ -242,6 +243,14 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("txn", Reply::Txn { revision, succeeded: true, results }),
         ("compact", Reply::Compact { revision, compacted: Revision(299) }),
         ("sessions expired", Reply::SessionsExpired { count: 3 }),
+        (
+            "lease copy granted",
+            Reply::Lease(LeaseReply::CopyGranted {
+                id: LeaseId(5),
+                ttl_ms: 300,
+                end: Some("m".into()),
+            }),
+        ),
         ("lease granted", Reply::Lease(LeaseReply::Granted { id: LeaseId(5), ttl_ms: 300 })),
         ("lease ended", Reply::Lease(LeaseReply::Ended { revision, deleted: 3 })),
         ("acquired", Reply::Lock(LockReply::Acquired { token: Token(300) })),

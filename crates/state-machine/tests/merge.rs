@@ -5,8 +5,8 @@ mod support;
 
 use atoll_base::{Code, Epoch, KeyspaceId, LeaseId, Revision, Rng, ShardId};
 use atoll_state_machine::{
-    AbsorbOp, Command, IntentOp, IntentReply, KeyRange, LeaseOp, MachineLimits, MergeOp, Op,
-    PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnOp,
+    AbsorbOp, Command, IntentOp, IntentReply, KeyRange, LeaseOp, LeaseReply, MachineLimits,
+    MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnOp,
 };
 use bytes::Bytes;
 use support::{Replica, random};
@@ -30,13 +30,17 @@ fn churn(replica: &mut Replica, rng: &mut Rng) {
     replica.hash();
 }
 
-fn split_op() -> Op {
-    Op::Split(SplitOp { key: KEYS.start, child: RIGHT, epoch: Epoch(2), record: Bytes::new() })
+fn split_op(epoch: Epoch) -> Op {
+    Op::Split(SplitOp { key: KEYS.start, child: RIGHT, epoch, record: Bytes::new() })
 }
 
 /// The right half, on the same engine.
 fn split(left: &mut Replica) -> Replica {
-    assert!(matches!(run(left, split_op()), Reply::Reshaped { .. }));
+    split_at(left, Epoch(2))
+}
+
+fn split_at(left: &mut Replica, epoch: Epoch) -> Replica {
+    assert!(matches!(run(left, split_op(epoch)), Reply::Reshaped { .. }));
     let (mut right, limits) = (new(), MachineLimits::default());
     right.engine = left.engine.clone();
     right.state_machine =
@@ -120,6 +124,49 @@ fn lease_with_an_ended_copy_is_lost_after_merge() {
     assert_eq!(ids.map(|id| left.state_machine.lease(id).unwrap().is_lost), [true, true, false]);
 }
 
+/// Returns where the next copy starts.
+fn grant_copy(replica: &mut Replica, id: u64, start: &'static str) -> Result<Option<Bytes>, Code> {
+    let (id, start) = (Some(LeaseId(id)), start.into());
+    let op = Op::Lease(LeaseOp::GrantCopy { id, ttl_ms: 5000, lock_delay_ms: 0, start });
+    assert!(op.needs_format_2().is_some());
+    match run(replica, op) {
+        Reply::Lease(LeaseReply::CopyGranted { end, .. }) => Ok(end),
+        Reply::Failed(failure) => Err(failure.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn granted_copies_equal_those_of_a_split() {
+    let mut left = new();
+    assert_eq!(grant_copy(&mut left, 1, ""), Ok(None));
+    let mut right = split(&mut left);
+    assert_eq!(grant_copy(&mut left, 2, ""), Ok(Some(KEYS.start)));
+    assert_eq!(grant_copy(&mut left, 2, "b"), Err(Code::StaleEpoch));
+    assert_eq!(grant_copy(&mut right, 2, "b"), Ok(None));
+    assert_eq!(grant_copy(&mut right, 1, "b"), Err(Code::AlreadyExists));
+    let flags = |replica: &Replica| {
+        let leases = [1, 2].map(|id| replica.state_machine.lease(LeaseId(id)).unwrap());
+        leases.map(|lease| (lease.has_copy_before, lease.has_copy_after, lease.is_lost))
+    };
+    assert_eq!(flags(&left), [(false, true, false); 2]);
+    assert_eq!(flags(&right), [(true, false, false); 2]);
+    merge(&mut left, &mut right, 0);
+    assert_eq!(flags(&left), [(false, false, false); 2]);
+}
+
+#[test]
+fn merge_between_two_copies_fails_the_grant() {
+    let mut left = new();
+    let mut right = split(&mut left);
+    grant_copy(&mut left, 1, "").unwrap();
+    merge(&mut left, &mut right, 0);
+    assert_eq!(grant_copy(&mut left, 1, "b"), Err(Code::PreconditionFailed));
+    assert!(left.state_machine.lease(LeaseId(1)).unwrap().is_lost);
+    let mut right = split_at(&mut left, Epoch(6));
+    assert_eq!(grant_copy(&mut right, 1, "b"), Err(Code::PreconditionFailed));
+}
+
 #[test]
 fn orders_of_old_epochs_change_nothing() {
     let mut left = new();
@@ -127,7 +174,7 @@ fn orders_of_old_epochs_change_nothing() {
     run(&mut right, Op::Merge(MergeOp::Close(Epoch(2))));
     assert!(is_stale(&run(&mut right, Op::Merge(MergeOp::Open(Epoch(2))))));
     merge(&mut left, &mut right, 0);
-    assert!(is_stale(&run(&mut left, split_op())));
+    assert!(is_stale(&run(&mut left, split_op(Epoch(2)))));
 }
 
 #[test]

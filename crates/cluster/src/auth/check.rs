@@ -99,7 +99,7 @@ impl Check<'_> {
                 | IntentOp::Outcome { key, .. }
                 | IntentOp::Forget { key, .. },
             ) => self.part_key(key),
-            Op::Lease(LeaseOp::Grant { .. }) => self.user(),
+            Op::Lease(LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. }) => self.user(),
             Op::Lease(LeaseOp::Revoke { id }) => self.lease(Action::Write, b"", *id),
             Op::Compact { .. } => self.all_keys(Action::Write),
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),

@@ -11,6 +11,7 @@ use crate::counters::Counters;
 use crate::keys::{self, Scope};
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
+use crate::query::KeyRange;
 use crate::refusal::LEASE_NOT_FOUND;
 
 const VERSION: u8 = 1;
@@ -33,9 +34,9 @@ pub struct Lease {
     pub keys: u64,
     /// Total size of the attached keys and their values.
     pub bytes: u64,
-    /// A split left a copy of it in the shard before this one.
+    /// It has a copy in the shard before this one.
     pub has_copy_before: bool,
-    /// A split left a copy of it in the shard after this one.
+    /// It has a copy in the shard after this one.
     pub has_copy_after: bool,
     /// A merge found that its other copy had ended: it is not renewed any more.
     pub is_lost: bool,
@@ -108,6 +109,14 @@ impl LeaseTable {
         self.leases.insert(id, lease);
         self.dirty.push(id);
         Ok((id, lease))
+    }
+
+    /// Records that a lease has copies in the neighbors of this shard, which holds `range`.
+    pub(crate) fn mark_copies(&mut self, id: LeaseId, range: &KeyRange) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
+        lease.has_copy_before = !range.start.is_empty();
+        lease.has_copy_after = range.end.is_some();
+        self.dirty.push(id);
     }
 
     /// Returns an unused id. It is deterministic, hashed so that ids of different shards rarely

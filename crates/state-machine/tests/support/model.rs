@@ -96,6 +96,7 @@ impl Model {
                 let ttl_ms = (*ttl_ms).max(2000);
                 return Ok(Reply::Lease(LeaseReply::Granted { id, ttl_ms }));
             }
+            LeaseOp::GrantCopy { .. } => unreachable!("the model has one shard"),
             LeaseOp::Revoke { id } => (*id, self.locks.lease(*id).map(|_| 0)?),
             LeaseOp::Expire { term, .. } if *term != Term(1) => {
                 return fail(Code::PreconditionFailed);

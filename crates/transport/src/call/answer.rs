@@ -9,8 +9,8 @@ use atoll_wire::v1 as pb;
 
 use super::leaderless::{decode_response, encode_response};
 use super::lease::{
-    decode_ended, decode_granted, decode_kept_alive, decode_lease_status, encode_kept_alive,
-    encode_lease_copies, encode_lease_status,
+    decode_copy_granted, decode_ended, decode_granted, decode_kept_alive, decode_lease_status,
+    encode_kept_alive, encode_lease_copies, encode_lease_status,
 };
 use super::lock::{
     decode_acquired, decode_lock_info, decode_lock_list, decode_observed, encode_lock_info,
@@ -125,6 +125,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             ResponseBody::Members { epoch: Epoch(members.epoch), index: LogIndex(members.index) }
         }
         Body::Retire(pb::RetireResponse {}) => ResponseBody::Retired,
+        Body::LeaseCopy(copy) => ResponseBody::Command(decode_copy_granted(copy)),
         Body::LeaseGrant(granted) => ResponseBody::Command(decode_granted(&granted)),
         Body::LeaseRevoke(ended) => ResponseBody::Command(decode_ended(&ended)),
         Body::KeepAlive(kept) => decode_kept_alive(kept),

@@ -26,6 +26,11 @@ pub fn decode_lease_grant(wire: &pb::LeaseGrantRequest) -> LeaseOp {
     LeaseOp::Grant { id: lease(wire.lease), ttl_ms: wire.ttl_ms, lock_delay_ms: wire.lock_delay_ms }
 }
 
+pub(super) fn decode_grant_copy(wire: pb::LeaseCopyRequest) -> LeaseOp {
+    let pb::LeaseCopyRequest { ttl_ms, lock_delay_ms, start, .. } = wire;
+    LeaseOp::GrantCopy { id: lease(wire.lease), ttl_ms, lock_delay_ms, start }
+}
+
 /// Decodes a lease revoke request.
 ///
 /// # Errors
@@ -68,6 +73,15 @@ pub(super) fn encode_lease_op(id: Option<CommandId>, op: &LeaseOp) -> Option<Cal
                 ..Default::default()
             }))
         }
+        LeaseOp::GrantCopy { id, ttl_ms, lock_delay_ms, ref start } => {
+            Some(CallBody::LeaseCopy(pb::LeaseCopyRequest {
+                lease: id.unwrap_or_default().0,
+                ttl_ms,
+                lock_delay_ms,
+                start: start.clone(),
+                id: command,
+            }))
+        }
         LeaseOp::Revoke { id } => Some(CallBody::LeaseRevoke(pb::LeaseRevokeRequest {
             lease: id.0,
             id: command,
@@ -98,6 +112,10 @@ pub(super) fn encode_lease_reply(reply: LeaseReply) -> WireResponse {
         LeaseReply::Granted { id, ttl_ms } => {
             WireResponse::LeaseGrant(pb::LeaseGrantResponse { lease: id.0, ttl_ms })
         }
+        LeaseReply::CopyGranted { id, ttl_ms, end } => {
+            let end = end.unwrap_or_default();
+            WireResponse::LeaseCopy(pb::LeaseCopyResponse { lease: id.0, ttl_ms, end })
+        }
         LeaseReply::Ended { revision, deleted } => {
             WireResponse::LeaseRevoke(pb::LeaseRevokeResponse { revision: revision.0, deleted })
         }
@@ -106,6 +124,11 @@ pub(super) fn encode_lease_reply(reply: LeaseReply) -> WireResponse {
 
 pub(super) fn decode_granted(wire: &pb::LeaseGrantResponse) -> Reply {
     Reply::Lease(LeaseReply::Granted { id: LeaseId(wire.lease), ttl_ms: wire.ttl_ms })
+}
+
+pub(super) fn decode_copy_granted(wire: pb::LeaseCopyResponse) -> Reply {
+    let end = Some(wire.end).filter(|end| !end.is_empty());
+    Reply::Lease(LeaseReply::CopyGranted { id: LeaseId(wire.lease), ttl_ms: wire.ttl_ms, end })
 }
 
 pub(super) fn decode_ended(wire: &pb::LeaseRevokeResponse) -> Reply {

@@ -11,8 +11,8 @@ use atoll_wire::v1 as pb;
 use super::id::{command_id, encode_id};
 use super::leaderless::{decode_request, encode_request};
 use super::lease::{
-    decode_keep_alive, decode_lease_grant, decode_lease_revoke, decode_list, decode_show,
-    encode_keep_alive, encode_lease_op, encode_list, encode_show,
+    decode_grant_copy, decode_keep_alive, decode_lease_grant, decode_lease_revoke, decode_list,
+    decode_show, encode_keep_alive, encode_lease_op, encode_list, encode_show,
 };
 use super::lock::{
     decode_acquire, decode_cancel, decode_lock, decode_observe, decode_proclaim, decode_release,
@@ -99,6 +99,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         }
         Body::Status(pb::StatusRequest {}) => RequestBody::Status,
         Body::LeaseGrant(grant) => command(grant.id, Op::Lease(decode_lease_grant(&grant))),
+        Body::LeaseCopy(copy) => command(copy.id, Op::Lease(decode_grant_copy(copy))),
         Body::LeaseRevoke(revoke) => command(revoke.id, Op::Lease(decode_lease_revoke(&revoke)?)),
         Body::KeepAlive(alive) => RequestBody::KeepAlive { leases: decode_keep_alive(alive)? },
         Body::LeaseShow(show) => decode_show(&show)?,
