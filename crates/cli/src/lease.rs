@@ -1,6 +1,7 @@
 //! `lease`.
 
 use atoll_client::{Bytes, Include, LeaseId, Leases};
+use atoll_cluster::lease_walk::grants_in_all_shards;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -70,7 +71,7 @@ enum LeaseCommand {
 struct ShardArgs {
     #[command(flatten)]
     data: DataArgs,
-    /// Any key in the lease's shard; required if the keyspace has several shards
+    /// Limit the lease to the shard of this key
     #[arg(long)]
     key: Option<String>,
 }
@@ -127,9 +128,11 @@ async fn grant(at: &ShardArgs, ttl: f64, id: Option<u64>) -> Result<Ended, Probl
         Format::Json => print_line(object)?,
         Format::Table => {
             note!("lease granted with a TTL of {} s", ttl.as_secs_f64());
-            let catalog = keyspace.client().catalog();
-            let end = catalog.shard_of(keyspace.id().await?, b"").and_then(|it| it.end.as_ref());
-            if let (None, Some(end)) = (&at.key, end) {
+            let (catalog, keyspace) = (keyspace.client().catalog(), keyspace.id().await?);
+            let end = catalog.shard_of(keyspace, b"").and_then(|it| it.end.as_ref());
+            if let (None, Some(end)) = (&at.key, end)
+                && !grants_in_all_shards(&catalog, keyspace)
+            {
                 note!(
                     "it holds only keys before {}; --key selects another shard",
                     end.escape_ascii()

@@ -7,7 +7,7 @@ use atoll_base::{Code, Failure, LeaseId, Revision};
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::retry::Attempts;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, CommandId, LeaseOp, LeaseReply, Op, PartKey, Reply};
+use atoll_state_machine::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -101,6 +101,18 @@ impl Inner {
         let Some(range) = range else {
             return self.lease_command_at(home, (command_id, op), deadline).await;
         };
+        self.revoke_copies(home, (command_id, id), range, deadline).await
+    }
+
+    /// Revokes the copies of a lease in the shards that overlap `range`.
+    pub(crate) async fn revoke_copies(
+        &self,
+        home: &PartKey,
+        (command_id, id): (Option<CommandId>, LeaseId),
+        range: KeyRange,
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let op = LeaseOp::Revoke { id };
         let (mut ended, mut missing) = (None::<(Revision, u64)>, None);
         let mut next = Some(range.start.clone());
         while let Some(key) = next.filter(|key| range.contains(key)) {
@@ -129,7 +141,7 @@ impl Inner {
         Ok(self.map.load().find_in(at.keyspace, &at.key)?.end.clone())
     }
 
-    async fn lease_command_at(
+    pub(crate) async fn lease_command_at(
         &self,
         at: &PartKey,
         (id, op): (Option<CommandId>, LeaseOp),

@@ -64,6 +64,7 @@ mod keys;
 mod keyspace;
 mod leaderless;
 mod lease_copies;
+mod lease_grant;
 pub mod link;
 mod load;
 mod lock_list;

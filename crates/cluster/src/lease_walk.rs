@@ -4,12 +4,26 @@
 //! only when all of its copies are. They lie in adjacent shards, and each response reports on which
 //! sides a lease continues, so a walk needs no current catalog to be complete.
 
-use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, LeaseId};
 use atoll_state_machine::KeyRange;
 use bytes::Bytes;
 
 use crate::catalog::Catalog;
+use crate::plan::can_split;
 use crate::request::ResponseBody;
+
+/// Whether a grant without a key creates a copy in every shard. It doesn't if all boundaries were
+/// given at the keyspace's creation: programs of format 1 may use one id in each of those shards.
+#[must_use]
+pub fn grants_in_all_shards(catalog: &Catalog, keyspace: KeyspaceId) -> bool {
+    let mut shards = catalog.shards_in(keyspace, b"", None);
+    let (Some(name), Some(first)) = (catalog.keyspace_name(keyspace), shards.next()) else {
+        return false;
+    };
+    catalog.format() >= ClusterFormat::V2
+        && can_split(name, first.protocol)
+        && (first.end.is_none() || shards.any(|shard| shard.parent.is_some()))
+}
 
 /// What a response about leases covers.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -9,37 +9,41 @@ use atoll_state_machine::{LeaseOp, LeaseReply};
 use bytes::Bytes;
 
 use super::lease_keeper::spawn_revoke;
-use super::lock_session::grant;
+use super::lock_session::track;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::keyspace::Keyspace;
+use crate::lease_grant::FIRST_KEY;
 
 /// Page size when listing leases.
 const PAGE: usize = 1000;
 
-/// The leases of one shard of a keyspace.
+/// The leases of a keyspace, or of one of its shards.
 #[derive(Clone)]
 pub struct Leases {
     keyspace: Keyspace,
     key: Bytes,
+    is_for_one_shard: bool,
 }
 
 impl Keyspace {
-    /// Returns the leases of the keyspace's first shard.
+    /// Returns the keyspace's leases. They can be attached to any key, also after splits; a grant or
+    /// renewal then takes a request to every shard. If the keyspace was created with several shards
+    /// and none has split, these are the leases of its first shard.
     #[must_use]
     pub fn leases(&self) -> Leases {
-        self.leases_for(Bytes::from_static(&[0]))
+        Leases { keyspace: self.clone(), key: FIRST_KEY, is_for_one_shard: false }
     }
 
     /// The leases of the shard that holds `key`. A lease can be attached to keys of its shard only.
     #[must_use]
     pub fn leases_for(&self, key: impl Into<Bytes>) -> Leases {
-        Leases { keyspace: self.clone(), key: key.into() }
+        Leases { keyspace: self.clone(), key: key.into(), is_for_one_shard: true }
     }
 }
 
 impl Leases {
     /// Grants a lease that is kept alive until it is dropped, revoked or lost. Attach it to keys by
-    /// [`PutOp::lease`](crate::PutOp); they are deleted, all in one revision, when it ends.
+    /// [`PutOp::lease`](crate::PutOp); they are deleted when it ends, in one revision per shard.
     ///
     /// # Errors
     /// `InvalidArgument` for an invalid TTL, `Overloaded` if the shard has reached its lease limit;
@@ -61,8 +65,9 @@ impl Leases {
     pub async fn grant(&self, ttl: Duration) -> Result<Lease, Failure> {
         let deadline = self.keyspace.deadline();
         let home = self.keyspace.part_key(&self.key).await?;
-        let times = (ttl, Duration::ZERO);
-        let tracked_lease = Arc::new(grant(&self.keyspace, home, None, times, deadline).await?);
+        let sent = Moment::now();
+        let granted = self.grant_only(None, ttl).await?;
+        let tracked_lease = Arc::new(track(&self.keyspace, home, granted, sent, deadline).await?);
         self.keyspace.client.lease_keeper().keep(Arc::clone(&tracked_lease));
         Ok(Lease { keyspace: self.keyspace.clone(), tracked_lease, at_drop: AtDrop::Revoke })
     }
@@ -77,6 +82,9 @@ impl Leases {
         id: Option<LeaseId>,
         ttl: Duration,
     ) -> Result<(LeaseId, Duration), Failure> {
+        if !self.is_for_one_shard {
+            return self.keyspace.grant_lease(None, id, (ttl, Duration::ZERO)).await;
+        }
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let op = LeaseOp::Grant { id, ttl_ms, lock_delay_ms: 0 };
         match self.keyspace.lease_command(&self.key, op).await? {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::lock_session::{LockSession, SessionKey};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::call::Inner;
+use crate::lease_grant::FIRST_KEY;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_ROUNDS_MAX: u32 = 12;
@@ -37,6 +38,14 @@ struct State {
 struct Renewal {
     tracked_lease: Arc<TrackedLease>,
     due: Instant,
+}
+
+/// Leases that share a keepalive.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Batch {
+    shard: ShardId,
+    /// These are renewed separately, so that lock sessions don't depend on other shards.
+    is_for_all_shards: bool,
 }
 
 impl LeaseKeeper {
@@ -88,7 +97,7 @@ impl LeaseKeeper {
     pub(crate) async fn run(self: Arc<Self>, inner: Arc<Inner>) {
         let mut calls = JoinSet::new();
         loop {
-            for (shard, renewals) in self.take_due(&inner) {
+            for (Batch { shard, .. }, renewals) in self.take_due(&inner) {
                 calls.spawn(renew(Arc::clone(&inner), shard, renewals));
             }
             let next = self.lock().renewals.iter().map(|renewal| renewal.due).min();
@@ -107,29 +116,31 @@ impl LeaseKeeper {
     }
 
     /// Returns the leases that are due or almost due, batched by shard, and revokes idle sessions.
-    fn take_due(&self, inner: &Arc<Inner>) -> BTreeMap<ShardId, Vec<Arc<TrackedLease>>> {
+    fn take_due(&self, inner: &Arc<Inner>) -> BTreeMap<Batch, Vec<Arc<TrackedLease>>> {
         let now = Instant::now();
         let mut state = self.lock();
         let state = &mut *state;
         state.renewals.retain(|renewal| renewal.tracked_lease.lease_state() != LeaseState::Lost);
         let map = inner.map.load();
         // Leases of a dropped keyspace have no shard and eventually time out.
-        let shard_of = |lease: &TrackedLease| {
-            map.catalog.shard_of(lease.home.keyspace, &lease.home.key).map(|shard| shard.shard)
+        let batch_of = |lease: &TrackedLease| {
+            let shard = map.catalog.shard_of(lease.home.keyspace, &lease.home.key)?;
+            let is_for_all_shards = shard.end.is_some() && lease.home.key == FIRST_KEY;
+            Some(Batch { shard: shard.shard, is_for_all_shards })
         };
-        let mut due: BTreeMap<ShardId, Vec<Arc<TrackedLease>>> = BTreeMap::new();
+        let mut due: BTreeMap<Batch, Vec<Arc<TrackedLease>>> = BTreeMap::new();
         for renewal in &mut state.renewals {
             if renewal.due <= now + renewal.tracked_lease.interval() / 4 {
                 renewal.due = now + renewal.tracked_lease.interval();
-                let Some(shard) = shard_of(&renewal.tracked_lease) else { continue };
-                due.entry(shard).or_default().push(Arc::clone(&renewal.tracked_lease));
+                let Some(batch) = batch_of(&renewal.tracked_lease) else { continue };
+                due.entry(batch).or_default().push(Arc::clone(&renewal.tracked_lease));
             }
         }
         state.sessions.retain(|_, lock_session| {
             if lock_session.tracked_lease.lease_state() == LeaseState::Lost {
                 return false;
             }
-            let batch = shard_of(&lock_session.tracked_lease).and_then(|shard| due.get(&shard));
+            let batch = batch_of(&lock_session.tracked_lease).and_then(|batch| due.get(&batch));
             if batch.is_some_and(|batch| {
                 batch.iter().any(|p| Arc::ptr_eq(p, &lock_session.tracked_lease))
             }) {

@@ -94,7 +94,7 @@ pub(crate) async fn lock_session(
 }
 
 /// Grants a lease of a shard.
-pub(super) async fn grant(
+async fn grant(
     keyspace: &Keyspace,
     home: PartKey,
     id: Option<LeaseId>,
@@ -109,6 +109,17 @@ pub(super) async fn grant(
         Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => (id, Duration::from_millis(ttl_ms)),
         other => return Err(unexpected("the grant of a lease", &ResponseBody::Command(other))),
     };
+    track(keyspace, home, (id, ttl), sent, deadline).await
+}
+
+/// Starts to track a lease whose grant was sent at `sent`.
+pub(super) async fn track(
+    keyspace: &Keyspace,
+    home: PartKey,
+    (id, ttl): (LeaseId, Duration),
+    sent: Moment,
+    deadline: Instant,
+) -> Result<TrackedLease, Failure> {
     if sent.elapsed() < ttl / 3 {
         return Ok(TrackedLease::new(home, id, ttl, sent));
     }

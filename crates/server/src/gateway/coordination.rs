@@ -1,6 +1,8 @@
 //! The gRPC service for leases, locks, semaphores and elections, for clients that manage their own
 //! sessions. Any node forwards a request to the shard's leader.
 
+use std::time::Duration;
+
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
 use atoll_cluster::KeepAliveResponse;
@@ -20,14 +22,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::access::Login;
 use super::access::grpc::login_of;
 use super::kv::{Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused};
-use super::old_clients::OldClients;
 use super::request_timeout;
 
 /// `atoll.v1.Coordination`.
 #[derive(Clone)]
 pub(super) struct Coordination {
     pub(super) client: Client,
-    pub(super) old_clients: OldClients,
     pub(super) stop: watch::Receiver<bool>,
 }
 
@@ -103,10 +103,14 @@ impl coordination_server::Coordination for Coordination {
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
-        if wire.key.is_empty() {
-            self.old_clients.on_single_shard_call(&keyspace);
+        let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
+        if key.is_empty() {
+            let lease = (wire.lease != 0).then_some(LeaseId(wire.lease));
+            let times = [wire.ttl_ms, wire.lock_delay_ms].map(Duration::from_millis).into();
+            let (lease, ttl) = keyspace.grant_lease(id, lease, times).await.map_err(refused)?;
+            let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+            return Ok(Response::new(pb::LeaseGrantResponse { lease: lease.0, ttl_ms }));
         }
-        let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
         match execute(&keyspace, key, id, Op::Lease(decode_lease_grant(&wire))).await? {
             Body::LeaseGrant(done) => Ok(Response::new(done)),
             _ => Err(mismatch()),

@@ -85,13 +85,8 @@ pub(super) async fn serve(
     companions.spawn(balance(config.clone(), ctx.clone(), client.clone()));
     let etcd = Etcd::new(&config, ctx.clone(), client.clone(), stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
-    let kv = Kv {
-        client: client.clone(),
-        old_clients: old_clients.clone(),
-        flight: flight.clone(),
-        stop: stop.clone(),
-    };
-    let coordination = Coordination { client: client.clone(), old_clients, stop: stop.clone() };
+    let kv = Kv { client: client.clone(), old_clients, flight: flight.clone(), stop: stop.clone() };
+    let coordination = Coordination { client: client.clone(), stop: stop.clone() };
     let subjects = SubjectsService { ctx: ctx.clone(), stop: stop.clone() };
     let streams = Streams { client: client.clone(), stop: stop.clone() };
     let jobs = super::jobs::service(&config, client.clone());

@@ -30,6 +30,7 @@ mod interrupted;
 mod jobs;
 mod jobs_keyspaces;
 mod leaderless;
+mod lease_copies;
 mod locks;
 mod members;
 mod merge;

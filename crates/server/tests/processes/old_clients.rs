@@ -108,13 +108,12 @@ async fn grpc_watch_and_transactions_continue_after_a_split() {
 async fn requests_that_depend_on_boundaries_stop_automatic_splits() {
     let _turn = Turn::among_others();
     let (mut cluster, client, channel) = start().await;
-    for name in ["watch", "lease", "txn", "grpc-lease", "grpc-txn"] {
+    for name in ["watch", "lease", "txn", "grpc-txn"] {
         cluster.keyspace(&client, name, &[]).await;
     }
     let _watch = client.keyspace("default").watch(Keys::all()).start().await.unwrap();
     let _lock = client.lock("x").acquire().await.unwrap();
-    let keyspace = "grpc-lease".to_owned();
-    let grant = pb::LeaseGrantRequest { keyspace, ttl_ms: 5000, ..Default::default() };
+    let grant = pb::LeaseGrantRequest { ttl_ms: 5000, ..Default::default() };
     for (name, body) in [
         ("default", Request::Txn(txn("", ["a", "a"]))),
         ("txn", Request::Txn(txn("", ["a", "z"]))),
