@@ -223,7 +223,7 @@ impl Writes {
             }
             atoll_base::cov_mark!("a proposed entry was replaced by another leader's");
             let lost = Failure::new(Code::Indeterminate, "entry was replaced by another leader's");
-            for caller in front.callers {
+            for caller in front.callers.into_iter().filter(|caller| caller.id != EXPIRED) {
                 turn.refuse(caller, lost.clone().with_happened(Happened::No));
             }
         }
@@ -237,7 +237,7 @@ impl Writes {
         for pending in std::mem::take(&mut self.pending) {
             atoll_base::cov_mark!("leadership ended under proposed writes");
             self.count -= pending.callers.len();
-            for caller in pending.callers {
+            for caller in pending.callers.into_iter().filter(|caller| caller.id != EXPIRED) {
                 turn.refuse(caller, maybe.clone());
             }
         }

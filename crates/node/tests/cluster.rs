@@ -5,8 +5,10 @@ mod lanes;
 
 use std::time::Duration;
 
-use atoll_base::{ClientId, Code, NodeId, Sequence};
-use atoll_cluster::{Consistency, Include, RequestBody, ResponseBody, WatchSpec};
+use atoll_base::{ClientId, Code, Epoch, NodeId, Sequence};
+use atoll_cluster::{
+    CallerId, Consistency, Include, RequestBody, ResponseBody, ShardRequest, WatchSpec,
+};
 use atoll_node::{Input, Maintenance};
 use atoll_state_machine::{Command, CommandId, KeyEnd, Op, PutOp};
 use atoll_storage::MemDisk;
@@ -126,6 +128,28 @@ fn burst_is_persisted_despite_trickling_writes() {
     assert_eq!(persists(&cluster), before + 3, "the burst is over, whatever follows");
     write(&mut cluster, 70, 40 << 10, Duration::from_millis(100));
     assert_eq!(persists(&cluster), before + 3, "a steady load waits for the interval");
+}
+
+#[test]
+fn expired_write_gets_no_second_response_when_leadership_ends() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.put(DATA, "a", "1");
+    let leader = cluster.leader(DATA);
+    cluster.cut.insert(leader);
+    let put = Op::Put(PutOp { key: "a".into(), ..PutOp::default() });
+    let request = ShardRequest {
+        origin: CallerId(2),
+        id: 7,
+        shard: DATA,
+        epoch: Epoch::ZERO,
+        deadline: cluster.now.after(Duration::from_millis(20)),
+        body: RequestBody::Command(Command::anonymous(put)),
+    };
+    cluster.take_answers();
+    cluster.send(leader, vec![request]);
+    cluster.run(Duration::from_secs(5));
+    let responses = cluster.take_answers().into_iter().map(|r| (r.id, r.body.unwrap_err().code));
+    assert_eq!(Vec::from_iter(responses), [(7, Code::DeadlineExceeded)]);
 }
 
 #[test]
