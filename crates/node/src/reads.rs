@@ -191,6 +191,12 @@ impl Reads {
         self.refuse_all(reads, leader, turn);
     }
 
+    /// Fails all reads, because the replica applies nothing more.
+    pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
+        self.queued.extend(self.confirmed.drain(..).flat_map(|(_, group)| group.reads));
+        self.leadership_lost(None, turn);
+    }
+
     /// The shard's range changed: refuses the reads whose keys are not checked when they are
     /// served.
     pub(crate) fn refuse_keyless(&mut self, failure: &Failure, turn: &mut TurnContext) {

@@ -539,7 +539,7 @@ impl Replica {
         }
         self.members.refuse_all(&gone, turn);
         self.writes.leadership_lost(None, turn);
-        self.reads.leadership_lost(None, turn);
+        self.reads.stop(turn);
         self.leases.stop(turn);
         self.watches.end_all(turn);
     }
