@@ -18,7 +18,7 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the thread; it persists a last time when its queue is closed.
 pub(crate) fn start(ctx: Arc<NodeContext>) -> std::io::Result<Running> {
-    let name = format!("upkeep-{}", ctx.node);
+    let name = format!("maintenance-{}", ctx.node);
     let thread = Maintenance { ctx };
     Running::start(name, move || thread.run())
 }
