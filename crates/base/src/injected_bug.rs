@@ -8,13 +8,13 @@
 /// A bug that can be injected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum InjectedBug {
-    /// Acknowledgements and votes are sent before their write is durable (trap T13).
+    /// Acknowledgements and votes are sent before their write is durable (known failure T13).
     AcknowledgedUnsynced,
     /// A write is acknowledged when it is proposed, with a predicted result.
     AnsweredUnapplied,
     /// A read is served before its index is applied.
     ReadUnapplied,
-    /// Snapshots omit the replies stored for client retries (trap T11).
+    /// Snapshots omit the replies stored for client retries (known failure T11).
     SessionsNotInSnapshot,
     /// The engine's applied index lags behind its data.
     EngineAhead,
@@ -24,11 +24,11 @@ pub enum InjectedBug {
     TornRecordTaken,
     /// A watch that resumes begins one revision too late.
     WatchResumesLate,
-    /// Leases start with a quarter of their TTL, also under a new leader (trap T29).
+    /// Leases start with a quarter of their TTL, also under a new leader (known failure T29).
     LeasesCutShort,
     /// A keepalive succeeds after the lease's expiry was proposed.
     KeptAliveTooLate,
-    /// Fencing tokens of writes are not checked (trap T26).
+    /// Fencing tokens of writes are not checked (known failure T26).
     FencingIgnored,
     /// The lock delay is skipped when a holder expires.
     DelayIgnored,
@@ -114,9 +114,9 @@ pub enum InjectedBug {
     CacheOwnWriteIgnored,
     /// A cache is confirmed before its watch has reached the revision.
     CacheWatchLagIgnored,
-    /// An acknowledgement of an earlier delivery is accepted (trap T18).
+    /// An acknowledgement of an earlier delivery is accepted.
     OldDeliveryAcked,
-    /// A message whose tries are used up is dropped (trap T17).
+    /// A message whose tries are used up is dropped.
     DeadLetterDropped,
     /// Work streams remove delivered messages that are not acknowledged.
     OpenMessageRemoved,

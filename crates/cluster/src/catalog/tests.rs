@@ -183,7 +183,7 @@ fn shard_is_removed_only_when_dropped() {
     let changed = put_descriptor(&mut catalog, shard(3, "k", None, 2), 2);
     assert_eq!(changed[0].epoch, Epoch(2));
     assert_eq!(catalog.shard_of(KeyspaceId(3), b"a"), None);
-    assert!(put_descriptor(&mut catalog, shard(3, "", None, 1), 3).is_empty(), "I1");
+    assert!(put_descriptor(&mut catalog, shard(3, "", None, 1), 3).is_empty(), "CATALOG-1");
     assert_eq!(catalog.shard_of(KeyspaceId(3), b"a"), None);
     let mut dropped = shard(3, "k", None, 3);
     dropped.dropped = true;
