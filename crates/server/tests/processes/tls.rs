@@ -61,17 +61,22 @@ async fn cluster_with_certificates_serves_their_owners_and_refuses_others() {
 
     let Some(etcdctl) = program("etcdctl", "ETCDCTL_BIN") else { return };
     let file = |name: &str| certificates.path().join("root").join(name).display().to_string();
-    let output = Command::new(etcdctl)
-        .env("ETCDCTL_API", "3")
-        .arg(format!("--endpoints=https://{}", cluster.client_address(2)))
-        .arg(format!("--cacert={}", file("ca.crt")))
-        .arg(format!("--cert={}", file("tls.crt")))
-        .arg(format!("--key={}", file("tls.key")))
-        .args(["put", "from", "etcdctl"])
-        .output()
-        .expect("etcdctl runs");
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("OK"), "{output:?}");
+    let run = |args: &[&str]| {
+        let output = Command::new(&etcdctl)
+            .env("ETCDCTL_API", "3")
+            .arg(format!("--endpoints=https://{}", cluster.client_address(2)))
+            .arg(format!("--cacert={}", file("ca.crt")))
+            .arg(format!("--cert={}", file("tls.crt")))
+            .arg(format!("--key={}", file("tls.key")))
+            .args(args)
+            .output()
+            .expect("etcdctl runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    assert_eq!(run(&["put", "from", "etcdctl"]), "OK\n");
+    let members = run(&["member", "list"]);
+    assert!(members.contains("https://") && !members.contains("http://"), "{members}");
 }
 
 /// Creates an authority in the cluster's folder, with `127.0.0.1`, `root`, `app`, and `none`, which

@@ -21,15 +21,12 @@ const CHANGE_WAIT: Duration = Duration::from_secs(60);
 const CATALOG_WAIT: Duration = Duration::from_secs(1);
 const CATALOG_POLL: Duration = Duration::from_millis(5);
 
-fn url(address: &str) -> String {
-    format!("http://{address}")
-}
-
 fn address(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
 }
 
-fn member(node: &NodeRecord, role: Role) -> pb::Member {
+fn member(node: &NodeRecord, role: Role, scheme: &str) -> pb::Member {
+    let url = |address: &str| format!("{scheme}://{address}");
     pb::Member {
         id: node.id.0,
         name: format!("node-{}", node.id),
@@ -48,11 +45,11 @@ impl Call {
         })
     }
 
-    fn members(&self) -> Vec<pb::Member> {
+    fn members(&self, scheme: &str) -> Vec<pb::Member> {
         let mut replicas = self.replicas();
         replicas.sort_by_key(|replica| replica.node);
         self.store.ctx.catalog.with(|catalog| {
-            let of = |r: &ReplicaMember| Some(member(catalog.node(r.node)?, r.role));
+            let of = |r: &ReplicaMember| Some(member(catalog.node(r.node)?, r.role, scheme));
             replicas.iter().filter_map(of).collect()
         })
     }
@@ -106,7 +103,7 @@ impl cluster_server::Cluster for Etcd {
         let change = self.shared.client.change_members(node).shard(call.store.shard);
         change.wait(CHANGE_WAIT).add(joining).await.map_err(|f| refused(&f))?;
         call.role_once(node.0, |role| role.is_some()).await;
-        let members = call.members();
+        let members = call.members(self.shared.scheme);
         let member = members.iter().find(|m| m.id == node.0).cloned();
         let header = call.header_now();
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
@@ -124,7 +121,7 @@ impl cluster_server::Cluster for Etcd {
         let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).remove().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role.is_none()).await;
-        let (header, members) = (call.header_now(), call.members());
+        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -142,7 +139,7 @@ impl cluster_server::Cluster for Etcd {
                         addresses";
             return Err(Status::failed_precondition(text));
         }
-        let (header, members) = (call.header_now(), call.members());
+        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -151,7 +148,7 @@ impl cluster_server::Cluster for Etcd {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let call = self.open(&request).await?;
-        let (header, members) = (call.header_now(), call.members());
+        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -169,7 +166,7 @@ impl cluster_server::Cluster for Etcd {
         let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).promote().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role != Some(Role::Learner)).await;
-        let (header, members) = (call.header_now(), call.members());
+        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

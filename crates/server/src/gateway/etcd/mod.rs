@@ -91,6 +91,8 @@ struct Shared {
     /// The data folder, for temporary files.
     data: std::path::PathBuf,
     limits: check::Limits,
+    /// Of the members' URLs: `https` with TLS.
+    scheme: &'static str,
     stop: signal::Receiver<bool>,
     stores: Mutex<BTreeMap<String, OpenStore>>,
 }
@@ -134,6 +136,7 @@ impl Etcd {
                 keyspace,
                 data: config.data.clone(),
                 limits,
+                scheme: if config.tls.is_some() { "https" } else { "http" },
                 stop,
                 stores,
             }),
