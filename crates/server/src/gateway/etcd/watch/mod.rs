@@ -39,6 +39,8 @@ use crate::gateway::access::grpc::login_of;
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
+/// Pending progress requests of one stream. Beyond it, a new one replaces the newest.
+const PROGRESS_REQUESTS_MAX: usize = 1024;
 /// Interval of the leader check, for streams that require a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Failed leader checks that end such a stream: three seconds, as in etcd.
@@ -67,6 +69,7 @@ impl watch_server::Watch for Etcd {
             bytes_max: self.shared.limits.request_bytes_max,
             open: BTreeMap::new(),
             next_id: 0,
+            sweep_at: 0,
             progress_requests: VecDeque::new(),
         };
         tokio::spawn(watches.serve(request.into_inner(), wants_leader));
@@ -87,6 +90,8 @@ struct Watches {
     bytes_max: usize,
     open: BTreeMap<i64, Open>,
     next_id: i64,
+    /// The size of `open` at which ended watches are next removed.
+    sweep_at: usize,
     /// Pending progress requests. Each waits until all watches reach its revision.
     progress_requests: VecDeque<Revision>,
     /// Signals that a watch may have advanced.
@@ -207,6 +212,7 @@ impl Watches {
                 // If the store is unavailable, send nothing; the client retries.
                 if let Ok(now) = self.call.revision_now().await {
                     self.call.store.observe_revision(now);
+                    self.progress_requests.truncate(PROGRESS_REQUESTS_MAX - 1);
                     self.progress_requests.push_back(now);
                 }
                 self.send_progress().await
@@ -272,7 +278,13 @@ impl Watches {
     }
 
     async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), StreamClosed> {
-        self.open.retain(|_, open| !open.is_over());
+        // A sweep for every new watch would take quadratic time.
+        if self.open.len() >= self.sweep_at {
+            self.open.retain(|_, open| !open.is_over());
+            self.sweep_at = (2 * self.open.len()).min(WATCHES_MAX);
+        } else if self.open.get(&request.watch_id).is_some_and(Open::is_over) {
+            self.open.remove(&request.watch_id);
+        }
         let (id, keys) = match self.number(&request) {
             Ok(known) => known,
             Err(reason) => return self.refuse(ALL, reason).await,
