@@ -12,6 +12,7 @@ mod connection;
 mod handshake;
 mod parser;
 
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -55,7 +56,7 @@ pub(super) async fn serve(
         };
         let Ok(place) = places.clone().try_acquire_owned() else {
             tracing::debug!(connections_max, %address, "a NATS connection is refused");
-            refuse(&stream);
+            refuse(stream);
             continue;
         };
         let (handshake, number) = (handshake.clone(), numbers.fetch_add(1, Relaxed));
@@ -78,6 +79,25 @@ pub(super) async fn serve(
 }
 
 /// Sends the reason on a best-effort basis, without blocking.
-fn refuse(stream: &TcpStream) {
-    let _ = stream.try_write(b"-ERR 'maximum connections exceeded'\r\n");
+fn refuse(stream: TcpStream) {
+    // `try_write` would fail: the runtime has not yet seen the new socket as writable.
+    let Ok(mut stream) = stream.into_std() else { return };
+    let _ = stream.write(b"-ERR 'maximum connections exceeded'\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn refused_connection_receives_the_reason() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        refuse(listener.accept().await.unwrap().0);
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "-ERR 'maximum connections exceeded'\r\n");
+    }
 }
