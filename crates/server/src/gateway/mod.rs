@@ -213,7 +213,7 @@ impl Collector for NodeCollector {
 pub(crate) fn resident_bytes() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages: u64 = statm.split_whitespace().nth(1).and_then(|n| n.parse().ok()).unwrap_or(0);
-    pages * 4096
+    pages * rustix::param::page_size() as u64
 }
 
 /// The header `grpc-timeout`.
