@@ -14,6 +14,7 @@ use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Term};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::Role;
+use atoll_state_machine::CHILD_START;
 use atoll_storage::{RecoveredShard, StoredLogLoss};
 
 use crate::lane::Lane;
@@ -74,13 +75,17 @@ impl Lane {
     ///   node that lost its disk can't start while it is a member.
     /// * The log is damaged. A child votes before the engine has persisted it, so a lost section of
     ///   unknown shards may have held its only trace.
+    /// * The log is compacted. If the engine was replaced since, the configuration at the log's
+    ///   start is lost, and an old descriptor would supply an outdated one.
     pub(crate) fn has_complete_log(
         &self,
         descriptor: &Descriptor,
         recovered: &RecoveredShard,
     ) -> Result<bool, RecordsError> {
         let engine = self.turn.engine.as_ref();
+        let start = if descriptor.parent.is_some() { CHILD_START } else { LogIndex::ZERO };
         Ok(is_initial_member(descriptor, self.turn.config.node)
+            && recovered.log.first_index().prev() <= start
             && records::replica_tombstone(engine, descriptor.shard)?.is_none()
             && recovered.damaged.is_none()
             && recovered.hard_state.is_none_or(|state| state.log_loss == StoredLogLoss::None)

@@ -13,7 +13,7 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_node::Maintenance;
 use atoll_raft::Role;
 use atoll_replica::PeerBody;
-use atoll_storage::MemDisk;
+use atoll_storage::{MemDisk, MemEngine};
 use bytes::Bytes;
 
 use lanes::{Cluster, DATA, SECOND};
@@ -194,4 +194,27 @@ fn initial_member_that_missed_the_first_descriptor_forms_a_majority() {
     cluster.put(shard, "l", "w");
     assert_eq!(cluster.get(shard, "k").unwrap(), "v");
     cluster.assert_equal(shard);
+}
+
+#[test]
+fn replaced_engine_does_not_restore_the_initial_configuration() {
+    let maintenance = Maintenance { log_keep_entries: 0, ..Maintenance::default() };
+    let mut cluster = Cluster::new(3, maintenance);
+    let (first, damaged) = (cluster.descriptor(DATA), NodeId(3));
+    for id in [4, 5] {
+        cluster.join(id);
+        cluster.change(|c| members::add(c, DATA, NodeId(id), Role::Learner));
+        cluster.change(|c| members::promote(c, DATA, NodeId(id)));
+        cluster.settle(DATA);
+    }
+    cluster.put(DATA, "k", "v");
+    cluster.run(30 * SECOND);
+    cluster.crash(damaged);
+    cluster.nodes.get_mut(&damaged).unwrap().engine = MemEngine::default();
+    cluster.start(damaged);
+    // A node that replays the catalog's log sees old descriptors first.
+    cluster.describe(damaged, vec![first]);
+    cluster.run(15 * SECOND);
+    cluster.assert_equal(DATA);
+    assert_eq!(cluster.status(damaged, DATA).members.len(), 5);
 }
