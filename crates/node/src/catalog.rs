@@ -125,6 +125,7 @@ impl Lane {
     pub(crate) fn on_catalog(&mut self, descriptors: Vec<Descriptor>, output: &mut Output) {
         let (lane, lanes) = (u64::from(self.turn.config.lane.0), u64::from(self.turn.config.lanes));
         let mut dropped: BTreeSet<KeyspaceId> = BTreeSet::new();
+        descriptors.iter().for_each(|descriptor| self.splits.update(descriptor));
         for descriptor in descriptors {
             if descriptor.merged_into().is_some() {
                 self.on_merged(descriptor);

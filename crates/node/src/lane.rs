@@ -23,6 +23,7 @@ use crate::output::{LogWrite, Output};
 use crate::replica::{Replica, ReplicaState};
 use crate::report::Reporting;
 use crate::retire::Retirements;
+use crate::split::Splits;
 use crate::turn::TurnContext;
 
 /// A log write that is not yet durable.
@@ -44,6 +45,7 @@ pub struct Lane {
     pub(crate) leaders: BTreeMap<ShardId, Option<NodeId>>,
     pub(crate) retirements: Retirements,
     pub(crate) merges: Merges,
+    pub(crate) splits: Splits,
     pub(crate) keyspace_drops: KeyspaceDrops,
     pub(crate) bootstrap_replicas: BootstrapReplicas,
     /// Replicas to create once no other local replica overlaps their range.
@@ -84,6 +86,7 @@ impl Lane {
             leaders: BTreeMap::new(),
             retirements: Retirements::default(),
             merges: Merges::default(),
+            splits: Splits::default(),
             keyspace_drops: KeyspaceDrops::default(),
             bootstrap_replicas: BootstrapReplicas::default(),
             waiting: BTreeMap::new(),

@@ -368,8 +368,9 @@ impl Replica {
                 self.held.range = range;
                 records::put_held(&mut last, shard, &self.held);
                 records::put_held(&mut turn.applied, shard, &self.held);
-                turn.described.push(self.descriptor.clone());
             }
+            // Other replicas may be waiting for these keys, or for a split in the snapshot.
+            turn.described.push(self.descriptor.clone());
             staged_snapshot::remove(&mut last, shard, staged_snapshot.chunks);
             turn.engine.write(last).map_err(|e| e.to_string())
         })

@@ -20,12 +20,15 @@
 //! * **SHARD-6** A member that missed the split votes without state, but only if its log provably
 //!   has every vote and acknowledgement that it gave in the child ([`Lane::has_complete_log`]).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_base::{LogIndex, ShardId, Time, injected_bug};
+use atoll_base::{Epoch, LogIndex, ShardId, Time, injected_bug};
 use atoll_cluster::Descriptor;
 use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
-use atoll_state_machine::{AppliedSplit, CHILD_START, MachineError, SplitOp, StateMachine};
+use atoll_state_machine::{
+    AppliedSplit, CHILD_START, KeyRange, MachineError, SplitOp, StateMachine,
+};
 use atoll_storage::WriteBatch;
 use bytes::Bytes;
 
@@ -50,6 +53,21 @@ pub(crate) struct FirstCampaigns {
 impl FirstCampaigns {
     pub(crate) fn next_at(&self) -> Time {
         self.next_at
+    }
+}
+
+/// The newest epoch and unfinished child of each shard, in any lane, that was seen splitting.
+#[derive(Default)]
+pub(crate) struct Splits(BTreeMap<ShardId, (Epoch, Option<ShardId>)>);
+
+impl Splits {
+    pub(crate) fn update(&mut self, parent: &Descriptor) {
+        let known = self.0.get(&parent.shard);
+        if parent.dropped {
+            self.0.remove(&parent.shard);
+        } else if known.map_or(parent.child.is_some(), |(epoch, _)| *epoch < parent.epoch) {
+            self.0.insert(parent.shard, (parent.epoch, parent.child));
+        }
     }
 }
 
@@ -166,6 +184,9 @@ impl Lane {
         if holder.is_some() || is_kept_out || records::is_described(engine, shard)? {
             return Ok(holder);
         }
+        if let Some(parent) = self.unsplit_parent(descriptor) {
+            return Ok(Some(parent));
+        }
         // Another lane may claim them at the same time: each writes first and then checks again.
         let mut claim = WriteBatch::new();
         records::put_descriptor(&mut claim, descriptor);
@@ -176,6 +197,17 @@ impl Lane {
             self.turn.described.push(descriptor.clone());
         }
         Ok(holder)
+    }
+
+    /// The parent of `child`, if the split is unfinished and this node has not applied it. The split
+    /// may need this node to commit, and so a snapshot of the parent that has the child's keys.
+    fn unsplit_parent(&self, child: &Descriptor) -> Option<ShardId> {
+        let parent = child.parent?;
+        let (epoch, _) = self.splits.0.get(&parent).filter(|it| it.1 == Some(child.shard))?;
+        let (engine, limits) = (self.turn.engine.as_ref(), &self.turn.config.limits.state_machine);
+        let state =
+            StateMachine::open(parent, child.keyspace, KeyRange::ALL, limits.clone(), engine);
+        (!state.is_ok_and(|state| state.shape_epoch() >= *epoch)).then_some(parent)
     }
 
     /// If a split created this replica, starts it without waiting for a persist.

@@ -168,6 +168,20 @@ fn voter_that_missed_the_split_forms_a_majority() {
 }
 
 #[test]
+fn empty_child_does_not_block_its_parents_snapshot() {
+    let mut cluster = with_missed_split();
+    // The second split can commit only after node 3 has a snapshot with the keys of both halves.
+    cluster.loses = Box::new(|_, _, message| message.shard == CHILD);
+    cluster.change(|c| Ok(plan::split(c, "default", &"x".into())?.map(|plan| plan.txn)));
+    cluster.run(30 * SECOND);
+    cluster.crash(NodeId(2));
+    cluster.start(NodeId(3));
+    cluster.run(5 * SECOND);
+    cluster.loses = Box::new(|_, _, _| false);
+    assert_eq!(cluster.get(ShardId(4), "z").unwrap(), "z");
+}
+
+#[test]
 fn child_survives_a_missed_split_and_a_damaged_log() {
     let mut cluster = with_missed_split();
     let leader = cluster.leader(CHILD);

@@ -71,6 +71,7 @@ scripts! {
     retired_and_power_lost,
     shards_split_and_merge,
     snapshot_outlives_its_sender,
+    splits_missed_and_log_damaged,
     transactions_during_splits,
     voter_added_again_as_witness,
     votes_and_power_loss,
