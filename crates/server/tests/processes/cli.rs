@@ -209,7 +209,7 @@ async fn transactions_are_written_as_text_or_json() {
         ("put a b", &["line 1", "expected compare, then or else"]),
         ("then\n\n put a", &["line 3", "put KEY VALUE"]),
         ("compare\n value k ~ 3", &["line 2", "\"~\"", "=, !=, <, >"]),
-        ("compare\n version k = many", &["line 2", "\"many\" is no number"]),
+        ("compare\n version k = many", &["line 2", "\"many\" is not a number"]),
         ("else\nget a\nthen\nget b", &["line 3", "the order is"]),
         ("{\"then\": [{\"fly\": 1}]}", &["invalid transaction", "fly"]),
     ];

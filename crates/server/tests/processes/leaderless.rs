@@ -197,7 +197,7 @@ async fn commands_work_or_are_refused_with_the_reason() {
         (&["lock", "-k=carts", "m", "--show"], "locks"),
         (&["watch", "-k=carts", "u1"], "watches"),
         (&["get", "-k=carts", "u1", "--at=3"], "revisions"),
-        (&["put", "-k=carts", "u1", "x", "--previous"], "the value before"),
+        (&["put", "-k=carts", "u1", "x", "--previous"], "previous values"),
     ] {
         let (code, said) = cluster.run(args).await;
         let is_refused = said.contains("is leaderless: it has no ")
