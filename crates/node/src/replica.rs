@@ -224,6 +224,7 @@ impl Replica {
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.propose_expiries(turn);
+        self.writes.expire_delay(turn.now);
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
         }

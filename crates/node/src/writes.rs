@@ -85,6 +85,11 @@ impl Writes {
         self.delay.set(time, now)
     }
 
+    /// Clears the timer of a delay that has passed.
+    pub(crate) fn expire_delay(&mut self, now: Time) {
+        self.delay.end_old(now);
+    }
+
     pub(crate) fn is_delayed(&self, now: Time) -> bool {
         self.delay.is_on(now)
     }
@@ -105,7 +110,6 @@ impl Writes {
 
     /// Sets queued commands aside that have to wait.
     pub(crate) fn set_aside(&mut self, state_machine: &StateMachine, now: Time) {
-        self.delay.end_old(now);
         if self.delay.until().is_none() && !state_machine.has_unsettled() {
             return;
         }

@@ -257,3 +257,19 @@ fn damaged_replica_serves_nothing_until_rebuilt() {
     cluster.run(Duration::from_secs(3));
     assert_eq!(cluster.status(follower, DATA).state, "follower");
 }
+
+#[test]
+fn write_delay_of_a_damaged_replica_leaves_no_overdue_timer() {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    cluster.put(DATA, "a", "1");
+    let leader = cluster.leader(DATA);
+    let time = Duration::from_millis(40);
+    cluster.ask_leader(DATA, &RequestBody::DelayWrites { time }).unwrap();
+    cluster.cut.insert(leader);
+    let (shard, reason) = (DATA, "a bit was flipped".to_owned());
+    cluster.nodes.get_mut(&leader).unwrap().inputs.push(Input::Damaged { shard, reason });
+    let delay_end = cluster.now.after(time);
+    cluster.run(Duration::from_secs(1));
+    let next = cluster.nodes[&leader].lane.next_deadline();
+    assert!(next.is_none_or(|at| at > delay_end), "{next:?}");
+}
