@@ -1,4 +1,4 @@
-//! A near cache under a seed, against a model of a strict keyspace.
+//! Simulates a near cache against a model of a strict keyspace.
 //!
 //! The model has the guarantees that the main simulation checks: linearizable requests, and watches
 //! without gaps. Requests and responses overtake each other or get lost, watches stall as in a
@@ -22,7 +22,7 @@ const KEYS: u64 = 5;
 /// Runs a seed, with an injected bug if the build has them. Returns the number of hits.
 ///
 /// # Errors
-/// What the checker found.
+/// The first violation.
 pub fn run_cache(seed: u64, injected_bug: Option<InjectedBug>) -> Result<u64, Violation> {
     inject(injected_bug);
     let mut rng = Rng::new(seed);
@@ -35,7 +35,7 @@ pub fn run_cache(seed: u64, injected_bug: Option<InjectedBug>) -> Result<u64, Vi
 }
 
 enum Operation {
-    /// A get with its start and its bound, which looks into the cache when it is scheduled.
+    /// A get that has not queried the cache yet, with its start time and staleness bound.
     Lookup(Time, Time),
     Read(Time, Time),
     Write,
@@ -44,7 +44,7 @@ enum Operation {
 
 struct Request {
     operation: Operation,
-    /// Of a check: the first key of the range.
+    /// For a check, the first key of the range.
     key: Bytes,
     sent: Time,
     /// The revision at which it was executed.
@@ -150,7 +150,7 @@ impl World {
         self.cache.on_progress(start, *through);
     }
 
-    /// Ends all watches, and starts one or two others from now.
+    /// Cancels all watches, and starts one or two at the current revision.
     fn reshape(&mut self, rng: &mut Rng) {
         std::mem::take(&mut self.watches).keys().for_each(|start| self.cache.close(start));
         let split = rng.chance(2, 3).then(|| any_key(rng));

@@ -1,9 +1,9 @@
 //! The scheduling of a MapReduce job under faults.
 //!
-//! Nodes run the real `choose` and `plan` against a real state machine; its replication is what the
-//! simulator of whole clusters covers. Views lag, requests are delayed beyond the crash of their
-//! sender, responses are lost, leases expire under running attempts, disks lose results, programs
-//! fail and users cancel. Then the faults stop, and the job must finish.
+//! Nodes run the real `choose` and `plan` against a real state machine, without replication. Views
+//! lag, requests arrive after their sender crashed, responses are lost, leases expire during
+//! attempts, disks lose results, programs fail and users cancel. Then the faults stop, and the job
+//! must finish.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ use crate::check::{self, Violation};
 const JOB: JobId = JobId(1);
 const SLOTS: usize = 2;
 const STEPS_MAX: u64 = 20_000;
-/// Steps after the end of the job, for nodes that do not know of it yet.
+/// Steps after the end of the job, for nodes with a stale view.
 const STEPS_AFTER_END: u64 = 100;
 
 /// A bug that the checker must catch.
@@ -59,7 +59,7 @@ enum Request {
 #[derive(Default)]
 struct Node {
     view: Jobs,
-    /// Events that the view has.
+    /// The number of events applied to the view.
     seen: usize,
     lease: Option<LeaseId>,
     running: Vec<Attempt>,
@@ -88,7 +88,7 @@ struct World {
 /// Runs the job of a seed, and returns its last phase.
 ///
 /// # Errors
-/// What the checker found, or that the job did not finish.
+/// The first violation, or that the job did not finish.
 pub fn run_job(seed: u64, bug: Option<JobBug>) -> Result<Phase, Violation> {
     let mut world = World::new(seed, bug);
     let record = random_job(&mut world.rng);
@@ -209,7 +209,7 @@ impl World {
         self.delayed.extend(lease.map(|id| Op::Lease(LeaseOp::Revoke { id })));
     }
 
-    /// Adds the events of so many revisions to a node's view.
+    /// Advances a node's view by the given number of revisions.
     fn watch(&mut self, at: usize, revisions: usize) {
         let now = self.now();
         let node = &mut self.nodes[at];

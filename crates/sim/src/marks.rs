@@ -1,4 +1,4 @@
-//! Every mark of the crates under test, so that a summary can say which were never reached.
+//! All coverage marks of the crates under test, so that a summary can list the unreached ones.
 //!
 //! A test compares the list with the sources.
 

@@ -66,7 +66,7 @@ impl Shell {
     }
 
     /// Records descriptors that a node received.
-    pub(crate) fn heard(&mut self, descriptors: &[Descriptor]) {
+    pub(crate) fn on_descriptors(&mut self, descriptors: &[Descriptor]) {
         for descriptor in descriptors {
             let known = self.described.get(&descriptor.shard);
             if known.is_none_or(|known| known.epoch < descriptor.epoch) {

@@ -1,8 +1,8 @@
-//! Publish-subscribe under a seed: the tables of several nodes, with links between them that are
-//! slow, break, and come back while older connections still deliver.
+//! Simulates publish-subscribe: the subscription tables of several nodes, over links that are slow,
+//! break, and reconnect while older connections still deliver.
 //!
-//! It needs no lanes, logs or disks, so it has a small world of its own: in each step one frame
-//! arrives, one client does something, or a link changes.
+//! There are no lanes, logs or disks. In each step one frame arrives, one client acts, or one link
+//! changes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,21 +16,21 @@ use atoll_cluster::subjects::{
 use crate::check::Violation;
 use crate::check::subjects::{Event, check};
 
-/// Steps of a run before it comes to rest.
+/// Random steps of a run.
 const STEPS: usize = 3000;
 /// Steps in which all frames in transit arrive; a message that is forwarded forever needs more.
 const REST_STEPS: usize = 200_000;
-/// Messages that wait for a slow subscriber.
+/// The backlog limit of a slow subscriber, in messages.
 const BACKLOG_MAX: usize = 4;
 
 /// Runs a seed, with an injected bug if the build has them.
 ///
 /// # Errors
-/// What the checker found.
+/// The first violation.
 pub fn run_subjects(seed: u64, injected_bug: Option<InjectedBug>) -> Result<Vec<Event>, Violation> {
     inject(injected_bug);
     let mut world = World::new(seed);
-    world.rest();
+    world.drain();
     for _ in 0..STEPS {
         world.step();
     }
@@ -68,7 +68,7 @@ type Direction = (NodeId, NodeId);
 struct Node {
     table: Table<SubscriptionId>,
     subscribers: BTreeMap<SubscriptionId, Subscriber>,
-    /// Flushes that are not done: for which subscription, up to which change.
+    /// Pending flushes: the subscription, and the table change that it waits for.
     flushes: Vec<(SubscriptionId, u64)>,
 }
 
@@ -82,7 +82,7 @@ struct World {
     /// Some runs have no broken links: there every message is accounted for.
     has_cuts: bool,
     nodes: BTreeMap<NodeId, Node>,
-    /// The connection that a node writes to, and whether it still carries anything.
+    /// The connection that a node writes to, and whether it is intact.
     open: BTreeMap<Direction, (ConnectionNumber, bool)>,
     /// Frames in transit, by connection: an old one may deliver beside its successor.
     frames: BTreeMap<(Direction, ConnectionNumber), VecDeque<Frame>>,
@@ -249,7 +249,7 @@ impl World {
         true
     }
 
-    /// Breaks a link, lets its node notice, or opens it again.
+    /// Breaks a link, reports the break to its node, or reconnects it.
     fn change_link(&mut self) {
         let directions = self.directions();
         let Some(direction) = self.pick(&directions) else { return };
@@ -269,7 +269,7 @@ impl World {
         }
     }
 
-    /// One frame arrives. Returns false when none is in transit.
+    /// Delivers one frame. Returns false when none is in transit.
     fn deliver(&mut self) -> bool {
         let waiting: Vec<_> = self.frames.keys().copied().collect();
         let Some(key) = self.pick(&waiting) else { return false };
@@ -279,12 +279,12 @@ impl World {
             self.frames.remove(&key);
         }
         if let Some(frame) = frame {
-            self.take(key.0, key.1, frame);
+            self.on_frame(key.0, key.1, frame);
         }
         true
     }
 
-    fn take(&mut self, (from, to): Direction, connection: ConnectionNumber, frame: Frame) {
+    fn on_frame(&mut self, (from, to): Direction, connection: ConnectionNumber, frame: Frame) {
         let table = &mut self.node(to).table;
         let gap = match frame {
             Frame::Hello => table.peer_opened(from, connection),
@@ -319,8 +319,8 @@ impl World {
         }
     }
 
-    /// All frames arrive, and all subscribers read what there is.
-    fn rest(&mut self) {
+    /// Delivers all frames and empties all backlogs.
+    fn drain(&mut self) {
         for _ in 0..REST_STEPS {
             if !self.deliver() {
                 break;
@@ -334,7 +334,7 @@ impl World {
         }
     }
 
-    /// Links come back, clients flush, and from then on everything has to arrive.
+    /// Restores all links and flushes all clients. Later messages must all arrive.
     fn heal(&mut self) {
         self.has_cuts = false;
         for direction in self.directions() {
@@ -348,7 +348,7 @@ impl World {
                 }
             }
         }
-        self.rest();
+        self.drain();
         for node in self.nodes.values_mut() {
             let change = node.table.changes();
             node.flushes.extend(node.subscribers.keys().map(|id| (*id, change)));
@@ -356,7 +356,7 @@ impl World {
         for _ in 0..STEPS / 10 {
             self.step();
         }
-        self.rest();
+        self.drain();
     }
 }
 

@@ -54,7 +54,7 @@ fn a_changed_payload_is_caught() {
 
 #[test]
 fn committing_ahead_of_the_quorum_is_caught() {
-    // A follower does not compare what it takes for committed, so its log may differ there.
+    // A follower does not compare entries below its commit index, so its log may differ there.
     let checkers = [
         "quorum durability",
         "in-sync set",

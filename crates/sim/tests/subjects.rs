@@ -1,4 +1,4 @@
-//! Publish-subscribe: seeds are fine, and what the checker is for is caught.
+//! Publish-subscribe: seeds pass, and the checker catches injected bugs.
 
 use atoll_sim::subjects::run_subjects;
 

@@ -8,7 +8,7 @@ use super::Violation;
 /// A completed call.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// What it was.
+    /// The kind of call.
     pub kind: Kind,
     /// Its key.
     pub key: Bytes,

@@ -7,7 +7,7 @@ use atoll_base::Revision;
 
 use super::Violation;
 
-/// What one client knows.
+/// The state that one client expects.
 #[derive(Default, Debug)]
 pub struct Continuity {
     /// The revision of each put of its key.
@@ -44,7 +44,7 @@ impl Continuity {
         ensure(revision > last, || format!("a put has revision {revision} after {last}"))
     }
 
-    /// A read at a revision, or of the present, found this version.
+    /// A historical or current read returned this version.
     ///
     /// # Errors
     /// If that is not the number of puts until then.

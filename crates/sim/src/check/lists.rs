@@ -2,7 +2,7 @@
 //! contains every acknowledged element once.
 //!
 //! Source: the list-append test of Elle (Kingsbury and Alvaro 2020), for one object: as lists are
-//! read whole, each read tells the order of all appends before it.
+//! read whole, each read shows the order of all appends before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -137,7 +137,7 @@ mod tests {
             ("lost", vec![read(8, 9, &[10])]),
             ("twice", vec![read(8, 9, &[10, 40, 40])]),
             ("refused", vec![read(8, 9, &[10, 30, 40])]),
-            ("nobody's", vec![read(8, 9, &[10, 40, 50])]),
+            ("never written", vec![read(8, 9, &[10, 40, 50])]),
             ("against time", vec![read(8, 9, &[40, 10])]),
             ("forked", vec![read(4, 6, &[20, 10]), read(8, 9, &[10, 20, 40])]),
             ("shrunk", vec![read(4, 5, &[10, 20]), read(6, 7, &[10]), read(8, 9, &[10, 20, 40])]),

@@ -1,5 +1,5 @@
-//! The balancer keeps the votes of every shard (BALANCE-1), limits copies (BALANCE-3) and comes to
-//! an end (BALANCE-4).
+//! The balancer keeps the votes of every shard (BALANCE-1), limits copies (BALANCE-3) and
+//! terminates (BALANCE-4).
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl Placement {
         Ok(())
     }
 
-    /// Whether no move is open, each node holds what the catalog names, and drained nodes nothing.
+    /// Whether all moves are done, replicas match the catalog, and drained nodes are empty.
     pub(crate) fn is_final(catalog: &Catalog, reports: &Reports) -> bool {
         let is_as_described = |node| {
             let named = catalog.descriptors().filter(|d| d.role_of(node).is_some());

@@ -9,7 +9,7 @@ use atoll_state_machine::KeyRange;
 
 use super::Violation;
 
-/// What one replica holds.
+/// The range of one replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Range {
     /// Its shard.
@@ -23,7 +23,7 @@ pub struct Range {
 /// Checks all replicas of `node`.
 ///
 /// # Errors
-/// The first two that hold a key in common.
+/// The first two replicas that overlap.
 pub fn check(node: NodeId, mut held: Vec<Range>) -> Result<(), Violation> {
     held.sort_by(|a, b| (a.keyspace, &a.keys.start).cmp(&(b.keyspace, &b.keys.start)));
     for pair in held.windows(2) {

@@ -153,7 +153,7 @@ mod tests {
             ("lost", |seen| seen.stream.truncate(2)),
             ("twice", |seen| seen.stream.push(10)),
             ("refused", |seen| seen.stream.push(30)),
-            ("nobody's", |seen| seen.stream.push(50)),
+            ("never written", |seen| seen.stream.push(50)),
             ("moved", |seen| seen.stream.swap(0, 2)),
             ("delivered after it was settled", |seen| seen.delivered.push((1, 7, 10))),
             ("settled twice", |seen| seen.acknowledged.push((1, 1, Outcome::Done(())))),

@@ -9,19 +9,19 @@ use atoll_cluster::subjects::Pattern;
 
 use super::Violation;
 
-/// What happened, in the order in which it did.
+/// An event of the history.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A subscription began.
     Subscribed {
         /// Its number in the run.
         subscription: usize,
-        /// What it asks for.
+        /// Its subject pattern.
         pattern: Pattern,
         /// Its queue group.
         queue: Option<String>,
     },
-    /// A flush of the subscription's client was done.
+    /// The subscription's client completed a flush.
     Flushed(usize),
     /// A subscription ended.
     Unsubscribed(usize),
@@ -29,9 +29,9 @@ pub enum Event {
     Published {
         /// Its number in the run.
         message: usize,
-        /// Where.
+        /// The publisher's node.
         node: NodeId,
-        /// On what.
+        /// Its subject.
         subject: String,
     },
     /// A subscription got a message.
@@ -41,11 +41,11 @@ pub enum Event {
         /// The message.
         message: usize,
     },
-    /// A subscription got a report that so many messages were lost, or an unknown number.
+    /// A subscription was notified of lost messages.
     Lost {
         /// Which subscription.
         subscription: usize,
-        /// How many.
+        /// How many, if known.
         count: Option<u64>,
     },
 }
@@ -62,16 +62,16 @@ struct Subscription<'a> {
     received: BTreeSet<usize>,
     /// The last message of each node.
     last: BTreeMap<NodeId, usize>,
-    /// Since when nothing may be missing that is not counted.
+    /// From this event on, every missing message must be reported as lost.
     complete_since: Option<usize>,
     counted: usize,
     has_ended: bool,
 }
 
-/// Checks a history at whose end everything has arrived and was read.
+/// Checks a history that ends with all frames delivered and all backlogs read.
 ///
 /// # Errors
-/// The first thing that must not be.
+/// The first violation.
 pub fn check(history: &[Event]) -> Result<(), Violation> {
     let fail = |what: String| Err(Violation::new("subjects", what));
     let mut messages: BTreeMap<usize, Message<'_>> = BTreeMap::new();
@@ -164,7 +164,7 @@ impl<'a> Subscription<'a> {
         }
     }
 
-    /// SUBJECT-4 and SUBJECT-5: what was published since the flush arrived or was counted.
+    /// SUBJECT-4, SUBJECT-5: each message since the flush was delivered or reported as lost.
     fn check_complete(&self, messages: &BTreeMap<usize, Message<'_>>) -> Result<(), String> {
         let Some(since) = self.complete_since else { return Ok(()) };
         if self.queue.is_some() || self.has_ended {

@@ -24,21 +24,21 @@ pub struct Audit {
 /// # Errors
 /// When an account is missing, the sum is wrong, or a transfer was seen in part, twice, too early
 /// or not at all.
-pub fn check(look: &Audit, bank: Bank) -> Result<(), Violation> {
+pub fn check(audit: &Audit, bank: Bank) -> Result<(), Violation> {
     let wrong = |what: String| Err(Violation::new("transfers", what));
-    let balances: Vec<_> = look.accounts.iter().map(|(key, money, _)| (*key, *money)).collect();
+    let balances: Vec<_> = audit.accounts.iter().map(|(key, money, _)| (*key, *money)).collect();
     if let Err(violation) = bank.check(&balances) {
         return wrong(format!("a read over all shards: {violation}"));
     }
-    let writes: u64 = look.accounts.iter().map(|(_, _, version)| version - 1).sum();
-    let (least, most) = (2 * look.acknowledged, 2 * look.begun);
+    let writes: u64 = audit.accounts.iter().map(|(_, _, version)| version - 1).sum();
+    let (least, most) = (2 * audit.acknowledged, 2 * audit.begun);
     if writes.is_multiple_of(2) && (least..=most).contains(&writes) {
         return Ok(());
     }
-    let versions: Vec<u64> = look.accounts.iter().map(|(_, _, version)| *version).collect();
+    let versions: Vec<u64> = audit.accounts.iter().map(|(_, _, version)| *version).collect();
     wrong(format!(
         "a read finds versions {versions:?} after {} acknowledged and {} begun transfers",
-        look.acknowledged, look.begun
+        audit.acknowledged, audit.begun
     ))
 }
 
@@ -46,7 +46,7 @@ pub fn check(look: &Audit, bank: Bank) -> Result<(), Violation> {
 mod tests {
     use super::*;
 
-    fn look(rows: &[(u64, u64)], acknowledged: u64, begun: u64) -> Result<(), Violation> {
+    fn audit(rows: &[(u64, u64)], acknowledged: u64, begun: u64) -> Result<(), Violation> {
         let numbered = (0..).map(KeyNumber).zip(rows);
         let accounts = numbered.map(|(key, (money, version))| (key, *money, *version)).collect();
         check(&Audit { accounts, acknowledged, begun }, Bank { accounts: 3, total: 30 })
@@ -54,14 +54,14 @@ mod tests {
 
     #[test]
     fn partial_and_stale_transfers_are_caught() {
-        assert_eq!(look(&[(10, 1), (10, 1), (10, 1)], 0, 2), Ok(()));
-        assert_eq!(look(&[(5, 2), (15, 2), (10, 1)], 1, 1), Ok(()));
+        assert_eq!(audit(&[(10, 1), (10, 1), (10, 1)], 0, 2), Ok(()));
+        assert_eq!(audit(&[(5, 2), (15, 2), (10, 1)], 1, 1), Ok(()));
         for (what, result) in [
-            ("money lost", look(&[(5, 2), (10, 1), (10, 1)], 0, 1)),
-            ("half a transfer of nothing", look(&[(10, 2), (10, 1), (10, 1)], 0, 1)),
-            ("stale", look(&[(10, 1), (10, 1), (10, 1)], 1, 1)),
-            ("twice", look(&[(0, 3), (20, 3), (10, 1)], 1, 1)),
-            ("an account missing", look(&[(10, 1), (20, 1)], 0, 1)),
+            ("money lost", audit(&[(5, 2), (10, 1), (10, 1)], 0, 1)),
+            ("half a transfer of nothing", audit(&[(10, 2), (10, 1), (10, 1)], 0, 1)),
+            ("stale", audit(&[(10, 1), (10, 1), (10, 1)], 1, 1)),
+            ("twice", audit(&[(0, 3), (20, 3), (10, 1)], 1, 1)),
+            ("an account missing", audit(&[(10, 1), (20, 1)], 0, 1)),
         ] {
             assert!(result.is_err(), "{what}");
         }

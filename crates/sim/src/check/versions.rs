@@ -1,8 +1,8 @@
 //! Leaderless shards: convergence, no lost update, quorums and sessions.
 //!
-//! Every read is compared with a replay of the updates that its response names. The replay knows no
-//! rows and no order of arrival: a version exists if it was written and no write that knew it
-//! removed it, and a counter is the sum of its additions.
+//! Every read is compared with a replay of the updates that its response lists. The replay ignores
+//! rows and arrival order: a version exists if it was written and no causally later write removed
+//! it, and a counter is the sum of its additions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,10 +104,10 @@ impl Versions {
         Ok(())
     }
 
-    /// A replica with these updates has rows with this hash.
+    /// Records the hash of the rows of a replica that has these updates.
     ///
     /// # Errors
-    /// When another one had other rows.
+    /// When a replica with the same updates had different rows.
     pub fn holds(&mut self, has: &VersionVector, digest: u64) -> Result<(), Violation> {
         require(
             *self.digests.entry(has.encode()).or_insert(digest) == digest,

@@ -40,7 +40,7 @@ pub(super) fn locate(key: &[u8], ctx: &ClientContext<'_>) -> Option<Descriptor> 
     catalog.shard_of(catalog.keyspace(SCRATCH)?.record.id, key).cloned()
 }
 
-/// What is repeated until it has a result.
+/// An operation that is retried until it has a result.
 #[derive(Clone, Debug)]
 enum Task {
     Put,

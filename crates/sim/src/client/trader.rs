@@ -55,7 +55,7 @@ pub(crate) struct Job {
 enum Goal {
     /// Creates all accounts.
     Bootstrap,
-    /// Reads all accounts; so many transfers were acknowledged before.
+    /// Reads all accounts. `acknowledged` counts the transfers that it must see.
     Audit { acknowledged: u64 },
     /// Moves money.
     Transfer,
@@ -191,9 +191,9 @@ impl Trader {
         }
         let seen = self.seen.take_if(|_| !is_last && self.rng.chance(3, 4));
         let (goal, plan) = match seen {
-            _ if self.must_create => (Goal::Bootstrap, self.found(ctx)),
+            _ if self.must_create => (Goal::Bootstrap, self.create_accounts(ctx)),
             Some(accounts) => (Goal::Transfer, self.transfer(at, &accounts, ctx)),
-            None => (Goal::Audit { acknowledged: self.acknowledged }, self.look(ctx)),
+            None => (Goal::Audit { acknowledged: self.acknowledged }, self.read_accounts(ctx)),
         };
         self.begin(at, goal, &plan, ctx);
     }
@@ -468,8 +468,8 @@ impl Trader {
         let accounts = numbered.map(|(key, (_, pair))| (key, pair.amount, pair.version)).collect();
         let count = ACCOUNTS * self.groups.len() as u32;
         let bank = Bank { accounts: count, total: START_AMOUNT * u64::from(count) };
-        let look = Audit { accounts, acknowledged, begun: self.begun };
-        ctx.record.note(transfers::check(&look, bank));
+        let audit = Audit { accounts, acknowledged, begun: self.begun };
+        ctx.record.note(transfers::check(&audit, bank));
         let (began, ended) = (self.coordinators[at].began, self.history.len() as u64);
         let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
@@ -487,7 +487,7 @@ impl Trader {
         self.groups.iter().flat_map(of).collect()
     }
 
-    fn look(&self, ctx: &ClientContext<'_>) -> Plan {
+    fn read_accounts(&self, ctx: &ClientContext<'_>) -> Plan {
         let read = |(group, key): Account| {
             let query = RangeQuery::new(group.key(key), KeyEnd::Single);
             (group.shard(ctx).keyspace, TxnStep::Range(query))
@@ -495,7 +495,7 @@ impl Trader {
         Plan { then: self.accounts().into_iter().map(read).collect(), ..Plan::default() }
     }
 
-    fn found(&self, ctx: &mut ClientContext<'_>) -> Plan {
+    fn create_accounts(&self, ctx: &mut ClientContext<'_>) -> Plan {
         let mut plan = Plan::default();
         for (group, key) in self.accounts() {
             plan.compares.push(unchanged((group, key), Revision::ZERO, ctx));

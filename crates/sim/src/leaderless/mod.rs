@@ -1,9 +1,9 @@
-//! A leaderless shard under a seed: real lanes, logs and engines on six nodes.
+//! Simulates a leaderless shard with real lanes, logs and engines on six nodes.
 //!
 //! Messages are lost, repeated and reordered; nodes are partitioned, lose power, their log or their
 //! engine; clocks differ; members are added, promoted and removed, and nodes learn of that late.
 //! Logs are short in most runs, so that both sides of a partition need snapshots. When the faults
-//! end, all replicas must converge, serve quorums and fall silent.
+//! end, all replicas must converge, serve quorums and quiesce.
 
 mod node;
 mod workload;
@@ -39,13 +39,13 @@ const STEPS: u64 = 4000;
 const HEAL_STEPS: u64 = 20_000;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often something happened in a run.
+/// Event counts of a run, by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 /// Runs a seed, with an injected bug if the build has them.
 ///
 /// # Errors
-/// What the checker found.
+/// The first violation.
 pub fn run_leaderless(seed: u64, injected_bug: Option<InjectedBug>) -> Result<Counts, Violation> {
     inject(injected_bug);
     let outcome = errors::kept_during(|| World::new(seed).run());
@@ -57,7 +57,7 @@ struct World {
     rng: Rng,
     now: Time,
     nodes: BTreeMap<NodeId, Node>,
-    /// What the catalog holds, and the last epoch that the shard reported as complete.
+    /// The catalog's descriptor, and the last epoch that the shard reported as complete.
     descriptor: Descriptor,
     settled: Epoch,
     /// The node that lost its log or engine and may not have recovered yet.
@@ -65,13 +65,13 @@ struct World {
     /// Messages by their time of arrival: sender, receiver, message.
     network: BTreeMap<Time, Vec<(NodeId, NodeId, PeerMessage)>>,
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// The node that was last cut off from all others.
+    /// The node that was isolated last.
     isolated: NodeId,
     /// Nodes that receive nothing from the catalog until then.
     uninformed: BTreeMap<NodeId, Time>,
     loss_percent: u64,
     log_keep_entries: u64,
-    /// Members change in one of so many steps, and faults strike.
+    /// The mean number of steps between membership changes, and between faults.
     change_period: u64,
     fault_period: u64,
     workload: Workload,
@@ -146,7 +146,7 @@ impl World {
         }
     }
 
-    /// Runs until the members are equal, all others have retired, and nothing is sent any more.
+    /// Runs until the members have converged and quiesced, and removed replicas have retired.
     fn heal(&mut self) -> Result<VersionVector, Violation> {
         let mut sent_at = self.now;
         for _ in 0..HEAL_STEPS {
@@ -244,7 +244,7 @@ impl World {
         Ok(())
     }
 
-    /// Restarts nodes, passes the catalog on, and completes changes of members.
+    /// Restarts nodes, distributes the descriptor, and completes membership changes.
     fn operate(&mut self) {
         let (id, descriptor) = (self.any_node(), self.descriptor.clone());
         let epoch = descriptor.epoch;
@@ -336,7 +336,7 @@ impl World {
         Ok(())
     }
 
-    /// What the running replicas have. Compares their rows.
+    /// Returns the version vectors of the running replicas, and compares their rows.
     fn vectors(&mut self) -> Result<BTreeMap<NodeId, VersionVector>, Violation> {
         let mut vectors = BTreeMap::new();
         for (id, node) in &self.nodes {
@@ -351,7 +351,7 @@ impl World {
         Ok(vectors)
     }
 
-    /// Whether every node is up and is what the catalog wants it to be.
+    /// Whether every node is up and its replica matches the descriptor.
     fn is_healthy(&self) -> bool {
         let wanted = |id| match self.role(id) {
             Some(Role::Voter) => "leaderless",

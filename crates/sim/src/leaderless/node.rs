@@ -75,7 +75,7 @@ impl Node {
         self.process = Some(Process { lane, inputs, writes, log, persisting: None });
     }
 
-    /// Power fails.
+    /// Simulates a power loss.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
         self.process = None;
         self.disk.crash();

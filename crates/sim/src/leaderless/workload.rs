@@ -62,7 +62,7 @@ impl Workload {
     }
 }
 
-/// Together they read everything.
+/// Requests that together read all data.
 pub(super) fn all_reads() -> Vec<LeaderlessOp> {
     let all = ListQuery { end: KeyEnd::ToEnd, ..ListQuery::default() };
     let values = KEYS.into_iter().map(|key| LeaderlessOp::Versions { key: key.into() });

@@ -30,7 +30,7 @@ use crate::check::Violation;
 
 /// Events of one run.
 const STEPS: usize = 2_000;
-/// Coordinators at work at once.
+/// Concurrent coordinators.
 const COORDINATORS: usize = 4;
 
 /// Runs one seed. Returns how many transactions over several shards committed.
@@ -82,7 +82,7 @@ struct World {
     /// By the client id of the deciding command, which also names the coordinator.
     txns: BTreeMap<u64, Txn>,
     coordinators: BTreeMap<u64, Work>,
-    /// Their senders wait for the reply.
+    /// Commands whose senders wait for the reply.
     awaited: Vec<Packet>,
     /// Copies, and commands that timed out.
     late: Vec<Packet>,
@@ -268,7 +268,7 @@ impl World {
         }
     }
 
-    /// Applies a command to its shard and, if it decides a transaction, that to the reference.
+    /// Applies a command to its shard, and any transaction that it decides to the reference.
     fn apply(&mut self, packet: &Packet) -> Result<Reply, String> {
         let reply = self.shards[shard_of(&packet.key)].apply(&packet.command);
         let Some(txn) = self.txns.get_mut(&packet.sender) else { return Ok(reply) };
@@ -323,7 +323,7 @@ impl World {
         }
     }
 
-    /// Asks for the outcome of every transaction. One that is reported aborted must stay so.
+    /// Queries the outcome of every transaction. One that is reported aborted must stay so.
     fn check_tickets(&mut self) -> Result<(), String> {
         for (name, txn) in &mut self.txns {
             let (Some(key), id) = (&txn.anchor, command_id(*name)) else { continue };

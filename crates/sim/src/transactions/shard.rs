@@ -1,4 +1,4 @@
-//! A state machine without replication, and what of it can be compared with another one.
+//! An unreplicated state machine, and its content without revisions for comparisons.
 
 use atoll_base::{Entry, EntryKind, KeyspaceId, Revision, ShardId, Term, Timestamp};
 use atoll_state_machine::{
@@ -16,7 +16,7 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// With the streams whose names lie in `range`.
+    /// Creates a shard and the streams whose names lie in `range`.
     pub(super) fn new(id: ShardId, range: KeyRange) -> Self {
         let engine = MemEngine::new();
         let mut shard = Self { state: open(id, &range, &engine), range, engine };

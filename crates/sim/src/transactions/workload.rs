@@ -9,7 +9,7 @@ use atoll_state_machine::{
 use atoll_storage::Direction;
 use bytes::Bytes;
 
-/// Keys are the first so many letters.
+/// The number of keys. Each is one letter, from `a`.
 pub(super) const KEYS: u64 = 12;
 /// Keys of one shard. Its stream has the name of the first.
 pub(super) const KEYS_PER_SHARD: u64 = 4;

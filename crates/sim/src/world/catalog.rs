@@ -67,13 +67,13 @@ impl SimNode {
         if changed.is_empty() {
             return;
         }
-        shell.heard(&changed);
+        shell.on_descriptors(&changed);
         self.give_all(|| Input::Catalog(changed.clone()), fabric);
     }
 
     /// Polls a peer for a newer catalog if no local replica supplies it.
     pub(super) fn ask_catalog(&mut self, peers: &[NodeId], fabric: &mut Fabric) {
-        let hears = self.lanes().any(|lane| lane.leader(ShardId::SYSTEM).is_some());
+        let has_leader = self.lanes().any(|lane| lane.leader(ShardId::SYSTEM).is_some());
         let Some(running) = &mut self.running else { return };
         running.beats += 1;
         let me = self.id;
@@ -81,7 +81,7 @@ impl SimNode {
         // A learner does not notice its removal or a lost leader; a witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == me && m.role == Role::Voter;
         let is_voter = system.is_some_and(|d| d.members.iter().any(votes));
-        if (hears && is_voter) || !running.beats.is_multiple_of(ASK_EVERY) {
+        if (has_leader && is_voter) || !running.beats.is_multiple_of(ASK_EVERY) {
             return;
         }
         let revision = running.view.revision();

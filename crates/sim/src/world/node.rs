@@ -54,7 +54,7 @@ pub(crate) struct SimNode {
 
 /// What a node knows of a peer.
 struct KnownPeer {
-    heard: Time,
+    seen_at: Time,
     is_alive: bool,
     life: u64,
 }
@@ -498,7 +498,7 @@ impl SimNode {
         let mut lost = Vec::new();
         let Some(running) = &mut self.running else { return };
         for (peer, known) in &mut running.peers {
-            if known.is_alive && now.since(known.heard) > ALIVE_TIMEOUT {
+            if known.is_alive && now.since(known.seen_at) > ALIVE_TIMEOUT {
                 known.is_alive = false;
                 lost.push(*peer);
             }
@@ -517,17 +517,17 @@ impl SimNode {
     /// Updates the liveness of `from`. A peer that has restarted is first reported as down, like a
     /// broken connection. A new peer counts as alive only from its first keepalive: real
     /// connections are one-way, and the outgoing one may take longer.
-    fn heard(&mut self, from: NodeId, packet: &Packet, fabric: &mut Fabric) {
+    fn update_liveness(&mut self, from: NodeId, packet: &Packet, fabric: &mut Fabric) {
         let Some(running) = &mut self.running else { return };
         if !matches!(packet, Packet::Alive(_)) && !running.peers.contains_key(&from) {
             return;
         }
-        let heard = fabric.now();
-        let new = KnownPeer { heard, is_alive: false, life: 0 };
+        let seen_at = fabric.now();
+        let new = KnownPeer { seen_at, is_alive: false, life: 0 };
         let known = running.peers.entry(from).or_insert(new);
         let life = if let Packet::Alive(life) = packet { *life } else { 0 };
         let (was_alive, is_other) = (known.is_alive, known.life > 0 && life > known.life);
-        *known = KnownPeer { heard, is_alive: true, life: known.life.max(life) };
+        *known = KnownPeer { seen_at, is_alive: true, life: known.life.max(life) };
         if was_alive && is_other {
             self.give_all(|| Input::PeerLiveness { node: from, alive: false }, fabric);
         }
@@ -547,7 +547,7 @@ impl SimNode {
         if self.running.is_none() {
             return;
         }
-        self.heard(from, &packet, fabric);
+        self.update_liveness(from, &packet, fabric);
         let mut messages = match packet {
             Packet::Peer(messages) => messages,
             other => return self.on_catalog_packet(from, other, fabric, shell),

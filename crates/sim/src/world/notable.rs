@@ -3,7 +3,7 @@
 use atoll_raft::Body;
 use atoll_replica::{PeerBody, PeerMessage};
 
-/// Messages that are rare enough to keep a line of.
+/// Whether a message is rare enough to be traced.
 pub(super) fn is_notable(message: &PeerMessage) -> bool {
     match &message.body {
         PeerBody::Raft(message) => matches!(
