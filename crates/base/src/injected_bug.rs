@@ -144,6 +144,8 @@ pub enum InjectedBug {
     TokensNotMerged,
     /// A shard that is closed for a merge still accepts commands.
     ClosedShardWrites,
+    /// The child of a split reports its initial state as persisted before it is.
+    SplitUnpersisted,
     /// A merge is committed before the closed state is on disk.
     MergedUnpersisted,
     /// A replica absorbs a shard whose replica on its node has not stopped.
@@ -223,6 +225,7 @@ impl InjectedBug {
         Self::DecisionsNotMerged,
         Self::TokensNotMerged,
         Self::ClosedShardWrites,
+        Self::SplitUnpersisted,
         Self::MergedUnpersisted,
         Self::MergedStillRunning,
         Self::StaleEpochStored,

@@ -123,7 +123,7 @@ impl Replica {
 
     /// Starts a replica created by a split. The preferred leader campaigns immediately.
     pub(crate) fn begin_as_child(&mut self, turn: &mut TurnContext) {
-        self.persisted = LogIndex::ZERO;
+        self.persisted = if injected_bug!(SplitUnpersisted) { CHILD_START } else { LogIndex::ZERO };
         let me = turn.config.node;
         if self.group.core().membership().priority(me) > 0 {
             self.first_campaigns = Some(FirstCampaigns { next_at: turn.now, left: CAMPAIGNS_MAX });

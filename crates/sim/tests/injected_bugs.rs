@@ -152,6 +152,11 @@ fn reshape_write_to_closed_shard_is_caught() {
 }
 
 #[test]
+fn reshape_unpersisted_split_is_caught() {
+    is_caught_by_script("power_lost_during_splits.txt", InjectedBug::SplitUnpersisted, &["splits"]);
+}
+
+#[test]
 fn reshape_unpersisted_merge_is_caught() {
     let script = "power_lost_during_merges.txt";
     is_caught_by_script(script, InjectedBug::MergedUnpersisted, &["liveness"]);

@@ -63,6 +63,7 @@ scripts! {
     power_lost_after_first_member_change,
     power_lost_between_snapshot_and_log,
     power_lost_during_merges,
+    power_lost_during_splits,
     primary_backup_damaged_backup,
     primary_backup_failover,
     primary_backup_lease,

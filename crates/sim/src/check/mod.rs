@@ -2,9 +2,9 @@
 //! is for.
 //!
 //! Online checkers observe what nodes send, write and apply during the run ([`election`], [`logs`],
-//! [`machines`], [`cut`], [`bounds`], [`ranges`]). History checkers compare the responses that
-//! clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`], [`bank`],
-//! [`holding`], [`importing`], [`lists`], [`streams`], [`subjects`], [`liveness`]).
+//! [`machines`], [`cut`], [`bounds`], [`ranges`], [`splits`]). History checkers compare the
+//! responses that clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`],
+//! [`bank`], [`holding`], [`importing`], [`lists`], [`streams`], [`subjects`], [`liveness`]).
 
 use std::fmt;
 
@@ -29,6 +29,7 @@ pub(crate) mod placement;
 pub mod ranges;
 pub mod reads;
 pub mod serial;
+pub mod splits;
 pub mod streams;
 pub mod subjects;
 pub mod transfers;

@@ -18,6 +18,8 @@ use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
 pub(crate) struct Record {
     /// The catalog as the operator read it last. Clients that route by key use it.
     pub(crate) catalog: atoll_cluster::Catalog,
+    /// The child of a split that the operator finishes in this step.
+    pub(crate) finished_split: Option<atoll_cluster::Descriptor>,
     pub(crate) history: History,
     pub(crate) observations: Vec<ObservedRevision>,
     pub(crate) rows: Vec<Row>,

@@ -122,7 +122,9 @@ impl Operator {
             merge::Step::Wait(_) => merge::cancel(catalog, id).filter(|_| self.rng.chance(1, 10)),
             merge::Step::Done => {
                 let is_kept = plan::split_waits_for(&poll.shard, &poll.statuses).is_empty();
-                plan::finish_split(catalog, id).ok().flatten().filter(|_| is_kept)
+                let txn = plan::finish_split(catalog, id).ok().flatten().filter(|_| is_kept);
+                ctx.record.finished_split = txn.is_some().then(|| poll.shard.clone());
+                txn
             }
         };
         match txn {

@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 
-use crate::check::Violation;
 use crate::check::liveness::Liveness;
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
+use crate::check::{Violation, splits};
 use crate::client::ClientContext;
 use crate::client::record::Record;
 use crate::clock::NodeClock;
@@ -220,6 +220,9 @@ impl World {
         match due {
             Due::Alarm(place) => self.turn(place),
             Due::Event(event) => self.dispatch(event),
+        }
+        if let Some(child) = self.record.finished_split.take() {
+            self.observer.note(splits::check(&child, |node| &self.nodes[index(node)].engine));
         }
         while let Some((moment, node)) = self.observer.triggers.take() {
             self.on_moment(moment, node);

@@ -75,6 +75,15 @@ impl MemEngine {
         state.forget_after(kept);
     }
 
+    /// Returns an independent copy of the data that survives every power loss.
+    #[must_use]
+    pub fn persisted_copy(&self) -> Self {
+        let state = self.lock();
+        let mut copy = State { trees: state.trees.clone(), ..State::default() };
+        copy.forget_after(state.persisted);
+        Self { state: Arc::new(Mutex::new(copy)) }
+    }
+
     /// The number of the newest batch, which a persist that begins now includes.
     #[must_use]
     pub fn newest_batch(&self) -> u64 {

@@ -1,0 +1,36 @@
+//! A split is finished only when a majority of the child's voters has persisted the child.
+//!
+//! Source: invariant SHARD-3 (`atoll_node`, module `split`). Afterwards the parent's log may be
+//! compacted, so a member that loses power may be unable to recreate the child from it.
+
+use atoll_base::NodeId;
+use atoll_cluster::Descriptor;
+use atoll_raft::Role;
+use atoll_state_machine::StateMachine;
+use atoll_storage::MemEngine;
+
+use super::Violation;
+
+/// Checks the members' engines when the split that created `child` is about to be finished.
+///
+/// # Errors
+/// When a power loss could take the child from half of its voters. Witnesses have no state to lose.
+pub fn check<'a>(
+    child: &Descriptor,
+    engine_of: impl Fn(NodeId) -> &'a MemEngine,
+) -> Result<(), Violation> {
+    let is_persisted = |node| {
+        StateMachine::is_stored(child.shard, &engine_of(node).persisted_copy())
+            .expect("reads from memory don't fail")
+    };
+    let voters = child.members.iter().filter(|member| member.role.votes());
+    let (done, missing): (Vec<_>, Vec<_>) = voters
+        .copied()
+        .partition(|member| member.role == Role::Witness || is_persisted(member.node));
+    if done.len() > missing.len() {
+        return Ok(());
+    }
+    let what =
+        format!("SHARD-3: shard {} is split off, but not on disk at {missing:?}", child.shard);
+    Err(Violation::new("splits", what))
+}
