@@ -70,6 +70,8 @@ pub enum InjectedBug {
     TombstoneMissing,
     /// Intents of an abandoned transaction are dropped without looking up its decision.
     AbortedUnasked,
+    /// A commit with an unknown outcome is reported as aborted and safe to retry.
+    UnknownCommitRetried,
     /// A delayed duplicate of a prepare is applied again.
     PrepareRepeated,
     /// A prepared publish, ack or guard locks nothing.
@@ -188,6 +190,7 @@ impl InjectedBug {
         Self::DecisionForgotten,
         Self::TombstoneMissing,
         Self::AbortedUnasked,
+        Self::UnknownCommitRetried,
         Self::PrepareRepeated,
         Self::ResourcesNotLocked,
         Self::RangeNotCounted,

@@ -65,6 +65,26 @@ pub fn decode_list(value: &[u8]) -> Option<Vec<Value>> {
     is_whole.then(|| elements.iter().map(|element| u64::from_be_bytes(*element)).collect())
 }
 
+/// An account: like [`encode_value`], but the padding begins with a list and its length.
+#[must_use]
+pub fn encode_account(number: Value, amount: u64, list: &[Value], padding_max: u64) -> Bytes {
+    let padding = Rng::new(number).below(padding_max + 1) as usize;
+    let head = [number, amount, list.len() as u64];
+    let mut bytes: Vec<u8> = head.iter().chain(list).flat_map(|word| word.to_be_bytes()).collect();
+    bytes.resize(bytes.len().max(16 + padding), number as u8);
+    let crc = crc32c(&bytes);
+    bytes.extend_from_slice(&crc.to_be_bytes());
+    Bytes::from(bytes)
+}
+
+/// The list of an account. [`decode_value`] verifies the checksum.
+#[must_use]
+pub fn account_list(value: &[u8]) -> Vec<Value> {
+    let mut words = value.as_chunks::<8>().0.iter().skip(2).map(|word| u64::from_be_bytes(*word));
+    let len = words.next().unwrap_or_default();
+    words.take(len as usize).collect()
+}
+
 /// The write and the amount in `value`, or `None` when a bit of it is wrong.
 #[must_use]
 pub fn decode_value(value: &[u8]) -> Option<(Value, u64)> {
@@ -117,6 +137,9 @@ mod tests {
             let value = encode_list(list);
             assert_eq!(decode_list(&value).as_deref(), Some(list));
             assert_eq!(decode_list(&value[1..]), None);
+            let account = encode_account(5, 80, list, 100);
+            assert_eq!(decode_value(&account), Some((5, 80)));
+            assert_eq!(account_list(&account), list);
         }
         let key = encode_key(ShardId(7), KeyNumber(42));
         assert_eq!(decode_key(ShardId(7), &key), Some(KeyNumber(42)));

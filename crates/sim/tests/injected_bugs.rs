@@ -94,6 +94,8 @@ fn a_watch_that_resumes_late_is_caught() {
     is_caught(InjectedBug::WatchResumesLate, &["watch", "durability"]);
 }
 
+const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];
+const LATE_COMMITS: &str = "transactions_with_late_commits.txt";
 const RESHAPES: &str = "shards_split_and_merge.txt";
 
 #[test]
@@ -124,13 +126,13 @@ fn reshape_lost_sessions_at_merge_is_caught() {
 #[test]
 fn reshape_lost_decisions_at_split_is_caught() {
     let script = "transactions_during_splits.txt";
-    is_caught_by_script(script, InjectedBug::DecisionsNotSplit, &["transfers", "serial"]);
+    is_caught_by_script(script, InjectedBug::DecisionsNotSplit, TXN_CHECKERS);
 }
 
 #[test]
 fn reshape_lost_decisions_at_merge_is_caught() {
     let script = "transactions_during_splits.txt";
-    is_caught_by_script(script, InjectedBug::DecisionsNotMerged, &["transfers", "serial"]);
+    is_caught_by_script(script, InjectedBug::DecisionsNotMerged, TXN_CHECKERS);
 }
 
 #[test]
@@ -298,7 +300,7 @@ fn balancer_keeping_leftovers_is_caught() {
 /// The same in short runs, some of which have cross-shard transfers.
 fn is_caught_by_transfers(bug: InjectedBug) {
     let duration = Some(Duration::from_secs(4));
-    is_caught_with(Options { duration, ..Options::new(0) }, bug, &["transfers", "serial"]);
+    is_caught_with(Options { duration, ..Options::new(0) }, bug, TXN_CHECKERS);
 }
 
 #[test]
@@ -319,6 +321,16 @@ fn forgotten_decisions_are_caught() {
 #[test]
 fn commits_after_an_abort_are_caught() {
     is_caught_by_transfers(InjectedBug::TombstoneMissing);
+}
+
+#[test]
+fn late_commits_after_an_abort_are_caught() {
+    is_caught_by_script(LATE_COMMITS, InjectedBug::TombstoneMissing, TXN_CHECKERS);
+}
+
+#[test]
+fn commits_reported_as_aborted_are_caught() {
+    is_caught_by_script(LATE_COMMITS, InjectedBug::UnknownCommitRetried, &["lists"]);
 }
 
 #[test]

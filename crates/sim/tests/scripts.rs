@@ -74,6 +74,7 @@ scripts! {
     snapshot_outlives_its_sender,
     splits_missed_and_log_damaged,
     transactions_during_splits,
+    transactions_with_late_commits,
     voter_added_again_as_witness,
     votes_and_power_loss,
 }

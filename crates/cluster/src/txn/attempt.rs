@@ -1,6 +1,6 @@
 //! One attempt to commit a transaction over several shards.
 
-use atoll_base::{Code, Failure, Happened, Revision, ShardId};
+use atoll_base::{Code, Failure, Happened, Revision, ShardId, injected_bug};
 use atoll_state_machine::{Decision, IntentOp, IntentReply, TxnId, TxnResult};
 
 use super::merge::merge;
@@ -187,6 +187,7 @@ fn refused(failure: Failure) -> Outcome {
     );
     match failure.happened {
         Happened::No if is_passing => Outcome::Repeat(failure),
+        Happened::Maybe if injected_bug!(UnknownCommitRetried) => Outcome::Repeat(failure),
         _ => Outcome::Failed(failure),
     }
 }

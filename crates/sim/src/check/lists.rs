@@ -1,8 +1,9 @@
 //! A list that clients extend by compare-and-set grows only at its end, in real-time order, and
 //! contains every acknowledged element once.
 //!
-//! Source: the list-append test of Elle (Kingsbury and Alvaro 2020), for one object: as lists are
-//! read whole, each read shows the order of all appends before it.
+//! Source: the list-append test of Elle (Kingsbury and Alvaro 2020). As lists are read whole,
+//! each read shows the order of all appends before it. [`super::serial`] orders transactions that
+//! span several lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -74,6 +75,19 @@ pub fn check(appends: &[Append], reads: &[Read]) -> Result<(), Violation> {
     check_time(appends, reads, &places)
 }
 
+/// Checks one consistent read of all lists, where each transaction appends its element to two.
+///
+/// # Errors
+/// When an element does not appear exactly twice (TXN-1).
+pub fn check_atomic<'a>(lists: impl Iterator<Item = &'a [Value]>) -> Result<(), Violation> {
+    let mut elements: Vec<Value> = lists.flatten().copied().collect();
+    elements.sort_unstable();
+    let Some(copies) = elements.chunk_by(|a, b| a == b).find(|copies| copies.len() != 2) else {
+        return Ok(());
+    };
+    Err(Violation::new("lists", format!("a read of all lists has {copies:?}, expected two copies")))
+}
+
 /// Checks that the order agrees with real time.
 fn check_time(
     appends: &[Append],
@@ -118,6 +132,14 @@ mod tests {
 
     fn read(called: Stamp, answered: Stamp, list: &[Value]) -> Read {
         Read { called, answered, list: list.to_vec() }
+    }
+
+    #[test]
+    fn partial_transactions_are_caught() {
+        let check = |lists: [&[Value]; 3]| check_atomic(lists.into_iter());
+        assert_eq!(check([&[1, 2], &[1], &[2]]), Ok(()));
+        assert!(check([&[1, 2], &[1], &[]]).is_err());
+        assert!(check([&[1], &[1], &[1]]).is_err());
     }
 
     #[test]

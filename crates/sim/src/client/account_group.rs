@@ -1,20 +1,24 @@
 //! Where the accounts of the cross-shard transaction workload are stored.
 
-use atoll_base::{KeyspaceId, ShardId};
+use atoll_base::{KeyspaceId, Revision, ShardId};
 use atoll_cluster::Descriptor;
-use atoll_state_machine::{KeyRange, KeyValue};
+use atoll_state_machine::{
+    Compare, CompareTarget, KeyEnd, KeyRange, KeyValue, PutOp, Relation, TxnStep,
+};
 use bytes::Bytes;
 
 use super::ClientContext;
 use super::operator::SCRATCH;
 use super::range_user::{USERS, key_of};
 use super::record::Pair;
-use crate::history::KeyNumber;
+use crate::history::{KeyNumber, Value};
 use crate::shape::Shape;
-use crate::value::{encode_key, shard_start};
+use crate::value::{encode_account, encode_key, shard_start};
 
 /// Most groups in a run.
 pub(super) const GROUPS_MAX: usize = 1 + USERS as usize;
+
+pub(super) type Account = (Group, KeyNumber);
 
 /// Accounts that are always in the same shard.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -77,6 +81,30 @@ impl Group {
             Self::Moving(_) => Some(ctx.record.catalog.keyspace(SCRATCH)?.record.id),
         }
     }
+}
+
+/// The condition that an account was last written at `revision`.
+pub(super) fn unchanged(
+    (group, key): Account,
+    revision: Revision,
+    ctx: &ClientContext<'_>,
+) -> (KeyspaceId, Compare) {
+    let (key, end) = (group.key(key), KeyEnd::Single);
+    let (target, relation) = (CompareTarget::Mod(revision), Relation::Equal);
+    (group.shard(ctx).keyspace, Compare { key, end, target, relation })
+}
+
+/// The step that sets the balance and the list of an account.
+pub(super) fn write(
+    (group, key): Account,
+    amount: u64,
+    list: &[Value],
+    ctx: &mut ClientContext<'_>,
+) -> (KeyspaceId, TxnStep) {
+    let number = ctx.record.next_value();
+    let value = encode_account(number, amount, list, ctx.shell.shape.padding_max);
+    let put = PutOp { key: group.key(key), value, ..PutOp::default() };
+    (group.shard(ctx).keyspace, TxnStep::Put(put))
 }
 
 impl ClientContext<'_> {

@@ -13,6 +13,7 @@ use atoll_cluster::{Consistency, RequestBody, ResponseBody, ShardRequest};
 use atoll_state_machine::{RangePage, Reply};
 
 pub(crate) mod account_group;
+mod account_lists;
 pub(crate) mod agent;
 pub(crate) mod appender;
 mod balancing;

@@ -5,17 +5,18 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, KeyspaceId, Revision, Rng, ShardId, Time};
+use atoll_base::{Code, Failure, Revision, Rng, ShardId, Time};
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
 use atoll_cluster::txn::{Attempt, Division, Message, Outcome, Plan, Settlement};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    Command, Compare, CompareTarget, IntentOp, IntentReply, KeyEnd, Op, PartKey, PutOp, RangeQuery,
-    Relation, Reply, TxnId, TxnResult, TxnStep, Unsettled,
+    Command, IntentOp, IntentReply, KeyEnd, Op, PartKey, RangeQuery, Reply, TxnId, TxnResult,
+    TxnStep, Unsettled,
 };
 
 use super::ClientContext;
-use super::account_group::{GROUPS_MAX, Group};
+use super::account_group::{Account, GROUPS_MAX, Group, unchanged, write};
+use super::account_lists::AccountLists;
 use super::agent::Caller;
 use super::record::Pair;
 use super::request_slots::{RequestSlots, SlotOutcome};
@@ -23,8 +24,8 @@ use super::retrying_call::{End, RetryingCall};
 use crate::check::bank::Bank;
 use crate::check::serial::{self, Access, Committed};
 use crate::check::transfers::{self, Audit};
-use crate::history::KeyNumber;
-use crate::value::{TRADED_FROM, encode_value};
+use crate::history::{KeyNumber, Stamp};
+use crate::value::TRADED_FROM;
 
 /// Concurrent coordinators, besides the one that runs recovery.
 const COORDINATORS: usize = 3;
@@ -87,13 +88,11 @@ struct Coordinator {
     /// The id of its transaction's commit.
     name: Option<TxnId>,
     open: usize,
-    /// How many transactions had ended when its work began.
-    began: u64,
+    /// When its work began.
+    began: Stamp,
     /// What its transfer reads and writes.
     accesses: Vec<(Account, u64, Access)>,
 }
-
-type Account = (Group, KeyNumber);
 
 /// All coordinators of a run.
 pub(crate) struct Trader {
@@ -108,6 +107,7 @@ pub(crate) struct Trader {
     seen: Option<Vec<(Group, Pair)>>,
     must_create: bool,
     history: Vec<Committed<Account>>,
+    lists: AccountLists,
     begun: u64,
     acknowledged: u64,
     is_closing: bool,
@@ -127,6 +127,7 @@ impl Trader {
             seen: None,
             must_create: false,
             history: Vec::new(),
+            lists: AccountLists::default(),
             begun: 0,
             acknowledged: 0,
             is_closing: false,
@@ -185,7 +186,7 @@ impl Trader {
         if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.open > 0)) {
             return self.rest(at, 40, ctx);
         }
-        self.coordinators[at].began = self.history.len() as u64;
+        self.coordinators[at].began = ctx.record.history.stamp();
         if !is_last && !self.must_create && self.rng.chance(1, 4) {
             return self.begin_snapshot(at, ctx);
         }
@@ -288,11 +289,12 @@ impl Trader {
             Some(Work::Settlement(settlement)) => settlement.on_reply(reply),
             Some(Work::Attempt { attempt, goal, is_counted }) => {
                 let messages = attempt.on_reply(message, reply);
+                let (began, ended) = (coordinator.began, ctx.record.history.stamp());
+                self.lists.on_outcome(began, attempt.outcome(), ended);
                 let is_done =
                     matches!(attempt.outcome(), Some(Outcome::Done { succeeded: true, .. }));
                 if is_done && *goal == Goal::Transfer && !std::mem::replace(is_counted, true) {
                     self.acknowledged += 1;
-                    let (began, ended) = (coordinator.began, self.history.len() as u64);
                     let accesses = std::mem::take(&mut coordinator.accesses);
                     self.history.push(Committed { began, ended, accesses });
                 }
@@ -366,7 +368,7 @@ impl Trader {
                 };
                 let group = self.groups[message];
                 for kv in &page.kvs {
-                    found.extend(group.pair(kv, ctx).map(|pair| (group, pair)));
+                    found.extend(self.lists.decode(group, kv, ctx));
                 }
                 if is_last {
                     atoll_base::cov_mark!("a snapshot of several shards was read");
@@ -440,7 +442,7 @@ impl Trader {
         for ((group, _), result) in self.accounts().into_iter().zip(results) {
             let TxnResult::Range(page) = result else { continue };
             for kv in &page.kvs {
-                seen.extend(group.pair(kv, ctx).map(|pair| (group, pair)));
+                seen.extend(self.lists.decode(group, kv, ctx));
             }
         }
         if seen.is_empty() && self.acknowledged == 0 {
@@ -470,11 +472,13 @@ impl Trader {
         let bank = Bank { accounts: count, total: START_AMOUNT * u64::from(count) };
         let audit = Audit { accounts, acknowledged, begun: self.begun };
         ctx.record.note(transfers::check(&audit, bank));
-        let (began, ended) = (self.coordinators[at].began, self.history.len() as u64);
+        let (began, ended) = (self.coordinators[at].began, ctx.record.history.stamp());
         let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
+        ctx.record.note(self.lists.on_read((began, ended), seen));
         if self.is_closing {
             ctx.record.note(serial::check(&self.history));
+            ctx.record.note(self.lists.check(began));
         }
     }
 
@@ -499,7 +503,7 @@ impl Trader {
         let mut plan = Plan::default();
         for (group, key) in self.accounts() {
             plan.compares.push(unchanged((group, key), Revision::ZERO, ctx));
-            plan.then.push(write((group, key), START_AMOUNT, ctx));
+            plan.then.push(write((group, key), START_AMOUNT, &[], ctx));
         }
         plan
     }
@@ -529,11 +533,13 @@ impl Trader {
             compares.push(unchanged((group, third.key), third.revision, ctx));
         }
         self.coordinators[at].accesses = accesses;
+        let [from_list, to_list] =
+            self.lists.append(self.coordinators[at].began, [(from_group, from), (to_group, to)]);
         Plan {
             compares,
             then: vec![
-                write(from_key, from.amount - amount, ctx),
-                write(to_key, to.amount + amount, ctx),
+                write(from_key, from.amount - amount, &from_list, ctx),
+                write(to_key, to.amount + amount, &to_list, ctx),
             ],
             ..Plan::default()
         }
@@ -543,27 +549,6 @@ impl Trader {
 fn deadline(ctx: &ClientContext<'_>) -> Time {
     let timeout = if ctx.shell.shape.reshapes { RESHAPING_TIMEOUT } else { TIMEOUT };
     ctx.fabric.now().after(timeout)
-}
-
-fn unchanged(
-    (group, key): (Group, KeyNumber),
-    revision: Revision,
-    ctx: &ClientContext<'_>,
-) -> (KeyspaceId, Compare) {
-    let (key, end) = (group.key(key), KeyEnd::Single);
-    let (target, relation) = (CompareTarget::Mod(revision), Relation::Equal);
-    (group.shard(ctx).keyspace, Compare { key, end, target, relation })
-}
-
-fn write(
-    (group, key): (Group, KeyNumber),
-    amount: u64,
-    ctx: &mut ClientContext<'_>,
-) -> (KeyspaceId, TxnStep) {
-    let number = ctx.record.next_value();
-    let value = encode_value(number, amount, ctx.shell.shape.padding_max);
-    let put = PutOp { key: group.key(key), value, ..PutOp::default() };
-    (group.shard(ctx).keyspace, TxnStep::Put(put))
 }
 
 impl Caller for Trader {
