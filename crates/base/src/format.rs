@@ -31,8 +31,10 @@ impl ClusterFormat {
     pub const V1: Self = Self(1);
     /// Adds what `docs/formats/README.md` lists for it.
     pub const V2: Self = Self(2);
+    /// Adds what `docs/formats/README.md` lists for it.
+    pub const V3: Self = Self(3);
     /// The newest that this build reads and writes. New clusters begin with it.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// Checks that a cluster of this format may write what is new in `needed`. `what` names that in
     /// the plural, for the message.
