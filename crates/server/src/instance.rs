@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 
 use crate::config::NodeConfig;
 use crate::driver::{Node, NodeContext, StartError};
 use crate::gateway::{self, Gateways};
-use crate::remote_catalog;
+use crate::tasks::Tasks;
 
 /// Why a node can't run.
 #[derive(Debug, thiserror::Error)]
@@ -19,6 +18,8 @@ pub(crate) enum InstanceError {
     Listen { name: &'static str, address: String, source: std::io::Error },
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error("the node's internal client can't be started: {0}")]
+    Client(atoll_base::Failure),
 }
 
 /// A node's bound sockets.
@@ -66,8 +67,7 @@ pub(crate) struct Instance {
     node: Node,
     addresses: Addresses,
     gateways: Gateways,
-    /// Follows the catalog through other nodes while there is no current local replica.
-    following: JoinHandle<()>,
+    pub(crate) tasks: Tasks,
     shutdown_timeout: Duration,
 }
 
@@ -88,10 +88,12 @@ impl Instance {
         gateway::register(&mut registry, node.ctx());
         let ctx = node.ctx().clone();
         let Listeners { client, http, nats, .. } = listeners;
-        let gateways = Gateways::start(config, ctx, registry, client, http, nats);
-        let following = tokio::spawn(remote_catalog::follow(config.clone(), node.ctx().clone()));
+        let own = gateway::own_client(config, &ctx).map_err(InstanceError::Client)?;
+        let mut tasks = Tasks::start(config, &ctx, &own);
+        let gateways =
+            Gateways::start(config, ctx, own, registry, (client, http, nats), &mut tasks);
         let shutdown_timeout = config.shutdown_timeout;
-        Ok(Self { node, addresses, gateways, following, shutdown_timeout })
+        Ok(Self { node, addresses, gateways, tasks, shutdown_timeout })
     }
 
     pub(crate) fn addresses(&self) -> Addresses {
@@ -115,9 +117,9 @@ impl Instance {
 
     /// Stops the node without transferring leaderships; to its peers this looks like a crash.
     pub(crate) async fn stop_without_transfer(self) {
-        self.following.abort();
         self.node.withdraw();
         self.gateways.stop(self.shutdown_timeout).await;
+        self.tasks.stop().await;
         self.node.stop().await;
     }
 }

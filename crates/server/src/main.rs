@@ -13,6 +13,7 @@ mod open_files;
 mod remote_catalog;
 mod serve;
 mod systemd;
+mod tasks;
 #[cfg(test)]
 mod tests;
 

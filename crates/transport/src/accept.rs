@@ -146,7 +146,7 @@ pub fn accept(
     tls: Option<(Tls, Callers)>,
 ) -> impl Stream<Item = io::Result<Accepted>> + Send + 'static {
     let (tx, rx) = mpsc::channel(64);
-    tokio::spawn(accept_all(listener, limits, tls, tx));
+    tokio::spawn(crate::fatal::supervised("a listener", accept_all(listener, limits, tls, tx)));
     ReceiverStream::new(rx)
 }
 

@@ -7,11 +7,13 @@
 //! - [`call`]: encoding and decoding of requests and responses.
 //! - [`status`]: conversions between failures and gRPC statuses.
 //! - [`accept`](accept()): connection limits and protocol detection for listeners.
+//! - [`fatal`]: aborting a node that has lost a thread or task.
 //! - [`limits`]: size limits and timeouts for both ends of a connection.
 
 pub mod accept;
 pub mod call;
 mod connect;
+pub mod fatal;
 pub mod limits;
 pub mod link;
 pub mod outbox;

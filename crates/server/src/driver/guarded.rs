@@ -22,9 +22,8 @@ use atoll_storage::engine::{KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, FjallEngine, FjallOptions, ReadView, Tree, WriteBatch,
 };
+use atoll_transport::fatal::abort;
 use bytes::Bytes;
-
-use super::threads::abort;
 
 const ENGINE: &str = "engine";
 const SUSPECT: &str = "ENGINE-SUSPECT";

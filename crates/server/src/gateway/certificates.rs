@@ -6,19 +6,18 @@ use atoll_transport::Tls;
 use atoll_transport::tls::RELOAD_INTERVAL;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use tokio::sync::watch;
+
+use crate::tasks::Tasks;
 
 /// Starts a task that reads the files again at intervals, until the node stops.
-pub(super) fn start_reloading(tls: Tls, registry: &mut Registry, stop: watch::Receiver<bool>) {
+pub(super) fn start_reloading(tls: Tls, registry: &mut Registry, tasks: &mut Tasks) {
     let remaining = Gauge::<i64>::default();
     registry.register("tls_expires_seconds", "Time until tls.crt expires", remaining.clone());
-    tokio::spawn(async move {
+    tasks.spawn("the certificate reloader", async move {
         loop {
             let left = tls.expires_at().and_then(|at| at.duration_since(SystemTime::now()).ok());
             remaining.set(left.unwrap_or_default().as_secs() as i64);
-            if tokio::time::timeout(RELOAD_INTERVAL, super::stopped(stop.clone())).await.is_ok() {
-                return;
-            }
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             let tls = tls.clone();
             let _ = tokio::task::spawn_blocking(move || tls.reload()).await;
         }

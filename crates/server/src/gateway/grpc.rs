@@ -15,7 +15,6 @@ use atoll_transport::stub::v1::subjects_server::SubjectsServer;
 use atoll_transport::{AcceptLimits, AcceptedProtocols, Callers, accept};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -33,7 +32,8 @@ use super::session::Sessions;
 use super::streams::Streams;
 use super::subjects::SubjectsService;
 use crate::config::NodeConfig;
-use crate::driver::{NodeContext, balance};
+use crate::driver::NodeContext;
+use crate::tasks::Tasks;
 
 /// Service names for gRPC health checks. The empty name means the whole node.
 const SERVICES: [&str; 7] = [
@@ -46,15 +46,17 @@ const SERVICES: [&str; 7] = [
     "atoll.v1.Admin",
 ];
 
-/// Serves until `stop`, then finishes the calls in flight.
-pub(super) async fn serve(
+/// Starts the tasks of the services. The future serves until `stop`, then
+/// finishes the calls in flight.
+pub(super) fn serve(
     config: NodeConfig,
     access: Arc<Access>,
     listener: TcpListener,
     monitoring: axum::Router,
     flight: InFlight,
     stop: watch::Receiver<bool>,
-) {
+    tasks: &mut Tasks,
+) -> impl Future<Output = ()> + use<> {
     let (ctx, client) = (access.ctx.clone(), access.client.clone());
     let limits = wire_limits(&config);
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -73,16 +75,9 @@ pub(super) async fn serve(
         flight: flight.clone(),
         stop: stop.clone(),
     };
-    // These background tasks are aborted when this future ends or is dropped.
-    let mut companions = JoinSet::new();
-    companions.spawn(access.clone().run());
-    companions.spawn(old_clients.clone().run());
-    companions.spawn(announce(config.clone(), ctx.clone(), client.clone()));
-    companions.spawn(ctx.clone().settle_reported(client.clone()));
-    companions.spawn(crate::driver::write_in_sync(config.clone(), ctx.clone(), client.clone()));
-    companions.spawn(ctx.subjects.clone().feed_streams(client.clone()));
-    companions.spawn(crate::job::run(config.clone(), ctx.clone(), client.clone()));
-    companions.spawn(balance(config.clone(), ctx.clone(), client.clone()));
+    tasks.spawn("access control", access.clone().run());
+    tasks.spawn("the task for old clients", old_clients.clone().run());
+    tasks.spawn("node registration", announce(config.clone(), ctx.clone(), client.clone()));
     let etcd = Etcd::new(&config, ctx.clone(), client.clone(), stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
     let kv = Kv { client: client.clone(), old_clients, flight: flight.clone(), stop: stop.clone() };
@@ -91,7 +86,7 @@ pub(super) async fn serve(
     let streams = Streams { client: client.clone(), stop: stop.clone() };
     let jobs = super::jobs::service(&config, client.clone());
     let admin = Admin { ctx: ctx.clone(), client, stop: stop.clone() };
-    companions.spawn(report_health(ctx, reporter, stop.clone()));
+    tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let bytes_max = config.message_bytes_max;
     let mut routes = Routes::builder();
     routes
@@ -126,7 +121,7 @@ pub(super) async fn serve(
     let service = FastPath::new(etcd, flight, all, access);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
-    super::serving::serve(limits, incoming, service, stop).await;
+    super::serving::serve(limits, incoming, service, stop)
 }
 
 fn wire_limits(config: &NodeConfig) -> WireLimits {
@@ -148,7 +143,7 @@ fn accept_limits(config: &NodeConfig) -> AcceptLimits {
 }
 
 /// The node's internal client: calls this node in process and the others over the network.
-pub(super) fn own_client(
+pub(crate) fn own_client(
     config: &NodeConfig,
     ctx: &Arc<NodeContext>,
 ) -> Result<Client, atoll_base::Failure> {

@@ -30,6 +30,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_client::Client;
+use atoll_transport::fatal::supervised;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -39,9 +41,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+pub(crate) use self::grpc::own_client;
 pub(crate) use self::in_flight::InFlight;
 use crate::config::NodeConfig;
 use crate::driver::{NodeContext, deprecated, described};
+use crate::tasks::Tasks;
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -63,23 +67,16 @@ impl Gateways {
     pub(crate) fn start(
         config: &NodeConfig,
         ctx: Arc<NodeContext>,
+        own: Client,
         mut registry: Registry,
-        client: TcpListener,
-        http: TcpListener,
-        nats: Option<TcpListener>,
+        (client, http, nats): (TcpListener, TcpListener, Option<TcpListener>),
+        tasks: &mut Tasks,
     ) -> Self {
         let stop = watch::Sender::new(false);
         let flight = InFlight::default();
         let mut servers = Vec::new();
-        let own = match grpc::own_client(config, &ctx) {
-            Ok(own) => own,
-            Err(failure) => {
-                tracing::error!(%failure, "clients can't be served");
-                return Self { servers, flight, stop };
-            }
-        };
         if let Some(tls) = &config.tls {
-            certificates::start_reloading(tls.clone(), &mut registry, stop.subscribe());
+            certificates::start_reloading(tls.clone(), &mut registry, tasks);
         }
         let access = access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         let monitoring =
@@ -87,21 +84,23 @@ impl Gateways {
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
         let routes =
             access::http::protect(monitoring.clone().merge(console::routes(live)), access.clone());
-        servers.push(tokio::spawn(grpc::serve(
+        let grpc = grpc::serve(
             config.clone(),
             access.clone(),
             client,
             monitoring,
             flight.clone(),
             stop.subscribe(),
-        )));
+            tasks,
+        );
+        servers.push(tokio::spawn(supervised("the gRPC server", grpc)));
         let connections_max = config.http_connections_max;
         let http = http::serve(routes, http, config.tls.clone(), connections_max, stop.subscribe());
-        servers.push(tokio::spawn(http));
+        servers.push(tokio::spawn(supervised("the HTTP server", http)));
         if let Some(listener) = nats {
             let handshake = nats::Handshake { access, tls: config.tls.clone() };
             let nats = nats::serve(handshake, listener, config.connections_max, stop.subscribe());
-            servers.push(tokio::spawn(nats));
+            servers.push(tokio::spawn(supervised("the NATS server", nats)));
         }
         Self { servers, flight, stop }
     }

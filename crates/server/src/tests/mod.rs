@@ -2,6 +2,7 @@
 
 mod cluster;
 mod gateway;
+mod tasks;
 
 use std::path::Path;
 use std::time::Duration;

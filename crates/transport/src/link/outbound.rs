@@ -199,7 +199,7 @@ impl Links {
             isolated: self.isolated.subscribe(),
         };
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.push(self.runtime.spawn(owner.run()));
+        tasks.push(self.runtime.spawn(crate::fatal::supervised("a peer link", owner.run())));
     }
 
     /// Cuts this node off from its peers: connections in both directions are closed, new ones are

@@ -81,11 +81,11 @@ impl Receiver {
         let (calls, called) = mpsc::channel(1);
         let server = WireLimits::default().server().add_service(PeerServer::new(self.clone()));
         let mut links = JoinSet::new();
-        links.spawn(async move {
+        links.spawn(crate::fatal::supervised("the gRPC server for peers", async move {
             if let Err(error) = server.serve_with_incoming(ReceiverStream::new(called)).await {
                 tracing::error!(%error, "gRPC server of the peer port failed");
             }
-        });
+        }));
         loop {
             let accepted = tokio::select! {
                 accepted = incoming.next() => accepted,

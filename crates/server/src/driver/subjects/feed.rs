@@ -11,6 +11,7 @@ use atoll_client::{Appended, Client, NewMessage};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::subjects::{Headers, Message, Pattern};
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use atoll_transport::fatal::supervised;
 use bytes::Bytes;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -107,7 +108,8 @@ impl Subjects {
         loop {
             while tasks.try_join_next().is_some() {}
             for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
-                tasks.spawn(feed.run(SubjectConnection::new(self.clone()), client.clone()));
+                let feed = feed.run(SubjectConnection::new(self.clone()), client.clone());
+                tasks.spawn(supervised("the feed of a stream", feed));
             }
             self.feeds.added.notified().await;
         }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use atoll_base::LaneId;
 use atoll_node::{Input, Lane, Output};
+use atoll_transport::fatal::AbortOnPanic;
 
-use super::abort::AbortOnPanic;
 use super::running::Running;
 use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use atoll_node::Input;
 use atoll_storage::EngineError;
+use atoll_transport::fatal::{AbortOnPanic, abort};
 
-use super::abort::{AbortOnPanic, abort};
 use super::running::Running;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;

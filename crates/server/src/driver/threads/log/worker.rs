@@ -8,12 +8,12 @@ use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
 use atoll_node::Input;
 use atoll_replica::PeerMessage;
 use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, WrittenEntry};
+use atoll_transport::fatal::{AbortOnPanic, abort};
 
 use crate::driver::disk_full::Observer;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
-use crate::driver::threads::abort::{AbortOnPanic, abort};
 use crate::driver::work::LogJob;
 
 /// Idle time before log maintenance runs.

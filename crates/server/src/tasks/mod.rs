@@ -1,0 +1,43 @@
+//! The background tasks of a node. Each has a name, and its panic aborts the node (FATAL-2).
+
+use std::sync::Arc;
+
+use atoll_client::Client;
+use atoll_transport::fatal::supervised;
+use tokio::task::JoinSet;
+
+use crate::config::NodeConfig;
+use crate::driver::{NodeContext, balance, write_in_sync};
+use crate::{job, remote_catalog};
+
+/// Running tasks. They are cancelled when this is dropped.
+pub(crate) struct Tasks(JoinSet<()>);
+
+impl Tasks {
+    /// Starts the tasks that belong to no gateway. `client` is the node's internal one.
+    pub(crate) fn start(config: &NodeConfig, ctx: &Arc<NodeContext>, client: &Client) -> Self {
+        let (config, ctx, client) = (|| config.clone(), || ctx.clone(), || client.clone());
+        let mut tasks = Self(JoinSet::new());
+        tasks.spawn("the catalog follower", remote_catalog::follow(config(), ctx()));
+        tasks.spawn("transaction recovery", ctx().settle_reported(client()));
+        tasks.spawn("the writer of in-sync records", write_in_sync(config(), ctx(), client()));
+        tasks.spawn("the stream feed task", ctx().subjects.clone().feed_streams(client()));
+        tasks.spawn("the job worker", job::run(config(), ctx(), client()));
+        tasks.spawn("the balancer", balance(config(), ctx(), client()));
+        tasks
+    }
+
+    /// Starts a task. It may return when it has nothing left to do.
+    pub(crate) fn spawn(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.0.spawn(supervised(name, task));
+    }
+
+    /// Cancels all tasks and waits until they are gone.
+    pub(crate) async fn stop(mut self) {
+        self.0.shutdown().await;
+    }
+}
