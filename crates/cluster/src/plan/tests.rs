@@ -362,28 +362,28 @@ fn upgrade_needs_every_node_and_excludes_nodes_that_change_meanwhile() {
     let (mut catalog, mut present) = cluster(2);
     assert_eq!(catalog.format(), ClusterFormat::NEWEST, "new clusters begin with it");
     assert_eq!(upgrade(&catalog, ClusterFormat::V2).unwrap(), None);
-    let v3 = ClusterFormat(3);
-    let failure = upgrade(&catalog, v3).unwrap_err();
+    let next = ClusterFormat(ClusterFormat::NEWEST.0 + 1);
+    let failure = upgrade(&catalog, next).unwrap_err();
     assert!(failure.message.contains("node 1 has never been started"), "{failure}");
     let mut start = |catalog: &mut Catalog, id, format| {
         let txn = members::put_node(catalog, &node_with(id, format)).unwrap().unwrap();
         assert!(carry_out(catalog, &txn, &mut present));
         present.clone()
     };
-    start(&mut catalog, 1, v3);
-    start(&mut catalog, 2, ClusterFormat::V2);
-    let failure = upgrade(&catalog, v3).unwrap_err();
-    assert!(failure.message.contains("the build of node 2 supports up to 2"), "{failure}");
-    start(&mut catalog, 2, v3);
-    let txn = upgrade(&catalog, v3).unwrap().unwrap();
+    start(&mut catalog, 1, next);
+    start(&mut catalog, 2, ClusterFormat::NEWEST);
+    let failure = upgrade(&catalog, next).unwrap_err();
+    assert!(failure.message.contains("the build of node 2 supports up to 3"), "{failure}");
+    start(&mut catalog, 2, next);
+    let txn = upgrade(&catalog, next).unwrap().unwrap();
     // The node goes back to the older build in the last moment.
-    let mut present = start(&mut catalog, 2, ClusterFormat::V2);
+    let mut present = start(&mut catalog, 2, ClusterFormat::NEWEST);
     assert!(!carry_out(&mut catalog, &txn, &mut present));
-    let txn = members::put_node(&catalog, &node_with(2, v3)).unwrap().unwrap();
+    let txn = members::put_node(&catalog, &node_with(2, next)).unwrap().unwrap();
     assert!(carry_out(&mut catalog, &txn, &mut present));
-    let txn = upgrade(&catalog, v3).unwrap().unwrap();
+    let txn = upgrade(&catalog, next).unwrap().unwrap();
     assert!(carry_out(&mut catalog, &txn, &mut present));
-    assert_eq!(catalog.format(), v3);
+    assert_eq!(catalog.format(), next);
     let (mut joined, mut present) = (catalog, present);
     let old = members::put_node(&joined, &node_with(5, ClusterFormat::V1)).unwrap().unwrap();
     assert!(carry_out(&mut joined, &old, &mut present));
