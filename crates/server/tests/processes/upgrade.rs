@@ -1,15 +1,16 @@
-//! Data and nodes of the first release, which writes format 1.
+//! Data and nodes of the releases.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use atoll_client::ClusterFormat;
 use sha2::{Digest as _, Sha256};
 
-use crate::etcd::program;
-use crate::harness::{Cluster, Load, Turn, done, eventually};
+use crate::harness::{Cluster, Load, Turn, command, done, eventually};
 
-const FIRST_RELEASE: &str = "616c115";
+/// The commits of the releases, and their formats.
+const RELEASES: [(&str, u64); 2] = [("616c115", 1), ("dd5c1b4", 2)];
 const LONG: Duration = Duration::from_secs(60);
 
 /// The SHA-256 of what the first release exports from the data folders in `tests/data`.
@@ -20,6 +21,19 @@ const EXPORTS: [(&str, &str); 2] = [
 
 fn run(command: &mut Command) {
     assert!(command.status().expect("the program starts").success(), "{command:?}");
+}
+
+/// Unpacks an archive of `tests/data` into `folder`, without its top folder.
+pub(crate) fn unpack(name: &str, folder: &Path) {
+    let path = format!("{}/tests/data/{name}.tar.zst", env!("CARGO_MANIFEST_DIR"));
+    let archive = std::fs::read(path).expect("the archive");
+    let mut archive = ruzstd::decoding::StreamingDecoder::new(&archive[..]).expect("a zstd frame");
+    std::fs::create_dir_all(folder).expect("a folder");
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "--ignore-zeros", "-xf", "-"]).current_dir(folder);
+    let mut tar = tar.stdin(Stdio::piped()).spawn().expect("tar starts");
+    std::io::copy(&mut archive, &mut tar.stdin.take().expect("a pipe")).expect("tar reads");
+    assert!(tar.wait().expect("tar ends").success());
 }
 
 async fn check_contents(cluster: &Cluster) {
@@ -40,14 +54,10 @@ async fn check_contents(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn format_1_data_opens_and_upgrades() {
-    let Some(zstd) = program("zstd", "ZSTD_BIN") else { return };
     let _turn = Turn::among_others();
     for name in ["killed", "stopped"] {
         let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
-        let archive = format!("{}/tests/data/format-1-{name}.tar.zst", env!("CARGO_MANIFEST_DIR"));
-        let mut tar = Command::new("tar");
-        tar.arg("-I").arg(&zstd).args(["--strip-components=1", "-xf", &archive]);
-        run(tar.current_dir(cluster.folder()));
+        unpack(&format!("format-1-{name}"), cluster.folder());
         cluster.start_all();
         cluster.ready().await;
         check_contents(&cluster).await;
@@ -62,6 +72,82 @@ async fn format_1_data_opens_and_upgrades() {
     }
 }
 
+/// The SHA-256 of the sorted lines `key TAB value` that the release of format 2 finds in its data.
+const SCANS: [(&str, &str); 6] = [
+    ("default", "30966bf08ba70394ef6bc4d567e759cc5aa8a7a90e63043024cc4f826837dd98"),
+    ("orders", "cca3f8bc464268edcdb079e499d977792475b0f01fb2a5ab532dc32bbe840b76"),
+    ("pb", "28989b71f4faee007123dce946f22980c13d156215e2117ed3cf641e8b54991e"),
+    ("weak", "30966bf08ba70394ef6bc4d567e759cc5aa8a7a90e63043024cc4f826837dd98"),
+    ("counts", "77707a6af5900150ab218f1a41117646e429a7865dd65216c17bf4c323462c25"),
+    ("etcd", "968560812d2d7be9ff92fddac8eb5de481e8f3d159e20cf374c8d153cabadc84"),
+];
+const EVENTS: &str = "93d4e5c77838e0aa5cb6647c385c810a7c2782bf769029e6c420052048ab22bb";
+
+/// The standard output of a command that must succeed.
+fn stdout(cluster: &Cluster, line: &str) -> String {
+    let mut command = command(cluster.folder());
+    command.args(line.split(' ')).args(["--timeout=60", "--endpoints", &cluster.endpoints()]);
+    let output = command.output().expect("the binary starts");
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).expect("text")
+}
+
+fn check_format_2_contents(cluster: &Cluster) {
+    let digest = |text: String| format!("{:x}", Sha256::digest(text));
+    let json = |line: &str| serde_json::from_str::<serde_json::Value>(line).expect("JSON");
+    for (keyspace, expected) in SCANS {
+        let scan = stdout(cluster, &format!("scan -k {keyspace} -o json"));
+        let rows = scan.lines().map(json).filter(|row| row["key"] != "expiring");
+        let fields = rows.map(|row| ["key", "value"].map(|f| row[f].as_str().map(str::to_owned)));
+        let mut lines: Vec<_> =
+            fields.map(|row| row.map(Option::unwrap_or_default).join("\t") + "\n").collect();
+        lines.sort();
+        assert_eq!(digest(lines.concat()), expected, "keyspace {keyspace}");
+    }
+    assert_eq!(stdout(cluster, "counter get -k weak visits --copies quorum"), "41\n");
+    assert_eq!(stdout(cluster, "set elements -k weak tags --copies quorum"), "red\n");
+    assert_eq!(digest(stdout(cluster, "stream read events --from 1")), EVENTS);
+    let user = json(&stdout(cluster, "user list -o json"));
+    assert!(user["user"] == "app" && user["roles"][0] == "reader", "{user}");
+}
+
+/// The consumer continues after its last acknowledged message.
+fn check_format_2_consumer(cluster: &Cluster) {
+    assert_eq!(stdout(cluster, "stream consume jobs --as w -n 5"), "11\n12\n13\n14\n15\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn format_2_data_opens_and_upgrades() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    unpack("format-2-killed", cluster.folder());
+    cluster.start_all();
+    cluster.ready().await;
+    check_format_2_contents(&cluster);
+    upgrade(&cluster).await;
+    cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_all();
+    cluster.ready().await;
+    check_format_2_contents(&cluster);
+    check_format_2_consumer(&cluster);
+    let expiring = cluster.client(LONG).await.keyspace("pb").get("expiring").await;
+    assert!(expiring.expect("a get").expect("the key exists").lease.is_some());
+    let lock = ["lock", "--endpoints", &cluster.endpoints(), "report", "--", "true"];
+    assert!(done(&cluster, &lock).await.contains("token 2"));
+    cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn format_2_backup_is_restored() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(3, &[]).await;
+    unpack("format-2-backup", &cluster.folder().join("backup"));
+    done(&cluster, &["backup", "restore", "backup"]).await;
+    check_format_2_contents(&cluster);
+    check_format_2_consumer(&cluster);
+    cluster.check_sound();
+}
+
 /// Raises the format, once all nodes have registered their build.
 async fn upgrade(cluster: &Cluster) {
     eventually("the upgrade", LONG, async || match cluster.run(&["cluster", "upgrade"]).await {
@@ -71,26 +157,38 @@ async fn upgrade(cluster: &Cluster) {
     .await;
 }
 
-/// The binary that `ATOLL_TEST_OLD_BIN` names, or one built from the repository's history.
-fn first_release() -> PathBuf {
-    if let Some(binary) = std::env::var_os("ATOLL_TEST_OLD_BIN") {
-        return binary.into();
+/// The binary of a release. It is built from the repository's history once, and kept in the folder
+/// `ATOLL_TEST_RELEASES` or under `target`.
+fn release(commit: &str) -> PathBuf {
+    let folder = std::env::var_os("ATOLL_TEST_RELEASES");
+    let folder = PathBuf::from(folder.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into()));
+    let (binary, clone) = (folder.join(format!("atoll-{commit}")), folder.join("releases"));
+    if binary.exists() {
+        return binary;
     }
-    let clone = Path::new(env!("CARGO_TARGET_TMPDIR")).join(FIRST_RELEASE);
     if !clone.exists() {
         let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
         run(Command::new("git").args(["clone", "--quiet", repository]).arg(&clone));
     }
-    run(Command::new("git").args(["checkout", "--quiet", FIRST_RELEASE]).current_dir(&clone));
-    let build = ["build", "--locked", "--bin=atoll", "--target-dir=target"];
-    run(Command::new(env!("CARGO")).args(build).current_dir(&clone));
-    clone.join("target/debug/atoll")
+    run(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&clone));
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--quiet", "--locked", "--bin=atoll", "--target-dir=target"]);
+    let quickest = ["debug=false", "incremental=false", "package.'*'.opt-level=0"];
+    run(cargo.args(quickest.map(|it| format!("--config=profile.dev.{it}"))).current_dir(&clone));
+    std::fs::rename(clone.join("target/debug/atoll"), &binary).expect("the binary was built");
+    binary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "builds the first release; `cargo x clients` runs it"]
+#[ignore = "builds the releases; `cargo x upgrade`, a step of the gate, runs it"]
 async fn rolling_upgrade_under_load_loses_nothing() {
-    let old = first_release();
+    for (commit, format) in RELEASES {
+        println!("from {commit}");
+        rolling_upgrade(release(commit), format).await;
+    }
+}
+
+async fn rolling_upgrade(old: PathBuf, format: u64) {
     let _turn = Turn::alone();
     let mut cluster = Cluster::prepare(3, &["--history-revisions=100000000"]);
     cluster.all().for_each(|node| cluster.start_old_node(node, &old));
@@ -100,7 +198,10 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     for (node, binary) in [(1, None), (1, Some(&old)), (1, None), (2, None), (3, None)] {
         load.advances(300).await;
         let (code, output) = cluster.run(&["cluster", "upgrade"]).await;
-        assert!(code != 0 || output.contains("has format 1"), "an old node is left: {output}");
+        assert!(
+            code != 0 || output.contains(&format!("has format {format}")),
+            "an old node is left: {output}"
+        );
         cluster.kill_node(node);
         match binary {
             Some(old) => cluster.start_old_node(node, old),
@@ -118,5 +219,5 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     cluster.kill_node(1);
     cluster.start_old_node(1, &old);
     assert_ne!(cluster.node(1).exit_code(LONG).await, 0);
-    assert!(cluster.node(1).said().contains("has format 2"));
+    assert!(cluster.node(1).said().contains(&format!("has format {}", ClusterFormat::NEWEST)));
 }

@@ -192,7 +192,7 @@ impl Cluster {
         self.nodes[node - 1] = Some(process);
     }
 
-    /// Starts a node with the build of the first release.
+    /// Starts a node with the build of a release.
     pub(crate) fn start_old_node(&mut self, node: usize, binary: &Path) {
         let old_name = |flag: &String| flag.replace("--wal-segment", "--log-segment");
         let args: Vec<_> = self.args(node).iter().map(old_name).collect();
