@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use tempfile::TempDir;
 
-use crate::harness::{Ports, eventually, http_get, sized};
+use crate::harness::{Ports, eventually, http_get, not_checked};
 
-/// Finds a program by `variable` or on the path. If it is missing, the quick form of the tests
-/// prints a notice and the full form fails.
+/// Finds a program by `variable` or on the path. A missing one fails the test in CI.
 pub(crate) fn program(name: &str, variable: &str) -> Option<PathBuf> {
     let named = std::env::var_os(variable).map(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -17,12 +16,7 @@ pub(crate) fn program(name: &str, variable: &str) -> Option<PathBuf> {
         std::env::split_paths(&path).map(|folder| folder.join(name)).find(|p| p.is_file())
     });
     if found.is_none() {
-        let text = format!(
-            "NOT CHECKED against {name}: it is neither on the path nor named by {variable} \
-             (.ci/run shows how to install it)"
-        );
-        assert!(!sized(false, true), "{text}");
-        eprintln!("{text}");
+        not_checked(&format!("{name} is neither on the path nor in {variable}; see .ci/run"));
     }
     found
 }

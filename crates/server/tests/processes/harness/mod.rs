@@ -24,3 +24,9 @@ pub(crate) use wait::{eventually, within};
 pub(crate) fn sized<T>(quick: T, full: T) -> T {
     if std::env::var("ATOLL_TEST_FULL").is_ok_and(|v| v == "1") { full } else { quick }
 }
+
+/// Reports a check that this host can't run. In CI and in the full form that is a failure.
+pub(crate) fn not_checked(why: &str) {
+    assert!(sized(std::env::var_os("CI").is_none(), false), "NOT CHECKED: {why}");
+    eprintln!("NOT CHECKED: {why}");
+}

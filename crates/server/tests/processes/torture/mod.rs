@@ -21,7 +21,7 @@ use atoll_client::{Client, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::harness::{Cluster, Load, Signal, Turn, eventually, sized};
+use crate::harness::{Cluster, Load, Signal, Turn, eventually, not_checked, sized};
 use links::Links;
 use schedule::{Fault, Step};
 use unsynced::{Lost, Preload, Writes};
@@ -92,7 +92,7 @@ impl Torture {
         let links = Links::open(&targets).await.expect("free ports");
         let preload = Preload::compile(cluster.folder());
         if let Err(why) = &preload {
-            println!("power failures are only kills, unsynced writes survive: {why}");
+            not_checked(&format!("power failures are only kills: {why}"));
         }
         let preload = preload.ok();
         for node in cluster.all() {
