@@ -20,6 +20,8 @@ pub(crate) enum Step {
     Tidy,
     /// Clippy on every target, warnings denied.
     Clippy,
+    /// Clippy on the code behind features.
+    ClippyFeatures,
     /// Unit and integration tests.
     Test,
     /// Doc tests, which nextest does not run.
@@ -30,6 +32,12 @@ pub(crate) enum Step {
     Walk,
     /// One simulator seed, twice.
     Simulate,
+    /// The tests that prove the checkers with injected bugs.
+    InjectedBugs,
+    /// Jobs with WebAssembly functions.
+    Wasm,
+    /// Rolling upgrades from the releases, which are built from the repository's history.
+    Upgrade,
     /// Two minutes of real processes under faults.
     Torture,
     /// Tests with clients from other registries; not in the gate, which needs only cargo's.
@@ -41,11 +49,15 @@ pub(crate) const ALL: &[Step] = &[
     Step::Format,
     Step::Tidy,
     Step::Clippy,
+    Step::ClippyFeatures,
     Step::Test,
     Step::DocTest,
     Step::Doc,
     Step::Walk,
     Step::Simulate,
+    Step::InjectedBugs,
+    Step::Wasm,
+    Step::Upgrade,
     Step::Torture,
 ];
 
@@ -54,23 +66,21 @@ const WALK_SECONDS: &str = "60";
 /// The step limit of the random walk.
 const WALK_STEPS: &str = "80000000";
 
-/// The tests that install something: ignored, so that the gate needs no registry but cargo's.
-const CLIENTS: &[&str] = &[
-    "test",
-    "--locked",
-    "--workspace",
-    "--test",
-    "processes",
-    "--",
-    "--ignored",
-    "--nocapture",
-    "--test-threads=1",
-];
+const CLIPPY_FEATURES: &str = "clippy --locked --all-targets --all-features \
+    -p atoll-base -p atoll-raft -p atoll-state-machine -p atoll-job -p atoll-sim -- -D warnings";
+/// Names every test file that uses the feature.
+const INJECTED_BUGS: &str = "test --locked --no-fail-fast --profile sim --features injected-bugs \
+    -p atoll-raft -p atoll-state-machine -p atoll-sim \
+    --test injected_bugs --test streams --test subjects --test leaderless";
+/// Of the whole workspace, so that the dependencies keep their features and are not built again.
+const WASM: &str = "test --locked --workspace --features atoll-job/wasm --test compare";
+/// The tests that first build or install another program.
+const IGNORED_PROCESS_TESTS: &str =
+    "test --locked --workspace --test processes -- --ignored --nocapture --test-threads=1";
 
 /// How a step ended.
 enum Outcome {
     Passed,
-    Skipped(String),
     Failed(String),
 }
 
@@ -86,7 +96,11 @@ impl Step {
             Self::Walk => "random walk of the consensus core",
             Self::Simulate => "simulator smoke run",
             Self::Torture => "torture of real processes",
-            Self::Clients => "etcd's client in Python, and the first release",
+            Self::Clients => "etcd's client in Python",
+            Self::InjectedBugs => "injected bugs",
+            Self::Wasm => "WebAssembly jobs",
+            Self::Upgrade => "rolling upgrades",
+            Self::ClippyFeatures => "clippy with optional features",
         }
     }
 
@@ -111,7 +125,11 @@ impl Step {
             }
             Self::Walk => walk(root),
             Self::Simulate => simulate(root),
-            Self::Clients => cargo(root, CLIENTS),
+            Self::ClippyFeatures => cargo_line(root, CLIPPY_FEATURES),
+            Self::InjectedBugs => cargo_line(root, INJECTED_BUGS),
+            Self::Wasm => cargo_line(root, WASM),
+            Self::Upgrade => cargo_line(root, &format!("{IGNORED_PROCESS_TESTS} upgrade::")),
+            Self::Clients => cargo_line(root, &format!("{IGNORED_PROCESS_TESTS} etcd::")),
             Self::Torture => Ok(match torture::run(root, torture::Options::default())? {
                 true => Outcome::Passed,
                 false => Outcome::Failed("see above".into()),
@@ -131,7 +149,6 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
         let seconds = start.elapsed().as_secs_f64();
         match outcome {
             Outcome::Passed => println!("== {name}: ok in {seconds:.1} s\n"),
-            Outcome::Skipped(why) => println!("== {name}: skipped: {why}\n"),
             Outcome::Failed(why) => {
                 println!("== {name}: FAILED after {seconds:.1} s: {why}");
                 return Ok(false);
@@ -150,7 +167,6 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
 const PEERS: &[&str] = &[
     "etcd",
     "etcdctl",
-    "zstd",
     "chromedriver",
     "dpkg-deb",
     "fakeroot",
@@ -198,13 +214,6 @@ fn simulate(root: &Path) -> Result<Outcome> {
         let mut run = command(root, &["run", "--quiet", "--locked", "--bin", "atoll", "--"]);
         run.args(args).stderr(Stdio::inherit()).output().context("cannot start atoll")
     };
-    let help = atoll(&["help"])?;
-    let has_sim = String::from_utf8_lossy(&help.stdout)
-        .lines()
-        .any(|line| line.split_whitespace().next() == Some("sim"));
-    if !has_sim {
-        return Ok(Outcome::Skipped("this build of atoll has no `sim` command yet".into()));
-    }
     let (first, second) = (atoll(&["sim", "--seed", "1"])?, atoll(&["sim", "--seed", "1"])?);
     print!("{}", String::from_utf8_lossy(&first.stdout));
     Ok(if !first.status.success() {
@@ -224,6 +233,10 @@ fn has_nextest(root: &Path) -> bool {
 
 fn cargo(root: &Path, args: &[&str]) -> Result<Outcome> {
     status(&mut command(root, args))
+}
+
+fn cargo_line(root: &Path, line: &str) -> Result<Outcome> {
+    cargo(root, &line.split_whitespace().collect::<Vec<_>>())
 }
 
 fn status(command: &mut Command) -> Result<Outcome> {

@@ -26,10 +26,13 @@ tasks:
   doc     rustdoc of the workspace, warnings denied
   walk    one minute of the consensus core's random walk
   sim     simulator smoke run: one seed twice, the two traces compared
+  bugs    bugs injected into the product, which the checkers must catch
+  wasm    jobs with WebAssembly functions
+  upgrade rolling upgrades from each release, built from the repository's history
   torture real processes under load with kills, power loss, pauses and partitions:
           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   dist    the distribution build, with profile-guided optimization; takes some minutes
-  clients tests against programs that are fetched or built first: etcd's Python client, the first release
+  clients tests of etcd's Python client, which is installed first
   help    this text";
 
 fn main() -> ExitCode {
@@ -53,11 +56,16 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
     match task {
         Some("check") => gate::run(&root, gate::ALL),
         Some("tidy") => gate::run(&root, &[gate::Step::Tidy]),
-        Some("lint") => gate::run(&root, &[gate::Step::Format, gate::Step::Clippy]),
+        Some("lint") => {
+            gate::run(&root, &[gate::Step::Format, gate::Step::Clippy, gate::Step::ClippyFeatures])
+        }
         Some("test") => gate::run(&root, &[gate::Step::Test, gate::Step::DocTest]),
         Some("doc") => gate::run(&root, &[gate::Step::Doc]),
         Some("walk") => gate::run(&root, &[gate::Step::Walk]),
         Some("sim") => gate::run(&root, &[gate::Step::Simulate]),
+        Some("bugs") => gate::run(&root, &[gate::Step::InjectedBugs]),
+        Some("wasm") => gate::run(&root, &[gate::Step::Wasm]),
+        Some("upgrade") => gate::run(&root, &[gate::Step::Upgrade]),
         Some("clients") => gate::run(&root, &[gate::Step::Clients]),
         Some("torture") => torture::run(&root, torture::Options::parse(options)?),
         Some("dist") => dist::run(&root),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::injected_bug::InjectedBug;
+use atoll_sim::transactions::run_transactions;
 use atoll_sim::{FaultKind, Options, Script, run};
 
 /// Seeds after which a bug counts as missed.
@@ -45,6 +46,25 @@ fn is_caught_with(options: Options, injected_bug: InjectedBug, checkers: &[&str]
         return;
     }
     panic!("{injected_bug:?} was not caught within {SEEDS_MAX} seeds");
+}
+
+#[test]
+fn bugs_of_transactions_are_caught_by_replay() {
+    for bug in [
+        InjectedBug::AbortedUnasked,
+        InjectedBug::TombstoneMissing,
+        InjectedBug::DecisionForgotten,
+        InjectedBug::PrepareRepeated,
+        InjectedBug::ReadsNotLocked,
+        InjectedBug::LocksPassed,
+        InjectedBug::ResourcesNotLocked,
+        InjectedBug::RangeNotCounted,
+    ] {
+        let seed = (0..200).find(|seed| run_transactions(*seed, Some(bug)).is_err());
+        let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
+        assert_eq!(run_transactions(seed, None).err(), None, "seed {seed} without the bug");
+        println!("{bug:?} caught by seed {seed}");
+    }
 }
 
 #[test]

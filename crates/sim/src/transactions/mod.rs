@@ -391,24 +391,4 @@ mod tests {
             assert!(committed > 10, "seed {seed} committed {committed}");
         }
     }
-
-    #[cfg(feature = "injected-bugs")]
-    #[test]
-    fn replay_catches_injected_bugs() {
-        for bug in [
-            InjectedBug::AbortedUnasked,
-            InjectedBug::TombstoneMissing,
-            InjectedBug::DecisionForgotten,
-            InjectedBug::PrepareRepeated,
-            InjectedBug::ReadsNotLocked,
-            InjectedBug::LocksPassed,
-            InjectedBug::ResourcesNotLocked,
-            InjectedBug::RangeNotCounted,
-        ] {
-            let seed = (0..200).find(|seed| run_transactions(*seed, Some(bug)).is_err());
-            let seed = seed.unwrap_or_else(|| panic!("{bug:?} is not caught"));
-            assert_eq!(run_transactions(seed, None).err(), None, "seed {seed} without the bug");
-            println!("{bug:?} caught by seed {seed}");
-        }
-    }
 }
