@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::admin::PLANS_MAX;
 use crate::call::{Where, unexpected};
+use crate::catalog_watcher::is_unreachable;
 use crate::client::Client;
 
 /// Timeout of one poll, and so the interval between progress reports.
@@ -45,6 +46,8 @@ pub struct MemberChange<'a> {
     pub(crate) wait: Duration,
     /// The pin that stops the balancer from undoing the change.
     pub(crate) pin: Pin,
+    /// The node did not respond in time for one shard; the other shards don't wait for it again.
+    is_down: bool,
     tell: Box<dyn FnMut(MemberProgress) + Send + Sync + 'a>,
 }
 
@@ -72,7 +75,7 @@ impl Client {
     pub fn change_members(&self, node: NodeId) -> MemberChange<'_> {
         let tell = Box::new(|_| ());
         let wait = Duration::from_secs(600);
-        MemberChange { client: self, shard: None, node, wait, pin: Pin::None, tell }
+        MemberChange { client: self, shard: None, node, wait, pin: Pin::None, is_down: false, tell }
     }
 
     /// Records a node's addresses in the catalog, unless they are unchanged.
@@ -258,7 +261,7 @@ impl<'a> MemberChange<'a> {
             self.begin(shard).await?;
             self.step(shard, |c| members::remove(c, shard, node)).await?;
         }
-        if is_member || self.has_replica(shard).await {
+        if is_member || !self.is_down && self.has_replica(shard).await {
             let (epoch, index) = self.await_members(shard).await?;
             self.retire(shard, epoch, index).await;
             self.report(shard, "done");
@@ -456,7 +459,10 @@ impl<'a> MemberChange<'a> {
                 Ok(_) => return,
                 Err(failure) => failure,
             };
-            if Instant::now() >= end || failure.code == Code::PreconditionFailed {
+            let is_down = is_unreachable(&failure);
+            let has_waited = Instant::now() >= end || is_down && self.is_down;
+            if has_waited || failure.code == Code::PreconditionFailed {
+                self.is_down = is_down;
                 let node = self.node;
                 let remedy = match self.shard {
                     Some(_) => format!("repeat the command once node {node} is up"),

@@ -179,7 +179,7 @@ impl Client {
     async fn check_persisted(&self, child: &Descriptor) -> Result<(), String> {
         let statuses =
             self.statuses(child.members.iter().map(|m| (child.shard, m.node)).collect()).await;
-        match &plan::split_waits_for(child, &statuses)[..] {
+        match &plan::split_waits_for(&self.inner().map.load().catalog, child, &statuses)[..] {
             [] => Ok(()),
             missing => Err(node_list(missing)),
         }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, Term, Time, injected_bug};
+use atoll_cluster::balance::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
 use atoll_state_machine::{BatchWriter, Command, IntentOp, KeyRange, MergeOp, Op, Reply};
 
@@ -52,7 +53,7 @@ impl Replica {
                 return true;
             }
         }
-        self.members.wait_for("a split or merge to be applied".to_owned());
+        self.members.wait_for(WAITING_FOR_RESIZE.to_owned());
         let is_pending = |(term, index)| Some(term) == self.led() && index > self.applied;
         if !self.reshaping.proposed.is_some_and(is_pending) {
             let mut batch = BatchWriter::new(turn.wall);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, ShardId, Time};
+use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
 use atoll_cluster::balance::{Action, Planner};
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
 use tokio::task::JoinSet;
@@ -98,6 +98,12 @@ async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
             confirm_members(client, *shard, *epoch).await?;
             client.commit_catalog_txn(txn.clone(), deadline).await.map(drop)
         }
+        Action::CancelAdd { shard, node, txn } => {
+            if lacks_vote(client, *shard, *node).await {
+                client.commit_catalog_txn(txn.clone(), deadline).await?;
+            }
+            Ok(())
+        }
         &Action::Retire { shard, epoch, node } => {
             let index = confirm_members(client, shard, epoch).await?;
             let body = RequestBody::Retire { epoch, index };
@@ -127,6 +133,16 @@ async fn confirm_members(client: &Client, id: ShardId, epoch: Epoch) -> Result<L
         }
         other => Err(unexpected("a request for members", &other)),
     }
+}
+
+/// Whether the shard has a leader in whose configuration `node` does not vote.
+async fn lacks_vote(client: &Client, shard: ShardId, node: NodeId) -> bool {
+    let map = client.inner().map.load_full();
+    let Ok(descriptor) = map.shard(shard) else { return false };
+    let others = descriptor.members.iter().filter(|m| m.node != node).map(|m| (shard, m.node));
+    let statuses = client.statuses(others.collect()).await;
+    let leader = statuses.iter().filter(|it| it.state == "leader").max_by_key(|it| it.term);
+    leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))
 }
 
 fn keyspace_of(client: &Client, shard: &Descriptor) -> Result<String, Failure> {

@@ -31,7 +31,7 @@ mod view;
 
 pub use planner::Planner;
 pub use progress::{MoveStatus, progress};
-pub use report::{LaneReport, NodeReport, ReplicaReport, Reports, ShardSize};
+pub use report::{LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_RESIZE};
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};
 pub use view::replacement;

@@ -13,13 +13,14 @@ use std::time::Duration;
 use atoll_base::{NodeId, cov_mark, injected_bug};
 use atoll_raft::Role;
 
+use super::report::WAITING_FOR_RESIZE;
 use super::round::{Action, Round};
 use super::timers::Condition;
 use super::view::votes;
 use crate::catalog::balance::{Move, MoveReason, Pin};
 use crate::descriptor::{Descriptor, Protocol};
 use crate::plan::balance::{finish_move, with_move};
-use crate::plan::members;
+use crate::plan::{in_sync, members};
 
 /// A move whose target does not respond for this long is rolled back.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(60);
@@ -152,8 +153,14 @@ impl Round<'_> {
                 let is_lost = self.settings.enabled && m.role.votes() && self.view.is_lost(m.node);
                 is_lost || self.view.is_draining(m.node)
             });
+            let leaving: Vec<_> = leaving.collect();
+            for member in &leaving {
+                self.stop_waiting_for(shard, member.node);
+            }
             // A member that is down goes first: the majority needs the others.
-            let Some(member) = leaving.min_by_key(|m| self.view.is_up(m.node)) else { continue };
+            let Some(member) = leaving.iter().min_by_key(|m| self.view.is_up(m.node)) else {
+                continue;
+            };
             if !self.is_free(shard) || !self.view.is_settled(shard) {
                 continue;
             }
@@ -164,6 +171,24 @@ impl Round<'_> {
                 let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
                 self.start_move(shard, Move { from, to, reason });
             }
+        }
+    }
+
+    /// Unblocks a change that needs a leaving node which is down. No move can start before its end.
+    fn stop_waiting_for(&mut self, shard: &Descriptor, node: NodeId) {
+        let (catalog, id) = (self.view.catalog, shard.shard);
+        let Some(leader) = self.view.leader(shard) else { return };
+        if self.view.is_up(node) || self.is_full() {
+            return;
+        }
+        // The descriptor does not show that a shard has yet to reopen after a cancelled merge.
+        if self.view.is_resizing(shard) || leader.waiting_for == WAITING_FOR_RESIZE {
+            self.actions.extend(in_sync::evict(catalog, id, node).map(Action::Commit));
+        } else if self.is_free(shard)
+            && !self.view.is_settled(shard)
+            && let Ok(Some(txn)) = members::remove(catalog, id, node)
+        {
+            self.actions.push(Action::CancelAdd { shard: id, node, txn });
         }
     }
 

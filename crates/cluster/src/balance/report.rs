@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use atoll_base::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 
+/// [`ReplicaReport::waiting_for`] of a leader that has proposed a split or a step of a merge.
+pub const WAITING_FOR_RESIZE: &str = "a split or merge to be applied";
+
 /// The reports of the nodes that responded.
 pub type Reports = BTreeMap<NodeId, NodeReport>;
 

@@ -31,6 +31,15 @@ pub enum Action {
         /// The change.
         txn: TxnOp,
     },
+    /// The same, after the group's leader has confirmed that `node` has no vote yet.
+    CancelAdd {
+        /// The shard that waits for the node.
+        shard: ShardId,
+        /// A member that is down.
+        node: NodeId,
+        /// Its removal.
+        txn: TxnOp,
+    },
     /// Order a node to delete its replica, after the group has confirmed the members of this epoch.
     Retire {
         /// The shard.

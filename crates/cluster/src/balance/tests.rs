@@ -156,6 +156,11 @@ impl Model {
             Action::Commit(txn) | Action::Change { txn, .. } => {
                 carry_out(&mut self.catalog, txn, &mut self.present);
             }
+            Action::CancelAdd { shard, node, txn } => {
+                if !self.has_data(*node, *shard) {
+                    carry_out(&mut self.catalog, txn, &mut self.present);
+                }
+            }
             Action::Retire { shard, node, .. } => drop(self.replicas.remove(&(*node, *shard))),
             Action::Split { shard, at } => {
                 let mut keys = self.keys.iter().filter(|key| shard.contains(key));

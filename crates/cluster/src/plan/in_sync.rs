@@ -100,6 +100,21 @@ pub fn recover(
     Ok(replace(shard, InSyncRecord { term, primary: None, nodes, request: 0, ..*old }))
 }
 
+/// Plans to take the backup on `node` out of an in-sync set that its primary must not shrink.
+///
+/// The remaining replicas have all committed entries, so nothing is lost. They commit their log,
+/// but accept no request until the set has its minimum again. The new term makes the primary step
+/// down, so that it does not acknowledge its pending writes.
+pub(crate) fn evict(catalog: &Catalog, shard: ShardId, node: NodeId) -> Option<TxnOp> {
+    let old = catalog.in_sync(shard)?;
+    let mut nodes = old.nodes.clone();
+    let is_kept = nodes.len() <= old.min_in_sync as usize && old.primary? != node;
+    (is_kept && nodes.remove(&node)).then(|| {
+        let term = old.term.next();
+        replace(shard, InSyncRecord { term, primary: None, nodes, request: 0, ..*old })
+    })
+}
+
 /// Refuses new members of a primary-backup shard with which it could not serve.
 pub(super) fn check_members(catalog: &Catalog, target: &Descriptor) -> Result<(), Failure> {
     let shard = target.shard;

@@ -4,7 +4,7 @@
 //!              left                    right
 //!   begin      Waiting                 Closing            the right shard stops serving
 //!   commit     Absorbing, both ranges  Merged, dropped    when every member has that on disk
-//!   finish     -                                          when a majority has absorbed it
+//!   finish     -                                          when a quorum has absorbed it
 //! ```
 //!
 //! [`next`] derives each step from the catalog and the replicas' statuses, so any caller can
@@ -15,7 +15,7 @@ use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 
 use super::members::change;
-use super::shards::{check_reshapable, majority_waits_for};
+use super::shards::{check_reshapable, quorum_waits_for};
 use crate::catalog::Catalog;
 use crate::descriptor::{Descriptor, Merge, ReplicaMember};
 use crate::request::ReplicaStatus;
@@ -108,7 +108,7 @@ pub fn next(catalog: &Catalog, left: ShardId, statuses: &[ReplicaStatus]) -> Ste
     let Some(left) = live(catalog, left).filter(is_absorbing) else { return Step::Done };
     // Witnesses are a minority, so a majority includes a replica with data.
     let is_done = |s: &ReplicaStatus| s.shape_epoch >= left.epoch || s.state == "witness";
-    match majority_waits_for(left, statuses, is_done) {
+    match quorum_waits_for(catalog, left, statuses, is_done) {
         missing if missing.is_empty() => Step::Change(write(catalog, [with(left, None)])),
         missing => Step::Wait(missing),
     }

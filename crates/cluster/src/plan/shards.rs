@@ -2,7 +2,7 @@
 //!
 //! [`split`] shortens the parent's range and adds the child's descriptor. The parent's leader then
 //! proposes the split, and every replica creates the child locally. [`finish_split`] clears the
-//! parent's `child` field once a majority has the child on disk. Neither shard changes in between.
+//! parent's `child` field once a quorum has the child on disk. Neither shard changes in between.
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
 use atoll_state_machine::{CHILD_START, TxnOp};
@@ -77,7 +77,7 @@ pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<Sp
     Ok(Some(SplitPlan { txn, parent, child }))
 }
 
-/// Plans to finish the split that created `child`; `None` if it is finished. A majority of the
+/// Plans to finish the split that created `child`; `None` if it is finished. A quorum of the
 /// child's members must have it on disk.
 ///
 /// # Errors
@@ -92,12 +92,17 @@ pub fn finish_split(catalog: &Catalog, child: ShardId) -> Result<Option<TxnOp>, 
 
 /// The members that a split waits for, given the child's statuses; none if it can be finished.
 #[must_use]
-pub fn split_waits_for(child: &Descriptor, statuses: &[ReplicaStatus]) -> Vec<NodeId> {
-    majority_waits_for(child, statuses, |status| status.persisted_index >= CHILD_START)
+pub fn split_waits_for(
+    catalog: &Catalog,
+    child: &Descriptor,
+    statuses: &[ReplicaStatus],
+) -> Vec<NodeId> {
+    quorum_waits_for(catalog, child, statuses, |status| status.persisted_index >= CHILD_START)
 }
 
-/// The voting members that are not done, unless a majority is.
-pub(super) fn majority_waits_for(
+/// The voting members that are not done, unless a majority is, or the whole in-sync set.
+pub(super) fn quorum_waits_for(
+    catalog: &Catalog,
     shard: &Descriptor,
     statuses: &[ReplicaStatus],
     is_done: impl Fn(&ReplicaStatus) -> bool,
@@ -106,7 +111,9 @@ pub(super) fn majority_waits_for(
     let has =
         |node| statuses.iter().any(|s| (s.shard, s.node) == (shard.shard, node) && is_done(s));
     let (done, missing): (Vec<_>, Vec<_>) = voters.partition(|node| has(*node));
-    if done.len() > missing.len() { Vec::new() } else { missing }
+    let in_sync = catalog.in_sync(shard.shard);
+    let is_set_done = in_sync.is_some_and(|record| record.nodes.iter().all(|node| has(*node)));
+    if done.len() > missing.len() || is_set_done { Vec::new() } else { missing }
 }
 
 /// Refuses a shard that is part of an unfinished split or merge.

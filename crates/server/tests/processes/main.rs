@@ -18,6 +18,7 @@ mod cli;
 mod console;
 mod coordination;
 mod damage;
+mod dead_member;
 mod dev;
 mod disk_full;
 mod doctor;

@@ -113,6 +113,8 @@ impl Operator {
                 let retrying = RetryingCall::new(shard, RequestBody::Members(Vec::new()), deadline);
                 self.ask(Step::Balance(BalanceStep::Confirm(Box::new(action))), retrying, ctx);
             }
+            // Only commands add a member without a move, and this operator runs none.
+            Action::CancelAdd { .. } => self.next_action(ctx),
             Action::Split { .. } | Action::Merge { .. } => {
                 ctx.record.report("placement", format!("{action:?} is below every limit"));
             }

@@ -121,7 +121,8 @@ impl Operator {
             merge::Step::Change(txn) => Some(txn),
             merge::Step::Wait(_) => merge::cancel(catalog, id).filter(|_| self.rng.chance(1, 10)),
             merge::Step::Done => {
-                let is_kept = plan::split_waits_for(&poll.shard, &poll.statuses).is_empty();
+                let is_kept =
+                    plan::split_waits_for(catalog, &poll.shard, &poll.statuses).is_empty();
                 let txn = plan::finish_split(catalog, id).ok().flatten().filter(|_| is_kept);
                 ctx.record.finished_split = txn.is_some().then(|| poll.shard.clone());
                 txn
