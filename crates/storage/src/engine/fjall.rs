@@ -131,6 +131,14 @@ impl Engine for FjallEngine {
         self.store.memtable_bytes() + self.store.tables().memory_bytes()
     }
 
+    fn unflushed_bytes(&self) -> u64 {
+        self.store.memtable_bytes()
+    }
+
+    fn reclaim_space(&self) {
+        self.store.tables().compactions.request_space();
+    }
+
     fn check(&self) -> Result<(), EngineError> {
         self.store.view().1.check()
     }

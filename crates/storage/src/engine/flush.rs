@@ -21,6 +21,7 @@ use std::time::Duration;
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
+use super::compaction::Compactor;
 use super::memtable::{BatchNumber, Memtable, NEWEST};
 use super::tables::{Tables, TablesView};
 use super::{EngineError, Tree, WriteBatch};
@@ -95,7 +96,7 @@ struct Shared {
 /// Memtables over tables.
 pub(super) struct LsmStore {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 /// A memtable as a view sees it.
@@ -123,10 +124,14 @@ impl LsmStore {
             flushing: Mutex::default(),
             is_broken: AtomicBool::new(false),
         });
-        let flusher = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name("flush".to_owned());
-        let thread = Some(thread.spawn(move || flusher.run())?);
-        Ok(Self { shared, thread })
+        let mut store = Self { shared, threads: Vec::new() };
+        for (name, run) in [("flush", Shared::run as fn(&Shared)), ("compaction", Shared::compact)]
+        {
+            let (thread, shared) =
+                (std::thread::Builder::new().name(name.into()), store.shared.clone());
+            store.threads.push(thread.spawn(move || run(&shared))?);
+        }
+        Ok(store)
     }
 
     pub(super) fn tables(&self) -> &Tables {
@@ -235,7 +240,8 @@ impl Drop for LsmStore {
         let _ = self.persist();
         self.shared.progress().is_stopping = true;
         self.shared.changed.notify_all();
-        if let Some(thread) = self.thread.take() {
+        self.shared.tables.compactions.stop();
+        for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
     }
@@ -284,6 +290,12 @@ impl Shared {
         }
     }
 
+    /// The compaction thread.
+    fn compact(&self) {
+        lower_priority();
+        Compactor { tables: &self.tables, flushing: &self.flushing }.run();
+    }
+
     /// The flush thread.
     fn run(&self) {
         lower_priority();
@@ -297,7 +309,9 @@ impl Shared {
                 continue;
             };
             drop(progress);
+            self.tables.wait_for_compaction();
             let flushed = self.flush(&memtable);
+            self.tables.compactions.wake();
             drop(memtable);
             progress = self.progress();
             match flushed.map_err(Failure::of) {
@@ -309,6 +323,7 @@ impl Shared {
                     self.changed.notify_all();
                 }
                 Err(Failure::DiskFull) => {
+                    self.tables.compactions.request_space();
                     progress.failure = Some(Failure::DiskFull);
                     self.changed.notify_all();
                     if progress.is_stopping {

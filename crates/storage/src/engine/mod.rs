@@ -15,8 +15,10 @@
 
 mod arena;
 pub mod batch;
+mod compaction;
 mod digest;
 pub mod fjall;
+mod fjall_errors;
 mod flush;
 mod free_space;
 pub mod mem;
@@ -24,6 +26,7 @@ mod memtable;
 mod merged;
 mod persisted;
 mod range_cache;
+mod reclaim;
 mod redo;
 mod row_cache;
 mod sorted;
@@ -31,6 +34,7 @@ mod table_scan;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod watermark;
 
 use std::ops::Bound;
 
@@ -201,6 +205,15 @@ pub trait Engine: Send + Sync {
 
     /// Bytes of memory held by caches and write buffers.
     fn memory_bytes(&self) -> u64;
+
+    /// Bytes that were written and have yet to reach the disk.
+    fn unflushed_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Starts to free the disk space of deleted keys, in the background. Meant to be repeated every
+    /// few seconds while the disk is full.
+    fn reclaim_space(&self) {}
 
     /// Reads every pair of every tree to verify all checksums. Linear in the size of the data.
     ///

@@ -181,7 +181,7 @@ fn batch(kind: u8, mut r: Reader) -> Result<WriteBatch, RedoError> {
     Ok(batch)
 }
 
-fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(super) fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

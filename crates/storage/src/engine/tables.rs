@@ -20,17 +20,20 @@ use bytes::Bytes;
 use fjall::compaction::filter::Factory;
 use fjall::config::{CompressionPolicy, FilterPolicy};
 use fjall::{
-    CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode, Readable,
-    Snapshot,
+    AbstractTree, CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode,
+    Readable, SeqNo, Snapshot,
 };
 
-use super::free_space::{AbortOnDrop, FreeSpace};
+use super::compaction::Compactions;
+use super::fjall_errors::{error, failed, io_error};
+use super::free_space::FreeSpace;
 use super::memtable::{Memtable, Run};
 use super::persisted::PersistedMark;
 use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
 use super::table_scan::{TableScan, TableSource};
+use super::watermark::Watermark;
 use super::{Direction, EngineError, KeyRange, Pair, Scan, Tree, is_empty_range};
 use crate::disk::{Disk, RealDisk};
 
@@ -42,10 +45,16 @@ const PERSISTED_KEY: &[u8] = b"persisted";
 const RUN_CHANGES_MAX: u64 = 1 << 32;
 
 /// A flush waits for compaction while level 0 of a tree has this many runs.
-const RUNS_MAX: usize = 24;
+pub(super) const RUNS_MAX: usize = 24;
 /// The limit and the poll interval of that wait.
 const RUNS_WAIT_MAX: Duration = Duration::from_secs(30);
 const RUNS_POLL: Duration = Duration::from_millis(20);
+/// The library's manifest counts the runs of a level in one byte.
+const RUNS_LIMIT: usize = 240;
+
+/// The library's worker recycles its journal. It also compacts each tree once after opening, which
+/// can't be abandoned, so it is started only with free space for the largest compaction.
+const WORKER_FREE_BYTES_MIN: u64 = 4 << 30;
 
 /// How table blocks are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,12 +73,11 @@ pub struct FjallOptions {
     pub cache_bytes: u64,
     /// The size at which a memtable is flushed. During a flush the next one may grow to twice that.
     pub memtable_bytes: u64,
-    /// Compaction threads. With more than one, fjall reserves the first for its own flushes, which
-    /// never occur, and that thread spins while another compacts.
+    /// Has no effect: one thread runs all compactions.
     pub worker_threads: usize,
     /// How new trees store their blocks.
     pub compression: Compression,
-    /// Compactions pause while less than this is free on the disk.
+    /// A compaction is abandoned when less than this is free on the disk.
     pub compaction_free_bytes_min: u64,
 }
 
@@ -112,8 +120,14 @@ impl Flushes {
 
 /// Everything that was flushed.
 pub(super) struct Tables {
-    /// Before `db`: fields are dropped in order.
-    space: AbortOnDrop,
+    pub(super) space: FreeSpace,
+    pub(super) compactions: Compactions,
+    watermark: Watermark,
+    /// Whether the library runs a worker thread.
+    has_worker: bool,
+    /// Dropped trees whose tables are yet to be deleted. Without a worker the library keeps handles
+    /// in its queue, and with them the files.
+    dropped: Mutex<Vec<Keyspace>>,
     db: Database,
     own: Keyspace,
     compression: Compression,
@@ -135,14 +149,15 @@ impl Tables {
         let (rows_bytes, range_cache_bytes) = (options.cache_bytes / 8, options.cache_bytes / 4);
         let space = FreeSpace::new(dir, options.compaction_free_bytes_min);
         let filter: Arc<dyn Factory> = Arc::new(space.clone());
+        let has_worker =
+            space.has(WORKER_FREE_BYTES_MIN.saturating_add(options.compaction_free_bytes_min));
         let db = Database::builder(dir.join("fjall"))
             .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .cache_size(options.cache_bytes - rows_bytes - range_cache_bytes)
-            .worker_threads(options.worker_threads.max(1))
+            .worker_threads_unchecked(usize::from(has_worker))
             .manual_journal_persist(true)
             .open()
             .map_err(|e| error("open", e))?;
-        let space = AbortOnDrop(space);
         let mut trees = Trees::new();
         for name in db.list_keyspace_names() {
             if let Some(tree) = tree_named(&name) {
@@ -168,8 +183,16 @@ impl Tables {
         db.supervisor.seqno.fetch_max(db.seqno() + RUN_CHANGES_MAX);
         own.insert(PERSISTED_KEY, found.to_le_bytes()).map_err(|e| error("open", e))?;
         db.persist(PersistMode::SyncData).map_err(|e| error("open", e))?;
+        if has_worker {
+            // For `is_library_compacting`.
+            own.rotate_memtable().map_err(|e| error("open", e))?;
+        }
         let tables = Self {
             space,
+            compactions: Compactions::default(),
+            watermark: Watermark::new(),
+            has_worker,
+            dropped: Mutex::default(),
             db,
             own,
             compression: options.compression,
@@ -221,29 +244,31 @@ impl Tables {
     }
 
     fn ingest(&self, runs: Vec<(Tree, Run)>, flushes: &mut Flushes) -> Result<(), EngineError> {
+        self.compactions.check()?;
         // Fails early if one of fjall's threads had an error.
         self.db.persist(PersistMode::Buffer).map_err(|e| error("flush", e))?;
-        let wait_until = Instant::now() + RUNS_WAIT_MAX;
         self.range_cache.flush_begins();
         for (tree, run) in runs {
             if flushes.taken.contains(&tree) {
                 continue;
             }
-            if !self.space.0.fits(&run) {
+            if !self.space.fits(&run)
+                || self.trees().get(&tree).is_some_and(|it| !self.has_room(it))
+            {
                 return Err(EngineError::DiskFull { during: "flush" });
             }
             self.rows.renew(tree, &run);
             self.range_cache.renew(tree, &run);
             let handle = self.tree_for_write(tree)?;
-            wait_for_compaction(&handle, wait_until);
-            let mut table = handle.start_ingestion().map_err(|e| error("flush", e))?;
+            // Not `start_ingestion`, which would hand a compaction to the library's worker.
+            let mut table = handle.tree.ingestion().map_err(|e| error("flush", e.into()))?;
             run.into_iter()
                 .try_for_each(|(key, value)| match value {
                     Some(value) => table.write(key, value),
                     None => table.write_tombstone(key),
                 })
                 .and_then(|()| table.finish())
-                .map_err(|e| error("flush", e))?;
+                .map_err(|e| error("flush", e.into()))?;
             flushes.taken.insert(tree);
         }
         self.range_cache.flush_ended();
@@ -252,6 +277,51 @@ impl Tables {
         self.own.insert(PERSISTED_KEY, number).map_err(|e| error("flush", e))?;
         self.db.persist(PersistMode::SyncData).map_err(|e| error("flush", e))?;
         flushes.end().map_err(|e| io_error("flush", e))
+    }
+
+    /// Whether level 0 of a tree can take another run.
+    pub(super) fn has_room(&self, handle: &Keyspace) -> bool {
+        handle.tree.l0_run_count() < RUNS_LIMIT
+    }
+
+    /// Lets compaction catch up for a while if a tree has many runs, unless it lacks the space.
+    pub(super) fn wait_for_compaction(&self) {
+        let until = Instant::now() + RUNS_WAIT_MAX;
+        while self.trees().values().any(|it| it.tree.l0_run_count() >= RUNS_MAX)
+            && !self.compactions.is_space_requested()
+            && Instant::now() < until
+        {
+            std::thread::sleep(RUNS_POLL);
+        }
+    }
+
+    /// Whether the compactions that the library starts at opening may still run. Its worker takes
+    /// tasks in order, and the flush of `own` was queued after them.
+    pub(super) fn is_library_compacting(&self) -> bool {
+        self.has_worker && self.own.sealed_memtable_count() > 0
+    }
+
+    /// A sequence number that no view is below.
+    pub(super) fn oldest_in_use(&self) -> SeqNo {
+        self.watermark.advance(self.db.supervisor.snapshot_tracker.get())
+    }
+
+    /// Deletes the replaced tables of a tree that no view reads.
+    pub(super) fn delete_unused_files(&self, handle: &Keyspace) -> lsm_tree::Result<()> {
+        let oldest = self.oldest_in_use();
+        handle.tree.get_version_history_lock().maintenance(handle.path(), oldest)
+    }
+
+    pub(super) fn delete_dropped_tables(&self) -> lsm_tree::Result<()> {
+        let mut dropped = self.dropped.lock().unwrap_or_else(PoisonError::into_inner);
+        for handle in &*dropped {
+            if handle.table_count() > 0 && self.space.has(0) {
+                handle.tree.drop_range::<&[u8], _>(..)?;
+            }
+            self.delete_unused_files(handle)?;
+        }
+        dropped.retain(|it| it.table_count() + it.tree.version_free_list_len() > 0);
+        Ok(())
     }
 
     fn flushes(&self) -> MutexGuard<'_, Flushes> {
@@ -323,9 +393,10 @@ impl Tables {
         stamp: range_cache::FlushStamp,
         sealed: Option<&Arc<Memtable>>,
     ) -> TablesView {
+        let _hold = self.watermark.hold();
         let (snapshot, trees) = (self.db.snapshot(), self.trees());
         let stamp = self.range_cache.settle(stamp, sealed);
-        TablesView { snapshot, trees, range_cache: Arc::clone(&self.range_cache), stamp }
+        TablesView { snapshot, _hold, trees, range_cache: Arc::clone(&self.range_cache), stamp }
     }
 
     /// Drops a keyspace's trees. Must not run during a flush.
@@ -333,7 +404,10 @@ impl Tables {
         let mut next = Trees::clone(&self.trees());
         for tree in Tree::of_keyspace(keyspace) {
             if let Some(handle) = next.remove(&tree) {
-                self.db.delete_keyspace(handle).map_err(|e| error("drop", e))?;
+                self.db.delete_keyspace(handle.clone()).map_err(|e| error("drop", e))?;
+                if !self.has_worker {
+                    self.dropped.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
+                }
                 self.set_trees(next.clone());
             }
         }
@@ -371,6 +445,7 @@ impl Tables {
 /// A consistent view of the tables.
 pub(super) struct TablesView {
     snapshot: Snapshot,
+    _hold: Arc<SeqNo>,
     trees: Arc<Trees>,
     range_cache: Arc<RangeCache>,
     stamp: range_cache::FlushStamp,
@@ -477,13 +552,6 @@ fn pair(guard: Guard) -> Result<Pair, EngineError> {
     Ok((key.into(), value.into()))
 }
 
-/// Lets compaction catch up where a tree has many runs, for a while.
-fn wait_for_compaction(handle: &Keyspace, until: Instant) {
-    while handle.l0_table_count() >= RUNS_MAX && Instant::now() < until {
-        std::thread::sleep(RUNS_POLL);
-    }
-}
-
 fn tree_name(tree: Tree) -> String {
     match tree {
         Tree::Meta => "meta".to_owned(),
@@ -525,41 +593,4 @@ fn open_tree(db: &Database, compression: Compression, tree: Tree) -> fjall::Resu
             }
         }
     })
-}
-
-/// Converts an IO error from a file outside fjall.
-fn io_error(during: &'static str, source: std::io::Error) -> EngineError {
-    match source.kind() {
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            EngineError::DiskFull { during }
-        }
-        _ => failed(during, source),
-    }
-}
-
-fn failed(
-    during: &'static str,
-    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
-) -> EngineError {
-    EngineError::Failed { during, source: source.into() }
-}
-
-/// Sorts the library's errors into damage, full disks and the rest.
-fn error(during: &'static str, source: fjall::Error) -> EngineError {
-    use fjall::{Error, LsmError};
-    match &source {
-        Error::Io(io) | Error::Storage(LsmError::Io(io)) => match io.kind() {
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-                EngineError::DiskFull { during }
-            }
-            // Tables and journals have known lengths, so an early end means truncation.
-            std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::InvalidData => {
-                EngineError::Damaged { during, reason: source.to_string() }
-            }
-            _ => failed(during, source),
-        },
-        Error::Poisoned => EngineError::Poisoned { during },
-        Error::KeyspaceDeleted | Error::Locked => failed(during, source),
-        _ => EngineError::Damaged { during, reason: source.to_string() },
-    }
 }
