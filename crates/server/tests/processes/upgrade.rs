@@ -166,10 +166,9 @@ fn release(commit: &str) -> PathBuf {
     if binary.exists() {
         return binary;
     }
-    if !clone.exists() {
-        let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-        run(Command::new("git").args(["clone", "--quiet", repository]).arg(&clone));
-    }
+    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+    run(Command::new("git").args(["init", "--quiet"]).arg(&clone));
+    run(Command::new("git").args(["fetch", "--quiet", repository, "HEAD"]).current_dir(&clone));
     run(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&clone));
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--quiet", "--locked", "--bin=atoll", "--target-dir=target"]);
