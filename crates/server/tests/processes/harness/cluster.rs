@@ -125,13 +125,12 @@ impl Cluster {
 
     /// The flags that `node` is started with.
     pub(crate) fn args(&self, node: usize) -> Vec<String> {
-        let list: Vec<String> = (1..)
-            .zip(&self.addresses[..self.initial_members])
-            .map(|(id, at)| {
-                let peer = at.advertised_peer.unwrap_or(at.peer);
-                format!("{id}=127.0.0.1:{}/{peer}/{}", at.client, at.http)
-            })
-            .collect();
+        let member = |id: usize| {
+            let at = &self.addresses[id - 1];
+            let peer = at.advertised_peer.unwrap_or(at.peer);
+            format!("{id}=127.0.0.1:{}/{peer}/{}", at.client, at.http)
+        };
+        let list: Vec<String> = (1..=self.initial_members).map(member).collect();
         let mut args = vec![
             "serve".to_owned(),
             format!("--node-id={node}"),
@@ -144,15 +143,23 @@ impl Cluster {
             true => format!("--bootstrap={}", list.join(",")),
             false => format!("--join={}", self.endpoints()),
         });
+        if node > self.initial_members && self.addresses[node - 1].advertised_peer.is_some() {
+            args.push(format!("--bootstrap={}", member(node)));
+        }
         args.extend(self.settings.iter().cloned());
         args
     }
 
-    /// Starts a node that joins the cluster, and waits until the cluster knows it.
-    pub(crate) async fn join_node(&mut self, client: &Client) -> usize {
+    /// Adds a node that joins the cluster when it is started.
+    pub(crate) fn prepare_node(&mut self) -> usize {
         self.addresses.push(Addresses::reserve(&mut self.ports));
         self.nodes.push(None);
-        let node = self.nodes.len();
+        self.nodes.len()
+    }
+
+    /// Starts a node that joins the cluster, and waits until the cluster knows it.
+    pub(crate) async fn join_node(&mut self, client: &Client) -> usize {
+        let node = self.prepare_node();
         self.start_node(node);
         self.node_ready(node).await;
         eventually(&format!("node {node} is known"), WAIT_TIMEOUT, async || {

@@ -27,7 +27,7 @@ const CHUNK_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct Links {
     shared: Arc<Shared>,
     ports: BTreeMap<usize, u16>,
-    _tasks: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 #[derive(Default)]
@@ -50,14 +50,20 @@ struct Condition {
 impl Links {
     /// Opens a proxy for each of these peer ports.
     pub(crate) async fn open(targets: &[(usize, String)]) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
-        let (mut ports, mut tasks) = (BTreeMap::new(), JoinSet::new());
+        let mut links =
+            Self { shared: Arc::default(), ports: BTreeMap::new(), tasks: JoinSet::new() };
         for (node, target) in targets {
-            let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
-            ports.insert(*node, listener.local_addr()?.port());
-            tasks.spawn(serve(shared.clone(), listener, *node, target.clone()));
+            links.add(*node, target.clone()).await?;
         }
-        Ok(Self { shared, ports, _tasks: tasks })
+        Ok(links)
+    }
+
+    /// Opens a proxy for one more peer port.
+    pub(crate) async fn add(&mut self, node: usize, target: String) -> io::Result<()> {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
+        self.ports.insert(node, listener.local_addr()?.port());
+        self.tasks.spawn(serve(self.shared.clone(), listener, node, target));
+        Ok(())
     }
 
     /// Where the others reach a node.

@@ -2,6 +2,7 @@
 //!
 //! Unlike the simulator, this runs the real binary. Nodes are killed, paused and lose power; a
 //! proxy cuts, delays and drops their links. A seed determines the schedule, though not the timing.
+//! Shards split and merge, and in two of three rounds a node is drained, with or without its folder.
 //! After each round of faults the cluster must recover within a generous bound. At the end the
 //! simulator's checkers verify the clients' history.
 //!
@@ -11,6 +12,7 @@
 pub(crate) mod links;
 mod schedule;
 mod unsynced;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -21,11 +23,13 @@ use atoll_client::{Client, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::harness::{Cluster, Load, Signal, Turn, eventually, not_checked, sized};
+use crate::harness::{Cluster, Load, Signal, Turn, eventually, http_get, not_checked, sized};
 use links::Links;
 use schedule::{Fault, Step};
 use unsynced::{Lost, Preload, Writes};
+use workloads::Workloads;
 
+const LONG: Duration = Duration::from_secs(180);
 const CLIENTS: u32 = 24;
 const ROUND: Duration = Duration::from_secs(12);
 /// Writes that a healed cluster must acknowledge.
@@ -61,22 +65,55 @@ async fn torture(nodes: usize) {
     println!("again: cargo x torture --seed {seed} --seconds {seconds} --nodes {nodes}");
     let begin = Instant::now();
     let mut rng = Rng::new(seed ^ (nodes as u64) << 32);
-    let mut torture = Torture::begin(nodes).await;
+    let mut torture = Torture::begin(nodes, &mut rng).await;
     let length = Duration::from_secs(seconds);
-    while begin.elapsed() < length {
+    for drain in [None, Some(Folder::Wiped), Some(Folder::Kept)].into_iter().cycle() {
         let left = length.saturating_sub(begin.elapsed()).max(Duration::from_secs(4));
-        torture.round(&mut rng.fork(), left.min(ROUND)).await;
+        match drain {
+            None => torture.round(&mut rng.fork(), left.min(ROUND)).await,
+            Some(folder) => {
+                torture.round_with_drain(folder, &mut rng.fork(), left.min(ROUND)).await
+            }
+        }
+        if begin.elapsed() >= length {
+            break;
+        }
     }
     torture.finish().await;
     println!("{nodes} processes kept every promise, {:.0} s", begin.elapsed().as_secs_f64());
 }
 
+/// Puts a node that is not started yet behind a proxy, and records its unsynced writes.
+async fn intercept(
+    node: usize,
+    cluster: &mut Cluster,
+    links: &mut Links,
+    preload: Option<&Preload>,
+) {
+    links.add(node, cluster.peer_address(node)).await.expect("a free port");
+    cluster.tell_peer_port(node, links.port(node));
+    let writes = given("ATOLL_TORTURE_LIES").map_or(Writes::Buffered, |_| Writes::Lying);
+    if let Some(preload) = preload {
+        cluster.set_variables(node, preload.variables(&cluster.data(node), writes));
+    }
+}
+
+/// What happens to the folder of a node before it is drained.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Folder {
+    Kept,
+    Wiped,
+}
+
 struct Torture {
     cluster: Cluster,
+    /// The nodes that run between faults.
+    members: Vec<usize>,
     links: Links,
     preload: Option<Preload>,
     client: Client,
     load: Load,
+    workloads: Workloads,
     /// Background requests whose results are ignored.
     asides: JoinSet<()>,
     tally: BTreeMap<&'static str, u64>,
@@ -85,39 +122,73 @@ struct Torture {
 
 impl Torture {
     /// Starts `nodes` nodes behind proxies, under load.
-    async fn begin(nodes: usize) -> Self {
+    async fn begin(nodes: usize, rng: &mut Rng) -> Self {
         let mut cluster = Cluster::prepare(nodes, SETTINGS);
-        let targets: Vec<_> =
-            cluster.all().map(|node| (node, cluster.peer_address(node))).collect();
-        let links = Links::open(&targets).await.expect("free ports");
+        let mut links = Links::open(&[]).await.expect("no ports are needed");
         let preload = Preload::compile(cluster.folder());
-        if let Err(why) = &preload {
-            not_checked(&format!("power failures are only kills: {why}"));
+        let preload = preload.map_err(|why| not_checked(&format!("power failures: {why}"))).ok();
+        let members: Vec<usize> = cluster.all().collect();
+        for &node in &members {
+            intercept(node, &mut cluster, &mut links, preload.as_ref()).await;
         }
-        let preload = preload.ok();
-        for node in cluster.all() {
-            cluster.tell_peer_port(node, links.port(node));
-            let writes = given("ATOLL_TORTURE_LIES").map_or(Writes::Buffered, |_| Writes::Lying);
-            if let Some(preload) = &preload {
-                println!("node {node} writes its log {writes:?}");
-                cluster.set_variables(node, preload.variables(&cluster.data(node), writes));
-            }
-        }
-        for node in cluster.all() {
+        for &node in &members {
             cluster.start_node(node);
             links.started(node, cluster.node(node).id());
         }
         cluster.ready().await;
         let client = cluster.client(Duration::from_secs(20)).await;
+        let workloads = Workloads::start(&cluster, rng).await;
         let load = Load::start(&cluster, CLIENTS).await;
         let (asides, tally, lost) = (JoinSet::new(), BTreeMap::new(), Lost::default());
-        Self { cluster, links, preload, client, load, asides, tally, lost }
+        Self { cluster, members, links, preload, client, load, workloads, asides, tally, lost }
+    }
+
+    /// A round during which the replicas of a node move to a new one.
+    async fn round_with_drain(&mut self, folder: Folder, rng: &mut Rng, length: Duration) {
+        let old = *rng.pick(&self.members).expect("members");
+        let new = self.cluster.prepare_node();
+        println!("node {new} replaces node {old}, folder {folder:?}");
+        intercept(new, &mut self.cluster, &mut self.links, self.preload.as_ref()).await;
+        self.carry_out(&Step { at: Duration::ZERO, fault: Fault::Start(new) }, rng);
+        self.cluster.node_ready(new).await;
+        self.members.push(new);
+        if folder == Folder::Wiped {
+            self.wipe(old).await;
+        }
+        let (client, id) = (self.client.clone(), NodeId(old as u64));
+        client.drain(id).start().await.expect("the drain starts");
+        *self.tally.entry("drain").or_default() += 1;
+        self.round(rng, length).await;
+        client.drain(id).wait(LONG).run().await.expect("the drain ends");
+        if folder == Folder::Kept {
+            self.members.retain(|node| *node != old);
+            self.end(old);
+            std::fs::remove_dir_all(self.cluster.data(old)).expect("its folder");
+        }
+        client.change_members(id).wait(LONG).remove().await.expect("the node is removed");
+    }
+
+    /// Kills a node and deletes its folder, once it is not the only one with any data.
+    async fn wipe(&mut self, node: usize) {
+        for member in &self.members {
+            eventually("all nodes have caught up", LONG, async || {
+                match http_get(&self.cluster.http_address(*member), "/caught-up")? {
+                    (200, _) => Ok(()),
+                    (_, missing) => Err(missing),
+                }
+            })
+            .await;
+        }
+        self.members.retain(|member| *member != node);
+        self.end(node);
+        std::fs::remove_dir_all(self.cluster.data(node)).expect("its folder");
+        *self.tally.entry("wiped folder").or_default() += 1;
     }
 
     /// Injects faults for `length`, then checks that the cluster recovers.
     async fn round(&mut self, rng: &mut Rng, length: Duration) {
         let begin = Instant::now();
-        for step in schedule::round(rng, self.cluster.all().count(), length) {
+        for step in schedule::round(rng, &self.members, length) {
             eventually("the step is due", length * 2, async || {
                 let now = begin.elapsed();
                 if now >= step.at { Ok(()) } else { Err(format!("{now:?}")) }
@@ -129,6 +200,7 @@ impl Torture {
         let before = Instant::now();
         self.cluster.ready().await;
         self.load.advances(HEALED).await;
+        self.workloads.advance().await;
         println!("healed in {:.1} s", before.elapsed().as_secs_f64());
         self.cluster.check_sound();
     }
@@ -193,6 +265,7 @@ impl Torture {
         }
         let Lost { writes, files } = self.lost;
         println!("faults: {summary}{writes} unsynced writes lost in {files} files");
+        self.workloads.finish().await;
         self.load.finish(&self.client).await;
         self.cluster.check_sound();
     }

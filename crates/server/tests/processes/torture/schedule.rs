@@ -1,4 +1,4 @@
-//! The fault schedule: a function of the seed, the number of nodes and the duration.
+//! The fault schedule: a function of the seed, the nodes and the duration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -44,7 +44,7 @@ pub(super) struct Step {
 }
 
 /// The faults of one round. All end within `length`.
-pub(super) fn round(rng: &mut Rng, nodes: usize, length: Duration) -> Vec<Step> {
+pub(super) fn round(rng: &mut Rng, nodes: &[usize], length: Duration) -> Vec<Step> {
     let mut plan = Plan { rng, nodes, length: length.as_millis() as u64, steps: Vec::new() };
     // Faults of one process must not overlap; link faults may.
     let mut free_from: BTreeMap<usize, u64> = BTreeMap::new();
@@ -67,7 +67,7 @@ pub(super) fn round(rng: &mut Rng, nodes: usize, length: Duration) -> Vec<Step> 
 
 struct Plan<'a> {
     rng: &'a mut Rng,
-    nodes: usize,
+    nodes: &'a [usize],
     length: u64,
     steps: Vec<Step>,
 }
@@ -78,13 +78,13 @@ impl Plan<'_> {
     }
 
     fn node(&mut self) -> usize {
-        self.rng.range(1, self.nodes as u64 + 1) as usize
+        *self.rng.pick(self.nodes).expect("there are nodes")
     }
 
     fn add_process_fault(&mut self, now: u64, free_from: &mut BTreeMap<usize, u64>) {
         let node = self.node();
         let is_free = |node: &usize| free_from.get(node).is_none_or(|from| *from <= now);
-        let free: Vec<usize> = (1..=self.nodes).filter(is_free).collect();
+        let free: Vec<usize> = self.nodes.iter().copied().filter(is_free).collect();
         if !free.contains(&node) {
             return;
         }
@@ -137,13 +137,14 @@ impl Plan<'_> {
 
     /// A partition, an isolated node, a node that only receives or only sends, or a single link.
     fn pairs(&mut self) -> Pairs {
-        let all = || (1..=self.nodes).flat_map(|a| (1..=self.nodes).map(move |b| (a, b)));
+        let all = || self.nodes.iter().flat_map(|a| self.nodes.iter().map(|b| (*a, *b)));
         let all: Pairs = all().filter(|(a, b)| a != b).collect();
         let node = self.node();
         match self.rng.below(5) {
             0 => {
-                let side: Vec<bool> = (0..=self.nodes).map(|_| self.rng.chance(1, 2)).collect();
-                all.into_iter().filter(|&(a, b)| side[a] != side[b]).collect()
+                let side: BTreeMap<_, _> =
+                    self.nodes.iter().map(|node| (*node, self.rng.chance(1, 2))).collect();
+                all.into_iter().filter(|&(a, b)| side[&a] != side[&b]).collect()
             }
             1 => all.into_iter().filter(|&(a, b)| a == node || b == node).collect(),
             2 => all.into_iter().filter(|&(a, _)| a == node).collect(),
@@ -204,8 +205,8 @@ mod tests {
     fn seeded_schedule_covers_every_fault() {
         let mut names = BTreeSet::new();
         for seed in 0..20 {
-            let steps = round(&mut Rng::new(seed), 3, LENGTH);
-            assert_eq!(steps, round(&mut Rng::new(seed), 3, LENGTH));
+            let steps = round(&mut Rng::new(seed), &[1, 2, 3], LENGTH);
+            assert_eq!(steps, round(&mut Rng::new(seed), &[1, 2, 3], LENGTH));
             assert!(steps.len() >= 8, "{}", steps.len());
             names.extend(steps.iter().filter_map(|step| step.fault.name()));
         }
@@ -216,7 +217,7 @@ mod tests {
     fn faults_end_and_do_not_overlap() {
         for seed in 0..200 {
             let (mut down, mut paused, mut open) = (BTreeSet::new(), BTreeSet::new(), 0_i64);
-            for step in round(&mut Rng::new(seed), 5, LENGTH) {
+            for step in round(&mut Rng::new(seed), &[1, 2, 3, 4, 7], LENGTH) {
                 assert!(step.at <= LENGTH);
                 let is_up = |n: &usize| !down.contains(n) && !paused.contains(n);
                 match step.fault {
