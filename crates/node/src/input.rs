@@ -1,6 +1,6 @@
 //! The inputs of a lane.
 
-use atoll_base::{ClusterFormat, Failure, LogIndex, LogWriteId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Failure, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId};
 use atoll_cluster::{CallerId, Descriptor, ShardRequest};
 use atoll_raft::InSyncRecord;
 use atoll_replica::PeerMessage;
@@ -39,6 +39,13 @@ pub enum Input {
     InSync(Vec<(ShardId, InSyncRecord)>),
     /// The cluster format. Format 1 applies until this input arrives.
     Format(ClusterFormat),
+    /// What admission needs to know of the catalog, beyond descriptors.
+    CatalogSummary {
+        /// The format in the catalog. Writes must be retried until `Format` brings it too.
+        format: ClusterFormat,
+        /// The keyspace that holds the records of jobs.
+        jobs: Option<KeyspaceId>,
+    },
     /// All engine writes that this lane made before its request (`Output::persist`) are durable.
     Persisted {
         /// The number of the lane's request.

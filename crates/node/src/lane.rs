@@ -244,6 +244,9 @@ impl Lane {
             Input::Catalog(descriptors) => self.on_catalog(descriptors, output),
             Input::InSync(records) => self.on_in_sync(records),
             Input::Format(format) => self.turn.format = self.turn.format.max(format),
+            Input::CatalogSummary { format, jobs } => {
+                (self.turn.catalog_format, self.turn.jobs_keyspace) = (format, jobs);
+            }
             Input::Persisted { request } => self.on_persisted(request),
             Input::LogPinned(shards) => self.on_log_pinned(&shards),
             Input::PeerLiveness { node, alive } => self.on_liveness(node, alive),

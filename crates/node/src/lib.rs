@@ -52,6 +52,7 @@
 
 mod bootstrap;
 pub mod catalog;
+mod catalog_writes;
 pub mod config;
 mod delay;
 mod deliveries;

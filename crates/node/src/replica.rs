@@ -225,6 +225,7 @@ impl Replica {
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.propose_expiries(turn);
         self.writes.expire_delay(turn.now);
+        self.validate_catalog_writes(turn);
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
         }
@@ -371,7 +372,7 @@ impl Replica {
         let has_released = self.writes.release(state_machine, turn.now);
         self.reads.serve(self.applied, state_machine, &mut self.leases, turn);
         match self.watches.serve(state_machine, turn) {
-            Ok(more) => more || has_released,
+            Ok(more) => more || has_released || self.can_validate(),
             Err(e) => {
                 self.damaged(format!("history can't be read: {e}"), turn);
                 false

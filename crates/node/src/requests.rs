@@ -65,7 +65,10 @@ impl Replica {
                 {
                     *id = Some(new_lease_id(&caller, turn));
                 }
-                self.writes.push(caller, command);
+                match self.shard() {
+                    ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
+                    _ => self.writes.push(caller, command),
+                }
             }
             RequestBody::Get { key, at, consistency } => {
                 self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
@@ -175,6 +178,7 @@ impl Replica {
         match &request.body {
             RequestBody::Command(command) => {
                 command.id.map_or(Ok(()), |id| check_id(&id))?;
+                self.check_against_catalog(&command.op, turn)?;
                 if let Some(full) = &turn.disk_full
                     && !matches!(
                         command.op,

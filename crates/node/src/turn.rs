@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure, NodeId, ShardId, Time, Timestamp};
+use atoll_base::{ClusterFormat, Failure, KeyspaceId, NodeId, ShardId, Time, Timestamp};
 use atoll_cluster::{Descriptor, ResponseBody, ShardResponse};
 use atoll_raft::InSyncRecord;
 use atoll_replica::Sink;
@@ -46,6 +46,9 @@ pub(crate) struct TurnContext {
     pub(crate) peers: BTreeMap<NodeId, bool>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
     pub(crate) format: ClusterFormat,
+    /// See `Input::CatalogSummary`.
+    pub(crate) catalog_format: ClusterFormat,
+    pub(crate) jobs_keyspace: Option<KeyspaceId>,
     /// Why new writes are refused, while the disk is (nearly) full.
     pub(crate) disk_full: Option<Failure>,
 }
@@ -70,6 +73,8 @@ impl TurnContext {
             wants_persist: false,
             peers: BTreeMap::new(),
             format: ClusterFormat::V1,
+            catalog_format: ClusterFormat::V1,
+            jobs_keyspace: None,
             disk_full: None,
         }
     }

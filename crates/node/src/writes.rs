@@ -40,6 +40,8 @@ struct Pending {
 #[derive(Default)]
 pub(crate) struct Writes {
     queued: Vec<(PendingRequest, Command)>,
+    /// Commands of shard 1 that are not validated yet (`catalog_writes`).
+    unchecked: VecDeque<(PendingRequest, Command)>,
     /// Commands that wait for locks of transactions, or while writes are delayed.
     aside: Vec<(PendingRequest, Command)>,
     /// When `aside` became non-empty.
@@ -65,6 +67,29 @@ impl Writes {
     pub(crate) fn push(&mut self, caller: PendingRequest, command: Command) {
         self.count += 1;
         self.queued.push((caller, command));
+    }
+
+    pub(crate) fn push_unchecked(&mut self, caller: PendingRequest, command: Command) {
+        self.count += 1;
+        self.unchecked.push_back((caller, command));
+    }
+
+    pub(crate) fn next_unchecked(&self) -> Option<&Op> {
+        self.unchecked.front().map(|(_, command)| &command.op)
+    }
+
+    /// Queues or refuses the command of `next_unchecked`.
+    pub(crate) fn on_checked(&mut self, checked: Result<(), Failure>, turn: &mut TurnContext) {
+        let Some((caller, command)) = self.unchecked.pop_front() else { return };
+        self.count -= 1;
+        match checked {
+            Ok(()) => self.push(caller, command),
+            Err(failure) => turn.refuse(caller, failure),
+        }
+    }
+
+    pub(crate) fn has_unproposed(&self) -> bool {
+        !self.queued.is_empty() || !self.aside.is_empty()
     }
 
     /// Whether the queued commands are proposed in this turn.
@@ -247,7 +272,7 @@ impl Writes {
         }
         let not_leader =
             Failure::new(Code::NotLeader, "this replica does not lead").with_leader(leader);
-        let waiting = std::mem::take(&mut self.aside);
+        let waiting = self.aside.drain(..).chain(self.unchecked.drain(..));
         for (caller, _) in std::mem::take(&mut self.queued).into_iter().chain(waiting) {
             self.count -= 1;
             turn.refuse(caller, not_leader.clone());
@@ -264,6 +289,13 @@ impl Writes {
             let late = Failure::new(Code::DeadlineExceeded, text);
             turn.refuse(caller, late.with_happened(Happened::No));
         }
+        self.unchecked.retain(|(caller, _)| {
+            if caller.deadline <= now {
+                self.count -= 1;
+                turn.refuse(*caller, late.clone().with_happened(Happened::No));
+            }
+            caller.deadline > now
+        });
         for pending in &mut self.pending {
             for caller in &mut pending.callers {
                 if caller.deadline <= now && caller.id != EXPIRED {

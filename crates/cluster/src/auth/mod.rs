@@ -73,6 +73,22 @@ impl Auth {
         }
     }
 
+    /// Checks AUTH-1 and AUTH-2 for the change from `before` to this.
+    pub(crate) fn check_follows(&self, before: &Self) -> Result<(), &'static str> {
+        if self == before {
+            return Ok(());
+        }
+        if self.revision <= before.revision {
+            return Err("a change of users must rewrite auth/mode");
+        }
+        let has_root = self.users.get(ROOT).is_some_and(|user| user.roles.contains(ROOT));
+        let has_key = self.token_key.as_ref().is_some_and(|key| !key.expose().is_empty());
+        if self.mode != AuthMode::Off && !(has_root && has_key) {
+            return Err("enabled users need auth/key and a user root with the role root");
+        }
+        Ok(())
+    }
+
     /// Returns the merged permissions of a user.
     #[must_use]
     pub fn rights_of(&self, user: &UserRecord) -> Rights {
@@ -89,6 +105,17 @@ impl Auth {
         let roles = self.roles.iter().map(|(name, role)| (role_key(name), role.encode()));
         let users = self.users.iter().map(|(name, user)| (user_key(name), user.encode()));
         roles.chain(users).collect()
+    }
+}
+
+/// Whether a value is valid for its key. Keys of other kinds take any.
+pub(crate) fn decodes(key: &[u8], value: &Bytes) -> bool {
+    match str::from_utf8(key).unwrap_or_default() {
+        MODE_KEY => AuthMode::decode(value).is_some(),
+        TOKEN_KEY => Secret::decode(value).is_some(),
+        key if key.starts_with(ROLE_PREFIX) => RoleRecord::decode(value).is_some(),
+        key if key.starts_with(USER_PREFIX) => UserRecord::decode(value).is_some(),
+        _ => true,
     }
 }
 

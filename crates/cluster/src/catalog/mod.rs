@@ -6,7 +6,7 @@
 //!
 //! [`Catalog`] is a view: it is built from the records of one read of the shard and kept up to date
 //! by the shard's events. Nodes follow it to learn which replicas they hold, clients to find
-//! shards. `plan` makes its changes.
+//! shards. `plan` makes its changes, and the leader of the shard validates them with [`check`].
 //!
 //! ```text
 //!   range over shard 1 ─> put(key, value, revision)*  ┐
@@ -21,6 +21,7 @@
 //! - CATALOG-4 Keys of unknown kinds are ignored; records keep fields of later versions.
 
 pub mod balance;
+pub mod check;
 mod in_sync;
 mod record;
 mod stream_subjects;
@@ -154,6 +155,11 @@ impl Catalog {
     }
 
     fn put_keyspace(&mut self, record: KeyspaceRecord, revision: Revision) {
+        // A rename may replace a keyspace, whose id then has no name.
+        let replaced = self.keyspaces.get(&record.name).map(|old| old.record.id);
+        if let Some(id) = replaced.filter(|id| self.names.get(id) == Some(&record.name)) {
+            self.names.remove(&id);
+        }
         self.names.insert(record.id, record.name.clone());
         self.keyspaces.insert(record.name.clone(), At { record, revision });
     }

@@ -21,6 +21,7 @@
 //! claims end with the lease of their node, and any node continues. `atoll_sim::jobs` simulates
 //! this under faults.
 
+mod check;
 mod choose;
 pub mod plan;
 mod record;
@@ -28,6 +29,7 @@ mod record;
 mod tests;
 mod view;
 
+pub use check::check_write;
 pub use choose::{Fit, Step, choose};
 pub use record::{
     ClaimRecord, DoneRecord, FailRecord, JobId, JobInput, JobRecord, KEYSPACE, Phase, Task,

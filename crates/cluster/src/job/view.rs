@@ -119,7 +119,7 @@ impl JobState {
 
 /// A parsed key under `job/`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Key {
+pub(super) enum Key {
     Job,
     Claim(Task, u32),
     Done(Task),
@@ -129,7 +129,7 @@ enum Key {
 
 impl Key {
     /// None for keys of later versions.
-    fn parse(key: &[u8]) -> Option<(JobId, Self)> {
+    pub(super) fn parse(key: &[u8]) -> Option<(JobId, Self)> {
         let mut parts = std::str::from_utf8(key).ok()?.split('/');
         if parts.next() != Some("job") {
             return None;

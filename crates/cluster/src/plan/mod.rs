@@ -47,7 +47,7 @@ fn delete(key: &RecordKey) -> TxnStep {
     TxnStep::Delete(DeleteOp { key: key.to_bytes(), end: KeyEnd::Single, prev_kv: false })
 }
 
-fn not_bootstrapped() -> Failure {
+pub(crate) fn not_bootstrapped() -> Failure {
     Failure::new(
         Code::NoLeader,
         "the cluster has no catalog yet: its first records are being written",

@@ -56,6 +56,8 @@ struct State {
     was_listed: bool,
     /// The lanes have received the in-sync records up to this revision.
     in_sync_sent: Revision,
+    /// The last `Input::CatalogSummary`.
+    summary_sent: Option<(ClusterFormat, Option<KeyspaceId>)>,
     leaders: BTreeMap<ShardId, NodeId>,
     /// For each dropped keyspace, the lanes that have released its replicas.
     dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
@@ -171,6 +173,11 @@ impl CatalogView {
         let is_member = system.is_none_or(|d| d.members.iter().any(votes));
         let in_sync = state.catalog.in_sync_since(state.in_sync_sent);
         state.in_sync_sent = state.catalog.revision();
+        let jobs = state.catalog.keyspace(atoll_cluster::job::KEYSPACE).map(|at| at.record.id);
+        // Sent under the lock, so that an older one can't follow it.
+        if state.summary_sent.replace((format, jobs)) != Some((format, jobs)) {
+            lanes.broadcast(|| Input::CatalogSummary { format, jobs });
+        }
         drop(state);
         if !in_sync.is_empty() {
             lanes.broadcast(|| Input::InSync(in_sync.clone()));

@@ -13,6 +13,7 @@ mod auth;
 mod backup;
 mod balance;
 mod cache;
+mod catalog_writes;
 mod catch_up;
 mod cli;
 mod console;

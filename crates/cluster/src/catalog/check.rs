@@ -1,0 +1,384 @@
+//! What the leader of shard 1 checks before it proposes a write of the catalog.
+//!
+//! [`check_form`] needs only the command. [`check_change`] compares the catalog before and after
+//! it, and judges only what changes, so that one bad record does not block all other changes.
+//! Records of unknown kinds pass (CATALOG-4).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, injected_bug};
+use atoll_raft::Role;
+use atoll_state_machine::{Compare, KeyEnd, KeyRange, Op, PutOp, TxnOp, TxnStep};
+
+use super::{Catalog, KeyspaceRecord};
+use crate::descriptor::Descriptor;
+use crate::plan::{can_split, validate_name};
+use crate::{auth, job};
+
+/// Every record's key begins with one of these.
+const PREFIXES: [&str; 8] =
+    ["auth/", "balance/", "in_sync/", "keyspace/", "meta/", "node/", "shard/", "subjects/"];
+/// Puts of these records are valid whatever the other records are.
+const INDEPENDENT: [&str; 3] = ["balance/", "in_sync/", "subjects/"];
+/// The prefixes of the keyspaces that jobs and restores fill.
+const TEMPORARY: [&str; 2] = ["atoll.job.", "atoll.restore."];
+const USE_COMMANDS: &str =
+    "keyspace system holds the catalog; change it with atoll keyspace, cluster, user or role";
+
+type Checked = Result<(), String>;
+
+/// Checks that a command writes only records that decode, and only under a comparison.
+///
+/// # Errors
+/// `PreconditionFailed` naming the key.
+pub fn check_form(op: &Op) -> Result<(), Failure> {
+    match op {
+        Op::Guarded(guarded) => check_form(&guarded.op),
+        Op::Txn(txn) => check_steps(txn).map_err(refused),
+        Op::Delete(delete) if !has_records(&delete.key, &delete.end) => Ok(()),
+        // These write no key. The node refuses the parts of cross-shard transactions.
+        Op::Compact { .. }
+        | Op::ExpireSessions { .. }
+        | Op::Lease(_)
+        | Op::Lock(_)
+        | Op::Stream(_)
+        | Op::Intent(_) => Ok(()),
+        _ => Err(refused(USE_COMMANDS.to_owned())),
+    }
+}
+
+/// The transaction of a command, if it needs [`check_change`].
+#[must_use]
+pub fn change_of(op: &Op) -> Option<&TxnOp> {
+    fn is_independent(txn: &TxnOp) -> bool {
+        txn.then.iter().chain(&txn.otherwise).all(|step| match step {
+            TxnStep::Put(put) => INDEPENDENT.iter().any(|it| put.key.starts_with(it.as_bytes())),
+            TxnStep::Delete(_) => false,
+            TxnStep::Txn(inner) => is_independent(inner),
+            TxnStep::Range(_) | TxnStep::Stream(_) => true,
+        })
+    }
+    match op {
+        Op::Guarded(guarded) => change_of(&guarded.op),
+        Op::Txn(txn) if !is_independent(txn) => Some(txn),
+        _ => None,
+    }
+}
+
+/// Checks the effect of a transaction that has passed [`check_form`]. `holds` evaluates
+/// comparisons in the state that `before` was read from.
+///
+/// # Errors
+/// `PreconditionFailed` naming the broken rule, and those of `holds`.
+pub fn check_change(
+    before: &Catalog,
+    txn: &TxnOp,
+    holds: &dyn Fn(&[Compare]) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    let mut after = before.clone();
+    apply(&mut after, txn, holds)?;
+    if before.cluster().is_none() {
+        if after.cluster().is_none() && after != *before {
+            return Err(crate::plan::not_bootstrapped());
+        }
+        return Ok(());
+    }
+    let rules = [check_meta, check_shards, check_keyspaces];
+    rules.iter().try_for_each(|rule| rule(before, &after)).map_err(refused)?;
+    after.auth.check_follows(&before.auth).map_err(|why| refused(why.to_owned()))
+}
+
+fn refused(why: String) -> Failure {
+    Failure::new(Code::PreconditionFailed, format!("write of the catalog refused: {why}"))
+}
+
+fn has_records(start: &[u8], end: &KeyEnd) -> bool {
+    PREFIXES
+        .iter()
+        .map(|it| it.as_bytes())
+        .any(|it| start.starts_with(it) || end.contains(start, it))
+}
+
+fn check_steps(txn: &TxnOp) -> Checked {
+    let is_compared = !txn.compares.is_empty() || injected_bug!(RecordNotCompared);
+    for step in txn.then.iter().chain(&txn.otherwise) {
+        let (key, end) = match step {
+            TxnStep::Put(put) => (&put.key, &KeyEnd::Single),
+            TxnStep::Delete(delete) => (&delete.key, &delete.end),
+            TxnStep::Txn(inner) => {
+                check_steps(inner)?;
+                continue;
+            }
+            TxnStep::Range(_) | TxnStep::Stream(_) => continue,
+        };
+        // Subjects are set without a comparison, and dropped by the prefix of their keyspace.
+        let stream = key.strip_prefix(b"subjects/").filter(|name| name.contains(&b'/'));
+        let is_allowed = match end {
+            KeyEnd::Single => is_compared || stream.is_some(),
+            end => is_compared && stream.is_some() && *end == KeyEnd::of_prefix(key),
+        };
+        if !is_allowed {
+            return Err(format!("key {}: {USE_COMMANDS}", key.escape_ascii()));
+        }
+        if let TxnStep::Put(put) = step {
+            check_put(put)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_put(put: &PutOp) -> Checked {
+    let key = put.key.escape_ascii();
+    if put.lease.is_some() {
+        return Err(format!("record {key} would be deleted with its lease"));
+    }
+    if !auth::decodes(&put.key, &put.value) {
+        return Err(format!("the value of {key} is not such a record"));
+    }
+    let decoded = Catalog::new().put(&put.key, &put.value, Revision::ZERO);
+    decoded.map(drop).map_err(|error| error.to_string())
+}
+
+fn apply(
+    catalog: &mut Catalog,
+    txn: &TxnOp,
+    holds: &dyn Fn(&[Compare]) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    let revision = catalog.revision().next();
+    for step in if holds(&txn.compares)? { &txn.then } else { &txn.otherwise } {
+        match step {
+            TxnStep::Put(put) => {
+                let changed = catalog.put(&put.key, &put.value, revision);
+                let changed = changed.map_err(|error| refused(error.to_string()))?;
+                // CATALOG-1: a view skips such a record, but the shard would store it.
+                if changed.is_empty() && put.key.starts_with(b"shard/") {
+                    let key = put.key.escape_ascii();
+                    return Err(refused(format!("the epoch of {key} must rise")));
+                }
+            }
+            // A malformed key is no record, and may be deleted.
+            TxnStep::Delete(delete) => drop(catalog.delete(&delete.key, revision)),
+            TxnStep::Txn(inner) => apply(catalog, inner, holds)?,
+            TxnStep::Range(_) | TxnStep::Stream(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_meta(before: &Catalog, after: &Catalog) -> Checked {
+    let [old, new] = [before, after].map(|it| it.cluster().map(|cluster| cluster.cluster_id));
+    if old != new {
+        return Err("meta/cluster keeps the id of the cluster".to_owned());
+    }
+    let (old, new) = (before.format(), after.format());
+    let max = after.nodes().map(|node| node.format()).fold(ClusterFormat::NEWEST, Ord::min);
+    if new != old && !(old..=max).contains(&new) {
+        return Err(format!("format {new} can't follow {old}: all nodes support up to {max}"));
+    }
+    let [old, new] = [before, after].map(next_ids);
+    if new.0 < old.0 || new.1 < old.1 {
+        return Err("the ids in meta/next never go down".to_owned());
+    }
+    Ok(())
+}
+
+/// The next ids of a keyspace and of a shard.
+fn next_ids(catalog: &Catalog) -> (u32, u64) {
+    catalog.next_ids().map_or((0, 0), |at| (at.record.keyspace.0, at.record.shard.0))
+}
+
+fn check_shards(before: &Catalog, after: &Catalog) -> Checked {
+    if let Some(id) = before.shards.keys().find(|id| after.shard(**id).is_none()) {
+        return Err(format!("the record of shard {id} can't be deleted"));
+    }
+    for (&id, at) in &after.shards {
+        let (old, new) = (before.shard(id), &at.record.descriptor);
+        if old != Some(at) {
+            let checked = check_shard([before, after], old.map(|at| &at.record.descriptor), new);
+            checked.map_err(|why| format!("shard {id} {why}"))?;
+        }
+        if new.dropped {
+            continue;
+        }
+        if before.in_sync(id).is_some() && after.in_sync(id).is_none() {
+            return Err(format!("shard {id} needs its in-sync record"));
+        }
+        for node in new.members.iter().map(|it| it.node).filter(|it| after.node(*it).is_none()) {
+            let is_added = old.is_none_or(|old| old.record.descriptor.role_of(node).is_none());
+            if is_added || before.node(node).is_some() {
+                return Err(format!("node {node}, a member of shard {id}, would have no record"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The error continues a sentence that begins with the shard.
+fn check_shard(
+    [before, after]: [&Catalog; 2],
+    old: Option<&Descriptor>,
+    new: &Descriptor,
+) -> Checked {
+    let name = after.keyspace_name(new.keyspace);
+    let nodes: BTreeSet<_> = new.members.iter().map(|member| member.node).collect();
+    let has_data = |old: &Descriptor| {
+        old.members.iter().any(|it| it.role != Role::Witness && nodes.contains(&it.node))
+    };
+    let why = match old {
+        None if !(next_ids(before).1..next_ids(after).1).contains(&new.shard.0) => {
+            "has an id that is not taken from meta/next"
+        }
+        None if new.parent.is_none() && new.keyspace.0 < next_ids(before).0 => {
+            "is neither split off nor part of a new keyspace"
+        }
+        Some(old) if new.epoch <= old.epoch => {
+            return Err(format!("is at epoch {}, which must rise", old.epoch));
+        }
+        Some(old) if old.dropped && !new.dropped => "is dropped",
+        Some(old) if (old.keyspace, old.protocol) != (new.keyspace, new.protocol) => {
+            "keeps its keyspace and protocol"
+        }
+        // Nodes would delete the data of the whole keyspace.
+        _ if new.dropped && new.merged_into().is_none() && name.is_some() => {
+            "can be dropped only with its keyspace"
+        }
+        _ if new.dropped => return Ok(()),
+        Some(old) if old.start != new.start => "keeps its first key",
+        Some(old) if old.end != new.end && name.is_some_and(|it| !can_split(it, new.protocol)) => {
+            "belongs to a keyspace that keeps its shards"
+        }
+        Some(old) if !has_data(old) => "would lose all members that have its data",
+        _ if nodes.len() < new.members.len() => "names a node twice",
+        _ if new.members.iter().all(|member| member.role != Role::Voter) => "needs a voter",
+        _ => return Ok(()),
+    };
+    Err(why.to_owned())
+}
+
+fn check_keyspaces(before: &Catalog, after: &Catalog) -> Checked {
+    if before.keyspace("system") != after.keyspace("system") {
+        return Err("keyspace system can't be changed".to_owned());
+    }
+    let (old, new) = (covered_keys(before), covered_keys(after));
+    for (name, at) in after.keyspaces.iter().filter(|(name, at)| before.keyspace(name) != Some(at))
+    {
+        let checked = check_keyspace([before, after], &at.record);
+        checked.map_err(|why| format!("keyspace {name}: {why}"))?;
+    }
+    let named = |it: &Catalog| it.keyspaces().map(|it| it.id).collect::<BTreeSet<_>>();
+    let (was_named, is_named) = (named(before), named(after));
+    let all = vec![KeyRange::ALL];
+    for id in old.keys().chain(new.keys()).chain(&is_named) {
+        let (expected, rule) = match (was_named.contains(id), is_named.contains(id)) {
+            (true, false) => (None, "be dropped with its record"),
+            (false, true) => (Some(&all), "hold each key once"),
+            _ => (old.get(id), "hold each key once"),
+        };
+        if new.get(id) != expected {
+            let name = after.keyspace_name(*id).or(before.keyspace_name(*id));
+            let name = name.map_or(id.to_string(), str::to_owned);
+            return Err(format!("the shards of keyspace {name} must {rule}"));
+        }
+    }
+    Ok(())
+}
+
+fn check_keyspace([before, after]: [&Catalog; 2], record: &KeyspaceRecord) -> Checked {
+    let KeyspaceRecord { name, id, protocol, .. } = record;
+    validate_name(name).map_err(|failure| failure.message)?;
+    let shards = || after.shards_in(*id, b"", None);
+    let is_new = id.0 >= next_ids(before).0;
+    let is_internal = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
+        || name == job::KEYSPACE && !protocol.is_hashed() && shards().count() == 1;
+    let why = if name.starts_with("atoll.") && !(is_new && is_internal) {
+        // Backups leave such keyspaces out.
+        "names that begin with \"atoll.\" are reserved"
+    } else if id.0 >= next_ids(after).0 {
+        "its id is not taken from meta/next"
+    } else if after.keyspaces().any(|other| other.id == *id && other.name != *name) {
+        "another keyspace has its id"
+    } else if shards().any(|shard| shard.protocol != *protocol) {
+        "its shards have another protocol"
+    } else {
+        return Ok(());
+    };
+    Err(why.to_owned())
+}
+
+/// The ranges of the live shards of each keyspace, with adjacent ones joined.
+fn covered_keys(catalog: &Catalog) -> BTreeMap<KeyspaceId, Vec<KeyRange>> {
+    let mut shards: Vec<_> = catalog.descriptors().filter(|shard| !shard.dropped).collect();
+    shards.sort_by(|a, b| a.start.cmp(&b.start));
+    let mut covered: BTreeMap<_, Vec<KeyRange>> = BTreeMap::new();
+    for shard in shards {
+        let (ranges, range) = (covered.entry(shard.keyspace).or_default(), shard.range());
+        match ranges.last_mut() {
+            Some(last) if last.end.as_ref() == Some(&range.start) && !range.is_empty() => {
+                last.end = range.end
+            }
+            _ => ranges.push(range),
+        }
+    }
+    covered
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::{Epoch, NodeId, ShardId};
+    use atoll_state_machine::DeleteOp;
+
+    use super::*;
+    use crate::plan::tests::{carry_out, cluster};
+    use crate::plan::{self, KeyspaceSpec, members};
+
+    fn refusal(catalog: &Catalog, txn: TxnOp) -> String {
+        let checked = check_form(&Op::Txn(txn.clone()));
+        checked.and_then(|()| check_change(catalog, &txn, &|_| Ok(true))).unwrap_err().message
+    }
+
+    #[test]
+    fn invalid_descriptors_are_refused() {
+        type Edit = fn(&mut Descriptor);
+        let (mut catalog, mut present) = cluster(3);
+        let last = catalog.live_shard(ShardId(2)).unwrap().members[2].node;
+        let txn = members::prefer(&catalog, ShardId(2), last).unwrap().unwrap();
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+        let cases: [(Edit, &str); 11] = [
+            (|it| it.epoch = Epoch(0), "must rise"),
+            (|it| it.epoch = Epoch(1), "must rise"),
+            (|it| it.end = Some("m".into()), "hold each key once"),
+            (|it| it.start = "m".into(), "keeps its first key"),
+            (|it| it.dropped = true, "only with its keyspace"),
+            (|it| it.keyspace = KeyspaceId::SYSTEM, "keeps its keyspace"),
+            (|it| it.shard = ShardId(9), "meta/next"),
+            (|it| it.members.clear(), "lose all members"),
+            (|it| it.members[0].node = NodeId(9), "would have no record"),
+            (|it| it.members[0] = it.members[1], "twice"),
+            (|it| it.members.iter_mut().for_each(|m| m.role = Role::Learner), "needs a voter"),
+        ];
+        for (edit, expected) in cases {
+            let at = catalog.shard(ShardId(2)).unwrap();
+            let mut descriptor = at.record.descriptor.clone();
+            edit(&mut descriptor);
+            let text = refusal(&catalog, members::change(at, descriptor));
+            assert!(text.contains(expected), "{expected}: {text}");
+        }
+    }
+
+    #[test]
+    fn needed_records_cannot_be_deleted_or_overwritten() {
+        let (mut catalog, mut present) = cluster(3);
+        let spec =
+            KeyspaceSpec { protocol: crate::Protocol::PrimaryBackup, ..KeyspaceSpec::new("a") };
+        let create = plan::create_keyspace(&catalog, &spec).unwrap().txn;
+        assert!(carry_out(&mut catalog, &create, &mut present));
+        for key in present.into_keys().filter(|key| !key.starts_with(b"balance/")) {
+            let delete = DeleteOp { key: key.clone(), end: KeyEnd::Single, prev_kv: false };
+            let put = PutOp { key, value: "x".into(), ..PutOp::default() };
+            for step in [TxnStep::Delete(delete), TxnStep::Put(put)] {
+                let text = refusal(&catalog, TxnOp { then: vec![step], ..create.clone() });
+                assert!(!text.contains(USE_COMMANDS), "{text}");
+            }
+        }
+    }
+}

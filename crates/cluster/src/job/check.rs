@@ -1,0 +1,71 @@
+//! What the leader of the jobs keyspace checks before it proposes a write.
+
+use atoll_base::{Code, Failure};
+use atoll_state_machine::{DeleteOp, IntentOp, KeyEnd, Op, PutOp, TxnOp, TxnStep};
+
+use super::plan::NEXT_KEY;
+use super::record::{ClaimRecord, DoneRecord, FailRecord, JobRecord, KEYSPACE};
+use super::view::Key;
+
+/// Refuses a command that is not a step of a job: records must decode and change under a
+/// comparison, and a deletion must stay within one job.
+///
+/// # Errors
+/// `PreconditionFailed`.
+pub fn check_write(op: &Op) -> Result<(), Failure> {
+    let is_valid = match op {
+        Op::Guarded(guarded) => return check_write(&guarded.op),
+        Op::Put(put) => put.lease.is_none() && is_below("input/", &put.key),
+        Op::Delete(delete) => deletes_below("input/", delete),
+        Op::Txn(txn)
+        | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
+            is_step(txn)
+        }
+        Op::Compact { .. } | Op::ExpireSessions { .. } | Op::Lease(_) | Op::Intent(_) => true,
+        _ => false,
+    };
+    if is_valid {
+        return Ok(());
+    }
+    let text = format!(
+        "write refused: keyspace {KEYSPACE} holds the records of jobs; change it with atoll job"
+    );
+    Err(Failure::new(Code::PreconditionFailed, text))
+}
+
+fn is_step(txn: &TxnOp) -> bool {
+    txn.then.iter().chain(&txn.otherwise).all(|step| match step {
+        TxnStep::Range(_) => true,
+        _ if txn.compares.is_empty() => false,
+        TxnStep::Put(put) => is_record(put),
+        TxnStep::Delete(delete) if delete.end == KeyEnd::Single => delete.key != NEXT_KEY,
+        TxnStep::Delete(delete) => deletes_below("job/", delete) || deletes_below("input/", delete),
+        TxnStep::Txn(_) | TxnStep::Stream(_) => false,
+    })
+}
+
+fn is_record(put: &PutOp) -> bool {
+    let value = put.value.clone();
+    match Key::parse(&put.key).map(|(_, key)| key) {
+        Some(Key::Claim(..)) => ClaimRecord::decode(value).is_ok(),
+        _ if put.lease.is_some() => false,
+        Some(Key::Job) => JobRecord::decode(value).is_ok(),
+        Some(Key::Done(_)) => DoneRecord::decode(value).is_ok(),
+        Some(Key::Fail(..) | Key::Blocked(_)) => FailRecord::decode(value).is_ok(),
+        None => put.key == NEXT_KEY && str::from_utf8(&value).is_ok_and(is_number),
+    }
+}
+
+fn deletes_below(prefix: &str, delete: &DeleteOp) -> bool {
+    is_below(prefix, &delete.key) && delete.end == KeyEnd::of_prefix(&delete.key)
+}
+
+/// Whether the key begins with `prefix`, the number of a job and a slash.
+fn is_below(prefix: &str, key: &[u8]) -> bool {
+    let rest = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(prefix));
+    rest.and_then(|rest| rest.split_once('/')).is_some_and(|(job, _)| is_number(job))
+}
+
+fn is_number(text: &str) -> bool {
+    text.parse::<u64>().is_ok()
+}
