@@ -10,6 +10,8 @@
 //! * **LEADERLESS-10** A quorum read contains every quorum write and every quorum read that was
 //!   complete when it began. So it returns only when a majority has what it read (Attiya, Bar-Noy,
 //!   Dolev 1995).
+//!   A quorum write that replaces versions passes through `Confirming` too, so that it replaces
+//!   all that such a read would return.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -168,9 +170,8 @@ impl Running {
             {
                 self.check_reachable(caller.copies, turn)?;
                 match op {
-                    LeaderlessOp::Write(writes) => {
-                        writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
-                        Ok(Next::Write(writes))
+                    LeaderlessOp::Write(writes) if is_local || !writes.iter().any(replaces_all) => {
+                        self.accept(writes, turn)
                     }
                     op if is_local => respond(self.read(&op, turn)?),
                     op => {
@@ -182,6 +183,9 @@ impl Running {
             Stage::Confirming(op, round)
                 if is_synced && self.group.confirmations(round) >= needed =>
             {
+                if let LeaderlessOp::Write(writes) = op {
+                    return self.accept(writes, turn);
+                }
                 let response = self.read(&op, turn)?;
                 self.advance(caller, Stage::Read(response), turn)
             }
@@ -267,6 +271,11 @@ impl Running {
         Err(Failure::new(Code::Unreachable, text))
     }
 
+    fn accept(&self, writes: Vec<Write>, turn: &TurnContext) -> Result<Next, Failure> {
+        writes.iter().try_for_each(|write| self.check_versions(write, turn))?;
+        Ok(Next::Write(writes))
+    }
+
     fn check_versions(&self, write: &Write, turn: &TurnContext) -> Result<(), Failure> {
         let Write::Put { key, replaces: Replaces::These(read), .. } = write else { return Ok(()) };
         let row = self.store.get(turn.engine.as_ref(), key).map_err(|e| damaged(&e))?;
@@ -329,6 +338,11 @@ impl Running {
             self.requests.appended.extend(callers);
         }
     }
+}
+
+/// Whether the write removes all versions that its replica has.
+fn replaces_all(write: &Write) -> bool {
+    !matches!(write, Write::Add { .. } | Write::Insert { .. }) && write.context().is_none()
 }
 
 fn damaged(error: &MachineError) -> Failure {

@@ -477,3 +477,31 @@ async fn only_replica_with_damaged_log_is_quarantined() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quorum_writes_replace_what_their_replica_missed() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(NODES, &[]).await;
+    done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
+    let quorum = |client: Client| client.keyspace("carts").copies(Copies::Quorum);
+    let (first, third) =
+        (quorum(client_of(&cluster, 1).await), quorum(client_of(&cluster, 3).await));
+    third.clone().copies(Copies::All).put("warm", "up").await.unwrap();
+    cluster.send(3, crate::harness::Signal::Stop);
+    for _ in 0..12 {
+        first.put("missed", vec![0; 1 << 20]).await.unwrap();
+    }
+    first.put("deleted", "old").await.unwrap();
+    first.put("replaced", "old").await.unwrap();
+    first.insert("set", "old").await.unwrap();
+    cluster.send(3, crate::harness::Signal::Continue);
+    tokio::try_join!(
+        third.delete("deleted"),
+        third.put("replaced", "new"),
+        third.remove("set", "old")
+    )
+    .unwrap();
+    assert_eq!(first.get("deleted").await.unwrap(), None);
+    assert_eq!(first.versions("replaced").await.unwrap().values, ["new"]);
+    assert!(!first.remove("set", "old").await.unwrap());
+}
