@@ -1,8 +1,9 @@
 //! Expands input paths and patterns to files.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use glob::MatchOptions;
 
@@ -51,7 +52,8 @@ fn modified(metadata: &Metadata) -> i64 {
 
 /// The files that `inputs` name, relative to `folder`, sorted by path within each input. An input
 /// is a file, a folder (all files below it, without those whose names start with `.` or `_`), or a
-/// pattern with `*`, `?`, `[...]` and `**`. Keyspaces are left out.
+/// pattern with `*`, `?`, `[...]` and `**`. An input has each file once, however many of its
+/// paths lead there. Keyspaces are left out.
 ///
 /// # Errors
 /// [`JobError::Refused`] if an input names no file.
@@ -61,12 +63,12 @@ pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobErr
         if input.starts_with(KEYSPACE_INPUT) {
             continue;
         }
-        let from = files.len();
+        let (from, mut seen) = (files.len(), BTreeSet::new());
         if folder.join(input).exists() {
-            add(folder, input, number, &mut files)?;
+            add(folder, input, number, &mut seen, &mut files)?;
         } else {
             for name in matches(folder, input)? {
-                add(folder, &name, number, &mut files)?;
+                add(folder, &name, number, &mut seen, &mut files)?;
             }
         }
         if files.len() == from {
@@ -80,7 +82,12 @@ pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobErr
 /// Paths that a pattern matches, relative to `folder` if the pattern is.
 fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
     let base = glob::Pattern::escape(&text(folder)?);
-    let whole = Path::new(&base).join(pattern);
+    let mut whole = Path::new(&base).join(pattern);
+    if whole.ends_with("**") {
+        // It would match only the folders below. Their parent stands for all files.
+        whole.pop();
+        whole.push("");
+    }
     // Skip hidden files, such as staging folders and editor backups.
     let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::default() };
     let paths = glob::glob_with(&text(&whole)?, options)
@@ -95,9 +102,19 @@ fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
     Ok(names)
 }
 
-fn add(folder: &Path, name: &str, input: u32, files: &mut Vec<InputFile>) -> Result<(), JobError> {
+fn add(
+    folder: &Path,
+    name: &str,
+    input: u32,
+    seen: &mut BTreeSet<PathBuf>,
+    files: &mut Vec<InputFile>,
+) -> Result<(), JobError> {
     let path = folder.join(name);
     let metadata = fs::metadata(&path).map_err(JobError::io("read", &path))?;
+    // A pipe has no such path, and is refused below.
+    if fs::canonicalize(&path).is_ok_and(|real| !seen.insert(real)) {
+        return Ok(());
+    }
     if !metadata.is_dir() {
         if !metadata.is_file() {
             return Err(JobError::Refused(format!("input {name} is not a regular file")));
@@ -108,11 +125,12 @@ fn add(folder: &Path, name: &str, input: u32, files: &mut Vec<InputFile>) -> Res
         files.push(InputFile::new(name, input, &metadata));
         return Ok(());
     }
-    for entry in fs::read_dir(&path).map_err(JobError::io("read", &path))? {
-        let entry = entry.map_err(JobError::io("read", &path))?;
-        let below = text(Path::new(&entry.file_name()))?;
+    let entries = fs::read_dir(&path).map_err(JobError::io("read", &path))?;
+    let names: Result<BTreeSet<_>, _> = entries.map(|it| it.map(|it| it.file_name())).collect();
+    for below in names.map_err(JobError::io("read", &path))? {
+        let below = text(Path::new(&below))?;
         if !below.starts_with(['.', '_']) {
-            add(folder, &text(&Path::new(name).join(below))?, input, files)?;
+            add(folder, &text(&Path::new(name).join(below))?, input, seen, files)?;
         }
     }
     Ok(())
@@ -152,5 +170,18 @@ mod tests {
         assert!(file.is_here(folder));
         fs::write(folder.join("a.txt"), "longer than before").unwrap();
         assert!(!file.is_here(folder));
+    }
+
+    #[test]
+    fn each_file_is_listed_once() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(dir.path().join("logs/2030/01")).unwrap();
+        let all = ["logs/2030/01/a", "logs/b"];
+        all.iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
+        std::os::unix::fs::symlink("2030", dir.path().join("logs/latest")).unwrap();
+        for input in ["logs", "logs/*", "logs/**", "logs/**/", "logs/**/*", "l*/**", "**", "**/*"] {
+            let files = expand(dir.path(), &[input.to_owned()]).unwrap();
+            assert_eq!(files.iter().map(|file| &file.name).collect::<Vec<_>>(), all, "{input}");
+        }
     }
 }
