@@ -247,7 +247,7 @@ impl Inner {
         let sessions = Arc::clone(map.node(route.node)?);
         drop(map);
         let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
-        sessions.session().call(request).await
+        sessions.session().call_leader(request, || Box::pin(self.new_leader(route))).await
     }
 
     /// Sends a request to one node's replica, without retries.

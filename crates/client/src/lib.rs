@@ -62,6 +62,7 @@ mod ids;
 mod job;
 mod keys;
 mod keyspace;
+mod leader_search;
 mod leaderless;
 mod lease_copies;
 mod lease_grant;

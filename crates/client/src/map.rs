@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::expiry::SharedLeases;
 use crate::ids::CommandIds;
+use crate::leader_search::LastRound;
 use crate::link::Connector;
 use crate::node_connection::NodeConnection;
 use crate::options::Options;
@@ -30,6 +31,7 @@ pub(crate) struct ShardState {
     leader: AtomicU64,
     /// When `leader` was last set.
     learned: Mutex<Option<Instant>>,
+    pub(crate) last_round: LastRound,
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
     /// Command ids for writes.

@@ -24,16 +24,16 @@ mod watch;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, Rng, ShardId};
+use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use self::slots::{Slot, Slots};
+use self::slots::{Notice, Slot, Slots};
 pub(crate) use self::watch::{WatchItem, WatchStream};
 use crate::ids::random;
-use crate::link::{Call, CallSink, Connection, Link, Reply};
+use crate::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
@@ -122,14 +122,35 @@ impl NodeConnection {
     ///
     /// Cancel safe: other calls are unaffected, but the outcome of this one is unknown.
     pub(crate) async fn call(&self, request: CallSpec) -> Result<ResponseBody, Failure> {
+        self.call_leader(request, || Box::pin(std::future::pending())).await
+    }
+
+    /// As `call`. If the response is slow, the call also ends when `new_leader` names a node.
+    pub(crate) async fn call_leader<'a>(
+        &self,
+        request: CallSpec,
+        new_leader: impl Fn() -> BoxFuture<'a, NodeId>,
+    ) -> Result<ResponseBody, Failure> {
         let _permit = self.admit(&request).await?;
         let (tx, rx) = oneshot::channel();
-        let deadline = request.deadline;
-        let id = self.shared.enqueue(request, Slot::Call { deadline, sent: false, tx })?;
+        let slot = Slot::Call { deadline: request.deadline, sent: false, slow_at: None, tx };
+        let id = self.shared.enqueue(request, slot)?;
         let abandon = Abandon { shared: &self.shared, id };
-        let response = rx.await;
+        let mut notice = rx.await;
+        while let Ok(Notice::Slow(mut rx)) = notice {
+            notice = tokio::select! {
+                notice = &mut rx => notice,
+                leader = new_leader() => {
+                    self.shared.redirect(id, leader);
+                    rx.await
+                }
+            };
+        }
         std::mem::forget(abandon); // the slot is free already
-        response.unwrap_or_else(|_| Err(self.shared.closed(Happened::Maybe)))
+        match notice {
+            Ok(Notice::Response(response)) => response,
+            _ => Err(self.shared.closed(Happened::Maybe)),
+        }
     }
 
     /// Starts a watch or an election observation. The first item reports its start or an error.
@@ -281,9 +302,20 @@ impl Shared {
         }
     }
 
+    /// Ends a call, unless it has ended, because another node leads its shard.
+    fn redirect(&self, id: u64, leader: NodeId) {
+        let Some(slot) = self.lock().slots.remove(id) else { return };
+        let text = format!("node at {} does not respond, and node {leader} leads", self.address);
+        let failure = Failure::new(Code::NotLeader, text).with_happened(slot.happened());
+        slot.finish(Err(failure.with_leader(Some(leader))));
+    }
+
     /// Ends the calls whose deadline has passed.
     fn sweep(&self, now: Instant) {
-        let ended = self.lock().slots.take_overdue(now);
+        let mut state = self.lock();
+        let ended = state.slots.take_overdue(now);
+        state.slots.notify_slow(now);
+        drop(state);
         for slot in ended {
             let happened = slot.happened();
             let address = &self.address;

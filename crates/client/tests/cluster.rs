@@ -411,3 +411,21 @@ async fn failed_merge_leaves_no_pin() {
     assert_ne!(old, new, "{failure}");
     assert_eq!(after.balance().shard(right), before.balance().shard(right));
 }
+
+#[tokio::test]
+async fn write_to_a_silent_leader_moves_to_its_successor() {
+    let fake = Fake::new(3);
+    let keys = fake.client().await.keyspace("default");
+    fake.move_leader(2, 1);
+    keys.put("a", "1").await.unwrap();
+    let applied = fake.applied().len();
+    fake.fault(Fault::DropResponse);
+    let elect = async {
+        while fake.applied().len() == applied {
+            tokio::task::yield_now().await;
+        }
+        fake.move_leader(2, 3);
+    };
+    tokio::join!(keys.put("a", "2"), elect).0.unwrap();
+    assert_eq!(keys.get("a").await.unwrap().unwrap().version, 2, "it was applied once");
+}

@@ -1,6 +1,8 @@
 //! The pending calls of a connection, in a slab. A call id has the slot index in its lower 32 bits
 //! and the slot's generation in the upper 32.
 
+use std::time::Duration;
+
 use atoll_base::{Failure, Happened, ShardId};
 use atoll_cluster::ResponseBody;
 use tokio::sync::oneshot;
@@ -11,11 +13,29 @@ use super::watch::WatchFeed;
 /// The slot index of calls whose response is ignored.
 const UNATTENDED: u32 = u32::MAX;
 
+/// A call without a response for this long is slow.
+const SLOW_AFTER: Duration = Duration::from_millis(500);
+
+/// What a caller receives.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly all are responses")]
+pub(super) enum Notice {
+    Response(Result<ResponseBody, Failure>),
+    /// The call is slow, and its response will arrive here. This saves a timer per call.
+    Slow(oneshot::Receiver<Notice>),
+}
+
 /// The receiver of the responses to one call id.
 #[derive(Debug)]
 pub(super) enum Slot {
     /// A single response.
-    Call { deadline: Instant, sent: bool, tx: oneshot::Sender<Result<ResponseBody, Failure>> },
+    Call {
+        deadline: Instant,
+        sent: bool,
+        /// Set by the first sweep.
+        slow_at: Option<Instant>,
+        tx: oneshot::Sender<Notice>,
+    },
     /// A stream of responses, ended by a failure.
     Watch { feed: WatchFeed, shard: ShardId },
 }
@@ -24,7 +44,8 @@ impl Slot {
     /// Delivers the final response.
     pub(super) fn finish(self, response: Result<ResponseBody, Failure>) {
         match self {
-            Self::Call { tx, .. } => drop(tx.send(response)), // the caller may be gone
+            // The caller may be gone.
+            Self::Call { tx, .. } => drop(tx.send(Notice::Response(response))),
             Self::Watch { feed, .. } => drop(feed.push(response)),
         }
     }
@@ -116,6 +137,19 @@ impl Slots {
             return Vec::new();
         }
         self.take_if(|slot| matches!(slot, Slot::Call { deadline, .. } if *deadline <= now))
+    }
+
+    /// Sends each slow call one notice.
+    pub(super) fn notify_slow(&mut self, now: Instant) {
+        for slot in self.entries.iter_mut().filter_map(|entry| entry.slot.as_mut()) {
+            if let Slot::Call { deadline, slow_at, tx, .. } = slot
+                && *slow_at.get_or_insert(now + SLOW_AFTER) <= now
+            {
+                *slow_at = Some(*deadline);
+                let (sender, receiver) = oneshot::channel();
+                let _ = std::mem::replace(tx, sender).send(Notice::Slow(receiver));
+            }
+        }
     }
 
     pub(super) fn take_all(&mut self) -> Vec<Slot> {
