@@ -30,8 +30,8 @@ const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
 /// unnoticed.
 const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the catalog may be without a leader before that is an error.
-const ELECTION_MAX: Duration = Duration::from_secs(3);
+/// The advice for a refusal that holds only until a node is back or has caught up.
+pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
 
 /// Timeout for one replica of a leaderless shard, after which another is tried.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
@@ -282,7 +282,7 @@ impl Inner {
                 return Err(failure);
             }
             match self.refresh_map(deadline).await {
-                Err(failure) if failure.code == Code::DeadlineExceeded => return Err(failure),
+                Err(failure) if Instant::now() >= deadline => return Err(failure),
                 // The catalog is unavailable; the watcher keeps retrying.
                 Err(_) => tokio::time::sleep(REFRESH_BACKOFF).await,
                 Ok(()) if refreshes > 0 => tokio::time::sleep(REFRESH_BACKOFF).await,
@@ -344,26 +344,30 @@ impl Inner {
         };
         let served = tokio::time::timeout_at(deadline, served).await.map_err(|_| late())?;
         match served {
-            Ok(outcome) => outcome.failure.clone().map_or(Ok(()), Err),
+            Ok(outcome) => outcome
+                .failure
+                .clone()
+                .map_or(Ok(()), |failure| Err(failure.with_happened(Happened::No))),
             Err(_) => Err(Failure::new(Code::ShuttingDown, "the client was closed")),
         }
     }
 
-    /// As `refresh_map`, but retries while the catalog elects a leader or the client reconnects.
+    /// As `refresh_map`, but waits until the deadline for an election, a starting node or a
+    /// reconnect.
     pub(crate) async fn newest_map(&self, deadline: Instant) -> Result<(), Failure> {
-        let retry_until = deadline.min(Instant::now() + ELECTION_MAX);
-        let was_connected = self.map.load().catalog.cluster().is_some();
-        let is_transient = |code| {
-            matches!(code, Code::NoLeader | Code::NotLeader)
-                || (code == Code::Unreachable && was_connected)
-        };
+        let mut cause = None;
         loop {
-            match self.refresh_map(deadline).await {
-                Err(failure) if is_transient(failure.code) && Instant::now() < retry_until => {
-                    tokio::time::sleep(REFRESH_BACKOFF).await;
-                }
-                other => return other,
+            let Err(failure) = self.refresh_map(deadline).await else { return Ok(()) };
+            let is_unknown =
+                failure.code == Code::Unreachable && self.map.load().catalog.cluster().is_none();
+            if failure.retry == Retry::Never || is_unknown {
+                return Err(failure);
             }
+            if Instant::now() >= deadline {
+                return Err(cause.unwrap_or(failure));
+            }
+            cause = Some(failure);
+            tokio::time::sleep(REFRESH_BACKOFF).await;
         }
     }
 

@@ -112,6 +112,9 @@ impl CatalogWatcher {
                     }
                     Ok(catalog) => {
                         self.install(catalog);
+                        if consistency == Consistency::Linearizable {
+                            self.prefer(&node);
+                        }
                         return Ok(node);
                     }
                     Err(failure) => {
@@ -130,6 +133,16 @@ impl CatalogWatcher {
             }
         }
         Err(last)
+    }
+
+    /// Sends the next requests to the node that responded, not to a former leader that is silent.
+    fn prefer(&self, node: &NodeSessions) {
+        let map = self.inner.map.load();
+        if let Ok(route) = map.shard(ShardId::SYSTEM).and_then(|system| map.route(system))
+            && let Some(record) = map.catalog.nodes().find(|it| it.client_address == node.address)
+        {
+            route.state.learn_leader(Some(record.id));
+        }
     }
 
     async fn read_from(

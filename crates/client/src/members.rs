@@ -16,7 +16,7 @@ use atoll_state_machine::TxnOp;
 use tokio::time::Instant;
 
 use crate::admin::PLANS_MAX;
-use crate::call::{Where, unexpected};
+use crate::call::{RETRY_LATER, Where, unexpected};
 use crate::catalog_watcher::is_unreachable;
 use crate::client::Client;
 
@@ -279,6 +279,9 @@ impl<'a> MemberChange<'a> {
             Ok((_, other)) => Err(unexpected("a transfer", &other)),
             // The preference is recorded, so leadership still moves later.
             Err(mut failure) => {
+                if failure.code == Code::PreconditionFailed {
+                    failure.retry = RETRY_LATER;
+                }
                 failure.message +=
                     &format!("; node {to} is now the preferred leader and takes over later");
                 Err(failure)

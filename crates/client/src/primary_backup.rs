@@ -10,7 +10,7 @@ use atoll_state_machine::Op;
 use tokio::time::Instant;
 
 use crate::admin::KeyspaceInfo;
-use crate::call::{Where, unexpected};
+use crate::call::{RETRY_LATER, Where, unexpected};
 use crate::client::Client;
 
 /// How long a replica may take to report its status.
@@ -85,7 +85,10 @@ impl Client {
             }
         }
         match self.replica_status(shard, from).await {
-            Err(failure) => return refuse(format!("node {from}: {}", failure.message)),
+            Err(failure) => {
+                let refused = refuse(format!("node {from}: {}", failure.message));
+                return refused.map_err(|it| Failure { retry: RETRY_LATER, ..it });
+            }
             Ok(status) if status.state == "leader" => {
                 return refuse(format!("node {from} is its primary already"));
             }

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::PLANS_MAX;
+use crate::call::RETRY_LATER;
 use crate::client::Client;
 use crate::keys::Keys;
 
@@ -144,7 +145,7 @@ impl Client {
     ) -> Result<(), Failure> {
         let refuse = |why: String| {
             let text = format!("shard {} can't be {verb} now: {why}", shard.shard);
-            Err(Failure::new(Code::PreconditionFailed, text))
+            Err(Failure { retry: RETRY_LATER, ..Failure::new(Code::PreconditionFailed, text) })
         };
         self.change_members(NodeId(0))
             .wait(self.inner().options.timeout)
@@ -153,9 +154,7 @@ impl Client {
         let mut applied = Vec::new();
         for member in &shard.members {
             let node = member.node;
-            let deadline = Instant::now() + STATUS_TIMEOUT;
-            let inner = self.inner();
-            match inner.call_node(shard.shard, node, RequestBody::Status, deadline).await {
+            match self.status_once_started(shard.shard, node).await {
                 Ok(ResponseBody::Status(status)) => {
                     if ["joining", "rebuilding", "installing"].contains(&status.state) {
                         return refuse(format!("the replica on node {node} is {}", status.state));
@@ -171,6 +170,25 @@ impl Client {
             None => Ok(()),
             Some((index, node, _)) => {
                 refuse(format!("node {node} is {} entries behind", commit - index))
+            }
+        }
+    }
+
+    /// Requests a replica's status. Waits while its node lacks the catalog or the new replica.
+    async fn status_once_started(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<ResponseBody, Failure> {
+        let deadline = self.default_deadline();
+        loop {
+            match self.ask_node(node, shard, RequestBody::Status, STATUS_TIMEOUT).await {
+                Err(Failure { code: Code::NoLeader | Code::NotLeader, .. })
+                    if Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(PAUSE).await
+                }
+                response => return response,
             }
         }
     }

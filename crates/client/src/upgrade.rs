@@ -7,6 +7,7 @@ use atoll_cluster::plan;
 use tokio::time::Instant;
 
 use crate::admin::ClusterStatus;
+use crate::call::RETRY_LATER;
 use crate::client::Client;
 
 /// Interval between status polls.
@@ -30,7 +31,15 @@ impl Client {
     /// ```
     pub async fn upgrade_cluster(&self) -> Result<ClusterFormat, Failure> {
         let deadline = self.default_deadline();
-        let wanted = supported_by_all(&self.cluster_status().await?)?;
+        let wanted = loop {
+            match supported_by_all(&self.cluster_status().await?) {
+                // The last node of a rolling upgrade may still be starting.
+                Err(f) if f.retry == RETRY_LATER && Instant::now() < deadline => {
+                    tokio::time::sleep(PAUSE).await
+                }
+                supported => break supported?,
+            }
+        };
         loop {
             match self.change_if_needed(|c| plan::upgrade(c, wanted), deadline).await {
                 Ok(()) => break,
@@ -65,10 +74,11 @@ fn supported_by_all(status: &ClusterStatus) -> Result<ClusterFormat, Failure> {
         match &node.facts {
             Ok(facts) => supported.push((facts.format_max, node.node.id, &facts.version)),
             Err(failure) => {
-                return refuse(format!(
+                let text = format!(
                     "cluster upgrade refused: node {} did not report its version: {}",
                     node.node.id, failure.message
-                ));
+                );
+                return refuse(text).map_err(|it| Failure { retry: RETRY_LATER, ..it });
             }
         }
     }

@@ -1,9 +1,15 @@
 //! A joining node requests the cluster's id before it writes its data folder.
 
-use atoll_base::{ClusterFormat, Failure, NodeId};
+use std::time::{Duration, Instant};
+
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry};
 use atoll_client::Client;
+use atoll_cluster::Catalog;
 
 use crate::config::NodeConfig;
+
+/// How long a node waits for a cluster that responds but has no leader or no catalog yet.
+const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Why a node can't join.
 #[derive(Debug, thiserror::Error)]
@@ -28,8 +34,8 @@ pub(crate) enum JoinError {
 pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<u64, JoinError> {
     let unreachable = |source| JoinError::Unreachable { join: config.join.join(","), source };
     let client = Client::builder().addresses(&config.join).tls(config.tls.clone()).as_node();
-    let client = client.connect().await.map_err(unreachable)?;
-    let catalog = client.newest_catalog().await.map_err(unreachable)?;
+    let client = client.start().map_err(unreachable)?;
+    let catalog = await_catalog(&client).await.map_err(unreachable)?;
     let format = catalog.format();
     if format > ClusterFormat::NEWEST {
         return Err(JoinError::TooNew { format });
@@ -40,4 +46,23 @@ pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<u64, JoinErro
     }
     let cluster = catalog.cluster().map(|c| c.cluster_id);
     Ok(cluster.expect("a client that is connected knows the cluster"))
+}
+
+/// Each attempt lasts for the client's timeout.
+async fn await_catalog(client: &Client) -> Result<Catalog, Failure> {
+    let end = Instant::now() + WAIT_MAX;
+    loop {
+        let read = match client.ready().await {
+            Ok(()) => client.newest_catalog().await,
+            // No node has responded, so the address may be wrong.
+            Err(failure) if failure.code != Code::NoLeader => return Err(failure),
+            Err(failure) => Err(failure),
+        };
+        match read {
+            Err(failure) if failure.retry != Retry::Never && Instant::now() < end => {
+                tracing::warn!(%failure, "waiting for the cluster to join")
+            }
+            read => return read,
+        }
+    }
 }

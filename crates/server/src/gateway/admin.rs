@@ -131,8 +131,8 @@ impl Admin {
         let ctx = &self.ctx;
         let known = ctx.catalog.with(|c| c.node(ctx.node).cloned());
         let node = known.ok_or_else(|| {
-            let text = format!("node {} is not in the catalog that it knows", ctx.node);
-            Failure::new(Code::NotFound, text)
+            let text = format!("node {} has no catalog yet that lists it", ctx.node);
+            Failure::new(Code::NoLeader, text)
         })?;
         let facts = NodeInfo {
             version: VERSION.to_owned(),

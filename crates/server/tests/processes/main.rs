@@ -38,6 +38,7 @@ mod members;
 mod merge;
 mod old_clients;
 mod packaging;
+mod passing_conditions;
 mod primary_backup;
 mod quiet;
 mod readiness;
