@@ -12,9 +12,9 @@ use hyper::body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::Login;
 use super::body::{Revocable, peek};
 use super::rules::{Call, Need, ROOT, Rule, grpc_rule};
+use super::{Login, Stage};
 use crate::gateway::etcd::fast_path::OutgoingBody;
 use crate::gateway::etcd::{KEYSPACE_METADATA, refusal};
 
@@ -59,6 +59,9 @@ pub(in crate::gateway) async fn serve<F: Future<Output = Response<OutgoingBody>>
         return Ok(service(Request::from_parts(head, body)).await);
     };
     login.node_started().await;
+    if login.stage() < Stage::Confirmed {
+        body = Box::pin(await_confirmation(&login, path, body)).await?;
+    }
     // Before the message is read, so that only users occupy memory.
     let caller = login.identify(path).map_err(|failure| status(&login, path, &failure))?;
     let is_unary = matches!(rule, Rule::Unary(_));
@@ -86,6 +89,21 @@ pub(in crate::gateway) async fn serve<F: Future<Output = Response<OutgoingBody>>
     };
     let response = service(Request::from_parts(head, body)).await;
     Ok(response.map(|body| OutgoingBody::Other(Body::new(Revocable::new(body, trailers)))))
+}
+
+/// Delays a call on a node that has just started (ACCESS-4).
+async fn await_confirmation(login: &Login, path: &str, mut body: Body) -> Result<Body, Status> {
+    let refused = |failure| status(login, path, &failure);
+    let mut message = Bytes::new();
+    // Only users occupy memory.
+    if path.starts_with("/atoll.v1.Kv/") && login.caller().is_ok() {
+        (message, body) = peek(body, login.access().message_bytes_max).await?;
+    }
+    // `node_started` has waited already.
+    login.access().auth().map_err(refused)?;
+    let needed = login.access().ctx.catalog.with(|it| Stage::of_call(path, message, it));
+    login.await_stage(needed).await.map_err(refused)?;
+    Ok(body)
 }
 
 impl Checked {

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 
 use super::rules::{HttpRule, http_rule};
-use super::{Access, Remote};
+use super::{Access, Remote, Stage};
 
 /// The other side of a request's connection, as an extension of the request.
 #[derive(Clone)]
@@ -34,6 +34,11 @@ async fn check(State(access): State<Arc<Access>>, mut request: Request, next: Ne
     let rule = http_rule(path).unwrap_or(HttpRule::Root);
     if rule != HttpRule::Public {
         login.node_started().await;
+        let needed =
+            login.access().ctx.catalog.with(|it| Stage::of_call(path, bytes::Bytes::new(), it));
+        if let Err(failure) = login.await_stage(needed).await {
+            return refused(&failure);
+        }
     }
     let rights_changed = (rule != HttpRule::Public).then(|| login.rights_changed());
     let checked = match rule {

@@ -15,9 +15,9 @@ use atoll_transport::link::NODE_CLAIM;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use tokio::sync::watch;
 
-use super::Access;
 use super::audit::{Audit, Entry};
 use super::token::{self, Token};
+use super::{Access, Stage};
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
 static OBSERVED: Rights = Rights::of_level(Level::Observed);
@@ -73,11 +73,16 @@ impl Remote {
 
     /// Returns whether unary calls need no check.
     pub(crate) fn is_unrestricted(&self) -> bool {
-        self.identity != TlsIdentity::Anonymous && self.access.mode() == AuthMode::Off
+        self.access.stage() == Stage::Confirmed
+            && self.identity != TlsIdentity::Anonymous
+            && self.access.mode() == AuthMode::Off
     }
 
     /// Returns whether a read of etcd's default keyspace is allowed. Logs nothing.
     pub(crate) fn may_read(&self, headers: &HeaderMap, start: &[u8], end: &KeyEnd) -> bool {
+        if self.access.stage() < Stage::Confirmed {
+            return false;
+        }
         let keyspace = &self.access.etcd_keyspace;
         let caller = self.caller(token_in(headers));
         caller.is_ok_and(|caller| caller.rights.allows(Action::Read, keyspace, start, end))
@@ -229,6 +234,9 @@ impl Login {
 
     /// Checks a message to a subject that feeds a stream.
     pub(crate) fn check_feed(&self, (keyspace, stream): &StreamName) -> Result<(), Failure> {
+        if self.stage() < Stage::Confirmed {
+            return Err(self.access().unconfirmed());
+        }
         self.check("publish", |rights| Check { rights, keyspace }.stream(Action::Write, stream))
     }
 
@@ -265,6 +273,31 @@ impl Login {
             let known = changes.wait_for(|auth| access.floor.admits(auth.as_deref()));
             let _ = tokio::time::timeout(START_TIMEOUT, known).await;
         }
+    }
+
+    /// Returns what this caller is served. Read it before the caller's rights: they are current only
+    /// from the confirmation on.
+    pub(super) fn stage(&self) -> Stage {
+        let is_node = || match (&self.remote.identity, &self.token) {
+            (TlsIdentity::Plain, Some(it)) => {
+                token::is_equal(it.as_bytes(), &self.access().ctx.node_token)
+            }
+            (identity, _) => *identity == TlsIdentity::Node,
+        };
+        match self.access().stage() {
+            stage if stage < Stage::Confirmed && !is_node() => stage,
+            _ => Stage::Confirmed,
+        }
+    }
+
+    /// Waits, for a limited time, until the node serves calls that need this stage.
+    pub(in crate::gateway) async fn await_stage(&self, needed: Stage) -> Result<(), Failure> {
+        if self.stage() >= needed {
+            return Ok(());
+        }
+        let mut stages = self.access().stage.subscribe();
+        let reached = tokio::time::timeout(START_TIMEOUT, stages.wait_for(|it| *it >= needed));
+        reached.await.map(drop).map_err(|_| self.access().unconfirmed())
     }
 
     /// Logs a change of users.

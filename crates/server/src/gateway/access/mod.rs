@@ -12,9 +12,11 @@
 //! - ACCESS-1 A path without a rule needs the role `root`.
 //! - ACCESS-2 A node serves no client until its users are as new as before its restart (`floor`).
 //! - ACCESS-3 Open streams are checked again after each change of users.
+//! - ACCESS-4 Until shard 1 has confirmed its users, a node serves only calls that need no leader.
 
 mod audit;
 mod body;
+mod confirm;
 mod floor;
 pub(super) mod grpc;
 pub(super) mod http;
@@ -30,9 +32,10 @@ use atoll_base::{Code, Failure};
 use atoll_client::Client;
 use atoll_cluster::auth::{Auth, AuthMode, Rights, UserRecord};
 use prometheus_client::registry::Registry;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use self::audit::Audit;
+pub(super) use self::confirm::Stage;
 use self::floor::Floor;
 pub(crate) use self::login::{Login, Remote};
 pub(super) use self::session::{SessionAccess, Verdict};
@@ -53,6 +56,7 @@ pub(crate) struct Access {
     /// No service accepts a larger message.
     message_bytes_max: usize,
     floor: Floor,
+    stage: watch::Sender<Stage>,
     /// Stands in for the catalog on a node that has never seen users.
     no_users: Arc<Auth>,
     merged: Mutex<MergedRights>,
@@ -83,6 +87,7 @@ impl Access {
             etcd_keyspace: config.etcd_keyspace.clone(),
             message_bytes_max: config.message_bytes_max.max(config.etcd_request_bytes_max),
             floor: Floor::read(&config.data),
+            stage: watch::Sender::new(Stage::Starting),
             no_users: Arc::default(),
             merged: Mutex::default(),
             hashes_admitted: Semaphore::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
@@ -93,7 +98,11 @@ impl Access {
 
     /// Runs the background work until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
-        tokio::join!(self.floor.follow(self.ctx.catalog.auth.subscribe()), self.audit.run());
+        tokio::join!(
+            self.floor.follow(self.ctx.catalog.auth.subscribe()),
+            self.audit.run(),
+            self.confirm()
+        );
     }
 
     /// Returns the users in force, or `NoLeader` while they are unknown (ACCESS-2).

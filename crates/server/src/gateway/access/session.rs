@@ -11,6 +11,7 @@ use atoll_cluster::{Catalog, RequestBody, ShardRequest};
 use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
 use bytes::Bytes;
 
+use super::Stage;
 use super::login::{Caller, Login};
 
 const CALL: &str = "/atoll.v1.Session/Open";
@@ -19,6 +20,8 @@ const CALL: &str = "/atoll.v1.Session/Open";
 #[derive(Clone)]
 pub(in crate::gateway) struct SessionAccess {
     login: Login,
+    /// Read before `caller`.
+    stage: Stage,
     /// An error while the node is starting.
     caller: Result<Arc<Caller>, Failure>,
 }
@@ -32,11 +35,12 @@ pub(in crate::gateway) enum Verdict {
 
 impl SessionAccess {
     pub(in crate::gateway) fn new(login: Login) -> Self {
-        Self { caller: login.caller(), login }
+        Self { stage: login.stage(), caller: login.caller(), login }
     }
 
     /// Returns false when the session must end.
     pub(in crate::gateway) fn refresh(&mut self) -> bool {
+        self.stage = self.login.stage();
         match (&self.caller, self.login.caller()) {
             (Ok(old), Ok(new)) if Arc::ptr_eq(old, &new) => true,
             (Ok(old), Ok(new)) if *old != new => false,
@@ -51,6 +55,12 @@ impl SessionAccess {
     /// Checks a request. A range of the catalog is first cut to what the caller may read.
     pub(in crate::gateway) fn check(&self, request: &mut ShardRequest) -> Result<Verdict, Failure> {
         let caller = self.caller.as_ref().map_err(Failure::clone)?;
+        let access = self.login.access();
+        if self.stage < Stage::Confirmed
+            && self.stage < access.ctx.catalog.with(|it| Stage::of_request(request, it))
+        {
+            return Err(access.unconfirmed());
+        }
         if request.shard == ShardId::SYSTEM {
             skip_to(caller.rights.catalog_start(), &mut request.body);
         }

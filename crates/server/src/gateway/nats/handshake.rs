@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use crate::gateway::access::{Access, Login, Remote};
+use crate::gateway::access::{Access, Login, Remote, Stage};
 
 /// The version of nats-server whose protocol this is.
 const NATS_VERSION: &str = "2.10.0";
@@ -64,6 +64,7 @@ impl Handshake {
         let (stream, identity) = SharedStream::from_client(stream, self.tls.as_ref()).await?;
         let login = Remote::new(self.access.clone(), remote, identity).login(&HeaderMap::new());
         login.node_started().await;
+        login.await_stage(Stage::Unconfirmed).await.map_err(io::Error::other)?;
         Ok((stream, login))
     }
 }

@@ -194,3 +194,34 @@ async fn txn_outcome_needs_a_permission_for_the_key_of_the_ticket() {
         assert_eq!(kv.txn_outcome(request).await.err().map(|status| status.code()), code, "{key}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_missed_enabling_users_forwards_no_anonymous_write() {
+    use crate::harness::Signal;
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(3, &[]).await;
+    Caller::anonymous(&cluster.client_address(3)).put("before").await.unwrap();
+    cluster.send(3, Signal::Terminate);
+    cluster.node(3).exit_code(LONG).await;
+    cluster.kill_node(3);
+    expect(&cluster, "auth enable --no-password", 0, "2 of 3").await;
+    (1..=2).for_each(|node| cluster.send(node, Signal::Stop));
+    cluster.start_node(3);
+    let third = Client::connect([cluster.client_address(3)]).await.unwrap();
+    let resume = async {
+        // Stale reads are served while shard 1 is unavailable.
+        eventually("a stale read is served", LONG, async || {
+            let consistency = atoll_client::Consistency::Stale { max: None };
+            let get =
+                atoll_cluster::RequestBody::Get { key: "before".into(), at: None, consistency };
+            let (node, shard) = (atoll_client::NodeId(3), atoll_client::ShardId(2));
+            third.ask_node(node, shard, get, LONG).await.map_err(|it| it.to_string())
+        })
+        .await;
+        (1..=2).for_each(|node| cluster.send(node, Signal::Continue));
+    };
+    let caller = Caller::anonymous(&third.known_nodes()[2].client_address);
+    let code = tokio::join!(caller.put("after"), resume).0.unwrap_err().code();
+    assert!(matches!(code, Code::Unauthenticated | Code::Unavailable), "{code}");
+    expect(&cluster, "get after --as-node", 1, "not found").await;
+}
