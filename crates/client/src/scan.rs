@@ -45,7 +45,7 @@ pub struct Scan {
     page_keys: u64,
     page_bytes: Option<u64>,
     values: Values,
-    consistency: Consistency,
+    pub(crate) consistency: Consistency,
     at: Option<Revision>,
     /// The range and revision of the most recently read shard, as of its first page.
     pinned: Option<(KeyspaceId, Keys, Revision)>,
@@ -162,6 +162,23 @@ impl Scan {
     pub fn at(mut self, revision: Revision) -> Self {
         self.at = Some(revision);
         self
+    }
+
+    /// Refuses a scan [`at`](Scan::at) a revision whose range lies in several shards.
+    ///
+    /// # Errors
+    /// `InvalidArgument`; otherwise as [`Scan::next`].
+    pub async fn check_revision(&self) -> Result<(), Failure> {
+        let (Some(at), Some(keys)) = (self.at, &self.rest) else { return Ok(()) };
+        let shards = self.keyspace.shards(keys, self.keyspace.deadline()).await?;
+        if shards.len() <= 1 || shards[0].protocol.is_hashed() {
+            return Ok(());
+        }
+        let text = format!(
+            "revision {at} belongs to one shard, but the keys span {} shards: narrow the range",
+            shards.len()
+        );
+        Err(Failure::new(Code::InvalidArgument, text))
     }
 
     /// The range not yet fetched; `None` after the last page. A new scan of this range with the

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, ShardId};
-use atoll_cluster::{Consistency, Descriptor, LeaderlessOp, LeaderlessResult, ResponseBody};
+use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, ResponseBody};
 use atoll_cluster::{Protocol, RequestBody};
 use atoll_state_machine::{
     KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
@@ -175,7 +175,7 @@ impl Scan {
         for shard in shards {
             let keyspace = self.keyspace().clone();
             let dest = Where::Shard(shard.shard);
-            let consistency = Consistency::Stale { max: None };
+            let consistency = self.consistency;
             let body = RequestBody::Range { query: query.clone(), consistency };
             requests.spawn(async move { keyspace.send(dest, body, deadline).await });
         }

@@ -12,7 +12,7 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use crate::leaderless::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};
-use crate::request::{RequestBody, ResponseBody};
+use crate::request::{Consistency, RequestBody, ResponseBody};
 
 /// The staleness that plain reads report.
 const AGE_UNKNOWN: Duration = Duration::MAX;
@@ -26,6 +26,10 @@ impl LeaderlessOp {
         match body {
             RequestBody::Leaderless(request) => Ok(request.op.clone()),
             RequestBody::Command(Command { op, .. }) => Ok(Self::Write(vec![write_of(op)?])),
+            RequestBody::Get { consistency: Consistency::Stale { max: Some(_) }, .. }
+            | RequestBody::Range { consistency: Consistency::Stale { max: Some(_) }, .. } => {
+                Err("bounds on staleness")
+            }
             RequestBody::Get { at: Some(_), .. } => Err("revisions"),
             RequestBody::Get { key, .. } => Ok(Self::Versions { key: key.clone() }),
             RequestBody::Range { query, .. } if query.at.is_some_and(|at| at > Revision::ZERO) => {

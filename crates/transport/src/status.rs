@@ -70,11 +70,14 @@ pub fn decode_failure(wire: pb::Failure) -> Failure {
 #[must_use]
 pub fn to_status(failure: &Failure) -> Status {
     let mut detail = encode_failure(failure);
-    let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX);
+    let mut end = detail.message.len().min(STATUS_TEXT_BYTES_MAX - "...".len());
     while !detail.message.is_char_boundary(end) {
         end -= 1;
     }
-    detail.message.truncate(end);
+    if end < detail.message.len() {
+        // Without the mark, a cut ticket would parse and could name another shard.
+        detail.message.replace_range(end.., "...");
+    }
     let mut metadata = MetadataMap::new();
     metadata.insert_bin(FAILURE_METADATA, MetadataValue::from_bytes(&detail.encode_to_vec()));
     Status::with_metadata(grpc_code(failure.code), detail.message, metadata)

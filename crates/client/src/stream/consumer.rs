@@ -87,7 +87,7 @@ impl ConsumerBuilder {
     }
 
     /// Sets the acknowledgement timeout, after which a delivery counts as failed. By default, a
-    /// worker may hold a message for as long as its session lasts.
+    /// worker may hold a message for as long as its session lasts; zero restores that.
     pub fn hold(mut self, at_most: Duration) -> Self {
         self.hold = Some(at_most);
         self
@@ -122,7 +122,8 @@ impl ConsumerBuilder {
             let session =
                 lock_session(keyspace, &home, (self.ttl, Duration::ZERO), deadline).await?;
             let worker = Worker { lease: session.session(), number: session.next_request() };
-            let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX).max(1);
+            let millis =
+                |d: Duration| u64::try_from(d.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
             let join = StreamOp::Join(JoinOp {
                 stream: self.stream.name.clone(),
                 consumer: self.consumer.clone(),
@@ -331,6 +332,13 @@ impl Delivery {
     #[must_use]
     pub fn message(&self) -> &Message {
         &self.given.message
+    }
+
+    /// Moves the message's content out, so that a delivery that is held for long takes no memory.
+    pub fn take_message(&mut self) -> Message {
+        let kept = &mut self.given.message;
+        let (subject, key, body) = (Bytes::new(), Bytes::new(), Bytes::new());
+        std::mem::replace(kept, Message { subject, key, body, headers: Vec::new(), ..*kept })
     }
 
     /// The number of earlier failed deliveries of this message.

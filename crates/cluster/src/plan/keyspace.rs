@@ -40,6 +40,13 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
     }
     let next = catalog.next_ids().ok_or_else(not_bootstrapped)?;
     spec.check_format(catalog.format())?;
+    // A restore keeps the options in its backup.
+    if spec.protocol.is_hashed()
+        && spec.options != crate::ShardOptions::default()
+        && !spec.name.starts_with("atoll.")
+    {
+        return Err(spec.refuse("a leaderless keyspace has neither lease reads nor history"));
+    }
     let starts = spec.starts()?;
     let mut loads = placement::loads(catalog);
     let replicas = spec.replicas_on(loads.len())?;

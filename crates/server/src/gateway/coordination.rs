@@ -21,8 +21,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::access::Login;
 use super::access::grpc::login_of;
-use super::kv::{Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused};
-use super::request_timeout;
+use super::kv::{
+    Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve,
+};
 
 /// `atoll.v1.Coordination`.
 #[derive(Clone)]
@@ -174,7 +175,7 @@ impl coordination_server::Coordination for Coordination {
         request: Request<pb::AcquireRequest>,
     ) -> Result<Response<pb::AcquireResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wait_max = request_timeout(&request).unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
+        let wait_max = time_to_serve(&request).unwrap_or(TIMEOUT_MAX);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
         let op = decode_acquire(wire).map_err(refused)?;

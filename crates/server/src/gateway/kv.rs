@@ -7,15 +7,16 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Revision, ShardId};
 use atoll_client::{
     Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
-    Token, TxnOutcome, Watch, WatchBuilder,
+    Token, TxnOutcome, TxnTicket, Watch, WatchBuilder,
 };
+use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{Consistency, WatchEvents};
 use atoll_state_machine::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
 };
 use atoll_transport::call::{
-    command_id, decode_delete, decode_put, decode_range, decode_txn, encode_page, encode_reply,
-    encode_watch_events, key_value, range_end,
+    check_steps, command_id, decode_delete, decode_put, decode_range, decode_txn, encode_page,
+    encode_reply, encode_watch_events, key_value, range_end,
 };
 use atoll_transport::call::{decode_leaderless, encode_leaderless};
 use atoll_transport::status::to_status;
@@ -36,6 +37,13 @@ use super::request_timeout;
 pub(super) const STREAM_QUEUE: usize = 4;
 /// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Bounds of the part of a caller's timeout that is left for sending it an error.
+const RESPONSE_TIME_MIN: Duration = Duration::from_millis(40);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
+/// The trailer with the ticket of a transaction whose outcome is unknown.
+const TICKET_METADATA: &str = "atoll-ticket";
+/// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
+const TICKET_BYTES_MAX: usize = 2560;
 /// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
@@ -54,16 +62,37 @@ impl Kv {
     fn keyspace<T>(&self, request: &Request<T>, name: &str) -> Keyspace {
         keyspace_of(&self.client, request, name)
     }
+
+    /// Builds the scan for a request that reads or counts its whole range.
+    async fn whole_scan(
+        &self,
+        keyspace: &Keyspace,
+        wire: &pb::RangeRequest,
+    ) -> Result<Scan, Status> {
+        let scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+        if wire.at_revision != 0 && wire.end.is_some() {
+            self.old_clients.on_single_shard_call(keyspace);
+        }
+        scan.check_revision().await.map_err(refused)?;
+        Ok(scan)
+    }
 }
 
 /// Opens a request's keyspace with the caller's timeout.
 pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) -> Keyspace {
     let name = if name.is_empty() { "default" } else { name };
     let keyspace = client.keyspace(name);
-    match request_timeout(request) {
-        Some(timeout) => keyspace.with_timeout(timeout.min(TIMEOUT_MAX)),
+    match time_to_serve(request) {
+        Some(timeout) => keyspace.with_timeout(timeout),
         None => keyspace,
     }
+}
+
+/// Less than the caller's timeout, so that it still learns whether its request took effect.
+pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
+    let timeout = request_timeout(request)?;
+    let reserved = (timeout / 10).clamp(RESPONSE_TIME_MIN, RESPONSE_TIME_MAX).min(timeout / 4);
+    Some((timeout - reserved).min(TIMEOUT_MAX))
 }
 
 /// Applies a request's guards, which identify their keyspaces by name or id.
@@ -71,9 +100,12 @@ async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keysp
     for guard in guards {
         let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
             (0, "") => keyspace.id().await.map_err(refused)?,
-            (0, name) => keyspace.client().keyspace(name).id().await.map_err(refused)?,
-            (id, _) => KeyspaceId(id),
+            (id, "") => KeyspaceId(id),
+            (_, name) => keyspace.client().keyspace(name).id().await.map_err(refused)?,
         };
+        if ![0, id.0].contains(&guard.keyspace_id) {
+            return Err(invalid("guard refused: keyspace and keyspace_id differ"));
+        }
         let (lock, token) = (guard.lock, Token(guard.token));
         keyspace = keyspace.guarded_by(Guard { keyspace: id, lock, token });
     }
@@ -81,7 +113,17 @@ async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keysp
 }
 
 pub(super) fn refused(failure: Failure) -> Status {
-    to_status(&failure)
+    let mut status = to_status(&failure);
+    let ticket = TxnTicket::of(&failure).map(|it| it.to_string());
+    if let Some(Ok(ticket)) = ticket.filter(|it| it.len() <= TICKET_BYTES_MAX).map(|it| it.parse())
+    {
+        status.metadata_mut().insert(TICKET_METADATA, ticket);
+    }
+    status
+}
+
+fn invalid(text: &str) -> Status {
+    refused(Failure::new(Code::InvalidArgument, text))
 }
 
 fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
@@ -113,6 +155,11 @@ pub(super) async fn execute(
         }),
         (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
         (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
+        (Some(_), Op::Put(_) | Op::Delete(_))
+            if keyspace.protocol().await.map_err(refused)?.is_hashed() =>
+        {
+            Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
+        }
         (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
     };
     reply.and_then(encode_reply).map_err(refused)
@@ -271,7 +318,10 @@ impl kv_server::Kv for Kv {
         let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let (count_only, is_descending) = (wire.count_only, wire.descending);
-        let mut scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+        let mut scan = match count_only || wire.count_total {
+            true => self.whole_scan(&keyspace, &wire).await?,
+            false => scan_of(keyspace.clone(), wire.clone()).map_err(refused)?,
+        };
         if count_only {
             let count = scan.count().await.map_err(refused)?;
             return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
@@ -287,10 +337,14 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
+        if request.get_ref().count_only {
+            let count = self.range(request).await?.into_inner();
+            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
+        }
         let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let is_descending = wire.descending;
-        let mut scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+        let mut scan = self.whole_scan(&keyspace, &wire).await?;
         let mut first = match wire.count_total {
             true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
             false => None,
@@ -327,6 +381,7 @@ impl kv_server::Kv for Kv {
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
+        check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
         if id.is_some() && has_several_keys(&op) {
             self.old_clients.on_single_shard_call(&keyspace);
@@ -375,7 +430,18 @@ impl kv_server::Kv for Kv {
             // After a split, one revision can't resume a watch of both halves.
             self.old_clients.on_single_shard_call(&keyspace);
         }
+        let from = request.get_ref().from_revision;
+        if from != 0 && !request.get_ref().resume_after.is_empty() {
+            return Err(invalid("watch refused: it has both from_revision and resume_after"));
+        }
         let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
+        // Only revision 1 means the same in every shard.
+        if let (2.., shards @ 2..) = (from, watch.from().len()) {
+            return Err(invalid(&format!(
+                "from_revision {from} belongs to one shard, but the keys span {shards} shards: use \
+                 resume_after, or 1 for all history"
+            )));
+        }
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         tokio::spawn(forward_watch(watch, sender, self.stop.clone()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
@@ -387,6 +453,11 @@ fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
     let mut watch = keyspace.watch(keys_of(wire.start, end));
     if wire.from_revision != 0 {
         watch = watch.from(Revision(wire.from_revision));
+    }
+    if !wire.resume_after.is_empty() {
+        let next =
+            |it: &pb::ShardRevision| (ShardId(it.shard), Revision(it.revision.saturating_add(1)));
+        watch = watch.resume(wire.resume_after.iter().map(next).collect());
     }
     if wire.prev_kv {
         watch = watch.with_previous();

@@ -1,7 +1,8 @@
 //! The gRPC service for streams. Any node forwards requests to the shard's leader, and keeps a
 //! worker's lease alive for the duration of its call.
 
-use std::collections::BTreeMap;
+mod deliveries;
+
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::deliveries::Deliveries;
 use super::kv::keyspace_of;
 
 /// Buffered responses per call.
@@ -147,9 +149,10 @@ impl streams_server::Streams for Streams {
             return Err(refused(Failure::new(Code::InvalidArgument, text)));
         };
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
+        let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
         let consumer = start(&keyspace, join).await.map_err(refused)?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(consume(consumer, requests, sender, self.stop.clone()));
+        tokio::spawn(consume(consumer, held, requests, sender, self.stop.clone()));
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 }
@@ -175,7 +178,9 @@ async fn send_messages(
         };
         let Some(page) = page else { return };
         let answer = page.map_err(refused).map(|(mut page, resume)| {
-            page.messages.truncate(usize::try_from(left).unwrap_or(usize::MAX));
+            let count = usize::try_from(left).unwrap_or(usize::MAX);
+            let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
+            page.messages.truncate(count);
             left -= page.messages.len() as u64;
             atoll_transport::call::encode_messages(page, resume)
         });
@@ -187,6 +192,10 @@ async fn send_messages(
 }
 
 async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
+    if join.worker.is_some() {
+        let text = "join refused: the field worker is for sessions; here the node holds the lease";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
     let mut consumer = keyspace.stream(join.stream).consumer(join.consumer);
     consumer = consumer.prefetch(match join.prefetch {
         0 => PREFETCH,
@@ -210,20 +219,20 @@ async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Fa
 /// Serves one worker until its call ends.
 async fn consume(
     mut consumer: Consumer,
+    mut held: Deliveries,
     mut requests: Streaming<pb::StreamConsumeRequest>,
     sender: mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>,
     stop: watch::Receiver<bool>,
 ) {
     let stopped = super::stopped(stop);
     tokio::pin!(stopped);
-    // Unacknowledged deliveries, by token.
-    let mut held: BTreeMap<u64, Delivery> = BTreeMap::new();
+
     let status = loop {
         tokio::select! {
             next = consumer.next() => match next {
-                Some(Ok(delivery)) => {
-                    let answer = encode(&delivery);
-                    held.insert(delivery.id().token.0, delivery);
+                Some(Ok(mut delivery)) => {
+                    let answer = encode(&mut delivery);
+                    held.insert(delivery).await;
                     if sender.send(Ok(answer)).await.is_err() {
                         return fail(consumer, held).await;
                     }
@@ -253,50 +262,42 @@ async fn consume(
 }
 
 /// After a broken call, fails each unacknowledged delivery before closing the consumer.
-async fn fail(consumer: Consumer, held: BTreeMap<u64, Delivery>) {
+async fn fail(consumer: Consumer, mut held: Deliveries) {
     let mut failing = JoinSet::new();
-    for delivery in held.into_values() {
+    for delivery in held.take_all() {
         failing.spawn(delivery.nak(None));
     }
     while failing.join_next().await.is_some() {}
-    leave(consumer, BTreeMap::new()).await;
+    leave(consumer, held).await;
 }
 
 /// Returns the worker's messages without counting a failed delivery.
-async fn leave(consumer: Consumer, held: BTreeMap<u64, Delivery>) {
+async fn leave(consumer: Consumer, mut held: Deliveries) {
     if let Err(failure) = consumer.close().await {
         tracing::debug!(%failure, "a worker's messages go to others when its session ends");
     }
-    held.into_values().for_each(Delivery::forget);
+    held.take_all().for_each(Delivery::forget);
 }
 
-fn encode(delivery: &Delivery) -> pb::StreamConsumeResponse {
+fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
     let one = pb::StreamDelivery {
         token: delivery.id().token.0,
         failures: delivery.failures(),
-        message: Some(encode_message(delivery.message().clone())),
+        message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one] }
 }
 
 /// Acknowledges or fails a delivery. If another worker has the message by now, the call continues.
-async fn settle(
-    request: pb::StreamConsumeRequest,
-    held: &mut BTreeMap<u64, Delivery>,
-) -> Result<(), Failure> {
+async fn settle(request: pb::StreamConsumeRequest, held: &mut Deliveries) -> Result<(), Failure> {
     let malformed = |text: &str| Err(Failure::new(Code::InvalidArgument, text));
-    let (token, nak) = match request.request {
-        Some(IncomingCall::Ack(ack)) => (ack.token, None),
-        Some(IncomingCall::Nak(nak)) => {
-            (nak.delivery.unwrap_or_default().token, Some(nak.pause_ms))
-        }
+    let (ack, nak) = match request.request {
+        Some(IncomingCall::Ack(ack)) => (ack, None),
+        Some(IncomingCall::Nak(nak)) => (nak.delivery.unwrap_or_default(), Some(nak.pause_ms)),
         Some(IncomingCall::Join(_)) => return malformed("a call joins one consumer only"),
         None => return malformed("the request is empty or of an unknown type"),
     };
-    let Some(delivery) = held.remove(&token) else {
-        let text = format!("no message is held with token {token}");
-        return Err(Failure::new(Code::PreconditionFailed, text));
-    };
+    let Some(delivery) = held.take(&ack)? else { return Ok(()) };
     let settled = match nak {
         None => delivery.ack().await,
         Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,

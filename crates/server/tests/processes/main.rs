@@ -26,6 +26,7 @@ mod doctor;
 mod etcd;
 mod expiry;
 mod faults;
+mod grpc_fields;
 mod hostile;
 mod import;
 mod interrupted;

@@ -63,6 +63,10 @@ fn encode_write(write: Write) -> pb::LeaderlessWrite {
 }
 
 fn decode_write(wire: pb::LeaderlessWrite) -> Result<Write, Failure> {
+    let takes_versions = matches!(wire.change, Some(Change::Put(_) | Change::Delete(_)));
+    if wire.only && !takes_versions || !wire.only && !wire.versions.is_empty() {
+        return Err(malformed("versions need the field only, and a put or delete"));
+    }
     let replaces = match wire.only {
         true => Replaces::These(wire.versions.into_iter().map(decode_version_id).collect()),
         false => Replaces::All,
@@ -121,6 +125,14 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
             LeaderlessOp::Write(writes.collect::<Result<_, _>>()?)
         }
         (true, Some(Read::VersionsOf(key))) => LeaderlessOp::Versions { key },
+        (true, Some(Read::Range(range)))
+            if range.at_revision != 0 || range.max_staleness_ms != 0 =>
+        {
+            return Err(malformed("a leaderless range has no at_revision or max_staleness_ms"));
+        }
+        (true, Some(Read::Range(range))) if !["", &wire.keyspace].contains(&&*range.keyspace) => {
+            return Err(malformed("the range names another keyspace than its request"));
+        }
         (true, Some(Read::Range(range))) => LeaderlessOp::Range(decode_range(range)?.0),
         (true, Some(Read::Counters(query))) => LeaderlessOp::Counters(list(query)),
         (true, Some(Read::Elements(query))) => LeaderlessOp::Elements(list(query)),

@@ -18,6 +18,9 @@ use super::malformed;
 fn decode_mode(wire: Option<pb::LockMode>) -> Result<Mode, Failure> {
     let Some(wire) = wire else { return Ok(Mode::Exclusive) };
     Ok(match Kind::try_from(wire.kind) {
+        Ok(Kind::Exclusive | Kind::Shared) if wire.permits != 0 => {
+            return Err(malformed("lock mode refused: permits need the kind PERMITS"));
+        }
         Ok(Kind::Exclusive) => Mode::Exclusive,
         Ok(Kind::Shared) => Mode::Shared,
         Ok(Kind::Permits) => Mode::Permits(wire.permits),
@@ -41,7 +44,10 @@ fn encode_mode(mode: Mode) -> pb::LockMode {
 pub fn decode_acquire(wire: pb::AcquireRequest) -> Result<AcquireOp, Failure> {
     let session = named(wire.session, "acquire refused: session")?;
     let wait = match (wire.wait_forever, wire.wait_ms) {
-        (true, _) => Wait::Forever,
+        (true, 0) => Wait::Forever,
+        (true, _) => {
+            return Err(malformed("acquire refused: it has both wait_ms and wait_forever"));
+        }
         (false, 0) => Wait::No,
         (false, ms) => Wait::For(ms),
     };

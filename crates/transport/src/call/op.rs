@@ -77,6 +77,37 @@ pub fn decode_txn(wire: pb::TxnRequest) -> Result<TxnOp, Failure> {
     decode_nested(wire, 1)
 }
 
+/// Refuses the fields of steps that only the whole transaction can have. Not for a `Call`, whose
+/// shard selects the keyspace.
+///
+/// # Errors
+/// [`Code::InvalidArgument`] for a step with an id or another keyspace.
+pub fn check_steps(txn: &pb::TxnRequest, keyspace: &str) -> Result<(), Failure> {
+    use pb::txn_step::Step;
+    for step in txn.then.iter().chain(&txn.otherwise).filter_map(|it| it.step.as_ref()) {
+        let (named, id) = match step {
+            Step::Put(put) => (&put.keyspace, put.id),
+            Step::Delete(delete) => (&delete.keyspace, delete.id),
+            Step::Range(range) => (&range.keyspace, None),
+            Step::Publish(publish) => (&publish.keyspace, None),
+            Step::Txn(inner) => {
+                check_steps(inner, keyspace)?;
+                (&inner.keyspace, inner.id)
+            }
+            Step::Ack(_) => continue,
+        };
+        if !named.is_empty() && named != keyspace {
+            return Err(malformed(format!(
+                "transaction in keyspace {keyspace} refused: a step names keyspace {named}"
+            )));
+        }
+        if id.is_some() {
+            return Err(malformed("transaction refused: a step has an id of its own"));
+        }
+    }
+    Ok(())
+}
+
 fn decode_nested(wire: pb::TxnRequest, depth: usize) -> Result<TxnOp, Failure> {
     if depth > TXN_DEPTH_MAX {
         return Err(malformed(format!(
@@ -118,6 +149,10 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
 
 pub(super) fn decode_compare(wire: pb::Compare) -> Result<Compare, Failure> {
     use pb::compare::{Relation as WireRelation, Target};
+    let is_value = wire.target == Target::Value as i32;
+    if is_value && wire.number != 0 || !is_value && !wire.value.is_empty() {
+        return Err(malformed("compare refused: target VALUE takes value, all others number"));
+    }
     let target = match Target::try_from(wire.target) {
         Ok(Target::Version) => CompareTarget::Version(wire.number),
         Ok(Target::CreateRevision) => CompareTarget::Create(Revision(wire.number)),

@@ -87,6 +87,9 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
             let (query, consistency) = decode_range(range)?;
             RequestBody::Range { query, consistency }
         }
+        Body::Watch(watch) if !watch.resume_after.is_empty() => {
+            return Err(malformed("a call watches one shard: use from_revision"));
+        }
         Body::Watch(watch) => RequestBody::Watch(decode_watch(watch)),
         Body::Cancel(cancel) => RequestBody::CancelWatch { watch: cancel.watch },
         Body::Transfer(transfer) => RequestBody::Transfer(NodeId(transfer.to)),

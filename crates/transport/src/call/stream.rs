@@ -124,6 +124,9 @@ fn decode_delivery_id(wire: pb::StreamAck) -> DeliveryId {
 pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failure> {
     let command = wire.command.ok_or_else(|| malformed("stream command is not known"))?;
     Ok(match command {
+        Command::Create(create) if !create.subjects.is_empty() => {
+            return Err(malformed("a call to a shard sets no subjects: use Streams.Create"));
+        }
         Command::Create(create) => StreamOp::Create {
             stream: create.stream,
             options: decode_stream_options(create.options),

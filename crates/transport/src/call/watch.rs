@@ -38,6 +38,7 @@ pub(super) fn encode_watch(spec: WatchSpec) -> pb::WatchRequest {
         no_deletes: spec.deletes == Include::No,
         progress: spec.progress == Include::Yes,
         keys_only: spec.values == Include::No,
+        resume_after: Vec::new(),
     }
 }
 
