@@ -15,7 +15,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use super::Call;
 use super::translate::{key_value, range_end, revision};
 
-/// Size limit of a response. Larger ranges must be paginated.
+/// Size limit of a response. A page in key order ends there, other ranges are refused.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// A read restarts if history is compacted between its pages.
 const ATTEMPTS_MAX: u32 = 3;
@@ -57,12 +57,14 @@ impl Filters {
 pub(super) struct Found {
     kvs: Vec<KeyValue>,
     count: u64,
+    /// The page ended at `RESPONSE_BYTES_MAX`, before its limit.
+    is_cut: bool,
 }
 
 impl From<Option<KeyValue>> for Found {
     fn from(kv: Option<KeyValue>) -> Self {
         let count = u64::from(kv.is_some());
-        Self { kvs: kv.into_iter().collect(), count }
+        Self { kvs: kv.into_iter().collect(), count, is_cut: false }
     }
 }
 
@@ -127,7 +129,7 @@ impl Plan {
         let (newest, page) = ask(call, self.query.clone(), self.consistency).await?;
         let at = page.revision;
         let mut bytes: u64 = page.kvs.iter().map(KeyValue::cost).sum();
-        let mut found = Found { kvs: page.kvs, count: page.count };
+        let mut found = Found { kvs: page.kvs, count: page.count, is_cut: false };
         let mut next = page.more;
         // Later pages are read at the revision of the first.
         let from = |key: Bytes| {
@@ -145,17 +147,7 @@ impl Plan {
             let query = RangeQuery { limit: left, ..from(key) };
             let (_, page) = ask(call, query, Consistency::Linearizable).await?;
             bytes += page.kvs.iter().map(KeyValue::cost).sum::<u64>();
-            if bytes > RESPONSE_BYTES_MAX {
-                let text = format!(
-                    "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit"
-                );
-                return Err(Failure::new(Code::Overloaded, text));
-            }
-            if self.query.limit.is_none() {
-                found.count += page.count;
-            }
-            found.kvs.extend(page.kvs);
-            next = page.more;
+            next = self.add_page(&mut found, page, bytes)?;
         }
         let is_counted_apart = self.query.limit.is_some() || self.query.count_only;
         let mut uncounted = page.uncounted.filter(|_| is_counted_apart);
@@ -166,6 +158,31 @@ impl Plan {
             uncounted = page.uncounted;
         }
         Ok((newest, found))
+    }
+
+    /// Adds a later page, with which the response would have `bytes`. Returns where to continue.
+    fn add_page(
+        &self,
+        found: &mut Found,
+        page: RangePage,
+        bytes: u64,
+    ) -> Result<Option<Bytes>, Failure> {
+        if bytes <= RESPONSE_BYTES_MAX {
+            if self.query.limit.is_none() {
+                found.count += page.count;
+            }
+            found.kvs.extend(page.kvs);
+            return Ok(page.more);
+        }
+        // Only a client that paginates by key can continue after a shorter page.
+        if self.query.limit.is_none() || self.sort.is_some() {
+            let text = format!(
+                "the range holds over {RESPONSE_BYTES_MAX} bytes, paginate with a limit in key order"
+            );
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        found.is_cut = true;
+        Ok(None)
     }
 
     /// Whether a point read, which is faster than a range, can serve this.
@@ -202,13 +219,14 @@ impl Plan {
         if page.uncounted.is_some() || (page.more.is_some() && !is_limited) {
             return None;
         }
-        Some(Found { kvs: page.kvs, count: page.count })
+        Some(Found { kvs: page.kvs, count: page.count, is_cut: false })
     }
 
     /// Filters, sorts and truncates. As in etcd, this does not affect the count.
     pub(super) fn finish(&self, found: Found) -> pb::RangeResponse {
-        let Found { mut kvs, count } = found;
-        let mut more = self.query.limit.is_some_and(|limit| count > limit && !kvs.is_empty());
+        let Found { mut kvs, count, is_cut } = found;
+        let mut more =
+            is_cut || self.query.limit.is_some_and(|limit| count > limit && !kvs.is_empty());
         kvs.retain(|kv| self.filters.matches(kv));
         if let Some((target, direction)) = self.sort {
             kvs.sort_by(|a, b| {
@@ -251,5 +269,33 @@ async fn ask(
             let text = format!("unexpected response to a range: {other:?}");
             Err(Failure::new(Code::Internal, text))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_page_ends_early_only_where_the_client_can_continue() {
+        let read = |request| {
+            let (plan, mut found) = (Plan::new(request), Found::from(Some(KeyValue::default())));
+            let page = RangePage {
+                kvs: vec![KeyValue::default()],
+                more: Some("c".into()),
+                ..RangePage::default()
+            };
+            assert_eq!(plan.add_page(&mut found, page, RESPONSE_BYTES_MAX + 1).ok()?, None);
+            let response = plan.finish(found);
+            Some((response.kvs.len(), response.more))
+        };
+        let limited = || pb::RangeRequest { limit: 10_000, ..Default::default() };
+        assert_eq!(read(limited()), Some((1, true)));
+        assert_eq!(read(pb::RangeRequest::default()), None);
+        assert_eq!(read(pb::RangeRequest { min_mod_revision: 2, ..limited() }), None);
+        assert_eq!(
+            read(pb::RangeRequest { sort_target: SortTarget::Mod as i32, ..limited() }),
+            None
+        );
     }
 }
