@@ -197,3 +197,27 @@ async fn node_forgets_deliveries_that_transactions_acknowledged() {
     send(Consume::Ack(ack(9, tokens[&1])));
     assert_refused(within("the end", LONG, deliveries.message()).await, "belongs to offset 1 ");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
+    use atoll_transport::stub::etcdserverpb::{cluster_client, kv_client};
+    use atoll_wire::etcd::etcdserverpb as etcd;
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(2, &[]).await;
+    done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
+    let mut kv = kv_client::KvClient::new(channel(&cluster));
+    let mut put = Request::new(etcd::PutRequest { key: "a".into(), ..Default::default() });
+    put.metadata_mut().insert("atoll-keyspace", "carts".parse().unwrap());
+    assert_refused(kv.put(put).await, "is leaderless");
+    let compare = vec![etcd::Compare { key: "a".into(), result: 9, ..Default::default() }];
+    assert_refused(kv.txn(etcd::TxnRequest { compare, ..Default::default() }).await, "unknown");
+
+    let mut members = cluster_client::ClusterClient::new(channel(&cluster));
+    let list = |linearizable| Request::new(etcd::MemberListRequest { linearizable });
+    assert_eq!(members.member_list(list(true)).await.unwrap().into_inner().members.len(), 1);
+    cluster.kill_node(2);
+    members.member_list(list(false)).await.unwrap();
+    let mut without_majority = list(true);
+    without_majority.set_timeout(Duration::from_millis(500));
+    members.member_list(without_majority).await.unwrap_err();
+}

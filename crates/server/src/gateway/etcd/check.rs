@@ -56,8 +56,17 @@ pub(super) fn delete(request: &pb::DeleteRangeRequest) -> Result<(), Status> {
 pub(super) fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let Some(left) = ops_max.checked_sub(longest) else { return Err(refusal::too_many_ops()) };
-    request.compare.iter().try_for_each(|compare| key(&compare.key))?;
+    request.compare.iter().try_for_each(compare)?;
     request.success.iter().chain(&request.failure).try_for_each(|op| step(op, left))
+}
+
+/// An unknown number would be read as "version equals".
+fn compare(compare: &pb::Compare) -> Result<(), Status> {
+    key(&compare.key)?;
+    if compare.result() as i32 == compare.result && compare.target() as i32 == compare.target {
+        return Ok(());
+    }
+    Err(Status::invalid_argument("etcdserver: unknown compare result or target"))
 }
 
 fn step(op: &pb::RequestOp, ops_max: usize) -> Result<(), Status> {

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use atoll_base::NodeId;
+use atoll_base::{NodeId, ShardId};
 use atoll_client::{NodeRecord, ReplicaMember, Role};
+use atoll_cluster::Catalog;
 use atoll_transport::stub::etcdserverpb::cluster_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::time::Instant;
@@ -36,6 +37,11 @@ fn member(node: &NodeRecord, role: Role, scheme: &str) -> pb::Member {
     }
 }
 
+fn members_in(catalog: &Catalog, shard: ShardId, scheme: &str) -> Vec<pb::Member> {
+    let role = |node: &NodeRecord| catalog.shard(shard)?.record.descriptor.role_of(node.id);
+    catalog.nodes().filter_map(|node| Some(member(node, role(node)?, scheme))).collect()
+}
+
 impl Call {
     /// The store's replicas, as this node knows them.
     pub(super) fn replicas(&self) -> Vec<ReplicaMember> {
@@ -46,12 +52,7 @@ impl Call {
     }
 
     fn members(&self, scheme: &str) -> Vec<pb::Member> {
-        let mut replicas = self.replicas();
-        replicas.sort_by_key(|replica| replica.node);
-        self.store.ctx.catalog.with(|catalog| {
-            let of = |r: &ReplicaMember| Some(member(catalog.node(r.node)?, r.role, scheme));
-            replicas.iter().filter_map(of).collect()
-        })
+        self.store.ctx.catalog.with(|catalog| members_in(catalog, self.store.shard, scheme))
     }
 
     fn role_of(&self, node: u64) -> Option<Role> {
@@ -148,6 +149,14 @@ impl cluster_server::Cluster for Etcd {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let call = self.open(&request).await?;
+        if request.get_ref().linearizable {
+            let newest = call.client.newest_catalog().await.map_err(|f| refused(&f))?;
+            let members = members_in(&newest, call.store.shard, self.shared.scheme);
+            return Ok(Response::new(pb::MemberListResponse {
+                header: call.header_now(),
+                members,
+            }));
+        }
         let (header, members) = (call.header_now(), call.members(self.shared.scheme));
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }

@@ -233,6 +233,10 @@ impl Etcd {
             }
             other => other?,
         };
+        if info.keyspace.protocol.is_hashed() {
+            let holder = format!("keyspace {name}");
+            return Err(atoll_cluster::leaderless::unsupported(holder, "revisions"));
+        }
         let [shard] = &info.shards[..] else {
             let count = info.shards.len();
             let text = format!("keyspace {name} has {count} shards, etcd's api needs one");
