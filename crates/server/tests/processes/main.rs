@@ -38,6 +38,7 @@ mod locks;
 mod members;
 mod merge;
 mod old_clients;
+mod options;
 mod packaging;
 mod passing_conditions;
 mod primary_backup;

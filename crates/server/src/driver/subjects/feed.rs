@@ -27,6 +27,19 @@ const NODE_BYTES_MAX: u64 = 256 << 20;
 const MESSAGE_OVERHEAD: u64 = 256;
 /// The header with the deduplication id.
 const ID_HEADER: &str = "Nats-Msg-Id";
+/// The header with the stream that must store the message.
+const STREAM_HEADER: &str = "Nats-Expected-Stream";
+/// How the headers begin with which JetStream's clients ask for what streams here can't do.
+const UNSUPPORTED_HEADERS: [&str; 7] = [
+    "Nats-Expected-",
+    "Nats-Rollup",
+    "Nats-TTL",
+    "Nats-Incr",
+    "Nats-Batch-",
+    "Nats-Schedule",
+    "Nats-Required-Api-Level",
+];
+const OTHER_STREAM: &str = "expected stream does not match";
 
 /// The streams that have subjects.
 #[derive(Default)]
@@ -119,7 +132,7 @@ impl Subjects {
 impl Feed {
     /// Queues a message. Returns whether its publisher has to wait for [`Self::has_space`].
     pub(super) fn push(&self, message: &Message<'_>) -> Result<bool, Failure> {
-        let queued = (stream_message(message)?, message.reply.to_owned());
+        let queued = (stream_message(message, &self.name.1)?, message.reply.to_owned());
         let (bytes, waiting) = (size(&queued), self.node_bytes.load(Relaxed));
         if waiting + bytes > NODE_BYTES_MAX {
             let text = format!("{waiting} bytes wait for streams, limit {NODE_BYTES_MAX}");
@@ -192,10 +205,13 @@ impl Feed {
                 format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
             }
             Err(failure) => {
-                // JetStream's codes: stream not found, too large, store failed, unavailable.
+                // JetStream's codes: stream not found, too large, other stream, bad request, store
+                // failed, unavailable.
                 let (code, err_code) = match (failure.code, failure.happened) {
                     (Code::NotFound, Happened::No) => (404, 10059),
                     (Code::TooLarge, Happened::No) => (400, 10054),
+                    _ if failure.message == OTHER_STREAM => (400, 10060),
+                    (Code::Unsupported, Happened::No) => (400, 10003),
                     (_, Happened::No) => (503, 10077),
                     _ => (503, 10008),
                 };
@@ -211,9 +227,23 @@ fn size((message, reply): &(NewMessage, String)) -> u64 {
     message.cost() + reply.len() as u64 + MESSAGE_OVERHEAD
 }
 
-fn stream_message(message: &Message<'_>) -> Result<NewMessage, Failure> {
+fn check_header(name: &str, value: &str, stream: &[u8]) -> Result<(), Failure> {
+    let begins_with = |it: &&str| name.get(..it.len()).is_some_and(|n| n.eq_ignore_ascii_case(it));
+    if name.eq_ignore_ascii_case(STREAM_HEADER) {
+        if !value.is_empty() && value.as_bytes() != stream {
+            return Err(Failure::new(Code::PreconditionFailed, OTHER_STREAM));
+        }
+    } else if !value.is_empty() && UNSUPPORTED_HEADERS.iter().any(begins_with) {
+        let text = format!("message not stored: header {name:.64} is not supported");
+        return Err(Failure::new(Code::Unsupported, text));
+    }
+    Ok(())
+}
+
+fn stream_message(message: &Message<'_>, stream: &[u8]) -> Result<NewMessage, Failure> {
     let headers = Headers::decode(message.headers)
         .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
+    headers.iter().try_for_each(|(name, value)| check_header(name, value, stream))?;
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     let id = headers.iter().find(|(name, value)| *name == ID_HEADER && !value.is_empty());
     Ok(NewMessage {
