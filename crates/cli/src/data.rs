@@ -47,10 +47,10 @@ pub struct PutArgs {
         allow_negative_numbers = true
     )]
     value: Option<OsString>,
-    /// Read the value from standard input
+    /// Read the value from standard input, as raw bytes
     #[arg(long, conflicts_with = "file")]
     stdin: bool,
-    /// Read the value from a file
+    /// Read the value from a file, as raw bytes
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
     /// Print the previous value
@@ -176,6 +176,9 @@ pub struct GetArgs {
 impl GetArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let encoding = self.text.encoding();
+        if self.raw && self.data.format() == Format::Json {
+            return Err(Problem::usage("--raw cannot be used with --output json"));
+        }
         let at = self.fresh.at.map(Revision);
         let options = ReadOptions { consistency: self.fresh.consistency()?, at };
         let key = encoding.decode(&self.key)?;
@@ -368,6 +371,7 @@ impl ScanArgs {
 
     async fn print(&self, keyspace: &Keyspace) -> Result<Ended, Problem> {
         let scan = self.scan(keyspace.scan(self.range.keys(self.text)?))?;
+        scan.check_revision().await?;
         if self.count {
             let count = scan.count().await?;
             match self.data.format() {

@@ -28,10 +28,10 @@ pub struct ElectArgs {
     )]
     value: Option<String>,
     /// Show the current leader
-    #[arg(long, conflicts_with = "observe")]
+    #[arg(long, conflicts_with_all = ["observe", "wait", "command"])]
     leader: bool,
     /// Watch for leader changes
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["wait", "command"])]
     observe: bool,
     /// With --observe: exit after this many updates
     #[arg(long, requires = "observe")]

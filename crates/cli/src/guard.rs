@@ -29,6 +29,10 @@ impl GuardArgs {
 
     /// Attaches the guards from the flags and the environment to `keyspace`.
     pub(crate) async fn over(&self, keyspace: Keyspace) -> Result<Keyspace, Problem> {
+        // An unset variable in a script must not remove the condition.
+        if self.guard.iter().any(|guard| guard.is_empty()) {
+            return Err(Problem::usage("--guard is empty; nothing was written"));
+        }
         let inherited = std::env::var_os(GUARD).unwrap_or_default();
         let inherited = inherited.as_bytes().split(|byte| *byte == b'\n');
         let given = self.guard.iter().map(|guard| guard.as_bytes());

@@ -71,7 +71,7 @@ enum LeaseCommand {
 struct ShardArgs {
     #[command(flatten)]
     data: DataArgs,
-    /// Limit the lease to the shard of this key
+    /// Limit the lease to the shard of this key, given as plain text
     #[arg(long)]
     key: Option<String>,
 }

@@ -211,6 +211,9 @@ impl CreateArgs {
 
 impl PublishArgs {
     async fn run(self) -> Result<Ended, Problem> {
+        if self.id.as_ref().is_some_and(|id| id.is_empty()) {
+            return Err(Problem::usage("--id is empty, so a retry would not be detected"));
+        }
         let stream = self.at.stream().await?;
         let encoding = self.at.text.encoding();
         let part = |given: &Option<OsString>| match given {

@@ -35,7 +35,7 @@ pub struct TxnArgs {
     file: Option<PathBuf>,
     /// Print the outcome of an earlier transaction, by the ticket in its error message. Aborts it
     /// if it has not been applied yet
-    #[arg(long, value_name = "TICKET", conflicts_with_all = ["transaction", "file"])]
+    #[arg(long, value_name = "TICKET", conflicts_with_all = ["transaction", "file", "guard"])]
     outcome: Option<String>,
 }
 
@@ -136,6 +136,16 @@ impl TxnArgs {
             Some(_) => Problem::from(failure).with(" for atoll txn --outcome"),
             None => failure.into(),
         })?;
+        for result in &done.results {
+            if let TxnResult::Range(page) = result
+                && let Some(next) = &page.more
+            {
+                note!(
+                    "a range exceeds one page: the keys from {} on are left out",
+                    next.escape_ascii()
+                );
+            }
+        }
         match self.data.format() {
             Format::Json => print_line(done_json(&done))?,
             Format::Table => print(&done)?,
@@ -208,6 +218,13 @@ impl Condition {
         };
         let mut targets = Vec::new();
         if let Some(exists) = self.exists {
+            let exists = match self.op {
+                Op::Equal => exists,
+                Op::NotEqual => !exists,
+                Op::Less | Op::Greater => {
+                    return Err(Problem::usage("exists takes the op = or !="));
+                }
+            };
             relation = if exists { Relation::Greater } else { Relation::Equal };
             targets.push(CompareTarget::Version(0));
         }
@@ -301,7 +318,9 @@ fn done_json(done: &TxnResponse) -> Value {
         TxnResult::Delete { deleted, .. } => json!({ "delete": { "deleted": deleted } }),
         TxnResult::Range(page) => {
             let kvs: Vec<Value> = page.kvs.iter().map(|kv| kv_json(kv, Encoding::Plain)).collect();
-            json!({ "get": { "kvs": kvs } })
+            let mut get = serde_json::Map::from_iter([("kvs".to_owned(), kvs.into())]);
+            page.more.iter().for_each(|next| Encoding::Plain.put_json(&mut get, "next", next));
+            json!({ "get": get })
         }
         TxnResult::Txn { succeeded, .. } => json!({ "txn": { "succeeded": succeeded } }),
         TxnResult::Stream(StreamReply::Published(all)) => {

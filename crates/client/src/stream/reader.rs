@@ -160,7 +160,7 @@ impl MessageReader {
         match self.stream.query_until(query, deadline).await {
             Ok(StreamQueryResponse::Messages { page, resume }) => {
                 let first = page.messages.first().map_or(resume, |message| message.offset);
-                if let (ReadFrom::Offset(from), Some(_)) = (self.query.from, self.query.birth) {
+                if let ReadFrom::Offset(from @ 1..) = self.query.from {
                     self.skipped += first.saturating_sub(from);
                 }
                 self.query.birth = Some(page.birth);

@@ -20,3 +20,29 @@ async fn jetstream_headers_are_checked_or_refused() {
         expect(&cluster, &format!("request new x -H Nats-{header}"), 0, response).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flags_take_effect_or_are_refused() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    for (line, code, text) in [
+        ("put a 1 --guard=", 2, "--guard is empty"),
+        ("get a --raw -o json", 2, "--raw cannot"),
+        ("elect boss --leader --wait 5", 2, "cannot be used with"),
+        (r#"txn {"compare":[{"key":"a","op":"!=","exists":true}]}"#, 0, "conditions held"),
+        ("keyspace split default --at m", 0, ""),
+        ("scan --at 1", 2, "span 2 shards"),
+        ("scan --at 1 --to m", 0, "0 keys"),
+        ("keyspace create carts --protocol leaderless --history 5", 2, "nor history"),
+        ("keyspace create carts --protocol leaderless --shards 1", 0, ""),
+        ("get -k carts a --max-age 1", 3, "no bounds on staleness"),
+        ("scan -k carts --max-age 1", 3, "no bounds on staleness"),
+        ("stream create last --max-messages 1", 0, ""),
+        ("stream publish last x --id=", 2, "--id is empty"),
+        ("stream publish last x", 0, ""),
+        ("stream publish last y", 0, ""),
+        ("stream read last --from 1", 0, "1 messages were removed"),
+    ] {
+        expect(&cluster, line, code, text).await;
+    }
+}
