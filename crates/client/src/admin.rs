@@ -1,22 +1,17 @@
-//! Keyspace and cluster administration. Each change is planned by `atoll_cluster::plan` and
-//! committed as a catalog transaction, so concurrent clients cannot overwrite each other.
+//! Keyspace and cluster administration. `catalog_change` commits the changes.
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, NodeId, Revision, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
-use atoll_cluster::plan::{self, KeyspaceSpec};
+use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{Op, Reply, TxnOp};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::call::{Applied, Where, unexpected};
-use crate::catalog_watcher::wait_for_revision;
+use crate::call::unexpected;
 use crate::client::Client;
 
-/// Maximum attempts at a catalog change that conflicts with concurrent ones.
-pub(crate) const PLANS_MAX: usize = 20;
 /// How long the shards of a new keyspace may take to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a status request to one node.
@@ -105,17 +100,29 @@ impl Client {
     /// # }
     /// ```
     pub async fn create_keyspace(&self, spec: &KeyspaceSpec) -> Result<KeyspaceInfo, Failure> {
-        let plan = |catalog: &Catalog| {
-            let plan = plan::create_keyspace(catalog, spec)?;
-            Ok((plan.txn, KeyspaceInfo { keyspace: plan.keyspace, shards: plan.shards }))
+        self.create(spec, None).await
+    }
+
+    pub(crate) async fn create(
+        &self,
+        spec: &KeyspaceSpec,
+        min_in_sync: Option<u32>,
+    ) -> Result<KeyspaceInfo, Failure> {
+        self.change_keyspaces(Change::Create(spec.clone(), min_in_sync)).await?;
+        let map = self.inner().map.load_full();
+        let created = match map.catalog.keyspace(&spec.name) {
+            Some(at) => info(&map.catalog, &at.record),
+            None => self
+                .describe_keyspace(&spec.name)
+                .await
+                .map_err(|it| it.with_happened(Happened::Yes))?,
         };
-        let created = self.change_catalog(plan).await?;
         self.await_leaders(&created).await;
         Ok(created)
     }
 
     /// Waits until every shard has a leader, at most for `ELECTION_TIMEOUT`.
-    pub(crate) async fn await_leaders(&self, created: &KeyspaceInfo) {
+    async fn await_leaders(&self, created: &KeyspaceInfo) {
         let keyspace = self.keyspace(&created.keyspace.name);
         let deadline = self.default_deadline().min(Instant::now() + ELECTION_TIMEOUT);
         let mut requests = JoinSet::new();
@@ -133,7 +140,7 @@ impl Client {
     /// `NotFound`, `PreconditionFailed` for the cluster's own keyspaces; otherwise as a put.
     pub async fn drop_keyspace(&self, name: &str) -> Result<(), Failure> {
         self.await_resolved(&[name]).await;
-        self.change_catalog(|catalog| Ok((plan::drop_keyspace(catalog, name)?, ()))).await
+        self.change_keyspaces(Change::Drop(name.to_owned())).await
     }
 
     /// Renames keyspaces atomically, given pairs of old and new name. An existing keyspace with a
@@ -144,7 +151,7 @@ impl Client {
     pub async fn rename_keyspaces(&self, names: &[(String, String)]) -> Result<(), Failure> {
         let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
         self.await_resolved(&replaced).await;
-        self.change_catalog(|catalog| Ok((plan::rename_keyspaces(catalog, names)?, ()))).await
+        self.change_keyspaces(Change::Rename(names.to_vec())).await
     }
 
     /// Lists all keyspaces, ordered by name.
@@ -255,56 +262,12 @@ impl Client {
         replicas.sort_by_key(|replica| replica.shard);
         Ok(replicas)
     }
-
-    /// Commits the change that `plan` derives from the latest catalog. Plans again on a conflict.
-    pub(crate) async fn change_catalog<T>(
-        &self,
-        plan: impl Fn(&Catalog) -> Result<(TxnOp, T), Failure>,
-    ) -> Result<T, Failure> {
-        let deadline = self.default_deadline();
-        let inner = self.inner();
-        for _ in 0..PLANS_MAX {
-            inner.newest_map(deadline).await?;
-            let (txn, result) = plan(&inner.map.load().catalog)?;
-            if self.commit_catalog_txn(txn, deadline).await? {
-                return Ok(result);
-            }
-        }
-        Err(too_many_plans())
-    }
-
-    /// Commits a catalog transaction. Returns false if the catalog changed since it was planned.
-    pub(crate) async fn commit_catalog_txn(
-        &self,
-        txn: TxnOp,
-        deadline: Instant,
-    ) -> Result<bool, Failure> {
-        let dest = Where::Shard(ShardId::SYSTEM);
-        let Applied { reply, .. } = self.inner().command(dest, Op::Txn(txn), deadline).await?;
-        match reply {
-            Reply::Txn { succeeded: true, revision, .. } => {
-                self.wait_for_catalog(revision, deadline).await;
-                Ok(true)
-            }
-            Reply::Txn { succeeded: false, .. } => Ok(false),
-            other => Err(unexpected("a transaction", &ResponseBody::Command(other))),
-        }
-    }
-
-    async fn wait_for_catalog(&self, revision: Revision, deadline: Instant) {
-        wait_for_revision(self.inner(), self.inner().outcome.clone(), revision, deadline).await;
-    }
 }
 
 /// The shards that the catalog assigns to `node`.
 fn shards_of(catalog: &Catalog, node: NodeId) -> Vec<ShardId> {
     let has = |d: &&Descriptor| !d.dropped && d.members.iter().any(|m| m.node == node);
     catalog.descriptors().filter(has).map(|d| d.shard).collect()
-}
-
-pub(crate) fn too_many_plans() -> Failure {
-    let text = format!("the catalog changed concurrently in each of {PLANS_MAX} attempts");
-    Failure::new(Code::Overloaded, text)
 }
 
 fn info(catalog: &Catalog, keyspace: &KeyspaceRecord) -> KeyspaceInfo {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Revision, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::auth::{Auth, AuthChange, AuthMode, MODE_KEY};
-use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Op, Reply};
+use atoll_cluster::plan::Change;
+use atoll_cluster::{Consistency, RequestBody};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
 use atoll_wire::etcd::etcdserverpb::AuthStatusRequest;
@@ -14,8 +14,6 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::{PLANS_MAX, too_many_plans};
-use crate::call::{Where, unexpected};
 use crate::client::Client;
 use crate::password::random_secret;
 
@@ -41,11 +39,15 @@ impl Client {
     /// # Errors
     /// `PermissionDenied` without the role `root`, unless access control is off.
     pub async fn auth(&self) -> Result<Arc<Auth>, Failure> {
-        // A read of the whole catalog would skip what the caller may not see.
+        self.check_reads_users().await?;
+        Ok(self.newest_catalog().await?.auth().clone())
+    }
+
+    /// A read of the whole catalog would skip what the caller may not see.
+    pub(crate) async fn check_reads_users(&self) -> Result<(), Failure> {
         let consistency = Consistency::Linearizable;
         let mode = RequestBody::Get { key: MODE_KEY.into(), at: None, consistency };
-        self.ask_leader(ShardId::SYSTEM, mode).await?;
-        Ok(self.newest_catalog().await?.auth().clone())
+        self.ask_leader(ShardId::SYSTEM, mode).await.map(drop)
     }
 
     /// Changes users or roles, and waits up to 3 s until all nodes enforce the change.
@@ -64,26 +66,16 @@ impl Client {
     /// # }
     /// ```
     pub async fn change_auth(&self, change: &AuthChange) -> Result<AuthResponse, Failure> {
-        let (mut conflicts, mut records) = (0, 0);
-        while conflicts < PLANS_MAX {
-            let auth = self.auth().await?;
-            self.inner().map.load().catalog.format().require(ClusterFormat::V2, "users")?;
-            let (txn, remaining) = change.plan(&auth)?;
-            let changed = txn.then.len() - 1;
+        let (change, mut records) = (Change::Users(change.clone()), 0);
+        loop {
             // This does not wait for the client's own map: the change may have locked it out.
-            let (system, deadline) = (Where::Shard(ShardId::SYSTEM), self.default_deadline());
-            match self.inner().command(system, Op::Txn(txn), deadline).await?.reply {
-                Reply::Txn { succeeded: false, .. } => conflicts += 1,
-                Reply::Txn { revision, .. } => {
-                    records += changed;
-                    if remaining == 0 {
-                        return Ok(AuthResponse { records, ..self.await_auth(revision).await });
-                    }
-                }
-                other => return Err(unexpected("a transaction", &ResponseBody::Command(other))),
+            let done = self.request_change(&change, self.default_deadline()).await?;
+            // Each transaction also rewrites the mode.
+            records += done.records.saturating_sub(1);
+            if !done.has_more {
+                return Ok(AuthResponse { records, ..self.await_auth(done.revision).await });
             }
         }
-        Err(too_many_plans())
     }
 
     /// Sets the access control mode.

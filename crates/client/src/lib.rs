@@ -52,6 +52,7 @@ mod barrier;
 mod batch;
 mod cached;
 mod call;
+mod catalog_change;
 mod catalog_watcher;
 mod client;
 mod coordinator;

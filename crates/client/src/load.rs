@@ -61,9 +61,9 @@ impl Client {
             for (stream, patterns) in &wanted {
                 txn.then.extend(current.plan(stream, patterns)?);
             }
-            Ok((txn, ()))
+            Ok(Some(txn))
         };
-        self.change_catalog(plan).await
+        self.change_if_needed(plan, self.default_deadline()).await
     }
 }
 

@@ -15,7 +15,6 @@ use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 use tokio::time::Instant;
 
-use crate::admin::PLANS_MAX;
 use crate::call::{RETRY_LATER, Where, unexpected};
 use crate::catalog_watcher::is_unreachable;
 use crate::client::Client;
@@ -126,23 +125,6 @@ impl Client {
         change.wait = self.inner().options.timeout;
         change.pin = Pin::Leader;
         change.lead(shard).await
-    }
-
-    /// Commits the change that `plan` derives from the latest catalog, if any.
-    pub(crate) async fn change_if_needed(
-        &self,
-        plan: impl Fn(&Catalog) -> Result<Option<TxnOp>, Failure>,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let inner = self.inner();
-        for _ in 0..PLANS_MAX {
-            inner.newest_map(deadline).await?;
-            let Some(txn) = plan(&inner.map.load().catalog)? else { return Ok(()) };
-            if self.commit_catalog_txn(txn, deadline).await? {
-                return Ok(());
-            }
-        }
-        Err(crate::admin::too_many_plans())
     }
 }
 

@@ -10,10 +10,11 @@ use atoll_cluster::plan::merge::{self, Step};
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, ResponseBody};
 use atoll_raft::Role;
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::admin::{PLANS_MAX, too_many_plans};
 use crate::call::Where;
+use crate::catalog_change::replan;
 use crate::client::Client;
 use crate::split::node_list;
 
@@ -48,10 +49,10 @@ impl Client {
         keyspace: &str,
         key: impl Into<Bytes>,
     ) -> Result<Descriptor, Failure> {
-        let mut pins = BTreeMap::new();
-        let result = self.merge_at(keyspace, key.into(), &mut pins).await;
+        let (key, pins) = (key.into(), Mutex::default());
+        let result = replan(|| self.merge_step(keyspace, &key, &pins)).await;
         if result.is_err() {
-            for (shard, pin) in pins {
+            for (shard, pin) in pins.into_inner() {
                 let plan = |catalog: &Catalog| balance::restore_pin(catalog, shard, pin);
                 if let Err(failure) = self.change_if_needed(plan, self.default_deadline()).await {
                     tracing::warn!(%shard, %failure, "shard may stay pinned after a failed merge");
@@ -61,36 +62,38 @@ impl Client {
         result
     }
 
-    /// Moving a shard pins it. `pins` receives the previous pins of such shards.
-    async fn merge_at(
+    /// Takes the next step, or returns the merged shard. Moving a shard pins it: `pins` receives
+    /// the previous pins of such shards.
+    async fn merge_step(
         &self,
         keyspace: &str,
-        key: Bytes,
-        pins: &mut BTreeMap<ShardId, Pin>,
-    ) -> Result<Descriptor, Failure> {
-        for _ in 0..PLANS_MAX {
-            let catalog = self.catalog_after_moves(keyspace, &key).await?;
-            let id = catalog.keyspace(keyspace).map(|at| at.record.id);
-            let left = id.and_then(|id| catalog.shard_before(id, &key));
-            if let Some(left) = merge::unfinished(&catalog).find(|shard| Some(*shard) == left) {
-                self.continue_merge(left.shard, self.default_deadline()).await?;
-                continue;
-            }
-            let Some([left, right]) = merge::neighbors(&catalog, keyspace, &key)? else {
-                return self.inner().map.load().find(keyspace, &key).cloned();
-            };
-            self.check_members(left, "merged").await?;
-            self.check_members(right, "merged").await?;
-            self.check_lease_ids(keyspace, [left, right]).await?;
-            let moved = self.colocate([left, right]).await;
-            if moved != Ok(false) {
-                pins.entry(right.shard).or_insert(catalog.balance().shard(right.shard).pin);
-            }
-            if !moved? && let Some(txn) = merge::begin(&catalog, keyspace, &key)? {
-                self.commit_catalog_txn(txn, self.default_deadline()).await?;
-            }
+        key: &Bytes,
+        pins: &Mutex<BTreeMap<ShardId, Pin>>,
+    ) -> Result<Option<Descriptor>, Failure> {
+        let catalog = self.catalog_after_moves(keyspace, key).await?;
+        let id = catalog.keyspace(keyspace).map(|at| at.record.id);
+        let left = id.and_then(|id| catalog.shard_before(id, key));
+        if let Some(left) = merge::unfinished(&catalog).find(|shard| Some(*shard) == left) {
+            self.continue_merge(left.shard, self.default_deadline()).await?;
+            return Ok(None);
         }
-        Err(too_many_plans())
+        let Some([left, right]) = merge::neighbors(&catalog, keyspace, key)? else {
+            return self.inner().map.load().find(keyspace, key).cloned().map(Some);
+        };
+        self.check_members(left, "merged").await?;
+        self.check_members(right, "merged").await?;
+        self.check_lease_ids(keyspace, [left, right]).await?;
+        let moved = self.colocate([left, right]).await;
+        if moved != Ok(false) {
+            pins.lock()
+                .await
+                .entry(right.shard)
+                .or_insert(catalog.balance().shard(right.shard).pin);
+        }
+        if !moved? && let Some(txn) = merge::begin(&catalog, keyspace, key)? {
+            self.commit_catalog_txn(txn, self.default_deadline()).await?;
+        }
+        Ok(None)
     }
 
     pub(crate) async fn finish_merges(&self, catalog: &Catalog) -> Result<(), Failure> {

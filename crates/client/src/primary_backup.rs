@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, ShardId};
 use atoll_cluster::plan::{KeyspaceSpec, in_sync};
-use atoll_cluster::{Catalog, ReplicaStatus, RequestBody, ResponseBody};
+use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
 use atoll_raft::InSyncRecord;
 use atoll_state_machine::Op;
 use tokio::time::Instant;
@@ -43,13 +43,7 @@ impl Client {
         spec: &KeyspaceSpec,
         min_in_sync: u32,
     ) -> Result<KeyspaceInfo, Failure> {
-        let plan = |catalog: &Catalog| {
-            let plan = in_sync::create_keyspace(catalog, spec, min_in_sync)?;
-            Ok((plan.txn, KeyspaceInfo { keyspace: plan.keyspace, shards: plan.shards }))
-        };
-        let created = self.change_catalog(plan).await?;
-        self.await_leaders(&created).await;
-        Ok(created)
+        self.create(spec, Some(min_in_sync)).await
     }
 
     /// The primary and in-sync set of a primary-backup shard, from this client's copy of the

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::admin::PLANS_MAX;
 use crate::call::RETRY_LATER;
+use crate::catalog_change::replan;
 use crate::client::Client;
 use crate::keys::Keys;
 
@@ -44,20 +44,19 @@ impl Client {
         key: impl Into<Bytes>,
     ) -> Result<[Descriptor; 2], Failure> {
         let key = key.into();
-        for _ in 0..PLANS_MAX {
+        let deadline = replan(|| async {
             let catalog = self.catalog_after_moves(keyspace, &key).await?;
             let deadline = self.default_deadline();
             let Some(plan) = plan::split(&catalog, keyspace, &key)? else {
-                return self.await_child(keyspace, &key, deadline).await;
+                return Ok(Some(deadline));
             };
             let SplitPlan { txn, parent, .. } = plan;
             let whole = catalog.shard(parent.shard).map(|at| &at.record.descriptor);
             self.check_members(whole.unwrap_or(&parent), "split").await?;
-            if self.commit_catalog_txn(txn, deadline).await? {
-                return self.await_child(keyspace, &key, deadline).await;
-            }
-        }
-        Err(crate::admin::too_many_plans())
+            Ok(self.commit_catalog_txn(txn, deadline).await?.then_some(deadline))
+        })
+        .await?;
+        self.await_child(keyspace, &key, deadline).await
     }
 
     /// Returns the median key of the shard with the most keys. This counts all keys, so choose the

@@ -4,12 +4,11 @@ mod feed;
 mod output;
 mod results;
 
-use atoll_base::{ClusterFormat, Code, Failure, Retry};
+use atoll_base::{ClusterFormat, Code, Failure};
 use atoll_cluster::job::{JobId, JobInput, JobRecord, JobState, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
 use atoll_job::{Job, JobError, ShardRange, Split, Staging, TASKS_MAX, split};
 use bytes::Bytes;
-use tokio::time::Instant;
 
 pub use feed::JobsFeed;
 pub use results::JobResults;
@@ -152,21 +151,12 @@ impl Jobs {
         Ok(2 * nodes.max(1))
     }
 
-    /// Creates the keyspace of jobs, unless another client did. Waits for a leader of the catalog.
+    /// Creates the keyspace of jobs, unless another client did.
     async fn create_keyspace(&self) -> Result<(), Failure> {
         let client = self.keyspace.client();
-        let deadline = client.default_deadline();
-        loop {
-            let failure = match client.create_keyspace(&KeyspaceSpec::new(KEYSPACE)).await {
-                Ok(_) => return Ok(()),
-                Err(failure) if failure.code == Code::AlreadyExists => return Ok(()),
-                Err(failure) => failure,
-            };
-            let Retry::After(pause) = failure.retry else { return Err(failure) };
-            if Instant::now() + pause > deadline {
-                return Err(failure);
-            }
-            tokio::time::sleep(pause).await;
+        match client.create_keyspace(&KeyspaceSpec::new(KEYSPACE)).await {
+            Err(failure) if failure.code != Code::AlreadyExists => Err(failure),
+            _ => Ok(()),
         }
     }
 

@@ -5,7 +5,6 @@ use atoll_cluster::catalog::Catalog;
 use atoll_cluster::plan::{rename_keyspaces, validate_name};
 
 use super::Jobs;
-use crate::admin::{PLANS_MAX, too_many_plans};
 
 impl Jobs {
     /// Renames the hidden keyspace with a job's output to `name`. Nodes call this as the job's last
@@ -15,18 +14,14 @@ impl Jobs {
     /// `InvalidArgument` if another keyspace has taken the name; otherwise as a put.
     pub async fn publish_keyspace(&self, hidden: &str, name: &str) -> Result<(), Failure> {
         let client = self.keyspace.client();
-        for _ in 0..PLANS_MAX {
-            let catalog = client.newest_catalog().await?;
+        let plan = |catalog: &Catalog| {
             if catalog.keyspace(hidden).is_none() && catalog.keyspace(name).is_some() {
-                return Ok(());
+                return Ok(None);
             }
-            check_output(&catalog, name)?;
-            let txn = rename_keyspaces(&catalog, &[(hidden.to_owned(), name.to_owned())])?;
-            if client.commit_catalog_txn(txn, client.default_deadline()).await? {
-                return Ok(());
-            }
-        }
-        Err(too_many_plans())
+            check_output(catalog, name)?;
+            rename_keyspaces(catalog, &[(hidden.to_owned(), name.to_owned())]).map(Some)
+        };
+        client.change_if_needed(plan, client.default_deadline()).await
     }
 }
 

@@ -63,6 +63,10 @@ impl Credentials {
         Self(Some(Arc::new(Source::Node(tls))))
     }
 
+    pub(crate) fn is_node(&self) -> bool {
+        matches!(self.0.as_deref(), Some(Source::Node(_)))
+    }
+
     /// Makes a call on `channel`, and once more with a new token if the node rejects the first.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 
 pub mod balance;
 mod bootstrap;
+mod change;
 pub mod in_sync;
 mod keyspace;
 pub mod members;
@@ -20,6 +21,7 @@ use atoll_base::{Code, Failure, Happened, Revision};
 use atoll_state_machine::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnStep};
 
 pub use bootstrap::{BootstrapNode, bootstrap};
+pub use change::Change;
 pub use keyspace::{CreatePlan, create_keyspace, drop_keyspace, rename_keyspaces};
 pub use shards::{
     SHARDS_OF_CLUSTER_MAX, SplitPlan, can_split, finish_split, split, split_waits_for,

@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
-use atoll_client::{
-    Client, Descriptor, KeyspaceInfo, KeyspaceSpec, NodeInfo, NodeStatus, Protocol, Role,
-    ShardOptions,
-};
-use atoll_transport::call::{encode_member, encode_status};
+use atoll_client::{Bytes, Client, Descriptor, KeyspaceInfo, NodeInfo, NodeStatus, Role};
+use atoll_cluster::{auth, plan};
+use atoll_state_machine::{Command, Op, Reply};
+use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
+use super::access::grpc::login_of;
+use super::kv::{keyspace_of, mismatch};
 use super::{VERSION, balance, resident_bytes};
 use crate::driver::NodeContext;
 
@@ -30,32 +31,6 @@ pub(super) struct Admin {
 
 fn refused(failure: Failure) -> Status {
     to_status(&failure)
-}
-
-fn decode_spec(wire: pb::KeyspaceSpec) -> Result<KeyspaceSpec, Failure> {
-    let protocol = match wire.protocol.as_str() {
-        "" => Protocol::Raft,
-        name => Protocol::from_name(name).ok_or_else(|| {
-            let offered: Vec<&str> = Protocol::ALL.iter().map(|p| p.name()).collect();
-            let text = format!(
-                "keyspace {} refused: protocol {name:?} is not offered, give {}",
-                wire.name,
-                offered.join(" or ")
-            );
-            Failure::new(Code::Unsupported, text)
-        })?,
-    };
-    Ok(KeyspaceSpec {
-        protocol,
-        replicas: (wire.replicas != 0).then_some(wire.replicas),
-        shards: (wire.shards != 0).then_some(wire.shards),
-        split_keys: wire.split_keys,
-        options: ShardOptions {
-            lease_reads: wire.lease_reads,
-            history_revisions: wire.history_revisions,
-        },
-        ..KeyspaceSpec::new(wire.name)
-    })
 }
 
 fn encode_keyspace(info: KeyspaceInfo, client: &Client) -> pb::Keyspace {
@@ -165,6 +140,34 @@ impl admin_server::Admin for Admin {
         let created = created.map_err(refused)?;
         let keyspace = Some(encode_keyspace(created, &self.client));
         Ok(Response::new(pb::CreateKeyspaceResponse { keyspace }))
+    }
+
+    async fn change_catalog(
+        &self,
+        request: Request<pb::CatalogChange>,
+    ) -> Result<Response<pb::CatalogChangeResponse>, Status> {
+        const CALL: &str = "/atoll.v1.Admin/ChangeCatalog";
+        let (login, system) = (login_of(&request)?, keyspace_of(&self.client, &request, "system"));
+        let wire = request.into_inner();
+        let change = decode_change(wire.change).map_err(refused)?;
+        let is_for_users = matches!(change, plan::Change::Users(_));
+        if is_for_users {
+            login.check_users(CALL).map_err(refused)?;
+        }
+        let catalog = self.client.newest_catalog().await.map_err(refused)?;
+        let (txn, more) = change.plan(&catalog).map_err(refused)?;
+        if is_for_users {
+            login.audit_change(CALL, &auth::describe(&txn.then));
+        }
+        let reply = match wire.id.map(command_id) {
+            None => system.apply(Op::Txn(txn)).await,
+            id => system.carry_out(&Bytes::new(), Command { id, op: Op::Txn(txn) }).await,
+        };
+        let Reply::Txn { succeeded, revision, results } = reply.map_err(refused)? else {
+            return Err(mismatch());
+        };
+        let (revision, records) = (if succeeded { revision.0 } else { 0 }, results.len() as u64);
+        Ok(Response::new(pb::CatalogChangeResponse { revision, records, more }))
     }
 
     async fn list_keyspaces(

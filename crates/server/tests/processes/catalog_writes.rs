@@ -1,11 +1,16 @@
 //! No write through any API damages the catalog or the records of jobs.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use atoll_client::{Code, Keys, KeyspaceSpec, PutOp, Revision, TxnStep, when};
+use atoll_client::link::{BoxFuture, Connector, Link, RemoteLinks};
+use atoll_client::{Client, Code, Failure, Keys, KeyspaceSpec, PutOp, Revision, TxnStep, when};
+use tokio::net::{TcpListener, TcpStream};
+use tonic::transport::Channel;
 
 use crate::auth::expect;
-use crate::harness::{Cluster, Turn};
+use crate::harness::{Cluster, Turn, eventually};
 
 const LONG: Duration = Duration::from_secs(60);
 const SHARD: &str = "shard/0000000000000002";
@@ -66,4 +71,56 @@ async fn concurrent_changes_are_validated_in_turn() {
     };
     let (first, second) = tokio::join!(create("a"), create("b"));
     assert_ne!(first.is_ok(), second.is_ok(), "{first:?}, {second:?}");
+}
+
+/// Sends the first Admin call through a proxy.
+struct FirstCallProxied {
+    links: RemoteLinks,
+    proxy: String,
+    calls: AtomicUsize,
+}
+
+impl Connector for FirstCallProxied {
+    fn link(&self, address: &str) -> Result<Arc<dyn Link>, Failure> {
+        self.links.link(address)
+    }
+
+    fn channel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<Channel, Failure>> {
+        let is_first = self.calls.fetch_add(1, Ordering::Relaxed) == 0;
+        self.links.channel(if is_first { &self.proxy } else { address })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_is_applied_once_when_its_request_or_response_is_lost() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let (direct, address) = (cluster.client(LONG).await, cluster.client_address(1));
+    for (lost, calls) in [("request", 2), ("response", 1)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = listener.local_addr().unwrap().to_string();
+        let links = Arc::new(FirstCallProxied {
+            links: RemoteLinks::new(1 << 20, LONG),
+            proxy,
+            calls: AtomicUsize::new(0),
+        });
+        let client =
+            Client::builder().addresses([&address]).links(links.clone()).connect().await.unwrap();
+        let proxy = async {
+            let mut caller = listener.accept().await.unwrap().0;
+            caller.readable().await.unwrap();
+            if lost == "response" {
+                let mut node = TcpStream::connect(&address).await.unwrap();
+                let exists = async || direct.describe_keyspace(lost).await.map_err(|it| it.message);
+                tokio::select! {
+                    _ = tokio::io::copy(&mut caller, &mut node) => {}
+                    _ = eventually("it is created", LONG, exists) => {}
+                }
+            }
+            drop(listener);
+        };
+        let spec = KeyspaceSpec::new(lost);
+        tokio::join!(client.create_keyspace(&spec), proxy).0.unwrap();
+        assert_eq!(links.calls.load(Ordering::Relaxed), calls, "{lost}");
+    }
 }

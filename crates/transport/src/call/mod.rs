@@ -6,6 +6,7 @@
 //! converted back to a time on the receiver's clock.
 
 mod answer;
+mod catalog;
 mod id;
 mod leaderless;
 mod lease;
@@ -20,6 +21,7 @@ mod stream;
 mod watch;
 
 pub use answer::{decode_answer, encode_answer, encode_status};
+pub use catalog::{decode_change, decode_spec, encode_change};
 pub use id::command_id;
 pub use leaderless::{decode_request as decode_leaderless, encode_response as encode_leaderless};
 pub use leaderless::{decode_version_id, encode_version, encode_version_id};

@@ -122,6 +122,8 @@ fn admin(method: &str) -> Option<Need> {
         "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" => ROOT,
+        // The service also checks changes of users.
+        "ChangeCatalog" => ROOT,
         _ => return None,
     })
 }
