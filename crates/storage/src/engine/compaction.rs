@@ -13,7 +13,7 @@ use fjall::Keyspace;
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
 use lsm_tree::{AbstractTree, Result, TableId};
 
-use super::fjall_errors::error;
+use super::fjall_errors::{error, failed};
 use super::free_space::is_abandoned;
 use super::reclaim::{Examined, Rewrite};
 use super::tables::{RUNS_MAX, Tables};
@@ -23,6 +23,8 @@ use super::{EngineError, Tree};
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 /// The disk counts as full for this long after a request for space.
 const REQUEST_LIFE: Duration = Duration::from_secs(5);
+/// An abandoned compaction is tried again after this long, or with a quarter more space.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// The share of a table that a rewrite may copy while the disk is full, and afterwards.
 const LIVE_PERCENT_WHEN_FULL: u64 = 90;
 const LIVE_PERCENT_AFTERWARDS: u64 = 25;
@@ -86,8 +88,8 @@ impl Compactions {
 struct TreeProgress {
     /// The version of the tree that needed no compaction.
     settled: Option<u64>,
-    /// After an abandoned compaction, the free bytes from which it is tried again.
-    retry_from: Option<u64>,
+    /// After an abandoned compaction, the free bytes or the time from which it is tried again.
+    retry_from: Option<(u64, Instant)>,
     examined: Examined,
     /// Tables whose rewrite could not run. They are tried again after all others.
     postponed: Vec<TableId>,
@@ -105,7 +107,11 @@ impl Compactor<'_> {
     /// Works until it is stopped or fails. The next flush reports a failure.
     pub(super) fn run(&self) {
         let failure = match catch_unwind(AssertUnwindSafe(|| self.work())) {
-            Ok(ended) => ended.err().map(|e| error("compaction", e.into())),
+            Ok(ended) => ended.err().map(|e| match error("compaction", e.into()) {
+                // Only a restart can tell which of its files belong to the tree.
+                full @ EngineError::DiskFull { .. } => failed("compaction", full),
+                other => other,
+            }),
             // Some kinds of damage make the library panic.
             Err(_) => {
                 let reason = "the library panicked while it compacted".to_owned();
@@ -145,9 +151,10 @@ impl Compactor<'_> {
             return Ok(has_more);
         }
         let first_new = handle.tree.next_table_id();
-        if progress.retry_from.is_none_or(|from| free >= from) {
+        if progress.retry_from.is_none_or(|(bytes, at)| free >= bytes || Instant::now() >= at) {
             let fitted = self.compact(handle, handle.config.compaction_strategy.clone())?;
-            progress.retry_from = (!fitted).then_some(free.saturating_add(free / 4));
+            progress.retry_from =
+                (!fitted).then(|| (free.saturating_add(free / 4), Instant::now() + RETRY_AFTER));
             if !fitted {
                 delete_partial_tables(handle, first_new, &self.exclude_flushes())?;
             }
@@ -222,4 +229,46 @@ fn delete_partial_tables(
         super::redo::remove_if_there(&folder.join(id.to_string()))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::memtable::Memtable;
+    use crate::engine::{FjallOptions, WriteBatch};
+
+    #[test]
+    fn space_is_freed_without_a_compaction_once_no_view_needs_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = FjallOptions { compaction_free_bytes_min: 1 << 60, ..Default::default() };
+        let tables = Tables::open(dir.path(), &options).unwrap();
+        let flush = |fill: &dyn Fn(&mut WriteBatch)| {
+            let (memtable, mut batch) = (Memtable::default(), WriteBatch::new());
+            fill(&mut batch);
+            memtable.write(batch);
+            tables.flush(&memtable).unwrap();
+        };
+        for _ in 0..5 {
+            flush(&|batch| _ = batch.put(Tree::Meta, "a", "1").put(Tree::Meta, "b", vec![0; 9999]));
+        }
+        let handle = tables.trees()[&Tree::Meta].clone();
+        let files =
+            || handle.path().join(lsm_tree::file::TABLES_FOLDER).read_dir().unwrap().count();
+        let compactor = Compactor { tables: &tables, flushing: &Mutex::default() };
+        let mut progress = TreeProgress::default();
+        while compactor.step(&handle, &mut progress).unwrap() {}
+        assert!(progress.retry_from.is_some(), "the compaction was abandoned");
+        assert_eq!(files(), 5);
+
+        let view = tables.view(tables.view_stamp(), None);
+        flush(&|batch| _ = batch.delete(Tree::Meta, "b"));
+        tables.compactions.request_space();
+        compactor.reclaim(&handle, &mut progress).unwrap();
+        assert_eq!((handle.table_count(), files()), (1, 7));
+        assert!(view.get(Tree::Meta, b"b").unwrap().is_some());
+        drop(view);
+        tables.delete_unused_files(&handle).unwrap();
+        assert_eq!(files(), 1);
+        assert_eq!((handle.get("a").unwrap(), handle.get("b").unwrap()), (Some("1".into()), None));
+    }
 }
