@@ -138,6 +138,10 @@ pub enum InjectedBug {
     LeaseCopyForgotten,
     /// A merge drops the stored replies of the right shard.
     SessionsNotMerged,
+    /// A split leaves the child's keys in the parent's expiry index.
+    ExpiryNotSplit,
+    /// A put without a TTL keeps the expiry time of the version before.
+    ExpiryInherited,
     /// A split drops the transaction decisions that belong to the child.
     DecisionsNotSplit,
     /// A merge drops the transaction decisions of the right shard.
@@ -224,6 +228,8 @@ impl InjectedBug {
         Self::FloorsNotSplit,
         Self::LeaseCopyForgotten,
         Self::SessionsNotMerged,
+        Self::ExpiryNotSplit,
+        Self::ExpiryInherited,
         Self::DecisionsNotSplit,
         Self::DecisionsNotMerged,
         Self::TokensNotMerged,

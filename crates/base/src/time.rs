@@ -53,7 +53,7 @@ impl fmt::Debug for Time {
 }
 
 /// Wall-clock milliseconds since the Unix epoch, stamped by a leader into a log entry. Monotonic
-/// within a shard; for people and retention, never for correctness.
+/// within a shard; for people, retention and the expiry of keys, never for consistency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Timestamp(pub u64);
 

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use atoll_client::{
     Bytes, Consistency, Keys, Keyspace, LeaseId, Previous, Protocol, PutOp, ReadOptions, Revision,
-    Scan,
+    Scan, Written,
 };
+use atoll_cluster::{LeaderlessOp, LeaderlessResult};
+use atoll_state_machine::{Expiry, Write};
 use clap::Args;
 use serde_json::json;
 
@@ -16,6 +18,7 @@ use super::confirm::{confirm, has_terminal};
 use super::connect::DataArgs;
 use super::copies::{CopiesArgs, print_written};
 use super::exit::{Ended, Problem};
+use super::expiry::{self, with_expiry};
 use super::guard::GuardArgs;
 use super::output::{Format, Printer, cell, kv_json, note, print_line, stdout_is_terminal, table};
 use super::text::{Encoding, TextArgs};
@@ -65,10 +68,12 @@ impl PutArgs {
         let lease = self.lease.map(LeaseId);
         let op = PutOp { key, value, lease, prev_kv: self.previous, ..PutOp::default() };
         let keyspace = self.guards.over(self.copies.keyspace(&self.data).await?).await?;
-        let is_plain =
-            lease.is_none() && self.ttl.is_none() && !self.previous && !self.guards.is_given();
+        let is_plain = lease.is_none() && !self.previous && !self.guards.is_given();
         if is_plain && keyspace.protocol().await? == Protocol::Leaderless {
-            let written = keyspace.put_copies(op.key, op.value).await?;
+            let written = match self.ttl {
+                Some(ttl) => put_copies_with_ttl(&keyspace, op, ttl).await?,
+                None => keyspace.put_copies(op.key, op.value).await?,
+            };
             self.copies.save(&keyspace)?;
             return print_written(written, self.data.format());
         }
@@ -107,6 +112,19 @@ impl PutArgs {
             }
         }
         Ok(Bytes::from(bytes))
+    }
+}
+
+async fn put_copies_with_ttl(
+    keyspace: &Keyspace,
+    op: PutOp,
+    ttl: Duration,
+) -> Result<Written, Problem> {
+    let expiry = Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    let put = LeaderlessOp::ExpiringWrite(vec![Write::put(op.key, op.value)], expiry);
+    match keyspace.execute(put).await?.result {
+        LeaderlessResult::Written { copies, replicas, .. } => Ok(Written { copies, replicas }),
+        other => Err(Problem::Local(format!("unexpected result of a put: {other:?}"))),
     }
 }
 
@@ -171,6 +189,9 @@ pub struct GetArgs {
     /// Print all concurrent values of a key in a leaderless keyspace, the winning one first
     #[arg(long, conflicts_with_all = ["raw", "stale", "max_age", "at"])]
     versions: bool,
+    /// Print the seconds until the key expires, or "none", instead of the value
+    #[arg(long, conflicts_with_all = ["raw", "versions", "stale", "max_age"])]
+    ttl: bool,
 }
 
 impl GetArgs {
@@ -186,7 +207,10 @@ impl GetArgs {
             return self.print_versions(key).await;
         }
         let keyspace = self.copies.keyspace(&self.data).await?;
-        let read = keyspace.get_with(key, options).await?;
+        let (read, expires_at) = match self.ttl || self.data.format() == Format::Json {
+            true => keyspace.get_with_expiry(key, options).await?,
+            false => (keyspace.get_with(key, options).await?, None),
+        };
         self.copies.save(&keyspace)?;
         let Some(kv) = read.kv else {
             note!("not found");
@@ -201,10 +225,15 @@ impl GetArgs {
         let mut printer = Printer::new();
         let is_raw = self.raw || encoding == Encoding::Plain && !stdout_is_terminal();
         match (is_raw && self.data.format() == Format::Table, self.data.format()) {
+            (_, Format::Table) if self.ttl => match expires_at {
+                Some(time) => printer.line(expiry::left(time).as_millis().div_ceil(1000))?,
+                None => printer.line("none")?,
+            },
             (true, _) => printer.bytes(&kv.value)?,
             (_, Format::Table) => printer.line(encoding.show(&kv.value))?,
             (_, Format::Json) => {
-                let mut object = kv_json(&kv, encoding);
+                let expires_at = expires_at.filter(|_| self.ttl || kv.lease.is_none());
+                let mut object = with_expiry(kv_json(&kv, encoding), expires_at);
                 object["shard"] = json!(read.shard.0);
                 object["revision"] = json!(read.revision.0);
                 object["staleness_ms"] = json!(age_ms(read.staleness));
@@ -381,7 +410,7 @@ impl ScanArgs {
             return Ok(Ended::Success);
         }
         match self.data.format() {
-            Format::Json => self.print_json(scan).await?,
+            Format::Json => self.print_json(scan.with_stored_expiry()).await?,
             Format::Table => self.print_table(scan).await?,
         }
         Ok(Ended::Success)
@@ -410,7 +439,8 @@ impl ScanArgs {
         let mut printer = Printer::new();
         while let Some(page) = scan.next_page().await? {
             for kv in &page.kvs {
-                printer.line(kv_json(kv, self.text.encoding()))?;
+                let object = kv_json(kv, self.text.encoding());
+                printer.line(with_expiry(object, scan.expires_at(&kv.key)))?;
             }
             printer.flush()?;
         }

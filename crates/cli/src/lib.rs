@@ -21,6 +21,7 @@ mod data;
 pub mod doctor;
 mod elect;
 mod exit;
+mod expiry;
 mod export;
 mod guard;
 mod import;

@@ -5,12 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use atoll_base::{Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
+};
 use atoll_cluster::leaderless::{only_leaderless, unsupported};
 use atoll_cluster::retry::{Attempts, Decision, Repeatable, RetryBudget, Target};
 use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
 use atoll_state_machine::{
-    AcquireOp, Command, CommandId, LockOp, LockReply, Op, PartKey, Reply, Wait,
+    AcquireOp, Command, CommandId, Expiry, LockOp, LockReply, Op, PartKey, Reply, Wait,
 };
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
@@ -228,6 +230,10 @@ impl Inner {
     ) -> Result<ResponseBody, Failure> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         let map = self.map.load();
+        if body.has_expiry() {
+            // A node of an older build would ignore the TTL.
+            map.catalog.format().require(ClusterFormat::V3, Expiry::FEATURE)?;
+        }
         let mut deadline = deadline;
         if route.protocol == Protocol::Leaderless {
             let is_repeatable = match &body {

@@ -1,15 +1,16 @@
 //! Keys with a time to live.
 //!
-//! Each key is attached to a lease that is never renewed. Leases per shard are limited, so puts
-//! with the same TTL share a lease for a short window, which is added to the lease's TTL.
+//! The shard stores the time with the key. Before format 3 it can't, and the key is attached to a
+//! lease that is never renewed. Leases per shard are limited, so puts with the same TTL share a
+//! lease for a short window, which is added to the lease's TTL.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_base::{Code, Epoch, Failure, LeaseId};
+use atoll_base::{Code, Epoch, Failure, Happened, LeaseId, Timestamp};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{LeaseOp, LeaseReply, PutOp, Reply};
+use atoll_state_machine::{Expiry, LeaseOp, LeaseReply, Op, PutOp, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -46,11 +47,12 @@ struct SharedLease {
 impl Keyspace {
     /// Sets a key that is deleted after `ttl`, unless it is overwritten first.
     ///
-    /// The TTL is a lower bound: it is raised to at least 2 s, may be up to 5 % longer, and
-    /// restarts when the shard's leader changes.
+    /// The time counts on the wall clocks of the nodes, through restarts and leader changes. In a
+    /// cluster of format 1 or 2 it is a lower bound: it is raised to at least 2 s, may be up to 5 %
+    /// longer, and restarts when the shard's leader changes.
     ///
     /// # Errors
-    /// As [`Keyspace::put`]; `Unsupported` in a leaderless keyspace.
+    /// As [`Keyspace::put`]; `PreconditionFailed` in a leaderless keyspace before format 3.
     ///
     /// # Examples
     /// ```no_run
@@ -75,6 +77,43 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put_with_ttl`].
     pub async fn put_op_with_ttl(&self, op: PutOp, ttl: Duration) -> Result<PutResponse, Failure> {
+        self.put_expiring(op, Expiry::After(millis(ttl)), ttl).await
+    }
+
+    /// As [`Keyspace::put_op_with_ttl`], for a key that expires at `time`.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put_with_ttl`].
+    pub async fn put_op_until(&self, op: PutOp, time: SystemTime) -> Result<PutResponse, Failure> {
+        let at = Timestamp(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
+        // Rounded up by at most a sixteenth, so that keys with different times share leases.
+        let seconds = time.duration_since(SystemTime::now()).unwrap_or_default().as_secs() + 1;
+        let seconds = seconds.next_multiple_of(1 << seconds.ilog2().saturating_sub(4));
+        self.put_expiring(op, Expiry::At(at), Duration::from_secs(seconds)).await
+    }
+
+    /// Stores `expiry`, or uses a lease of `ttl` if the cluster's format is too old for that.
+    async fn put_expiring(
+        &self,
+        op: PutOp,
+        expiry: Expiry,
+        ttl: Duration,
+    ) -> Result<PutResponse, Failure> {
+        let op = PutOp { lease: None, ..op };
+        match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
+            // Also from a node that has not seen the upgrade yet.
+            Err(failure)
+                if failure.message.starts_with(Expiry::FEATURE)
+                    && failure.happened == Happened::No
+                    && !self.protocol().await?.is_hashed() =>
+            {
+                self.put_on_lease(op, ttl).await
+            }
+            result => result,
+        }
+    }
+
+    async fn put_on_lease(&self, op: PutOp, ttl: Duration) -> Result<PutResponse, Failure> {
         let lease = Some(self.shared_lease(&op, ttl, None).await?);
         match self.put_with(PutOp { lease, ..op.clone() }).await {
             // The lease was revoked, or the put was delayed beyond its end.
@@ -108,7 +147,7 @@ impl Keyspace {
             return Ok(lease.id);
         }
         let window = (ttl / 20).min(WINDOW_MAX);
-        let ttl_ms = u64::try_from(ttl.saturating_add(window).as_millis()).unwrap_or(u64::MAX);
+        let ttl_ms = millis(ttl.saturating_add(window));
         let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
         let id = match self.lease_command(&op.key, grant).await? {
             LeaseReply::Granted { id, .. } => id,
@@ -126,4 +165,8 @@ impl Keyspace {
         }
         Ok(id)
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

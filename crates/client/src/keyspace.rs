@@ -194,8 +194,11 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::put`].
     pub async fn put_with(&self, op: PutOp) -> Result<PutResponse, Failure> {
-        let key = op.key.clone();
-        let Applied { shard, reply } = self.command(&key, Op::Put(op)).await?;
+        self.send_put(op.key.clone(), Op::Put(op)).await
+    }
+
+    pub(crate) async fn send_put(&self, key: Bytes, op: Op) -> Result<PutResponse, Failure> {
+        let Applied { shard, reply } = self.command(&key, op).await?;
         match reply {
             Reply::Put { revision, previous } => Ok(PutResponse { shard, revision, previous }),
             other => Err(unexpected("a put", &ResponseBody::Command(other))),
@@ -423,7 +426,7 @@ impl Keyspace {
         let dest = Where::Key { keyspace: &self.name, key };
         let Command { id, op } = command;
         let op = match op {
-            op @ (Op::Put(_) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
+            op @ (Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_)) => self.guard(op),
             Op::Lease(op) => {
                 let home = self.part_key(key).await?;
                 return self.inner().lease_command(&home, (id, op), self.deadline()).await;

@@ -58,6 +58,7 @@ mod client;
 mod coordinator;
 mod deprecated;
 mod expiry;
+mod expiry_times;
 mod gateway;
 mod ids;
 mod job;

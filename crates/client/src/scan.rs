@@ -2,17 +2,18 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
-use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyValue, RangePage, RangeQuery};
+use atoll_cluster::{Consistency, Descriptor, RequestBody};
+use atoll_state_machine::{Expiries, KeyValue, RangePage, RangeQuery};
 use atoll_storage::Direction;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::call::{Where, unexpected};
+use crate::expiry_times::ExpiryTimes;
 use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::snapshot::{HistoryPin, check_not_replaced};
@@ -52,6 +53,7 @@ pub struct Scan {
     /// The keyspace id and the snapshot to read from.
     pub(crate) snapshot: Option<(KeyspaceId, Arc<HistoryPin>)>,
     buffer: VecDeque<KeyValue>,
+    expiry: Option<ExpiryTimes>,
 }
 
 /// The range that the next pages may cover: keys of one shard at one revision.
@@ -104,6 +106,7 @@ impl Scan {
             pinned: None,
             snapshot: None,
             buffer: VecDeque::new(),
+            expiry: None,
         }
     }
 
@@ -141,6 +144,27 @@ impl Scan {
     pub fn at_revision_of(mut self, other: &Self) -> Self {
         self.pinned.clone_from(&other.pinned);
         self
+    }
+
+    /// Also reads when keys expire, as [`Keyspace::get_with_expiry`] does: see [`Scan::expires_at`].
+    #[must_use]
+    pub fn with_expiry(mut self) -> Self {
+        self.expiry = Some(ExpiryTimes::default());
+        self
+    }
+
+    /// As [`Scan::with_expiry`], without the ends of leases, each of which costs a request.
+    #[must_use]
+    pub fn with_stored_expiry(mut self) -> Self {
+        self.expiry = Some(ExpiryTimes::stored_only());
+        self
+    }
+
+    /// When the key or a key of the page that was returned last expires. `None` if it does not,
+    /// and without [`Scan::with_expiry`].
+    #[must_use]
+    pub fn expires_at(&self, key: &[u8]) -> Option<SystemTime> {
+        self.expiry.as_ref()?.of(key)
     }
 
     /// Omits the values.
@@ -220,17 +244,20 @@ impl Scan {
         };
         let deadline = self.keyspace.deadline();
         if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
-            let (page, more) = self.merged_page(query, (shards, limit), deadline).await?;
+            let (page, times, more) = self.merged_page(query, (shards, limit), deadline).await?;
+            self.read_expiry(&page.kvs, times).await?;
             self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
             self.rest =
                 remaining_after(&rest, self.direction, more).filter(|keys| !keys.is_empty());
             return Ok(Some(page));
         }
         let change = |query: RangeQuery| RangeQuery { limit: Some(limit), ..query };
-        let Some((section, page, staleness)) = self.fetch(&rest, change, deadline).await? else {
+        let fetched = self.fetch(&rest, change, deadline).await?;
+        let Some((section, (page, times, staleness))) = fetched else {
             self.rest = None;
             return Ok(None);
         };
+        self.read_expiry(&page.kvs, times).await?;
         self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
         self.advance(&rest, &section, &page);
         let (revision, kvs) = (page.revision, page.kvs);
@@ -263,12 +290,24 @@ impl Scan {
             }
             let change = |query: RangeQuery| RangeQuery { count_only: true, ..query };
             let fetched = self.fetch(&rest, change, deadline).await?;
-            let Some((section, mut page, _)) = fetched else { break };
+            let Some((section, (mut page, ..))) = fetched else { break };
             count += page.count;
             page.more = page.uncounted.take();
             self.advance(&rest, &section, &page);
         }
         Ok(count)
+    }
+
+    async fn read_expiry(&mut self, kvs: &[KeyValue], stored: Expiries) -> Result<(), Failure> {
+        let Some(times) = &mut self.expiry else { return Ok(()) };
+        Box::pin(times.read_page(&self.keyspace, kvs, stored, self.consistency)).await
+    }
+
+    pub(crate) fn request(&self, query: RangeQuery, consistency: Consistency) -> RequestBody {
+        match self.expiry {
+            Some(_) => RequestBody::ExpiringRange { query, consistency },
+            None => RequestBody::Range { query, consistency },
+        }
     }
 
     /// The size limit of the next page; `None` if the scan's limit is reached.
@@ -366,22 +405,22 @@ impl Scan {
         rest: &Keys,
         change: impl Fn(RangeQuery) -> RangeQuery,
         deadline: Instant,
-    ) -> Result<Option<(Section, RangePage, Duration)>, Failure> {
+    ) -> Result<Option<(Section, (RangePage, Expiries, Duration))>, Failure> {
         loop {
             let Some(section) = self.section(rest, deadline).await? else { return Ok(None) };
             let query = change(self.query(rest, &section));
             let part = rest.clip(section.keys.start(), section.keys.end());
-            let body = RequestBody::Range { query, consistency: self.consistency };
+            let body = self.request(query, self.consistency);
             let dest = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
             let response = self.keyspace.inner().read(dest, body, deadline).await;
             if let Some((id, _)) = self.snapshot {
                 check_not_replaced(&self.keyspace, id)?;
             }
             match response {
-                Ok((_, ResponseBody::Range { page, staleness, .. })) => {
-                    return Ok(Some((section, page, staleness)));
+                Ok((_, body)) => {
+                    let page = body.into_page().map_err(|other| unexpected("a range", &other))?;
+                    return Ok(Some((section, page)));
                 }
-                Ok((_, other)) => return Err(unexpected("a range", &other)),
                 // The shard was split meanwhile.
                 Err(failure) if failure.code == Code::StaleEpoch => {}
                 Err(failure) => return Err(failure),

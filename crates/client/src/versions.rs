@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Failure, Revision, ShardId};
-use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, ResponseBody};
-use atoll_cluster::{Protocol, RequestBody};
+use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use atoll_state_machine::{
-    KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
+    Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
 };
 use atoll_storage::Direction;
 use bytes::Bytes;
@@ -138,10 +137,10 @@ impl Scan {
         query: RangeQuery,
         (shards, limit): (Vec<Descriptor>, u64),
         deadline: Instant,
-    ) -> Result<(Page, Option<Bytes>), Failure> {
+    ) -> Result<(Page, Expiries, Option<Bytes>), Failure> {
         let share = limit.div_ceil(shards.len().max(1) as u64) + SPARE_KEYS;
         let query = RangeQuery { limit: Some(share.min(limit)), ..query };
-        let pages = self.all_shards(&query, &shards, deadline).await?;
+        let (pages, times) = self.all_shards(&query, &shards, deadline).await?;
         let direction = query.direction;
         let is_before = |a: &Bytes, b: &Bytes| match direction {
             Direction::Forward => a < b,
@@ -161,7 +160,7 @@ impl Scan {
             kvs.truncate(limit as usize);
         }
         let (shard, revision) = (ShardId(0), Revision::ZERO);
-        Ok((Page { shard, revision, staleness: Duration::MAX, kvs }, more))
+        Ok((Page { shard, revision, staleness: Duration::MAX, kvs }, times, more))
     }
 
     /// Runs the query on all `shards` concurrently.
@@ -170,26 +169,25 @@ impl Scan {
         query: &RangeQuery,
         shards: &[Descriptor],
         deadline: Instant,
-    ) -> Result<Vec<RangePage>, Failure> {
+    ) -> Result<(Vec<RangePage>, Expiries), Failure> {
         let mut requests = JoinSet::new();
         for shard in shards {
             let keyspace = self.keyspace().clone();
             let dest = Where::Shard(shard.shard);
-            let consistency = self.consistency;
-            let body = RequestBody::Range { query: query.clone(), consistency };
+            let body = self.request(query.clone(), self.consistency);
             requests.spawn(async move { keyspace.send(dest, body, deadline).await });
         }
-        let mut pages = Vec::with_capacity(shards.len());
+        let (mut pages, mut all_times) = (Vec::with_capacity(shards.len()), Expiries::new());
         while let Some(page) = requests.join_next().await {
             let page = page.map_err(|panic| {
                 Failure::new(atoll_base::Code::Internal, format!("a page failed: {panic}"))
             })?;
-            match page? {
-                (_, ResponseBody::Range { page, .. }) => pages.push(page),
-                (_, other) => return Err(unexpected("a range", &other)),
-            }
+            let (page, times, _) =
+                page?.1.into_page().map_err(|other| unexpected("a range", &other))?;
+            pages.push(page);
+            all_times.extend(times);
         }
-        Ok(pages)
+        Ok((pages, all_times))
     }
 
     /// Counts the keys of a range in a hash-partitioned keyspace.
@@ -204,7 +202,7 @@ impl Scan {
             loop {
                 let deadline = self.keyspace().deadline();
                 let one = std::slice::from_ref(shard);
-                let pages = self.all_shards(&query, one, deadline).await?;
+                let (pages, _) = self.all_shards(&query, one, deadline).await?;
                 let Some(page) = pages.into_iter().next() else { break };
                 count += page.count;
                 match page.uncounted {

@@ -25,18 +25,27 @@ impl LeaderlessOp {
     pub fn of(body: &RequestBody) -> Result<Self, &'static str> {
         match body {
             RequestBody::Leaderless(request) => Ok(request.op.clone()),
+            RequestBody::Command(Command { op: Op::ExpiringPut(put, expiry), .. }) => {
+                Ok(Self::ExpiringWrite(vec![write_of(&Op::Put(put.clone()))?], *expiry))
+            }
             RequestBody::Command(Command { op, .. }) => Ok(Self::Write(vec![write_of(op)?])),
             RequestBody::Get { consistency: Consistency::Stale { max: Some(_) }, .. }
-            | RequestBody::Range { consistency: Consistency::Stale { max: Some(_) }, .. } => {
-                Err("bounds on staleness")
-            }
+            | RequestBody::Range { consistency: Consistency::Stale { max: Some(_) }, .. }
+            | RequestBody::ExpiringRange {
+                consistency: Consistency::Stale { max: Some(_) }, ..
+            } => Err("bounds on staleness"),
             RequestBody::Get { at: Some(_), .. } => Err("revisions"),
             RequestBody::Get { key, .. } => Ok(Self::Versions { key: key.clone() }),
-            RequestBody::Range { query, .. } if query.at.is_some_and(|at| at > Revision::ZERO) => {
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. }
+                if query.at.is_some_and(|at| at > Revision::ZERO) =>
+            {
                 Err("revisions")
             }
             RequestBody::Range { query, .. } => {
                 Ok(Self::Range(RangeQuery { at: None, ..query.clone() }))
+            }
+            RequestBody::ExpiringRange { query, .. } => {
+                Ok(Self::ExpiringRange(RangeQuery { at: None, ..query.clone() }))
             }
             RequestBody::Watch(_)
             | RequestBody::CancelWatch { .. }
@@ -73,6 +82,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
             Ok(Write::Delete { key: key.clone(), end: end.clone(), replaces })
         }
         Op::Txn(_) | Op::Intent(_) => Err("transactions"),
+        Op::ExpiringPut(..) | Op::ExpireKeys => Err("expiry by a leader"),
         Op::Load(_) => Err("bulk loads"),
         Op::Lock(_) => Err("locks"),
         Op::Stream(_) => Err("streams"),
@@ -103,10 +113,10 @@ impl AnswerForm {
     #[must_use]
     pub fn of(body: &RequestBody) -> Self {
         match body {
-            RequestBody::Command(Command { op: Op::Put(_), .. }) => Self::Put,
+            RequestBody::Command(Command { op: Op::Put(_) | Op::ExpiringPut(..), .. }) => Self::Put,
             RequestBody::Command(_) => Self::Delete,
             RequestBody::Get { key, .. } => Self::Get(key.clone()),
-            RequestBody::Range { .. } => Self::Range,
+            RequestBody::Range { .. } | RequestBody::ExpiringRange { .. } => Self::Range,
             _ => Self::Leaderless,
         }
     }
@@ -132,6 +142,9 @@ impl LeaderlessResponse {
             }
             (LeaderlessResult::Range(page), AnswerForm::Range) => {
                 ResponseBody::Range { page, newest: revision, staleness: AGE_UNKNOWN }
+            }
+            (LeaderlessResult::ExpiringRange(page, expiries), AnswerForm::Range) => {
+                ResponseBody::ExpiringRange { page, expiries, staleness: AGE_UNKNOWN }
             }
             (result, _) => ResponseBody::Leaderless(Self { result, seen: self.seen }),
         }

@@ -3,9 +3,9 @@
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
-use atoll_base::{Code, Failure, VersionVector};
+use atoll_base::{Code, Failure, Timestamp, VersionVector};
 use atoll_state_machine::versions::{ListPage, ListQuery};
-use atoll_state_machine::{KeyEnd, RangePage, RangeQuery, Version, Write};
+use atoll_state_machine::{Expiries, Expiry, KeyEnd, RangePage, RangeQuery, Version, Write};
 use bytes::Bytes;
 
 /// How many replicas a request waits for.
@@ -47,6 +47,15 @@ pub enum LeaderlessOp {
     Counters(ListQuery),
     /// One page of the elements of sets.
     Elements(ListQuery),
+    /// Puts whose versions expire. Since format 3.
+    ExpiringWrite(Vec<Write>, Expiry),
+    /// As `Versions`, with expiry times. If there is none, the result may be `Versions`.
+    ExpiringVersions {
+        /// The key.
+        key: Bytes,
+    },
+    /// As `Range`, with expiry times. If there is none, the result may be `Range`.
+    ExpiringRange(RangeQuery),
 }
 
 /// The response to a [`LeaderlessRequest`].
@@ -78,6 +87,10 @@ pub enum LeaderlessResult {
     Counters(ListPage<i128>),
     /// One page of elements.
     Elements(ListPage<Bytes>),
+    /// The key's versions and their expiry times.
+    ExpiringVersions(Vec<(Version, Option<Timestamp>)>),
+    /// One page of values and their expiry times.
+    ExpiringRange(RangePage, Expiries),
 }
 
 impl Copies {
@@ -115,7 +128,13 @@ impl LeaderlessOp {
     /// Whether it changes data.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        matches!(self, Self::Write(_))
+        matches!(self, Self::Write(_) | Self::ExpiringWrite(..))
+    }
+
+    /// When the versions that it writes expire.
+    #[must_use]
+    pub fn expiry(&self) -> Option<Expiry> {
+        if let Self::ExpiringWrite(_, expiry) = self { Some(*expiry) } else { None }
     }
 
     /// Whether it may be sent again after an unknown outcome. An addition would count twice.
@@ -129,9 +148,14 @@ impl LeaderlessOp {
     #[must_use]
     pub fn ranges(&self) -> Vec<(Bytes, KeyEnd)> {
         match self {
-            Self::Write(writes) => writes.iter().map(|w| (w.key().clone(), w.end())).collect(),
-            Self::Versions { key } => vec![(key.clone(), KeyEnd::Single)],
+            Self::Write(writes) | Self::ExpiringWrite(writes, _) => {
+                writes.iter().map(|w| (w.key().clone(), w.end())).collect()
+            }
+            Self::Versions { key } | Self::ExpiringVersions { key } => {
+                vec![(key.clone(), KeyEnd::Single)]
+            }
             Self::Range(RangeQuery { start, end, .. })
+            | Self::ExpiringRange(RangeQuery { start, end, .. })
             | Self::Counters(ListQuery { start, end, .. })
             | Self::Elements(ListQuery { start, end, .. }) => vec![(start.clone(), end.clone())],
         }
@@ -145,7 +169,10 @@ impl LeaderlessResult {
         let items: usize = match self {
             Self::Written { .. } => 0,
             Self::Versions(versions) => versions.iter().map(|v| v.value.len() + 64).sum(),
-            Self::Range(page) => page.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 64).sum(),
+            Self::ExpiringVersions(all) => all.iter().map(|(v, _)| v.value.len() + 64).sum(),
+            Self::Range(page) | Self::ExpiringRange(page, _) => {
+                page.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 64).sum()
+            }
             Self::Counters(page) => page.items.iter().map(|(key, _)| key.len() + 64).sum(),
             Self::Elements(page) => page.items.iter().map(|(k, e)| k.len() + e.len() + 16).sum(),
         };

@@ -5,8 +5,8 @@ use std::time::Duration;
 use atoll_base::{Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term, Time};
 use atoll_raft::Member;
 use atoll_state_machine::{
-    Command, Compare, Event, KeyEnd, KeyRange, KeyValue, Leadership, ListedLock, LockInfo, LockOp,
-    Op, RangePage, RangeQuery, Reply, Wait,
+    Command, Compare, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership, ListedLock,
+    LockInfo, LockOp, Op, RangePage, RangeQuery, Reply, Wait,
 };
 use bytes::Bytes;
 
@@ -51,6 +51,13 @@ pub enum RequestBody {
     },
     /// One page of a range.
     Range {
+        /// The range and its limits.
+        query: RangeQuery,
+        /// The consistency level.
+        consistency: Consistency,
+    },
+    /// As `Range`, with expiry times. If no key of the page has one, the response is a `Range`.
+    ExpiringRange {
         /// The range and its limits.
         query: RangeQuery,
         /// The consistency level.
@@ -179,6 +186,16 @@ impl RequestBody {
         }
     }
 
+    /// Whether it stores an expiry time, which needs format 3.
+    #[must_use]
+    pub fn has_expiry(&self) -> bool {
+        match self {
+            Self::Command(command) => command.op.has_expiry(),
+            Self::Leaderless(request) => request.op.expiry().is_some(),
+            _ => false,
+        }
+    }
+
     /// Whether it streams responses until it is cancelled.
     #[must_use]
     pub fn keeps_coming(&self) -> bool {
@@ -277,6 +294,15 @@ pub enum ResponseBody {
         /// An upper bound of the data's age; zero for linearizable reads.
         staleness: Duration,
     },
+    /// One page in which some keys expire.
+    ExpiringRange {
+        /// The page.
+        page: RangePage,
+        /// The keys that expire.
+        expiries: Expiries,
+        /// As in `Range`.
+        staleness: Duration,
+    },
     /// The watch has started.
     WatchStarted {
         /// The first revision that it will deliver.
@@ -335,6 +361,20 @@ pub enum ResponseBody {
     WritesDelayed,
     /// The result of a leaderless operation.
     Leaderless(LeaderlessResponse),
+}
+
+impl ResponseBody {
+    /// The page, expiry times and staleness in the response to either kind of range request.
+    ///
+    /// # Errors
+    /// The response, if it is of another kind.
+    pub fn into_page(self) -> Result<(RangePage, Expiries, Duration), Box<Self>> {
+        match self {
+            Self::Range { page, staleness, .. } => Ok((page, Expiries::new(), staleness)),
+            Self::ExpiringRange { page, expiries, staleness } => Ok((page, expiries, staleness)),
+            other => Err(Box::new(other)),
+        }
+    }
 }
 
 /// The result of renewing one lease.

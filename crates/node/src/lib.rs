@@ -60,6 +60,7 @@ mod error_text;
 mod history;
 pub mod input;
 mod inspect;
+mod key_expiry;
 mod keyspace_drops;
 pub mod lane;
 mod leaderless;

@@ -28,6 +28,7 @@ pub(crate) enum ReadOp {
         at: Option<Revision>,
     },
     Range(RangeQuery),
+    ExpiringRange(RangeQuery),
     /// About leases and locks.
     Coordination(CoordinationQuery),
     /// Whether conditions hold.
@@ -61,7 +62,9 @@ impl ReadOp {
     fn is_stopped_by(&self, part: &TxnOp) -> bool {
         match self {
             Self::Get { key, .. } => part.would_stop_reads(key, &KeyEnd::Single),
-            Self::Range(query) => part.would_stop_reads(&query.start, &query.end),
+            Self::Range(query) | Self::ExpiringRange(query) => {
+                part.would_stop_reads(&query.start, &query.end)
+            }
             Self::Check(compares) => compares.iter().any(|c| part.would_stop_reads(&c.key, &c.end)),
             Self::Stream(
                 StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
@@ -78,7 +81,7 @@ impl ReadOp {
     pub(crate) fn is_locked(&mut self, state_machine: &StateMachine) -> bool {
         match self {
             Self::Get { key, at: None } => state_machine.is_locked(key, &KeyEnd::Single),
-            Self::Range(query) if query.at.is_none() => {
+            Self::Range(query) | Self::ExpiringRange(query) if query.at.is_none() => {
                 state_machine.is_locked(&query.start, &query.end)
             }
             Self::Check(compares) => {
@@ -340,6 +343,15 @@ pub(crate) fn read(
         ReadOp::Range(query) => state_machine
             .range(engine.view().as_ref(), &query)
             .map(|page| ResponseBody::Range { page, newest: state_machine.revision(), staleness }),
+        ReadOp::ExpiringRange(query) => {
+            state_machine.expiring_range(engine.view().as_ref(), &query).map(|(page, expiries)| {
+                if expiries.is_empty() {
+                    ResponseBody::Range { page, newest: state_machine.revision(), staleness }
+                } else {
+                    ResponseBody::ExpiringRange { page, expiries, staleness }
+                }
+            })
+        }
         ReadOp::Coordination(question) => leases.answer(caller, question, state_machine, turn),
         ReadOp::Check(compares) => {
             state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)

@@ -13,6 +13,7 @@ use atoll_state_machine::{Applied, KeyRange, MachineError, StateMachine};
 use bytes::Bytes;
 
 use crate::config::Limits;
+use crate::key_expiry::KeyExpiry;
 use crate::leases::Leases;
 use crate::members::Members;
 use crate::pending_request::PendingRequest;
@@ -65,6 +66,7 @@ pub(crate) struct Replica {
     pub(crate) load: LoadSample,
     pub(crate) watches: Watches,
     pub(crate) leases: Leases,
+    pub(crate) key_expiry: KeyExpiry,
     pub(crate) unfinished: Unfinished,
     pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
     /// Followers for which the core requested a snapshot in this turn.
@@ -120,6 +122,7 @@ impl Replica {
             load: LoadSample::default(),
             watches,
             leases: Leases::default(),
+            key_expiry: KeyExpiry::default(),
             unfinished: Unfinished::default(),
             outgoing: BTreeMap::new(),
             outgoing_wanted: Vec::new(),
@@ -224,6 +227,7 @@ impl Replica {
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.propose_expiries(turn);
+        self.propose_key_expiry(turn);
         self.writes.expire_delay(turn.now);
         self.validate_catalog_writes(turn);
         if let ReplicaState::Serving(state_machine) = &self.condition {
@@ -367,6 +371,7 @@ impl Replica {
         }
         self.sweep_outgoing(turn);
         self.follow_leases(turn);
+        self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
         let has_released = self.writes.release(state_machine, turn.now);
@@ -456,6 +461,7 @@ impl Replica {
             incoming,
             watches,
             leases,
+            self.key_expiry.wake_at,
             self.unfinished.next_deadline(),
             self.writes.next_deadline(),
         ])

@@ -14,8 +14,8 @@ use atoll_cluster::{
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::{
-    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp, Op,
-    PutOp, StreamOp, TxnOp, TxnStep, stream_home,
+    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp,
+    Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -57,7 +57,11 @@ impl Replica {
             return;
         }
         self.load.on_request(&request.body);
-        match request.body {
+        self.dispatch(caller, request.body, turn);
+    }
+
+    fn dispatch(&mut self, caller: PendingRequest, body: RequestBody, turn: &mut TurnContext) {
+        match body {
             RequestBody::Command(mut command) => {
                 if let Op::Lease(
                     LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
@@ -75,6 +79,9 @@ impl Replica {
             }
             RequestBody::Range { query, consistency } => {
                 self.start_read(caller, ReadOp::Range(query), consistency, turn);
+            }
+            RequestBody::ExpiringRange { query, consistency } => {
+                self.start_read(caller, ReadOp::ExpiringRange(query), consistency, turn);
             }
             RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),
             RequestBody::CancelWatch { watch } => {
@@ -149,6 +156,7 @@ impl Replica {
             &request.body,
             RequestBody::Get { consistency: Consistency::Stale { .. }, .. }
                 | RequestBody::Range { consistency: Consistency::Stale { .. }, .. }
+                | RequestBody::ExpiringRange { consistency: Consistency::Stale { .. }, .. }
                 | RequestBody::Watch(_)
                 | RequestBody::CancelWatch { .. }
         );
@@ -208,7 +216,9 @@ impl Replica {
                 self.check_op(&command.op, turn)
             }
             RequestBody::Get { key, .. } => self.check_range(key, &KeyEnd::Single),
-            RequestBody::Range { query, .. } => self.check_range(&query.start, &query.end),
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+                self.check_range(&query.start, &query.end)
+            }
             RequestBody::Watch(watch) => self.check_range(&watch.start, &watch.end),
             RequestBody::Lock { lock } | RequestBody::Observe { lock } => {
                 self.check_range(lock, &KeyEnd::Single)
@@ -237,6 +247,7 @@ impl Replica {
                 self.check_range(&put.key, &KeyEnd::Single)?;
                 check_pair(put, turn)
             }
+            Op::ExpiringPut(put, _) => self.check_expiring_put(put, turn),
             Op::Delete(delete) => self.check_range(&delete.key, &delete.end),
             Op::Txn(txn) => self.check_whole_txn(txn, turn),
             Op::Intent(IntentOp::Prepare { part, .. })
@@ -260,6 +271,7 @@ impl Replica {
             }
             Op::Intent(_) | Op::Load(_) => Ok(()),
             Op::Lease(LeaseOp::Expire { .. })
+            | Op::ExpireKeys
             | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 // Only the leader has the timers; a client could end a live lease (known failure
@@ -293,6 +305,15 @@ impl Replica {
             Op::Lease(LeaseOp::GrantCopy { start, .. }) => self.check_range(start, &KeyEnd::Single),
             Op::Lease(_) | Op::Compact { .. } | Op::ExpireSessions { .. } => Ok(()),
         }
+    }
+
+    fn check_expiring_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
+        turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+        if self.shard() == ShardId::SYSTEM {
+            return Err(Failure::new(Code::Unsupported, "keys of keyspace system take no TTL"));
+        }
+        self.check_range(&put.key, &KeyEnd::Single)?;
+        check_pair(put, turn)
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {

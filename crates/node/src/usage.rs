@@ -108,7 +108,9 @@ impl LoadSample {
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
         match body {
             RequestBody::Get { key, .. } => self.count(key),
-            RequestBody::Range { query, .. } => self.count(&query.start),
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+                self.count(&query.start)
+            }
             RequestBody::Command(command) => first_key(&command.op).map_or((), |it| self.count(it)),
             _ => {}
         }
@@ -146,7 +148,7 @@ impl LoadSample {
 
 fn first_key(op: &Op) -> Option<&Bytes> {
     match op {
-        Op::Put(put) => Some(&put.key),
+        Op::Put(put) | Op::ExpiringPut(put, _) => Some(&put.key),
         Op::Delete(delete) => Some(&delete.key),
         Op::Txn(txn)
         | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {

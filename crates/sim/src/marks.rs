@@ -33,6 +33,7 @@ pub const ALL: &[&str] = &[
     "a holder asked again and got its token",
     "a joint configuration was left",
     "a keep-alive came after the expiry was proposed",
+    "a key expired",
     "a lagging follower refused to quiesce",
     "a leader backtracked after a rejected append",
     "a leader gave up being preferred before it left",

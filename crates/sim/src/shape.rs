@@ -20,6 +20,8 @@ pub struct Shape {
     pub changes: bool,
     /// Whether the shards of a keyspace split and merge all the time, with clients in it.
     pub reshapes: bool,
+    /// Whether those clients also write keys with a TTL.
+    pub has_expiry: bool,
     /// Whether logs are damaged. Such runs have no witnesses: an entry committed by a damaged
     /// replica and a witness may have no other copy.
     pub damages_logs: bool,
@@ -133,6 +135,7 @@ impl Shape {
             changes,
             damages_logs: false,
             reshapes: false,
+            has_expiry: false,
             imported: 0,
             has_list: false,
             has_transfers: false,

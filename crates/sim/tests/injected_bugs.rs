@@ -124,6 +124,20 @@ fn reshape_lost_sessions_at_split_is_caught() {
 }
 
 #[test]
+fn expiry_index_that_is_not_split_is_caught() {
+    is_caught_by_script(
+        "keys_expire.txt",
+        InjectedBug::ExpiryNotSplit,
+        &["machine invariants", "assertions"],
+    );
+}
+
+#[test]
+fn expiry_that_survives_an_overwrite_is_caught() {
+    is_caught_by_script("keys_expire.txt", InjectedBug::ExpiryInherited, &["expiry"]);
+}
+
+#[test]
 fn reshape_stored_stale_epoch_is_caught() {
     is_caught_by_script(RESHAPES, InjectedBug::StaleEpochStored, &["liveness"]);
 }

@@ -71,6 +71,7 @@ scripts! {
     primary_backup_splits,
     retired_and_power_lost,
     shards_split_and_merge,
+    keys_expire,
     snapshot_outlives_its_sender,
     splits_missed_and_log_damaged,
     transactions_during_splits,

@@ -1,6 +1,6 @@
 //! Applies a shard's log entries and produces one engine batch per lane turn.
 
-use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, injected_bug};
+use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
 
 use crate::batch::BatchReader;
@@ -30,6 +30,8 @@ pub struct ApplyBatch<'a> {
     pub(crate) splits: Vec<AppliedSplit>,
     /// The term of the entry that is being applied.
     pub(crate) term: Term,
+    /// The leader's wall clock in that entry.
+    pub(crate) stamp: Timestamp,
 }
 
 /// The output of a batch.
@@ -66,6 +68,7 @@ impl<'a> ApplyBatch<'a> {
         let counts = (state_machine.state, state_machine.counters);
         let mut kv = KvBatch::new(scope, state_machine.limits.clone(), counts, leases, engine);
         kv.shape = std::mem::take(&mut state_machine.shape);
+        kv.expiry = std::mem::take(&mut state_machine.expiry);
         let sessions = std::mem::take(&mut state_machine.sessions);
         let locks = std::mem::take(&mut state_machine.locks);
         let intents = std::mem::take(&mut state_machine.intents);
@@ -80,6 +83,7 @@ impl<'a> ApplyBatch<'a> {
             effects: Vec::new(),
             splits: Vec::new(),
             term: Term::ZERO,
+            stamp: Timestamp::default(),
         }
     }
 
@@ -109,6 +113,7 @@ impl<'a> ApplyBatch<'a> {
                 if !self.kv.shape.is_closed {
                     self.kv.state.clock = self.kv.state.clock.max(batch.stamp());
                 }
+                self.stamp = batch.stamp();
                 let mut commands = Vec::new();
                 loop {
                     for command in batch.by_ref().take(COMMANDS_AT_ONCE) {
@@ -154,6 +159,7 @@ impl<'a> ApplyBatch<'a> {
             effects,
             splits,
             term: _,
+            stamp: _,
         } = self;
         sessions.flush(&kv.scope, &mut kv.overlay);
         kv.leases.flush(&kv.scope, &mut kv.overlay);
@@ -175,6 +181,7 @@ impl<'a> ApplyBatch<'a> {
         state_machine.scope.range = kv.scope.range.clone();
         state_machine.state = kv.state;
         state_machine.shape = kv.shape;
+        state_machine.expiry = kv.expiry;
         state_machine.counters = kv.counters;
         state_machine.sessions = sessions;
         state_machine.leases = kv.leases;
@@ -226,7 +233,9 @@ impl<'a> ApplyBatch<'a> {
 
     pub(crate) fn perform(&mut self, op: Op) -> Result<Reply, MachineError> {
         let done = match op {
-            Op::Put(put) => self.kv.put(put),
+            Op::Put(put) => self.kv.put(put, None),
+            Op::ExpiringPut(put, expiry) => self.kv.put(put, Some(expiry.time(self.stamp))),
+            Op::ExpireKeys => return self.expire_keys(),
             Op::Delete(delete) => self.kv.delete(&delete),
             Op::Txn(txn) => self.txn(txn),
             Op::Compact { revision } => self.kv.compact(revision),

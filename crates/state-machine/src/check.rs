@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use crate::counters::Counters;
 use crate::error::MachineError;
+use crate::expiry::{ExpiryIndex, is_index_entry};
 use crate::keys::{self, Scope, borrowed, parse_change_key, parse_history_key};
 use crate::kv::{ChangeKind, ChangeRecord, decode_current};
 use crate::lease::attached_cost;
@@ -60,6 +61,7 @@ impl StateMachine {
         self.check_sessions(view)?;
         self.check_coordination(view, &current)?;
         self.check_intents(view)?;
+        self.check_expiry(view)?;
         self.check_streams(view)
     }
 
@@ -244,6 +246,22 @@ impl StateMachine {
         Err(self.scope.inconsistent(what))
     }
 
+    fn check_expiry(&self, view: &dyn ReadView) -> Result<(), MachineError> {
+        let scope = &self.scope;
+        let span = Scope::current_span(&scope.range.start, &scope.range_end());
+        let current = self.scan(view, scope.current(), &span)?.into_iter();
+        let wanted: Vec<_> =
+            current.filter_map(|(key, bytes)| Some((Record::expires_at(&bytes)?, key))).collect();
+        let mut stored = self.scan(view, scope.messages(), &scope.messages_span())?;
+        stored.retain(|(key, _)| is_index_entry(key));
+        if self.expiry.matches(&stored, &wanted) && self.expiry == ExpiryIndex::load(scope, &view)?
+        {
+            return Ok(());
+        }
+        let (stored, wanted) = (stored.len(), wanted.len());
+        Err(scope.inconsistent(format!("{wanted} keys expire, {stored} others indexed (EXPIRY-2)")))
+    }
+
     /// Checks the stream records against memory, and the messages against their streams.
     fn check_streams(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
@@ -255,7 +273,8 @@ impl StateMachine {
             let what = format!("{wanted} records of streams wanted, {stored} others stored");
             return Err(scope.inconsistent(what));
         }
-        let messages = self.scan(view, scope.messages(), &scope.messages_span())?;
+        let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;
+        messages.retain(|(key, _)| !is_index_entry(key));
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))
     }
 

@@ -5,6 +5,7 @@ mod intent;
 use atoll_base::{ClientId, LeaseId, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
+use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
 use crate::load_op::LoadOp;
 use crate::lock_op::{Guard, LockOp};
@@ -77,6 +78,10 @@ pub enum Op {
     Split(SplitOp),
     /// A step of a merge of two shards. Proposed by the leader.
     Merge(MergeOp),
+    /// Sets one key that expires; it has no lease. Since format 3.
+    ExpiringPut(PutOp, Expiry),
+    /// Deletes a batch of the keys whose time has come. Proposed by the leader. Since format 3.
+    ExpireKeys,
 }
 
 impl Op {
@@ -99,7 +104,18 @@ impl Op {
             | Self::Compact { .. }
             | Self::ExpireSessions { .. }
             | Self::Lease(_)
+            | Self::ExpiringPut(..)
+            | Self::ExpireKeys
             | Self::Lock(_) => None,
+        }
+    }
+
+    /// Whether it stores an expiry time, which needs format 3.
+    #[must_use]
+    pub fn has_expiry(&self) -> bool {
+        match self {
+            Self::Guarded(guarded) => guarded.op.has_expiry(),
+            op => matches!(op, Self::ExpiringPut(..)),
         }
     }
 }
@@ -126,7 +142,7 @@ pub struct PutOp {
     pub prev_kv: bool,
     /// Keep the current value; fails if the key does not exist.
     pub ignore_value: bool,
-    /// Keep the current lease; fails if the key does not exist.
+    /// Keep the current lease or expiry time; fails if the key does not exist.
     pub ignore_lease: bool,
 }
 

@@ -12,6 +12,7 @@ use crate::command::{
     Command, CommandId, Compare, CompareTarget, DeleteOp, GuardedOp, IntentOp, Op, PutOp, Relation,
     TxnOp, TxnStep,
 };
+use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
 use crate::load_op::LoadOp;
 use crate::lock_op::{Guard, LockOp};
@@ -37,6 +38,8 @@ const OP_LOAD: u8 = 42;
 const OP_SPLIT: u8 = 56;
 // 57 to 59 are steps of merges.
 
+const OP_EXPIRING_PUT: u8 = 72;
+const OP_EXPIRE_KEYS: u8 = 73;
 const STEP_RANGE: u8 = 4;
 
 const WITH_ID: u8 = 1;
@@ -100,6 +103,8 @@ impl Command {
 fn number(op: &Op) -> u8 {
     match op {
         Op::Put(_) => OP_PUT,
+        Op::ExpiringPut(..) => OP_EXPIRING_PUT,
+        Op::ExpireKeys => OP_EXPIRE_KEYS,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
         Op::Compact { .. } => OP_COMPACT,
@@ -119,6 +124,11 @@ fn number(op: &Op) -> u8 {
 fn encode_op(op: &Op, w: &mut Writer) {
     match op {
         Op::Put(put) => encode_put(put, w),
+        Op::ExpiringPut(put, expiry) => {
+            encode_put(put, w);
+            expiry.encode(w);
+        }
+        Op::ExpireKeys => {}
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
@@ -156,6 +166,8 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
     }
     Ok(match number {
         OP_PUT => Op::Put(decode_put(r)?),
+        OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
+        OP_EXPIRE_KEYS => Op::ExpireKeys,
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },
@@ -166,7 +178,9 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_GUARDED => {
             let guards = decode_list(r, "guards", Guard::decode)?;
             let op = match r.u8("guarded command")? {
-                number @ (OP_PUT | OP_DELETE | OP_TXN) => Box::new(decode_op(number, r)?),
+                number @ (OP_PUT | OP_EXPIRING_PUT | OP_DELETE | OP_TXN) => {
+                    Box::new(decode_op(number, r)?)
+                }
                 other => return Err(unknown("guarded command", u64::from(other))),
             };
             Op::Guarded(GuardedOp { guards, op })

@@ -59,6 +59,8 @@ pub(crate) const DECISION: u8 = 25;
 pub(crate) const SHAPE: u8 = 28;
 /// `(shard, TOKEN_MINIMUM, lock)`: the smallest valid token of locks that were split off.
 pub(crate) const TOKEN_MINIMUM: u8 = 29;
+/// `(shard, EXPIRY, start)`: a partition of the index of keys by expiry time.
+pub(crate) const EXPIRY: u8 = 26;
 /// Tags from here on are reserved for the node.
 pub(crate) const FOREIGN: u8 = 0x80;
 

@@ -32,6 +32,7 @@ mod counters;
 mod effect;
 mod error;
 mod event;
+mod expiry;
 mod intent;
 mod keys;
 mod kv;
@@ -71,6 +72,7 @@ pub use command::{
 pub use effect::{Effect, LeaveReason, StreamEffect};
 pub use error::MachineError;
 pub use event::{Event, EventKind};
+pub use expiry::{Expiries, Expiry};
 pub use intent::Unsettled;
 pub use lease::Lease;
 pub use lease_op::{LeaseOp, LeaseReply};

@@ -216,7 +216,7 @@ impl<'a> ApplyBatch<'a> {
 /// Collects the keys and ranges that a command may write, in either branch of transactions.
 fn touches<'t>(op: &'t Op, all: &mut Vec<Touched<'t>>) {
     match op {
-        Op::Put(put) => all.push(Touched::Put(&put.key)),
+        Op::Put(put) | Op::ExpiringPut(put, _) => all.push(Touched::Put(&put.key)),
         Op::Delete(delete) => all.push(Touched::Delete(&delete.key, &delete.end)),
         Op::Txn(txn) => txn_touches(txn, all),
         _ => {}

@@ -2,7 +2,7 @@
 //! without re-encoding.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{LeaseId, Revision};
+use atoll_base::{LeaseId, Revision, Timestamp};
 use bytes::Bytes;
 
 /// A key and its value as readers see them.
@@ -49,6 +49,8 @@ pub struct Record {
 const VERSION: u8 = 0x10;
 const WITH_LEASE: u8 = 1;
 const TOMBSTONE: u8 = 2;
+/// Since format 3.
+const WITH_EXPIRY: u8 = 4;
 
 /// The `History` record of a delete.
 pub(crate) const TOMBSTONE_BYTES: &[u8] = &[VERSION | TOMBSTONE];
@@ -56,8 +58,23 @@ pub(crate) const TOMBSTONE_BYTES: &[u8] = &[VERSION | TOMBSTONE];
 impl Record {
     /// Appends the record's bytes.
     pub(crate) fn encode(&self, out: Vec<u8>) -> Vec<u8> {
+        self.encode_expiring(None, out)
+    }
+
+    /// The expiry time in the bytes of a record.
+    pub(crate) fn expires_at(bytes: &[u8]) -> Option<Timestamp> {
+        let (_, rest) = bytes.split_first().filter(|(head, _)| *head & WITH_EXPIRY != 0)?;
+        rest.first_chunk().map(|time| Timestamp(u64::from_le_bytes(*time)))
+    }
+
+    /// Appends the bytes of a record that may expire.
+    pub(crate) fn encode_expiring(&self, expires_at: Option<Timestamp>, out: Vec<u8>) -> Vec<u8> {
         let mut w = Writer::onto(out);
-        w.u8(VERSION | if self.lease.is_some() { WITH_LEASE } else { 0 });
+        let head = VERSION | if self.lease.is_some() { WITH_LEASE } else { 0 };
+        match expires_at {
+            Some(time) => w.u8(head | WITH_EXPIRY).u64_fixed(time.0),
+            None => w.u8(head),
+        };
         w.varint(self.mod_revision.0);
         w.varint(self.mod_revision.0 - self.create_revision.0);
         w.varint(self.version);
@@ -76,9 +93,12 @@ impl Record {
             r.finish("tombstone")?;
             return Ok(None);
         }
-        if head & !WITH_LEASE != VERSION {
+        if head & !(WITH_LEASE | WITH_EXPIRY) != VERSION {
             let value = u64::from(head);
             return Err(DecodeError::Unknown { what: "record head", offset: 0, value });
+        }
+        if head & WITH_EXPIRY != 0 {
+            r.u64_fixed("expiry time")?;
         }
         let mod_revision = r.varint("mod revision")?;
         let age = r.varint("create revision")?;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use crate::counters::Counters;
 use crate::error::MachineError;
+use crate::expiry::{Expiries, ExpiryIndex};
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
 use crate::kv::{self, Stop};
@@ -39,6 +40,7 @@ pub struct StateMachine {
     pub(crate) sessions: SessionTable,
     pub(crate) counters: Counters,
     pub(crate) leases: LeaseTable,
+    pub(crate) expiry: ExpiryIndex,
     pub(crate) locks: LockTable,
     pub(crate) intents: IntentTable,
     pub(crate) streams: StreamTable,
@@ -91,6 +93,7 @@ impl StateMachine {
         };
         let (leases, locks, intents, streams) = load_tables(&scope, &&*view)?;
         let shape = Shape::load(&scope, &&*view)?;
+        let expiry = ExpiryIndex::load(&scope, &&*view)?;
         Ok(Self {
             scope,
             limits,
@@ -99,6 +102,7 @@ impl StateMachine {
             sessions,
             counters,
             leases,
+            expiry,
             locks,
             intents,
             streams,
@@ -200,7 +204,7 @@ impl StateMachine {
         let found = match at {
             Some(at) if at < self.state.revision => {
                 let view = engine.view();
-                kv::read_at(&&*view, &self.scope, key, at)
+                kv::read_at(&&*view, &self.scope, key, at).map(|found| found.map(|(it, _)| it))
             }
             _ => match engine.get(self.scope.current(), key) {
                 Ok(None) => Ok(None),
@@ -218,9 +222,22 @@ impl StateMachine {
     /// # Errors
     /// As [`StateMachine::get`].
     pub fn range(&self, view: &dyn ReadView, query: &RangeQuery) -> Result<RangePage, Failure> {
+        self.expiring_range(view, query).map(|(page, _)| page)
+    }
+
+    /// As [`StateMachine::range`], with the expiry times of the page's keys.
+    ///
+    /// # Errors
+    /// As [`StateMachine::get`].
+    pub fn expiring_range(
+        &self,
+        view: &dyn ReadView,
+        query: &RangeQuery,
+    ) -> Result<(RangePage, Expiries), Failure> {
         kv::check_covers(&self.scope, &query.start, &query.end)?;
         kv::check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
-        let found = kv::read_range(&view, &self.scope, &self.limits, self.state.revision, query);
+        let found =
+            kv::read_expiring_range(&view, &self.scope, &self.limits, self.state.revision, query);
         found.map_err(|stop| match stop {
             Stop::Refused(failure) => failure,
             Stop::Broken(error) => damaged(&error),

@@ -61,7 +61,9 @@ impl Check<'_> {
             RequestBody::Get { key, .. }
             | RequestBody::Lock { lock: key }
             | RequestBody::Observe { lock: key } => self.key(Action::Read, key),
-            RequestBody::Range { query, .. } => self.keys(Action::Read, &query.start, &query.end),
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+                self.keys(Action::Read, &query.start, &query.end)
+            }
             RequestBody::Watch(watch) => self.keys(Action::Read, &watch.start, &watch.end),
             RequestBody::Check { compares } => self.compares(compares),
             RequestBody::Lease { id, keys: Include::Yes } => self.lease(Action::Read, b"", *id),
@@ -83,7 +85,7 @@ impl Check<'_> {
 
     fn op(self, op: &Op, catalog: &Catalog) -> Result<(), Denied> {
         match op {
-            Op::Put(put) => self.put(put),
+            Op::Put(put) | Op::ExpiringPut(put, _) => self.put(put),
             Op::Delete(delete) => self.delete(delete),
             Op::Txn(txn) => self.user().and_then(|()| self.txn(txn)),
             Op::Intent(

@@ -1,9 +1,9 @@
 //! Checks of a request to a leaderless shard that don't depend on the replica's state.
 
-use atoll_base::{Code, Failure, VersionVector};
+use atoll_base::{ClusterFormat, Code, Failure, VersionVector};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequest, RequestBody};
-use atoll_state_machine::{KeyEnd, Write};
+use atoll_state_machine::{Expiry, KeyEnd, Write};
 use bytes::Bytes;
 
 use crate::requests::limit;
@@ -27,8 +27,15 @@ pub(super) fn admit(
             LeaderlessRequest { op, copies: Copies::One, after: VersionVector::EMPTY }
         }
     };
+    if let LeaderlessOp::ExpiringWrite(writes, _) = &request.op {
+        turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+        if !writes.iter().all(|write| matches!(write, Write::Put { .. })) {
+            let text = "only puts take a TTL: counters and sets don't expire";
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+    }
     match &request.op {
-        LeaderlessOp::Write(writes) => {
+        LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) => {
             writes.iter().try_for_each(|write| check_write(descriptor, write, turn))?;
             let (count, count_max) = (writes.len() as u64, turn.config.limits.txn_parts_max);
             limit("request", "writes", count, count_max, "txn_ops_max")?;
@@ -39,8 +46,12 @@ pub(super) fn admit(
             read.sort_unstable();
             read.into_iter().for_each(|id| request.after.advance(id.origin, id.number));
         }
-        LeaderlessOp::Versions { key } => check_key(descriptor, key, turn)?,
-        LeaderlessOp::Range(query) => check_range(&query.start, &query.end, turn)?,
+        LeaderlessOp::Versions { key } | LeaderlessOp::ExpiringVersions { key } => {
+            check_key(descriptor, key, turn)?
+        }
+        LeaderlessOp::Range(query) | LeaderlessOp::ExpiringRange(query) => {
+            check_range(&query.start, &query.end, turn)?
+        }
         LeaderlessOp::Counters(query) | LeaderlessOp::Elements(query) => {
             check_range(&query.start, &query.end, turn)?;
             // An escaped key and an element.

@@ -13,6 +13,7 @@
 //! `admission` and `requests` the request path, and `snapshot` repair beyond the logs.
 
 mod admission;
+mod expiry;
 mod open;
 mod replica;
 mod requests;

@@ -180,8 +180,10 @@ impl Replica {
     }
 
     pub(super) fn serve(&mut self, turn: &mut TurnContext) {
-        if let Phase::Running(running) = &mut self.phase {
-            running.serve(turn);
+        if let Phase::Running(running) = &mut self.phase
+            && let Err(reason) = running.serve(turn)
+        {
+            self.stop(reason, turn);
         }
     }
 

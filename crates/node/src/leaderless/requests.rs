@@ -22,7 +22,7 @@ use atoll_cluster::{
     ResponseBody,
 };
 use atoll_replica::SyncState;
-use atoll_state_machine::{MachineError, Replaces, Write, WritesWriter};
+use atoll_state_machine::{Expiry, MachineError, Replaces, Write, WritesWriter};
 
 use super::running::Running;
 use crate::error_text::text_of;
@@ -40,6 +40,7 @@ struct Caller {
     request: PendingRequest,
     form: AnswerForm,
     copies: Copies,
+    expiry: Option<Expiry>,
 }
 
 /// What a request waits for.
@@ -103,8 +104,14 @@ impl Running {
             let text = format!("shard {} has too many bytes waiting for the disk", self.shard);
             return Err(Failure::new(Code::Overloaded, text));
         }
+        let (op, expiry) = match op {
+            LeaderlessOp::ExpiringWrite(writes, expiry) => {
+                (LeaderlessOp::Write(writes), Some(expiry))
+            }
+            op => (op, None),
+        };
         let stage = Stage::Session(op, after, turn.now.after(SESSION_WAIT));
-        self.enqueue(Caller { request, form, copies }, stage, turn)
+        self.enqueue(Caller { request, form, copies, expiry }, stage, turn)
     }
 
     pub(super) fn await_members(
@@ -113,7 +120,8 @@ impl Running {
         epoch: Epoch,
         turn: &TurnContext,
     ) -> Result<(), Failure> {
-        let caller = Caller { request, form: AnswerForm::Leaderless, copies: Copies::One };
+        let caller =
+            Caller { request, form: AnswerForm::Leaderless, copies: Copies::One, expiry: None };
         self.enqueue(caller, Stage::Members(epoch), turn)
     }
 
@@ -300,19 +308,27 @@ impl Running {
     fn read(&self, op: &LeaderlessOp, turn: &TurnContext) -> Result<LeaderlessResponse, Failure> {
         let (store, engine) = (&self.store, turn.engine.as_ref());
         let result = match op {
-            LeaderlessOp::Versions { key } => store
-                .get(engine, key)
-                .map(|row| LeaderlessResult::Versions(row.versions().to_vec())),
-            LeaderlessOp::Range(query) => {
-                store.range(engine.view().as_ref(), query).map(LeaderlessResult::Range)
-            }
+            LeaderlessOp::Versions { key } => store.get(engine, key).map(|row| {
+                LeaderlessResult::Versions(row.visible_at(turn.wall).versions().to_vec())
+            }),
+            LeaderlessOp::ExpiringVersions { key } => store.get(engine, key).map(|row| {
+                let row = row.visible_at(turn.wall);
+                let versions = row.versions().iter().map(|it| (it.clone(), row.expires_at(&it.id)));
+                LeaderlessResult::ExpiringVersions(versions.collect())
+            }),
+            LeaderlessOp::Range(query) => store
+                .range(engine.view().as_ref(), query, turn.wall)
+                .map(|(page, _)| LeaderlessResult::Range(page)),
+            LeaderlessOp::ExpiringRange(query) => store
+                .range(engine.view().as_ref(), query, turn.wall)
+                .map(|(page, expiries)| LeaderlessResult::ExpiringRange(page, expiries)),
             LeaderlessOp::Counters(query) => {
                 store.counters(engine.view().as_ref(), query).map(LeaderlessResult::Counters)
             }
             LeaderlessOp::Elements(query) => {
                 store.elements(engine.view().as_ref(), query).map(LeaderlessResult::Elements)
             }
-            LeaderlessOp::Write(_) => {
+            LeaderlessOp::Write(_) | LeaderlessOp::ExpiringWrite(..) => {
                 return Err(Failure::new(Code::Internal, "a write was taken for a read"));
             }
         };
@@ -327,7 +343,8 @@ impl Running {
             let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
             let mut callers = Vec::with_capacity(queued.len());
             for (caller, writes) in queued.by_ref() {
-                writes.iter().for_each(|write| writer.push(write));
+                let time = caller.expiry.map(|expiry| expiry.time(turn.wall));
+                writes.iter().for_each(|write| writer.push_expiring(write, time));
                 callers.push((caller, writes.len()));
                 if writer.len() >= turn.config.limits.entry_bytes_max {
                     break;

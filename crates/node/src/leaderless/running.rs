@@ -9,6 +9,7 @@ use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{Lifecycle, VersionState};
 use atoll_state_machine::{UpdatePlace, VersionStore};
 
+use super::expiry::VersionExpiry;
 use super::open::{members_of, random};
 use super::requests::Requests;
 use super::snapshot::Snapshots;
@@ -25,6 +26,7 @@ pub(super) struct Running {
     pub(super) group: LeaderlessGroup,
     pub(super) store: VersionStore,
     pub(super) requests: Requests,
+    pub(super) expiry: VersionExpiry,
     pub(super) snapshots: Snapshots,
     /// Since when the entries up to this index have pinned a segment.
     pub(super) pinned: Option<(Time, LogIndex)>,
@@ -47,7 +49,15 @@ impl Running {
         let start = LeaderlessStart { shard, id, members, stable, sync, log, seed };
         let mut group = LeaderlessGroup::new(start);
         let snapshots = Snapshots::resume(&store, &mut group);
-        Self { shard, group, store, requests: Requests::default(), snapshots, pinned: None }
+        Self {
+            shard,
+            group,
+            store,
+            requests: Requests::default(),
+            expiry: VersionExpiry::default(),
+            snapshots,
+            pinned: None,
+        }
     }
 
     pub(super) fn on_message(
@@ -93,13 +103,15 @@ impl Running {
         Ok(())
     }
 
-    pub(super) fn serve(&mut self, turn: &mut TurnContext) {
+    pub(super) fn serve(&mut self, turn: &mut TurnContext) -> Result<(), String> {
         self.group.tick(turn.now, &mut turn.sink);
         self.record_sync(turn);
+        self.delete_expired(turn)?;
         self.serve_requests(turn);
         // Sends the probes of the rounds that requests have started.
         self.group.tick(turn.now, &mut turn.sink);
         self.group.log.flush(&mut turn.sink);
+        Ok(())
     }
 
     /// Losing this record in a crash is safe: the replica then waits for more voters.
@@ -136,6 +148,7 @@ impl Running {
             self.group.log.has_durable().then_some(now),
             self.group.next_deadline(),
             self.requests.next_deadline(),
+            self.expiry.wake_at,
             self.snapshot_deadline(now),
         ])
     }

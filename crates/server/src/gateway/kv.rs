@@ -15,7 +15,7 @@ use atoll_state_machine::{
     Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
 };
 use atoll_transport::call::{
-    check_steps, command_id, decode_delete, decode_put, decode_range, decode_txn, encode_page,
+    check_steps, command_id, decode_delete, decode_put_op, decode_range, decode_txn, encode_page,
     encode_reply, encode_watch_events, key_value, range_end,
 };
 use atoll_transport::call::{decode_leaderless, encode_leaderless};
@@ -29,6 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::access::Login;
+use super::expiry::{self, expires_at_ms};
 use super::in_flight::InFlight;
 use super::old_clients::{OldClients, has_several_keys};
 use super::request_timeout;
@@ -147,6 +148,7 @@ pub(super) async fn execute(
             let done = keyspace.put_with(op).await;
             done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
         }
+        (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
         (None, Op::Delete(op)) => delete(keyspace, op).await,
         (None, Op::Txn(op)) => keyspace.transact(op).await.map(|done| Reply::Txn {
             revision: done.revision,
@@ -155,7 +157,7 @@ pub(super) async fn execute(
         }),
         (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
         (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
-        (Some(_), Op::Put(_) | Op::Delete(_))
+        (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_))
             if keyspace.protocol().await.map_err(refused)?.is_hashed() =>
         {
             Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
@@ -199,6 +201,7 @@ fn first_key(op: &TxnOp) -> Option<Bytes> {
 
 /// Builds the scan for a request. Its `limit` applies to the whole scan.
 fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
+    let with_expiry = request.with_expiry;
     let (query, consistency) = decode_range(request)?;
     let mut scan = keyspace.scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
     if query.direction == atoll_client::Direction::Backward {
@@ -209,6 +212,9 @@ fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failur
     }
     if let Some(bytes) = query.bytes_max {
         scan = scan.page_bytes(bytes);
+    }
+    if with_expiry {
+        scan = scan.with_expiry();
     }
     if query.keys_only {
         scan = scan.keys_only();
@@ -248,7 +254,9 @@ async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeRe
         revision: page.revision,
         ..RangePage::default()
     };
-    Ok(Some(encode_page(whole, page.staleness, page.shard)))
+    let mut wire = encode_page(whole, page.staleness, page.shard);
+    wire.kvs.iter_mut().for_each(|kv| kv.expires_at_ms = expires_at_ms(scan.expires_at(&kv.key)));
+    Ok(Some(wire))
 }
 
 #[tonic::async_trait]
@@ -264,8 +272,8 @@ impl kv_server::Kv for Kv {
         let mut put = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
         let id = put.id.take().map(command_id);
-        let op = decode_put(put);
-        match execute(&keyspace, op.key.clone(), id, Op::Put(op)).await? {
+        let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
+        match execute(&keyspace, key, id, op).await? {
             Body::Put(done) => Ok(Response::new(done)),
             _ => Err(mismatch()),
         }
@@ -285,9 +293,13 @@ impl kv_server::Kv for Kv {
         };
         let (query, consistency) = decode_range(as_range).map_err(refused)?;
         let options = ReadOptions { consistency, at: query.at };
-        let read = keyspace.get_with(get.key, options).await.map_err(refused)?;
+        let (read, time) = match get.with_expiry {
+            true => Box::pin(keyspace.get_with_expiry(get.key, options)).await.map_err(refused)?,
+            false => (keyspace.get_with(get.key, options).await.map_err(refused)?, None),
+        };
+        let expires_at_ms = expires_at_ms(time);
         Ok(Response::new(pb::GetResponse {
-            kv: read.kv.map(key_value),
+            kv: read.kv.map(|kv| pb::KeyValue { expires_at_ms, ..key_value(kv) }),
             revision: read.revision.0,
             staleness_ms: u64::try_from(read.staleness.as_millis()).unwrap_or(u64::MAX),
         }))

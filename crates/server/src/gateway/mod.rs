@@ -11,6 +11,7 @@ mod connection;
 pub(crate) mod console;
 mod coordination;
 mod etcd;
+mod expiry;
 mod grpc;
 pub(crate) mod http;
 mod in_flight;

@@ -277,7 +277,12 @@ impl Session {
     /// A catalog read on a node without its replica, or an old client's request for a lease.
     fn must_forward(&self, request: &ShardRequest) -> bool {
         request.shard == ShardId::SYSTEM
-            && matches!(request.body, RequestBody::Range { .. } | RequestBody::Get { .. })
+            && matches!(
+                request.body,
+                RequestBody::Range { .. }
+                    | RequestBody::ExpiringRange { .. }
+                    | RequestBody::Get { .. }
+            )
             && !self.ctx.catalog.is_member()
             || self.old_client.as_ref().is_some_and(|old| old.may_have_copies(request))
     }
@@ -485,7 +490,9 @@ fn response_bytes(answer: &ShardResponse) -> usize {
         Ok(ResponseBody::Observed(Some(leader))) => leader.value.len() + 128,
 
         Ok(ResponseBody::Get { kv, .. }) => some(kv),
-        Ok(ResponseBody::Range { page, .. }) => many(&page.kvs) + 1024,
+        Ok(ResponseBody::Range { page, .. } | ResponseBody::ExpiringRange { page, .. }) => {
+            many(&page.kvs) + 1024
+        }
         Ok(ResponseBody::Leaderless(response)) => response.result.cost(),
         Ok(ResponseBody::Watch(batch)) => batch.events.iter().map(event_bytes).sum(),
         Ok(ResponseBody::Stream(answer)) => stream_bytes(answer),

@@ -1,10 +1,15 @@
 //! Keys with a time to live.
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use atoll_client::LeaseOp;
+use atoll_client::{
+    Client, Code, Copies, Keys, Keyspace, KeyspaceSpec, LeaseOp, Protocol, PutOp, ReadOptions,
+};
+use atoll_transport::stub::v1::kv_client::KvClient;
+use atoll_wire::v1;
 
 use crate::harness::{Cluster, Turn, done, eventually};
+use crate::upgrade::unpack;
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -28,10 +33,100 @@ async fn key_expires_unless_overwritten() {
 }
 
 #[tokio::test]
-async fn equal_ttls_share_a_lease_until_it_is_revoked() {
+async fn expiry_time_survives_a_restart_with_each_protocol() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    let protocols = [Protocol::Raft, Protocol::PrimaryBackup, Protocol::Leaderless];
+    let mut times = Vec::new();
+    for protocol in protocols {
+        let spec = KeyspaceSpec { protocol, shards: Some(1), ..KeyspaceSpec::new(protocol.name()) };
+        client.create_keyspace(&spec).await.expect("a keyspace");
+        let keyspace = consistent(&client, protocol);
+        let began = SystemTime::now();
+        keyspace.put_with_ttl("long", "", Duration::from_hours(1)).await.expect("a put");
+        let (_, time) =
+            keyspace.get_with_expiry("long", ReadOptions::default()).await.expect("a get");
+        assert!(time > Some(began + Duration::from_secs(3599)));
+        times.push(time);
+        let short = PutOp { key: "short".into(), ..PutOp::default() };
+        keyspace.put_op_until(short, began + Duration::from_secs(2)).await.expect("a put");
+    }
+    cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_all();
+    cluster.ready().await;
+    for (protocol, time) in protocols.into_iter().zip(times) {
+        let keyspace = consistent(&client, protocol);
+        eventually("the key expires", LONG, async || match keyspace.get("short").await {
+            Ok(None) => Ok(()),
+            other => Err(format!("{other:?}")),
+        })
+        .await;
+        let mut scan = keyspace.scan(Keys::all()).with_expiry();
+        assert_eq!(scan.next_page().await.expect("a scan").expect("a page").kvs.len(), 1);
+        assert_eq!(scan.expires_at(b"long"), time);
+        let left = done(&cluster, &["get", "--ttl", "long", "-k", protocol.name()]).await;
+        assert!((3000..3600).contains(&left.trim().parse::<u64>().expect("seconds")), "{left}");
+    }
+    cluster.check_sound();
+}
+
+fn consistent(client: &Client, protocol: Protocol) -> Keyspace {
+    let keyspace = client.keyspace(protocol.name());
+    if protocol.is_hashed() { keyspace.copies(Copies::All) } else { keyspace }
+}
+
+#[tokio::test]
+async fn grpc_sets_and_reads_expiry_or_refuses_it() {
     let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
-    let keyspace = cluster.client(LONG).await.keyspace("default");
+    done(&cluster, &["keyspace", "create", "cache", "--protocol=leaderless", "--shards=1"]).await;
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.client_address(1)));
+    let mut kv = KvClient::new(endpoint.expect("an address").connect_lazy());
+    let expires_at_ms = UNIX_EPOCH.elapsed().expect("a clock").as_millis() as u64 + 3_600_000;
+    for name in ["default", "cache"] {
+        let put = v1::PutRequest {
+            keyspace: name.into(),
+            key: "k".into(),
+            expires_at_ms,
+            ..Default::default()
+        };
+        kv.put(put.clone()).await.expect("a put");
+        let get = v1::GetRequest {
+            keyspace: name.into(),
+            key: "k".into(),
+            with_expiry: true,
+            ..Default::default()
+        };
+        let found = kv.get(get).await.expect("a get").into_inner().kv.expect("the key");
+        assert_eq!(found.expires_at_ms, expires_at_ms);
+        let range = v1::RangeRequest {
+            keyspace: name.into(),
+            start: "k".into(),
+            with_expiry: true,
+            ..Default::default()
+        };
+        assert_eq!(kv.range(range).await.expect("a range").into_inner().kvs, [found]);
+        let then = vec![v1::TxnStep { step: Some(v1::txn_step::Step::Put(put.clone())) }];
+        let txn = v1::TxnRequest { keyspace: name.into(), then, ..Default::default() };
+        let refusals = [
+            kv.put(v1::PutRequest { ttl_ms: 1, ..put.clone() }).await.expect_err("two times"),
+            kv.put(v1::PutRequest { lease: 1, ..put }).await.expect_err("a lease too"),
+            kv.txn(txn).await.expect_err("in a step"),
+        ];
+        assert_eq!(refusals.map(|status| status.code()), [tonic::Code::InvalidArgument; 3]);
+    }
+}
+
+#[tokio::test]
+async fn in_format_2_equal_ttls_share_a_lease_until_it_is_revoked() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::prepare(3, &["--lanes=1"]);
+    unpack("format-2-killed", cluster.folder());
+    cluster.start_all();
+    cluster.ready().await;
+    let client = cluster.client(LONG).await;
+    let keyspace = client.keyspace("default");
     let lease_of = async |key: &'static str, hours| {
         keyspace.put_with_ttl(key, "value", Duration::from_hours(hours)).await.expect("a put");
         keyspace.get(key).await.expect("a get").and_then(|kv| kv.lease).expect("a lease")
@@ -41,4 +136,7 @@ async fn equal_ttls_share_a_lease_until_it_is_revoked() {
     assert_ne!(lease_of("c", 2).await, id);
     keyspace.lease_command(&"a".into(), LeaseOp::Revoke { id }).await.expect("a revoke");
     assert_ne!(lease_of("d", 1).await, id);
+    assert!(keyspace.ttl("c").await.expect("a read") > Some(Duration::from_hours(1)));
+    let leaderless = client.keyspace("weak").put_with_ttl("k", "", LONG).await;
+    assert_eq!(leaderless.expect_err("it has no leases").code, Code::PreconditionFailed);
 }

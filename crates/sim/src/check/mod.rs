@@ -15,6 +15,7 @@ pub mod continuity;
 pub mod cut;
 pub mod effects;
 pub mod election;
+pub mod expiry;
 pub mod holding;
 pub mod importing;
 pub mod in_sync;

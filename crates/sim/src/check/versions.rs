@@ -5,8 +5,9 @@
 //! it, and a counter is the sum of its additions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
-use atoll_base::{ReplicaId, VersionVector};
+use atoll_base::{ReplicaId, Timestamp, VersionVector};
 use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
@@ -21,6 +22,8 @@ struct Recorded {
     before: VersionVector,
     stamp: u64,
     writes: Vec<Write>,
+    /// The expiry time of each write.
+    times: Vec<Option<Timestamp>>,
 }
 
 /// One write with its update.
@@ -52,12 +55,13 @@ impl Versions {
         let broken = |error| Violation::new("updates", format!("{error}"));
         let Update { origin, number, before, body } = Update::decode(payload).map_err(broken)?;
         let (stamp, writes) = read_writes(body).map_err(broken)?;
+        let (writes, times): (Vec<_>, Vec<_>) = writes.into_iter().unzip();
         let is_same = |old: &Recorded| (old.stamp, &old.writes) == (stamp, &writes);
         if !self.updates.get(&(origin, number)).is_some_and(is_same) {
             require(node == origin.node && !self.exposed.has(origin, number), "updates", || {
                 format!("LEADERLESS-3: two updates of {origin:?} have number {number}")
             })?;
-            self.updates.insert((origin, number), Recorded { before, stamp, writes });
+            self.updates.insert((origin, number), Recorded { before, stamp, writes, times });
         }
         if node != origin.node {
             self.exposed.advance(origin, number);
@@ -71,7 +75,8 @@ impl Versions {
         &self.on_quorum
     }
 
-    /// A request succeeded. `on_quorum` is from the moment it was sent.
+    /// A request succeeded. `on_quorum` is from the moment it was sent; `clock` covers the
+    /// replica's wall clock since then.
     ///
     /// # Errors
     /// The guarantee that the response breaks.
@@ -80,9 +85,10 @@ impl Versions {
         request: &LeaderlessRequest,
         on_quorum: &VersionVector,
         response: &LeaderlessResponse,
+        clock: RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
         let mut seen = response.seen.clone();
-        if let LeaderlessOp::Write(writes) = &request.op {
+        if let LeaderlessOp::Write(writes) | LeaderlessOp::ExpiringWrite(writes, _) = &request.op {
             let update = seen.iter().next().and_then(|id| self.updates.get(&id));
             let update = update.filter(|it| it.writes.windows(writes.len()).any(|w| w == writes));
             let missing = || Violation::new("lost update", format!("{writes:?} is in no update"));
@@ -91,7 +97,7 @@ impl Versions {
             require(request.copies == Copies::One || seen.covers(on_quorum), "quorum", || {
                 format!("LEADERLESS-10: read {seen:?} after {on_quorum:?}")
             })?;
-            self.check_read(&request.op, response)?;
+            self.check_read(&request.op, response, &clock)?;
         }
         require(seen.covers(&request.after), "session", || {
             format!("LEADERLESS-9: {seen:?} after {:?}", request.after)
@@ -132,19 +138,51 @@ impl Versions {
         })
     }
 
+    /// Checks that the updates in `has` delete all versions that expired before `time`.
+    ///
+    /// # Errors
+    /// For a version that still takes space.
+    pub fn expired(&self, has: &VersionVector, time: Timestamp) -> Result<(), Violation> {
+        let all: Vec<_> = self.writes_in(has).collect();
+        for (id, update, put) in &all {
+            let is_kept = update.times[id.part as usize].is_none_or(|at| at >= time);
+            let is_deleted = |other: &Written<'_>| {
+                matches!(other.2, Write::Put { .. } | Write::Delete { .. })
+                    && other.2.end().contains(other.2.key(), put.key())
+                    && removes(other, *id)
+            };
+            require(is_kept || all.iter().any(is_deleted), "expiry", || {
+                format!("{id:?} has expired and is not deleted")
+            })?;
+        }
+        Ok(())
+    }
+
+    fn writes_in<'a>(&'a self, has: &'a VersionVector) -> impl Iterator<Item = Written<'a>> {
+        let updates = self.updates.iter().filter(|((origin, n), _)| has.has(*origin, *n));
+        updates.flat_map(|(&(origin, number), update)| {
+            let parts = (0..).zip(&update.writes);
+            parts.map(move |(part, write)| (VersionId { origin, number, part }, update, write))
+        })
+    }
+
     fn check_read(
         &self,
         op: &LeaderlessOp,
         response: &LeaderlessResponse,
+        clock: &RangeInclusive<Timestamp>,
     ) -> Result<(), Violation> {
-        let updates = self.updates.iter().filter(|((origin, n), _)| response.seen.has(*origin, *n));
-        let all = updates.flat_map(|(&(origin, number), update)| {
-            let parts = (0..).zip(&update.writes);
-            parts.map(move |(part, write)| (VersionId { origin, number, part }, update, write))
-        });
+        let all = self.writes_in(&response.seen);
         let is_equal = match (op, &response.result) {
             (LeaderlessOp::Versions { key }, LeaderlessResult::Versions(found)) => {
-                *found == versions_of(key, all)
+                let mut wanted = versions_of(key, all);
+                wanted.retain(|version| {
+                    let VersionId { origin, number, part } = version.id;
+                    let now = if found.contains(version) { clock.start() } else { clock.end() };
+                    self.updates[&(origin, number)].times[part as usize]
+                        .is_none_or(|time| time > *now)
+                });
+                *found == wanted
             }
             (LeaderlessOp::Counters(_), LeaderlessResult::Counters(page)) => {
                 page.items == counters(all)

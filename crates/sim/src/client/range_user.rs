@@ -1,5 +1,5 @@
 //! A client of the keyspace whose shards split and merge. It finds its shard by key before every
-//! attempt, and has a key, a lock and a stream of its own.
+//! attempt, and has a key, a key with a TTL, a lock and a stream of its own.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use atoll_base::{
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    AcquireOp, Command, Guard, GuardedOp, LeaseOp, LockOp, LockReply, LockRequestId, Mode,
-    NewMessage, Op, PutOp, Reply, StreamOp, StreamOptions, StreamReply, Token, Wait,
+    AcquireOp, Command, Expiry, Guard, GuardedOp, KeyEnd, LeaseOp, LockOp, LockReply,
+    LockRequestId, Mode, NewMessage, Op, PutOp, RangeQuery, Reply, StreamOp, StreamOptions,
+    StreamReply, Token, Wait,
 };
 use bytes::Bytes;
 
@@ -21,6 +22,7 @@ use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::Violation;
 use crate::check::continuity::{Continuity, ensure};
+use crate::check::expiry::{ExpiringKey, LONG, PAST};
 use crate::check::holding::trusted;
 
 /// Clients of the keyspace. Shards split between their keys.
@@ -45,6 +47,8 @@ pub(super) fn locate(key: &[u8], ctx: &ClientContext<'_>) -> Option<Descriptor> 
 enum Task {
     Put,
     Read(Option<Revision>),
+    PutExpiring(Option<Expiry>),
+    ReadExpiring,
     CreateStream,
     Publish,
     Grant,
@@ -75,6 +79,7 @@ pub(crate) struct RangeUser {
     session: Option<Session>,
     released: Option<Token>,
     known: Continuity,
+    expiring: ExpiringKey,
     /// What is left to do after the workload has ended.
     last_tasks: Option<Vec<Task>>,
 }
@@ -92,6 +97,7 @@ impl RangeUser {
             session: None,
             released: None,
             known: Continuity::default(),
+            expiring: ExpiringKey::default(),
             last_tasks: None,
         }
     }
@@ -103,6 +109,9 @@ impl RangeUser {
 
     pub(crate) fn close(&mut self) {
         self.last_tasks = Some(vec![Task::Put, Task::Publish]);
+        if self.expiring.is_overdue() {
+            self.last_tasks.get_or_insert_default().push(Task::ReadExpiring);
+        }
     }
 
     pub(crate) fn pending_work(&self) -> Option<String> {
@@ -111,7 +120,8 @@ impl RangeUser {
         Some(format!("{task:?} of key {:?} has no result", self.key))
     }
 
-    fn choose(&mut self, now: Time) -> Option<Task> {
+    fn choose(&mut self, ctx: &ClientContext<'_>) -> Option<Task> {
+        let (now, has_expiry) = (ctx.fabric.now(), ctx.shell.shape.has_expiry);
         if let Some(tasks) = &mut self.last_tasks {
             return tasks.pop();
         }
@@ -127,6 +137,13 @@ impl RangeUser {
             (11, ..) => Task::Read(None),
             (12, ..) => Task::Read(self.rng.pick(self.known.puts()).copied()),
             (13, ..) => Task::Publish,
+            (14..16, ..) if has_expiry => {
+                let short = Expiry::After(self.rng.range(1, 500));
+                Task::PutExpiring(
+                    [None, Some(LONG), Some(PAST), Some(short)][self.rng.below(4) as usize],
+                )
+            }
+            (16..18, ..) if has_expiry => Task::ReadExpiring,
             _ => Task::Put,
         })
     }
@@ -150,6 +167,19 @@ impl RangeUser {
                 return (at, RequestBody::KeepAlive { leases });
             }
             Task::Put => put(key),
+            Task::ReadExpiring => {
+                let query = RangeQuery::new(self.expiring_key(), KeyEnd::Single);
+                let consistency = Consistency::Linearizable;
+                return (self.expiring_key(), RequestBody::ExpiringRange { query, consistency });
+            }
+            Task::PutExpiring(expiry) => {
+                at = self.expiring_key();
+                let op = PutOp { key: at.clone(), ..PutOp::default() };
+                match expiry {
+                    Some(expiry) => Op::ExpiringPut(op, expiry),
+                    None => Op::Put(op),
+                }
+            }
             Task::CreateStream => {
                 Op::Stream(StreamOp::Create { stream: key, options: StreamOptions::default() })
             }
@@ -174,6 +204,20 @@ impl RangeUser {
         (at, RequestBody::Command(Command::anonymous(op)))
     }
 
+    fn expiring_key(&self) -> Bytes {
+        [&self.key[..], b"/ttl"].concat().into()
+    }
+
+    /// An overdue key is read until it is gone; if it stays, the run fails its liveness check.
+    fn on_expiring_read(&mut self, body: ResponseBody, began: Time) -> Result<(), Violation> {
+        let (page, times, _) = body
+            .into_page()
+            .map_err(|other| Violation::new("expiry", format!("read {other:?}")))?;
+        self.expiring.read(page.kvs.first().map(|_| times.first().map(|(_, time)| *time)))?;
+        self.task = self.expiring.is_overdue().then_some((Task::ReadExpiring, began));
+        Ok(())
+    }
+
     fn new_lease(&self) -> LeaseId {
         LeaseId((u64::from(self.requests.number()) << 32) + self.name.1.0)
     }
@@ -182,7 +226,7 @@ impl RangeUser {
         let now = ctx.fabric.now();
         let keyspace = locate(&self.key, ctx)?.keyspace;
         if self.task.is_none() {
-            self.task = Some((self.choose(now)?, now));
+            self.task = Some((self.choose(ctx)?, now));
             self.name.1 = self.name.1.next();
         }
         let (task, _) = self.task.as_ref()?;
@@ -220,6 +264,7 @@ impl RangeUser {
             (Task::Read(at), ResponseBody::Get { kv, .. }) => {
                 return self.known.read(at, kv.map_or(0, |kv| kv.version));
             }
+            (Task::ReadExpiring, body) => return self.on_expiring_read(body, began),
             (Task::Renew(mut walk), body) => {
                 if let Ok(ResponseBody::KeptAlive(kept)) = walk.on_response(body)
                     && kept[0].ttl.is_none()
@@ -242,6 +287,7 @@ impl RangeUser {
             (_, Reply::Stream(StreamReply::Published(all)), _) => {
                 self.known.published(all[0].offset)?
             }
+            (Task::PutExpiring(expiry), ..) => self.expiring.put(expiry),
             (Task::Grant, ..) => {
                 self.session =
                     Some(Session { id: self.new_lease(), home: start, until, held: None })

@@ -9,11 +9,12 @@ mod node;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{
-    Epoch, Incarnation, KeyspaceId, LogIndex, NodeId, Rng, ShardId, Time, VersionVector,
+    Epoch, Incarnation, KeyspaceId, LogIndex, NodeId, Rng, ShardId, Time, Timestamp, VersionVector,
 };
 use atoll_cluster::{
     CallerId, Catalog, Copies, Descriptor, LeaderlessRequest, Protocol, ReplicaMember, RequestBody,
@@ -75,6 +76,8 @@ struct World {
     change_period: u64,
     fault_period: u64,
     workload: Workload,
+    /// Whether puts have TTLs in this run.
+    has_expiry: bool,
     pending: BTreeMap<u64, (LeaderlessRequest, VersionVector)>,
     checker: Versions,
     counts: Counts,
@@ -105,6 +108,7 @@ impl World {
             change_period: [5, 100, 2000][rng.below(3) as usize],
             fault_period: rng.range(30, 200),
             workload: Workload::default(),
+            has_expiry: seed % 4 == 3,
             pending: BTreeMap::new(),
             checker: Versions::default(),
             counts: Counts::new(),
@@ -118,7 +122,10 @@ impl World {
                 // Prefers a node with a replica.
                 let nodes = [self.any_node(), self.any_node()];
                 let node = nodes[usize::from(self.status(nodes[0]).is_none())];
-                let request = self.workload.next_request(&mut self.rng);
+                let mut request = self.workload.next_request(&mut self.rng);
+                if self.has_expiry {
+                    Workload::add_expiry(&mut request.op, &mut self.rng);
+                }
                 self.call(node, request);
             }
             if self.rng.chance(1, self.fault_period) {
@@ -133,6 +140,8 @@ impl World {
         (self.cut, self.loss_percent) = (BTreeSet::new(), 0);
         let has = self.heal()?;
         self.checker.converged(&has)?;
+        let first_voter = self.voters()[0];
+        self.checker.expired(&has, *self.recent_wall(first_voter).start())?;
         self.pending.clear();
         for node in self.voters() {
             for op in all_reads() {
@@ -185,7 +194,7 @@ impl World {
             for (to, messages) in output.messages {
                 messages.into_iter().for_each(|message| self.transmit(id, to, &message));
             }
-            output.answers.into_iter().try_for_each(|response| self.on_response(response))?;
+            output.answers.into_iter().try_for_each(|response| self.on_response(id, response))?;
         }
         errors::take_first().map_or(Ok(()), |line| Err(Violation::new("assertions", line)))
     }
@@ -221,14 +230,21 @@ impl World {
         id
     }
 
+    /// The wall clock of a node during the life of a request that ends now.
+    fn recent_wall(&self, node: NodeId) -> RangeInclusive<Timestamp> {
+        let now = self.nodes[&node].wall(self.now);
+        Timestamp(now.0.saturating_sub(2 * TIMEOUT.as_millis() as u64))..=now
+    }
+
     fn on_response(
         &mut self,
+        node: NodeId,
         ShardResponse { id, body, .. }: ShardResponse,
     ) -> Result<(), Violation> {
         match body {
             Ok(ResponseBody::Leaderless(response)) => {
                 let Some((request, on_quorum)) = self.pending.remove(&id) else { return Ok(()) };
-                self.checker.responded(&request, &on_quorum, &response)?;
+                self.checker.responded(&request, &on_quorum, &response, self.recent_wall(node))?;
                 self.workload.observe(&request.op, &response);
                 self.count(match (request.op.is_write(), request.copies) {
                     (true, Copies::One) => "writes",

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{LaneId, NodeId, Rng, Time, Timestamp};
+use atoll_base::{ClusterFormat, LaneId, NodeId, Rng, Time, Timestamp};
 use atoll_node::{
     Input, Lane, LaneConfig, LaneStart, Limits, LogWrite, Maintenance, Output, RaftSettings,
 };
@@ -71,8 +71,12 @@ impl Node {
             founding: Vec::new(),
         };
         let lane = Lane::open(config, now, start).expect("the engine has no faults");
-        let (inputs, writes) = (Vec::new(), VecDeque::new());
+        let (inputs, writes) = (vec![Input::Format(ClusterFormat::NEWEST)], VecDeque::new());
         self.process = Some(Process { lane, inputs, writes, log, persisting: None });
+    }
+
+    pub(super) fn wall(&self, now: Time) -> Timestamp {
+        Timestamp(self.skew + now.0 / 1_000_000)
     }
 
     /// Simulates a power loss.

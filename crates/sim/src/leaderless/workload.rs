@@ -7,7 +7,7 @@ use atoll_cluster::{
     Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
 use atoll_state_machine::versions::ListQuery;
-use atoll_state_machine::{KeyEnd, Replaces, VersionId, Write};
+use atoll_state_machine::{Expiry, KeyEnd, Replaces, VersionId, Write};
 use bytes::Bytes;
 
 const KEYS: [&str; 8] = ["a", "a\0", "ab", "b", "c", "d", "e", "f"];
@@ -35,6 +35,17 @@ impl Workload {
         }
         let after = if rng.chance(1, 5) { self.session.clone() } else { VersionVector::EMPTY };
         LeaderlessRequest { op, copies, after }
+    }
+
+    /// Gives a TTL to some of the requests that have only puts.
+    pub(super) fn add_expiry(op: &mut LeaderlessOp, rng: &mut Rng) {
+        if let LeaderlessOp::Write(writes) = op
+            && writes.iter().all(|write| matches!(write, Write::Put { .. }))
+            && rng.chance(3, 4)
+        {
+            *op =
+                LeaderlessOp::ExpiringWrite(std::mem::take(writes), Expiry::After(rng.below(3000)));
+        }
     }
 
     fn write(&self, rng: &mut Rng) -> Write {

@@ -69,6 +69,7 @@ pub const SETTINGS: &[(&str, RangeInclusive<u64>, Setter)] = &[
     ("clients", 0..=8, |shape, _, n| shape.clients = n as u32),
     ("holders", 0..=8, |shape, _, n| shape.holders = n as usize),
     ("reshapes", 0..=1, |shape, _, on| shape.reshapes = on == 1),
+    ("expiry", 0..=1, |shape, _, on| shape.has_expiry = on == 1),
     ("transfers", 0..=1, |shape, _, on| shape.has_transfers = on == 1),
     ("think-ms", 1..=1_000, |shape, _, ms| shape.think = millis(ms)),
     ("duration-ms", 100..=60_000, |shape, _, ms| shape.duration = millis(ms)),

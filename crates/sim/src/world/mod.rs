@@ -126,6 +126,7 @@ impl World {
                 shape.changes |= shape.primary_backup.is_some();
                 shape.imported = crate::shape::imported(options.seed);
                 shape.reshapes = shape.changes && crate::shape::reshapes(options.seed);
+                shape.has_expiry = options.seed % 2 == 1;
                 shape.has_list = crate::shape::has_list(options.seed);
                 let shards = shape.shards + usize::from(shape.reshapes);
                 shape.has_transfers = crate::shape::has_transfers(options.seed, shards);

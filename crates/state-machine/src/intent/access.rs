@@ -35,7 +35,7 @@ pub(crate) fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEn
 /// The same for any command on keys.
 pub(crate) fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     match op {
-        Op::Put(put) => each(Access::Write, &put.key, &KeyEnd::Single),
+        Op::Put(put) | Op::ExpiringPut(put, _) => each(Access::Write, &put.key, &KeyEnd::Single),
         Op::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
         Op::Txn(txn) => accesses(txn, each),
         Op::Guarded(guarded) => accesses_of(&guarded.op, each),

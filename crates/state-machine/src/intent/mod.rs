@@ -109,9 +109,12 @@ impl ApplyBatch<'_> {
         if self.intents.locks_lease(lease) {
             return Ok(Some(locked(format_args!("lease {lease}"))));
         }
-        let is_locked =
-            |key: &Bytes| self.intents.find_lock(Access::Write, key, &KeyEnd::Single).is_some();
-        Ok(keys.into_iter().find(is_locked).as_ref().map(conflict))
+        Ok(keys.iter().find(|key| self.is_key_locked(key)).map(conflict))
+    }
+
+    /// Whether an intent forbids changing the key.
+    pub(crate) fn is_key_locked(&self, key: &Bytes) -> bool {
+        self.intents.find_lock(Access::Write, key, &KeyEnd::Single).is_some()
     }
 
     /// Applies a step of a transaction over several shards.

@@ -30,7 +30,7 @@ mod write;
 use atoll_base::{Code, Failure, Revision};
 
 pub(crate) use change::{ChangeKind, ChangeRecord};
-pub(crate) use read::{decode_current, read_at, read_range, read_version};
+pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
 pub(crate) use txn::holds_in_range;
 pub(crate) use write::KvBatch;
 

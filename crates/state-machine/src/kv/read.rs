@@ -1,11 +1,12 @@
 //! Reads at the current or a past revision.
 
-use atoll_base::Revision;
+use atoll_base::{Revision, Timestamp};
 use atoll_storage::{Direction, EngineError};
 use bytes::Bytes;
 
 use super::{Stop, check_covers};
 use crate::error::MachineError;
+use crate::expiry::Expiries;
 use crate::keys::{Scope, borrowed, history_key, parse_history_key};
 use crate::limits::MachineLimits;
 use crate::overlay::Reads;
@@ -17,6 +18,20 @@ use crate::record::{KeyValue, Record};
 pub(crate) struct Found {
     pub(crate) bytes: Bytes,
     pub(crate) record: Record,
+}
+
+impl Found {
+    pub(crate) fn expires_at(&self) -> Option<Timestamp> {
+        Record::expires_at(&self.bytes)
+    }
+}
+
+/// A version of a key and its expiry time.
+type Expiring = (Record, Option<Timestamp>);
+
+fn decode_expiring(scope: &Scope, bytes: Bytes) -> Result<Expiring, MachineError> {
+    let time = Record::expires_at(&bytes);
+    Ok((decode_current(scope, bytes)?, time))
 }
 
 /// Decodes a record of `Current`, which must not be a tombstone.
@@ -32,12 +47,12 @@ pub(crate) fn read_at(
     scope: &Scope,
     key: &[u8],
     at: Revision,
-) -> Result<Option<Record>, MachineError> {
+) -> Result<Option<Expiring>, MachineError> {
     let newest = reads.get(scope.current(), key).map_err(|e| scope.engine(e))?;
     if let Some(bytes) = newest {
-        let record = decode_current(scope, bytes)?;
+        let (record, time) = decode_expiring(scope, bytes)?;
         if record.mod_revision <= at {
-            return Ok(Some(record));
+            return Ok(Some((record, time)));
         }
     }
     let (from, to) = (history_key(key, at), history_key(key, Revision::ZERO));
@@ -46,7 +61,9 @@ pub(crate) fn read_at(
         None => Ok(None),
         Some(pair) => {
             let (_, bytes) = pair.map_err(|e| scope.engine(e))?;
-            Record::decode(bytes).map_err(|e| scope.record("history", e))
+            let time = Record::expires_at(&bytes);
+            let record = Record::decode(bytes).map_err(|e| scope.record("history", e))?;
+            Ok(record.map(|record| (record, time)))
         }
     }
 }
@@ -80,6 +97,17 @@ pub(crate) fn read_range(
     newest: Revision,
     query: &RangeQuery,
 ) -> Result<RangePage, Stop> {
+    read_expiring_range(reads, scope, limits, newest, query).map(|(page, _)| page)
+}
+
+/// As [`read_range`], with the expiry times of the page's keys.
+pub(crate) fn read_expiring_range(
+    reads: &impl Reads,
+    scope: &Scope,
+    limits: &MachineLimits,
+    newest: Revision,
+    query: &RangeQuery,
+) -> Result<(RangePage, Expiries), Stop> {
     check_covers(scope, &query.start, &query.end)?;
     let at = query.at.filter(|at| *at < newest);
     let mut page = PageBuilder::new(query, limits, query.at.unwrap_or(newest));
@@ -87,18 +115,18 @@ pub(crate) fn read_range(
         let found = match at {
             Some(at) => read_at(reads, scope, &query.start, at)?,
             None => match reads.get(scope.current(), &query.start) {
-                Ok(found) => found.map(|bytes| decode_current(scope, bytes)).transpose()?,
+                Ok(found) => found.map(|bytes| decode_expiring(scope, bytes)).transpose()?,
                 Err(e) => return Err(scope.engine(e).into()),
             },
         };
         if let Some(record) = found {
             page.take(query.start.clone(), record);
         }
-        return Ok(page.page);
+        return Ok(page.finish());
     }
     let range = Visit { start: &query.start, end: &query.end, direction: query.direction, at };
     let mut visited = 0;
-    let mut see = |key: Bytes, record: Option<Record>| {
+    let mut see = |key: Bytes, record: Option<Expiring>| {
         visited += 1;
         if visited > limits.page_visits_max {
             page.stop(key);
@@ -107,24 +135,28 @@ pub(crate) fn read_range(
         record.is_none_or(|record| page.take(key, record))
     };
     if at.is_some() {
-        visit(reads, scope, range, |key, found| Ok(see(key, found.map(|found| found.record))))?;
-        return Ok(page.page);
+        visit(reads, scope, range, |key, found| {
+            let time = found.as_ref().and_then(Found::expires_at);
+            Ok(see(key, found.map(|found| (found.record, time))))
+        })?;
+        return Ok(page.finish());
     }
     // Fast path: most ranges are read at the current revision.
     let span = Scope::current_span(&query.start, &query.end);
     for pair in reads.scan(scope.current(), borrowed(&span), query.direction) {
         let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
-        if !see(key, Some(decode_current(scope, bytes)?)) {
+        if !see(key, Some(decode_expiring(scope, bytes)?)) {
             break;
         }
     }
-    Ok(page.page)
+    Ok(page.finish())
 }
 
 /// Fills a page.
 pub(crate) struct PageBuilder<'q> {
     query: &'q RangeQuery,
     page: RangePage,
+    expiries: Expiries,
     bytes: u64,
     bytes_max: u64,
 }
@@ -133,16 +165,17 @@ impl<'q> PageBuilder<'q> {
     pub(crate) fn new(query: &'q RangeQuery, limits: &MachineLimits, revision: Revision) -> Self {
         let bytes_max = query.bytes_max.unwrap_or(u64::MAX).min(limits.page_bytes_max);
         let page = RangePage { revision, ..RangePage::default() };
-        Self { query, page, bytes: 0, bytes_max }
+        Self { query, page, expiries: Vec::new(), bytes: 0, bytes_max }
     }
 
     /// Counts a key and puts it into the page if there is space. False when the page is done.
-    pub(crate) fn take(&mut self, key: Bytes, record: Record) -> bool {
+    pub(crate) fn take(&mut self, key: Bytes, (record, time): Expiring) -> bool {
         if !self.query.count_only && self.page.more.is_none() {
             let count = self.page.kvs.len() as u64;
             let is_full = self.query.limit.is_some_and(|limit| count >= limit)
                 || (self.bytes >= self.bytes_max && count > 0);
             if !is_full {
+                self.expiries.extend(time.map(|time| (key.clone(), time)));
                 let mut pair = record.with_key(key);
                 if self.query.keys_only {
                     pair.value = Bytes::new();
@@ -161,14 +194,14 @@ impl<'q> PageBuilder<'q> {
     }
 
     /// Ends the page before `key`.
-    fn stop(&mut self, key: Bytes) {
+    pub(crate) fn stop(&mut self, key: Bytes) {
         self.page.more.get_or_insert_with(|| key.clone());
         self.page.uncounted = Some(key);
     }
 
     /// Returns the page.
-    pub(crate) fn finish(self) -> RangePage {
-        self.page
+    pub(crate) fn finish(self) -> (RangePage, Expiries) {
+        (self.page, self.expiries)
     }
 }
 

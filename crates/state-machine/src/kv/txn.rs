@@ -235,7 +235,7 @@ impl KvBatch<'_> {
                     Some(found) => found,
                     None => self.current(&put.key)?,
                 };
-                TxnResult::Put { previous: self.do_put(put.clone(), old, changes) }
+                TxnResult::Put { previous: self.do_put(put.clone(), None, old, changes)? }
             }
             TxnStep::Delete(delete) => {
                 let to_delete = self.to_delete(delete).map_err(|stop| late(stop, self))?;

@@ -1,6 +1,6 @@
 //! Puts and deletes.
 
-use atoll_base::{Code, Failure, LeaseId, Revision};
+use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
@@ -10,6 +10,7 @@ use crate::command::{Command, DeleteOp, Op, PutOp};
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::event::{Event, EventKind};
+use crate::expiry::ExpiryIndex;
 use crate::keys::{Scope, borrowed, history_key, parse_attached_key, write_history_key};
 use crate::lease::{LeaseTable, attached_cost};
 use crate::limits::MachineLimits;
@@ -30,6 +31,7 @@ pub(crate) struct KvBatch<'a> {
     pub(crate) shape: Shape,
     pub(crate) counters: Counters,
     pub(crate) leases: LeaseTable,
+    pub(crate) expiry: ExpiryIndex,
     pub(crate) overlay: Overlay<'a>,
     pub(crate) events: Vec<Event>,
 }
@@ -49,17 +51,20 @@ impl<'a> KvBatch<'a> {
         engine: &'a dyn Engine,
     ) -> Self {
         let overlay = Overlay::new(engine);
-        let shape = Shape::default();
-        Self { scope, limits, state, shape, counters, leases, overlay, events: Vec::new() }
+        let (shape, expiry) = (Shape::default(), ExpiryIndex::default());
+        Self { scope, limits, state, shape, counters, leases, expiry, overlay, events: Vec::new() }
     }
 
-    pub(crate) fn put(&mut self, put: PutOp) -> Result<Reply, Stop> {
+    pub(crate) fn put(&mut self, put: PutOp, expires_at: Option<Timestamp>) -> Result<Reply, Stop> {
         self.check_put(&put)?;
+        if expires_at.is_some() && (put.lease.is_some() || put.ignore_lease) {
+            return refuse(Code::InvalidArgument, "a TTL is provided with a lease or ignore_lease");
+        }
         self.check_lease(&put)?;
         let old = self.current(&put.key)?;
         check_ignores(&put, old.as_ref().map(|found| &found.record))?;
         let mut changes = self.changes();
-        let previous = self.do_put(put, old, &mut changes);
+        let previous = self.do_put(put, expires_at, old, &mut changes)?;
         Ok(Reply::Put { revision: self.commit(&changes), previous })
     }
 
@@ -185,6 +190,14 @@ impl<'a> KvBatch<'a> {
             })?;
             to_delete.push((key, found));
         }
+        self.delete_found(to_delete)
+    }
+
+    /// Deletes these keys in one revision; returns the revision and the count.
+    pub(crate) fn delete_found(
+        &mut self,
+        to_delete: Vec<(Bytes, Found)>,
+    ) -> Result<(Revision, u64), MachineError> {
         let (key, end) = (Bytes::new(), KeyEnd::ToEnd);
         let mut changes = self.changes();
         let delete = DeleteOp { key, end, prev_kv: false };
@@ -216,14 +229,20 @@ impl<'a> KvBatch<'a> {
     pub(super) fn do_put(
         &mut self,
         put: PutOp,
+        expires_at: Option<Timestamp>,
         old: Option<Found>,
         changes: &mut Changes,
-    ) -> Option<KeyValue> {
+    ) -> Result<Option<KeyValue>, MachineError> {
+        let old_time = old.as_ref().and_then(Found::expires_at);
+        let time =
+            expires_at.or(old_time.filter(|_| put.ignore_lease || injected_bug!(ExpiryInherited)));
+        self.expiry.update(&put.key, (old_time, time), &self.scope, &mut self.overlay)?;
         let revision = changes.revision;
         let before = old.as_ref().map(|found| &found.record);
         let prev_kv = put.prev_kv;
         let (key, record) = next_version(put, before, revision);
-        let bytes = self.overlay.made(record.value.len() + 24, |out| record.encode(out));
+        let bytes =
+            self.overlay.made(record.value.len() + 32, |out| record.encode_expiring(time, out));
         self.overlay.put(self.scope.current(), key.clone(), bytes);
         self.attach(&key, before, Some(&record));
         let old = self.supersede(&key, old);
@@ -231,7 +250,7 @@ impl<'a> KvBatch<'a> {
         let previous =
             old.as_ref().filter(|_| prev_kv).map(|old| old.clone().with_key(key.clone()));
         self.events.push(Event { revision, key, kind: EventKind::Put(record), previous: old });
-        previous
+        Ok(previous)
     }
 
     /// Deletes the given keys. Returns their number and, if `prev_kv` is set, their pairs.
@@ -248,6 +267,7 @@ impl<'a> KvBatch<'a> {
             self.overlay.delete(self.scope.current(), key.clone());
             self.attach(&key, Some(&found.record), None);
             self.marks().forget(&key)?;
+            self.expiry.update(&key, (found.expires_at(), None), &self.scope, &mut self.overlay)?;
             let old = self.supersede(&key, Some(found));
             let tombstone = Bytes::from_static(TOMBSTONE_BYTES);
             self.overlay.put(self.scope.history(), history_key(&key, revision), tombstone);
@@ -338,7 +358,7 @@ pub(super) fn next_version(
 /// Adds the single keys that an operation is sure to look up.
 fn looked_up<'o>(op: &'o Op, keys: &mut Vec<&'o [u8]>) {
     match op {
-        Op::Put(put) => keys.push(&put.key),
+        Op::Put(put) | Op::ExpiringPut(put, _) => keys.push(&put.key),
         Op::Delete(delete) if delete.end == KeyEnd::Single => keys.push(&delete.key),
         Op::Txn(txn) => {
             let compares = txn.compares.iter().filter(|compare| compare.end == KeyEnd::Single);

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | revision, log time, fencing tokens | both continue | the larger one |
 //! | change records | by key | combined; each key keeps its revisions |
+//! | partitions of the expiry index | by key; one is divided | combined |
 //! | sessions | copied | combined |
 //! | leases | copied, each copy with its keys | combined |
 //! | locks, streams | by name | combined |
@@ -32,6 +33,7 @@ pub use split::{AppliedSplit, CHILD_START, SplitOp};
 use crate::apply::ApplyBatch;
 use crate::command::CommandId;
 use crate::error::MachineError;
+use crate::expiry::ExpiryIndex;
 use crate::keys::{self, Scope, borrowed};
 use crate::kv::check_covers;
 use crate::overlay::Reads;
@@ -135,6 +137,7 @@ impl ApplyBatch<'_> {
     fn reload_tables(&mut self) -> Result<(), MachineError> {
         (self.kv.leases, self.locks, self.intents, self.streams) =
             load_tables(&self.kv.scope, &self.kv.overlay)?;
+        self.kv.expiry = ExpiryIndex::load(&self.kv.scope, &self.kv.overlay)?;
         self.kv.counters.marks = self.count_marks(&self.kv.scope)?;
         Ok(())
     }

@@ -80,6 +80,7 @@ impl ApplyBatch<'_> {
         if !injected_bug!(FloorsNotSplit) {
             self.split_token_minimums(&child)?;
         }
+        self.kv.expiry.divide(&op.key, &self.kv.scope, &mut self.kv.overlay)?;
         self.flush_tables();
         self.divide_records(&child)?;
         self.reload_tables()?;
@@ -126,7 +127,7 @@ impl ApplyBatch<'_> {
                 Some(change.map_err(|e| scope.record("change", e))?.key)
             }
             keys::ATTACHED => parse_attached_key(key),
-            keys::LOCK => Some(key.slice(9..)),
+            keys::LOCK | keys::EXPIRY => Some(key.slice(9..)),
             keys::CLAIM | keys::MARK | keys::STREAM..=keys::MESSAGE_ID => {
                 KeyReader::new(&key[9..]).string().map(|name| Bytes::copy_from_slice(&name))
             }

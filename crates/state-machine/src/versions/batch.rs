@@ -8,8 +8,8 @@ use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
 use super::row::{Row, Version, VersionId};
-use super::writes::{Replaces, Write, read_writes};
-use super::{Kind, VersionStore, bounds};
+use super::writes::{ExpiringWrite, Replaces, Write, read_writes};
+use super::{Kind, SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
 use crate::query::KeyEnd;
 
@@ -79,7 +79,7 @@ impl VersionBatch<'_> {
 
     fn write(
         &mut self,
-        write: Write,
+        (write, expires_at): ExpiringWrite,
         version: Version,
         before: &VersionVector,
     ) -> Result<u64, MachineError> {
@@ -94,13 +94,17 @@ impl VersionBatch<'_> {
         let mut count = 0;
         match write {
             Write::Put { key, value, replaces } => {
-                let row = self.row(self.store.row_key(Kind::Value, &key))?;
-                count += u64::from(row.remove(|old| is_replaced(old, &replaces)));
-                row.add(Version { value, ..version });
+                let row_key = self.store.row_key(Kind::Value, &key);
+                if let Some(time) = expires_at {
+                    self.store.note_expiry(time, &key);
+                    self.row(self.store.expiry_key(time, &key))?.add(version.clone());
+                }
+                count += self.remove_values(&row_key, |old| is_replaced(old, &replaces))?;
+                self.row(row_key)?.add_expiring(Version { value, ..version }, expires_at);
             }
             Write::Delete { key, end, replaces } => {
                 for key in self.keys(&key, &end)? {
-                    count += u64::from(self.row(key)?.remove(|old| is_replaced(old, &replaces)));
+                    count += self.remove_values(&key, |old| is_replaced(old, &replaces))?;
                 }
             }
             Write::Add { key, amount } => {
@@ -117,6 +121,22 @@ impl VersionBatch<'_> {
             }
         }
         Ok(count)
+    }
+
+    /// Removes versions of a value and their entries in the expiry index. Returns 1 if it had any.
+    fn remove_values(
+        &mut self,
+        row_key: &[u8],
+        matches: impl Fn(&VersionId) -> bool,
+    ) -> Result<u64, MachineError> {
+        let row = self.row(row_key.to_vec())?;
+        let indexed: Vec<_> = row.expiries().filter(|(id, _)| matches(id)).collect();
+        let had_any = row.remove(matches);
+        for (id, time) in indexed {
+            let entry = self.store.expiry_key(time, &row_key[SHARD_BYTES + 1..]);
+            self.row(entry)?.remove(|other| *other == id);
+        }
+        Ok(had_any.into())
     }
 
     fn element(&mut self, key: &[u8], element: &[u8]) -> Result<&mut Row, MachineError> {

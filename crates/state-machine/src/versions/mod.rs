@@ -17,6 +17,7 @@
 //! - **LEADERLESS-6** The applied index and the vector are in the same engine batch as the rows.
 
 mod batch;
+mod expiry;
 mod row;
 mod snapshot;
 mod state;
@@ -34,9 +35,10 @@ pub use batch::{UpdatePlace, VersionBatch};
 pub use row::{Row, Version, VersionId};
 pub use snapshot::{Area, RowChunk};
 pub use state::{Lifecycle, VersionState};
-pub use writes::{Replaces, Write, WritesWriter, read_writes};
+pub use writes::{ExpiringWrite, Replaces, Write, WritesWriter, read_writes};
 
 use crate::error::MachineError;
+use crate::expiry::Expiries;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
 use crate::query::{KeyEnd, RangePage, RangeQuery};
@@ -58,6 +60,8 @@ enum Kind {
     Value = 0,
     Counter = 1,
     Set = 2,
+    /// The index of values by expiry time. Since format 3.
+    Expiry = 3,
 }
 
 /// Selects one page of counters or of set elements.
@@ -89,6 +93,8 @@ pub struct VersionStore {
     state: VersionState,
     /// The largest stamp issued.
     stamp: u64,
+    /// No row of the expiry index is before this time and key; `None` if it has no rows.
+    first_expiry: Option<(Timestamp, Vec<u8>)>,
 }
 
 impl VersionStore {
@@ -100,7 +106,7 @@ impl VersionStore {
         limits: MachineLimits,
         state: VersionState,
     ) -> Self {
-        Self { shard, keyspace, limits, state, stamp: 0 }
+        Self { shard, keyspace, limits, state, stamp: 0, first_expiry: Some(Default::default()) }
     }
 
     /// Loads the state from the engine; `None` if there is none.
@@ -144,7 +150,7 @@ impl VersionStore {
         self.decode_row(found.map_err(|e| self.engine(e))?)
     }
 
-    /// Reads one page of a range, with the winning version of each key.
+    /// Reads one page of a range, with the winning version of each key at the time `now`.
     ///
     /// # Errors
     /// [`MachineError`] when the engine can't be read.
@@ -152,13 +158,23 @@ impl VersionStore {
         &self,
         view: &dyn ReadView,
         query: &RangeQuery,
-    ) -> Result<RangePage, MachineError> {
+        now: Timestamp,
+    ) -> Result<(RangePage, Expiries), MachineError> {
+        let mut expired = 0;
         let mut page = PageBuilder::new(query, &self.limits, Revision::ZERO);
         let (from, to) = self.span(Kind::Value, &query.start, &query.end);
         for pair in view.scan(self.tree(), bounds(&from, &to), query.direction) {
             let (name, bytes) = pair.map_err(|e| self.engine(e))?;
-            let row = self.decode_row(Some(bytes))?;
-            let Some(version) = row.first() else { continue };
+            let key = name.slice(SHARD_BYTES + 1..);
+            if expired > self.limits.page_visits_max {
+                page.stop(key);
+                break;
+            }
+            let row = self.decode_row(Some(bytes))?.visible_at(now);
+            let Some(version) = row.first() else {
+                expired += 1;
+                continue;
+            };
             let record = Record {
                 mod_revision: Revision::ZERO,
                 create_revision: Revision::ZERO,
@@ -166,7 +182,7 @@ impl VersionStore {
                 lease: None,
                 value: version.value.clone(),
             };
-            if !page.take(name.slice(SHARD_BYTES + 1..), record) {
+            if !page.take(key, (record, row.expires_at(&version.id))) {
                 break;
             }
         }

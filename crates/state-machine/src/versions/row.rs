@@ -1,10 +1,14 @@
 //! The row of one key in a leaderless shard: one version, or several concurrent ones.
 
+use std::collections::BTreeMap;
+
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Incarnation, NodeId, ReplicaId, VersionVector, injected_bug};
+use atoll_base::{Incarnation, NodeId, ReplicaId, Timestamp, VersionVector, injected_bug};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
+/// A row in which a version expires. Since format 3.
+const WITH_EXPIRY: u8 = 2;
 
 /// Identifies a version of a key, the same on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -59,6 +63,7 @@ pub struct Version {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Row {
     versions: Vec<Version>,
+    expiries: BTreeMap<VersionId, Timestamp>,
 }
 
 impl Row {
@@ -74,10 +79,36 @@ impl Row {
         self.versions.first()
     }
 
+    /// When a version expires, if it does.
+    #[must_use]
+    pub fn expires_at(&self, id: &VersionId) -> Option<Timestamp> {
+        self.expiries.get(id).copied()
+    }
+
+    /// The row without the versions that have expired at `now`.
+    #[must_use]
+    pub fn visible_at(mut self, now: Timestamp) -> Self {
+        self.versions.retain(|it| self.expiries.get(&it.id).is_none_or(|time| *time > now));
+        self.expiries.retain(|_, time| *time > now);
+        self
+    }
+
+    /// The versions that expire.
+    pub(super) fn expiries(&self) -> impl Iterator<Item = (VersionId, Timestamp)> {
+        self.expiries.iter().map(|(id, time)| (*id, *time))
+    }
+
+    /// Inserts a version that may expire.
+    pub(super) fn add_expiring(&mut self, version: Version, time: Option<Timestamp>) {
+        self.expiries.extend(time.map(|time| (version.id, time)));
+        self.add(version);
+    }
+
     /// Removes the versions that match the predicate. Returns whether there were any.
     pub(super) fn remove(&mut self, matches: impl Fn(&VersionId) -> bool) -> bool {
         let before = self.versions.len();
         self.versions.retain(|version| !matches(&version.id));
+        self.expiries.retain(|id, _| !matches(id));
         self.versions.len() < before
     }
 
@@ -99,7 +130,8 @@ impl Row {
         for version in other.versions {
             let is_revived = injected_bug!(SnapshotRevivesRows) && self.versions.is_empty();
             if !version.id.is_in(has) || is_revived {
-                self.add(version);
+                let time = other.expiries.get(&version.id).copied();
+                self.add_expiring(version, time);
             }
         }
     }
@@ -132,10 +164,14 @@ impl Row {
         }
         let size: usize = self.versions.iter().map(|v| v.value.len() + 40).sum();
         let mut w = Writer::with_capacity(size);
-        w.u8(VERSION).varint(self.versions.len() as u64);
+        let format = if self.expiries.is_empty() { VERSION } else { WITH_EXPIRY };
+        w.u8(format).varint(self.versions.len() as u64);
         for version in &self.versions {
             version.id.write(&mut w);
             w.varint(version.stamp).bytes(&version.value);
+            if format == WITH_EXPIRY {
+                w.varint(self.expires_at(&version.id).map_or(0, |time| time.0));
+            }
         }
         Some(Bytes::from(w.finish()))
     }
@@ -144,18 +180,23 @@ impl Row {
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
         let version = r.u8("row version")?;
-        if version != VERSION {
+        if version != VERSION && version != WITH_EXPIRY {
             return Err(unknown("row version", u64::from(version)));
         }
         let count = r.varint("versions of a key")?;
-        let mut versions = Vec::new();
+        let (mut versions, mut expiries) = (Vec::new(), BTreeMap::new());
         for _ in 0..count {
             let id = VersionId::read(&mut r)?;
             let stamp = r.varint("version stamp")?;
             versions.push(Version { id, stamp, value: r.bytes("version value")? });
+            if version == WITH_EXPIRY
+                && let time @ 1.. = r.varint("version expiry")?
+            {
+                expiries.insert(id, Timestamp(time));
+            }
         }
         r.finish("row")?;
-        Ok(Self { versions })
+        Ok(Self { versions, expiries })
     }
 }
 
@@ -182,6 +223,17 @@ mod tests {
         let origin = ReplicaId { node: NodeId(node), incarnation: Incarnation(9) };
         let id = VersionId { origin, number, part: 0 };
         Version { id, stamp, value: Bytes::from(format!("{node}.{number}")) }
+    }
+
+    #[test]
+    fn expiring_version_has_the_documented_bytes_and_uncovers_an_older_one() {
+        let mut row = Row::default();
+        row.add(version(1, 1, 1));
+        row.add_expiring(version(2, 1, 2), Some(Timestamp(100)));
+        let bytes = row.encode().unwrap();
+        assert_eq!(bytes[..], *b"\x02\x02\x02\x09\x01\0\x02\x032.1\x64\x01\x09\x01\0\x01\x031.1\0");
+        assert_eq!(Row::decode(bytes).unwrap().visible_at(Timestamp(99)), row);
+        assert_eq!(row.visible_at(Timestamp(100)).versions(), [version(1, 1, 1)]);
     }
 
     #[test]

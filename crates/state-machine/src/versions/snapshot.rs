@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::VersionVector;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::successor;
+use atoll_base::{Timestamp, VersionVector};
 use atoll_storage::{Direction, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
@@ -152,6 +152,7 @@ impl VersionStore {
             }
             state.merge = cursor.map(|cursor| (vector, cursor));
         });
+        self.note_expiry(Timestamp(0), &[]);
         Ok(self.state.merge.is_none())
     }
 

@@ -1,5 +1,6 @@
 //! The encoding of an update's writes.
 
+use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
@@ -122,6 +123,8 @@ const DELETE: u8 = 2;
 const ADD: u8 = 3;
 const INSERT: u8 = 4;
 const REMOVE: u8 = 5;
+/// Since format 3.
+const EXPIRING_PUT: u8 = 6;
 /// Set where a list of versions follows.
 const WITH_VERSIONS: u8 = 0x80;
 
@@ -169,6 +172,16 @@ impl WritesWriter {
         self.count += 1;
     }
 
+    /// Adds a write; if it is a put, its version expires at `time`.
+    pub fn push_expiring(&mut self, write: &Write, time: Option<Timestamp>) {
+        let (Write::Put { key, value, replaces }, Some(time)) = (write, time) else {
+            return self.push(write);
+        };
+        write_kind(&mut self.w, EXPIRING_PUT, replaces);
+        self.w.bytes(key).bytes(value).varint(time.0);
+        self.count += 1;
+    }
+
     /// Bytes so far.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -200,11 +213,14 @@ fn write_kind(w: &mut Writer, kind: u8, replaces: &Replaces) {
     }
 }
 
+/// A write, and the expiry time of its version.
+pub type ExpiringWrite = (Write, Option<Timestamp>);
+
 /// The stamp and the writes in the body of an update.
 ///
 /// # Errors
 /// [`DecodeError`] if the encoding is malformed or unknown to this build.
-pub fn read_writes(body: Bytes) -> Result<(u64, Vec<Write>), DecodeError> {
+pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError> {
     let mut r = Reader::new(body);
     let stamp = r.varint("stamp of an update")?;
     let mut writes = Vec::new();
@@ -219,8 +235,8 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<Write>), DecodeError> {
             }
         };
         let key = r.bytes("key of a write")?;
-        writes.push(match kind & !WITH_VERSIONS {
-            PUT => Write::Put { key, value: r.bytes("value of a put")?, replaces },
+        let write = match kind & !WITH_VERSIONS {
+            PUT | EXPIRING_PUT => Write::Put { key, value: r.bytes("value of a put")?, replaces },
             DELETE => {
                 let end = match r.u8("end of a delete")? {
                     0 => KeyEnd::Single,
@@ -234,7 +250,9 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<Write>), DecodeError> {
             INSERT => Write::Insert { key, element: r.bytes("element")? },
             REMOVE => Write::Remove { key, element: r.bytes("element")? },
             _ => return Err(unknown("kind of a write", u64::from(kind))),
-        });
+        };
+        let time = (kind & !WITH_VERSIONS == EXPIRING_PUT).then(|| r.varint("expiry of a put"));
+        writes.push((write, time.transpose()?.map(Timestamp)));
     }
     Ok((stamp, writes))
 }
@@ -266,7 +284,9 @@ mod tests {
             Write::Remove { key: bytes("s"), element: bytes("e") },
         ];
         let mut w = WritesWriter::new(300);
-        writes.iter().for_each(|write| w.push(write));
+        let mut writes: Vec<_> = writes.into_iter().map(|write| (write, None)).collect();
+        writes.push((Write::put("k", "v"), Some(Timestamp(100))));
+        writes.iter().for_each(|(write, time)| w.push_expiring(write, *time));
         let body = w.finish();
         #[rustfmt::skip]
         let expected = [
@@ -279,6 +299,7 @@ mod tests {
             3, 1, b'c', 3, 0,
             4, 1, b's', 1, b'e',
             5, 1, b's', 1, b'e',
+            6, 1, b'k', 1, b'v', 100,
         ];
         assert_eq!(body[..], expected);
         assert_eq!(read_writes(body.clone()), Ok((300, writes)));

@@ -7,6 +7,7 @@ use atoll_cluster::{FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
 use atoll_state_machine::{IntentReply, LockReply, Reply};
 use atoll_wire::v1 as pb;
 
+use super::expiry::{decode_expiring_range, encode_expiring_page};
 use super::leaderless::{decode_response, encode_response};
 use super::lease::{
     decode_copy_granted, decode_ended, decode_granted, decode_kept_alive, decode_lease_status,
@@ -47,6 +48,9 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         }),
         ResponseBody::Range { page, newest, staleness } => {
             Body::Range(encode_page_bytes(&page, newest, staleness))
+        }
+        ResponseBody::ExpiringRange { page, expiries, staleness } => {
+            Body::ExpiringRange(encode_expiring_page(page, expiries, staleness))
         }
         ResponseBody::WatchStarted { from } => Body::Watch(pb::WatchResponse {
             started: true,
@@ -111,6 +115,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
             let (page, newest, staleness) = decode_page_bytes(range)?;
             ResponseBody::Range { page, newest, staleness }
         }
+        Body::ExpiringRange(range) => decode_expiring_range(range),
         Body::Watch(watch) if watch.started => {
             ResponseBody::WatchStarted { from: Revision(watch.through_revision).next() }
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{Failure, Incarnation, NodeId, ReplicaId, ShardId, VersionVector};
+use atoll_base::{Failure, Incarnation, NodeId, ReplicaId, ShardId, Timestamp, VersionVector};
 use atoll_cluster::{
     Consistency, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
@@ -14,8 +14,9 @@ use pb::leaderless_request::{Copies as WireCopies, List, Read};
 use pb::leaderless_response::{Body, Counter, Counters, Element, Elements, Versions, Written};
 use pb::leaderless_write::Change;
 
+use super::expiry::{decode_expiring_page, decode_expiry, encode_expiring_page, encode_expiry};
 use super::malformed;
-use super::read::{decode_page, decode_range, encode_end, encode_page, encode_range, range_end};
+use super::read::{decode_range, encode_end, encode_page, encode_range, range_end};
 
 /// Encodes a version id.
 #[must_use]
@@ -39,7 +40,7 @@ pub fn decode_version_id(wire: pb::VersionId) -> VersionId {
 #[must_use]
 pub fn encode_version(version: Version) -> pb::Version {
     let Version { id, stamp, value } = version;
-    pb::Version { id: Some(encode_version_id(id)), stamp, value }
+    pb::Version { id: Some(encode_version_id(id)), stamp, value, expires_at_ms: 0 }
 }
 
 fn decode_version(wire: pb::Version) -> Version {
@@ -106,6 +107,17 @@ pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessReques
         LeaderlessOp::Range(query) => {
             wire.read = Some(Read::Range(encode_range(query, Consistency::Stale { max: None })));
         }
+        LeaderlessOp::ExpiringWrite(writes, expiry) => {
+            wire.writes = writes.into_iter().map(encode_write).collect();
+            (wire.ttl_ms, wire.expires_at_ms) = encode_expiry(expiry);
+        }
+        LeaderlessOp::ExpiringVersions { key } => {
+            (wire.read, wire.with_expiry) = (Some(Read::VersionsOf(key)), true);
+        }
+        LeaderlessOp::ExpiringRange(query) => {
+            let range = encode_range(query, Consistency::Stale { max: None });
+            wire.read = Some(Read::Range(pb::RangeRequest { with_expiry: true, ..range }));
+        }
         LeaderlessOp::Counters(query) => wire.read = Some(Read::Counters(list(query))),
         LeaderlessOp::Elements(query) => wire.read = Some(Read::Elements(list(query))),
     }
@@ -119,6 +131,8 @@ pub(super) fn encode_request(request: LeaderlessRequest) -> pb::LeaderlessReques
 pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, Failure> {
     let list =
         |List { start, end, cursor }| ListQuery { end: range_end(&start, end), start, cursor };
+    let with_expiry =
+        wire.with_expiry || matches!(&wire.read, Some(Read::Range(range)) if range.with_expiry);
     let op = match (wire.writes.is_empty(), wire.read) {
         (false, None) => {
             let writes = wire.writes.into_iter().map(decode_write);
@@ -137,6 +151,15 @@ pub fn decode_request(wire: pb::LeaderlessRequest) -> Result<LeaderlessRequest, 
         (true, Some(Read::Counters(query))) => LeaderlessOp::Counters(list(query)),
         (true, Some(Read::Elements(query))) => LeaderlessOp::Elements(list(query)),
         _ => return Err(malformed("a leaderless request has either writes or a read")),
+    };
+    let op = match (op, decode_expiry(wire.ttl_ms, wire.expires_at_ms)?, with_expiry) {
+        (op, None, false) => op,
+        (LeaderlessOp::Write(writes), Some(expiry), false) => {
+            LeaderlessOp::ExpiringWrite(writes, expiry)
+        }
+        (LeaderlessOp::Versions { key }, None, true) => LeaderlessOp::ExpiringVersions { key },
+        (LeaderlessOp::Range(query), None, true) => LeaderlessOp::ExpiringRange(query),
+        _ => return Err(malformed("a TTL is for puts, and with_expiry for reads of values")),
     };
     let copies = match WireCopies::try_from(wire.copies) {
         Ok(WireCopies::One) => Copies::One,
@@ -157,6 +180,16 @@ pub fn encode_response(response: LeaderlessResponse) -> pb::LeaderlessResponse {
         LeaderlessResult::Versions(versions) => Body::Versions(Versions {
             versions: versions.into_iter().map(encode_version).collect(),
         }),
+        LeaderlessResult::ExpiringVersions(versions) => {
+            let versions = versions.into_iter().map(|(version, time)| pb::Version {
+                expires_at_ms: time.unwrap_or_default().0,
+                ..encode_version(version)
+            });
+            Body::Versions(Versions { versions: versions.collect() })
+        }
+        LeaderlessResult::ExpiringRange(page, expiries) => {
+            Body::Range(encode_expiring_page(page, expiries, Duration::ZERO))
+        }
         LeaderlessResult::Range(page) => Body::Range(encode_page(page, Duration::ZERO, ShardId(0))),
         LeaderlessResult::Counters(ListPage { items, next }) => {
             let items = items.into_iter().map(|(key, sum)| Counter { key, value: sum.to_string() });
@@ -176,10 +209,20 @@ pub(super) fn decode_response(wire: pb::LeaderlessResponse) -> Result<Leaderless
         Body::Written(Written { replaced, copies, replicas }) => {
             LeaderlessResult::Written { replaced, copies, replicas }
         }
+        Body::Versions(found) if found.versions.iter().any(|it| it.expires_at_ms != 0) => {
+            let versions = found.versions.into_iter().map(|it| {
+                let time = (it.expires_at_ms != 0).then_some(Timestamp(it.expires_at_ms));
+                (decode_version(it), time)
+            });
+            LeaderlessResult::ExpiringVersions(versions.collect())
+        }
         Body::Versions(found) => {
             LeaderlessResult::Versions(found.versions.into_iter().map(decode_version).collect())
         }
-        Body::Range(page) => LeaderlessResult::Range(decode_page(page)),
+        Body::Range(page) => match decode_expiring_page(page) {
+            (page, expiries) if expiries.is_empty() => LeaderlessResult::Range(page),
+            (page, expiries) => LeaderlessResult::ExpiringRange(page, expiries),
+        },
         Body::Counters(Counters { items, next }) => {
             let items = items.into_iter().map(|it| decode_amount(&it.value).map(|n| (it.key, n)));
             LeaderlessResult::Counters(ListPage { items: items.collect::<Result<_, _>>()?, next })

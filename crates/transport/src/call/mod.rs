@@ -7,6 +7,7 @@
 
 mod answer;
 mod catalog;
+mod expiry;
 mod id;
 mod leaderless;
 mod lease;
@@ -22,6 +23,7 @@ mod watch;
 
 pub use answer::{decode_answer, encode_answer, encode_status};
 pub use catalog::{decode_change, decode_spec, encode_change};
+pub use expiry::decode_put_op;
 pub use id::command_id;
 pub use leaderless::{decode_request as decode_leaderless, encode_response as encode_leaderless};
 pub use leaderless::{decode_version_id, encode_version, encode_version_id};

@@ -47,6 +47,8 @@ pub(super) fn encode_put(op: PutOp) -> pb::PutRequest {
         prev_kv: op.prev_kv,
         ignore_value: op.ignore_value,
         ignore_lease: op.ignore_lease,
+        ttl_ms: 0,
+        expires_at_ms: 0,
         id: None,
         guards: Vec::new(),
     }
@@ -126,6 +128,7 @@ fn decode_nested(wire: pb::TxnRequest, depth: usize) -> Result<TxnOp, Failure> {
 
 fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
     use pb::txn_step::Step;
+    super::expiry::check_step(&wire)?;
     let guards = match &wire.step {
         Some(Step::Put(put)) => &put.guards[..],
         Some(Step::Delete(delete)) => &delete.guards,

@@ -21,6 +21,7 @@ pub fn key_value(kv: KeyValue) -> pb::KeyValue {
         mod_revision: kv.mod_revision.0,
         version: kv.version,
         lease: kv.lease.unwrap_or_default().0,
+        expires_at_ms: 0,
     }
 }
 
@@ -127,6 +128,7 @@ pub(super) fn encode_range(query: RangeQuery, consistency: Consistency) -> pb::R
         keys_only: query.keys_only,
         count_only: query.count_only,
         count_total: query.count_total,
+        with_expiry: false,
     }
 }
 

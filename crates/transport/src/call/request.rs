@@ -8,6 +8,7 @@ use atoll_raft::{Member, Role};
 use atoll_state_machine::{Command, CommandId, GuardedOp, LoadData, LoadOp, LockOp, Op};
 use atoll_wire::v1 as pb;
 
+use super::expiry::{decode_put_op, encode_expiry};
 use super::id::{command_id, encode_id};
 use super::leaderless::{decode_request, encode_request};
 use super::lease::{
@@ -21,7 +22,7 @@ use super::lock::{
 use super::op::intent::{
     decode_commit, decode_forget, decode_outcome, decode_prepare, decode_resolve, encode_intent_op,
 };
-use super::op::{decode_delete, decode_put, decode_txn, encode_delete, encode_put, encode_txn};
+use super::op::{decode_delete, decode_txn, encode_delete, encode_put, encode_txn};
 use super::read::{
     at_revision, consistency, decode_range, encode_consistency, encode_range, millis,
 };
@@ -65,7 +66,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
     Ok(match body {
         Body::Put(mut put) => {
             let (id, guards) = (put.id.take(), std::mem::take(&mut put.guards));
-            command(id, guarded(guards, Op::Put(decode_put(put)))?)
+            command(id, guarded(guards, decode_put_op(put)?)?)
         }
         Body::Delete(mut delete) => {
             let (id, guards) = (delete.id.take(), std::mem::take(&mut delete.guards));
@@ -78,15 +79,8 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::Compact(compact) => {
             command(compact.id, Op::Compact { revision: atoll_base::Revision(compact.revision) })
         }
-        Body::Get(get) => RequestBody::Get {
-            consistency: consistency(get.consistency, get.max_staleness_ms)?,
-            at: at_revision(get.at_revision),
-            key: get.key,
-        },
-        Body::Range(range) => {
-            let (query, consistency) = decode_range(range)?;
-            RequestBody::Range { query, consistency }
-        }
+        Body::Get(get) => decode_get(get)?,
+        Body::Range(range) => decode_range_body(range)?,
         Body::Watch(watch) if !watch.resume_after.is_empty() => {
             return Err(malformed("a call watches one shard: use from_revision"));
         }
@@ -145,6 +139,21 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         }
         Body::StreamQuery(query) => stream::decode_query(query)?,
         Body::Leaderless(wire) => RequestBody::Leaderless(decode_request(wire)?),
+    })
+}
+
+fn decode_get(get: pb::GetRequest) -> Result<RequestBody, Failure> {
+    if get.with_expiry {
+        return Err(malformed("get refused: inside a Call, with_expiry needs a range"));
+    }
+    let consistency = consistency(get.consistency, get.max_staleness_ms)?;
+    Ok(RequestBody::Get { consistency, at: at_revision(get.at_revision), key: get.key })
+}
+
+fn decode_range_body(range: pb::RangeRequest) -> Result<RequestBody, Failure> {
+    Ok(match (range.with_expiry, decode_range(range)?) {
+        (true, (query, consistency)) => RequestBody::ExpiringRange { query, consistency },
+        (false, (query, consistency)) => RequestBody::Range { query, consistency },
     })
 }
 
@@ -215,9 +224,13 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
                 consistency,
                 max_staleness_ms,
                 at_revision: at.unwrap_or_default().0,
+                with_expiry: false,
             })
         }
         RequestBody::Range { query, consistency } => Body::Range(encode_range(query, consistency)),
+        RequestBody::ExpiringRange { query, consistency } => {
+            Body::Range(pb::RangeRequest { with_expiry: true, ..encode_range(query, consistency) })
+        }
         RequestBody::Watch(spec) => Body::Watch(encode_watch(spec)),
         RequestBody::CancelWatch { watch } => Body::Cancel(pb::CancelRequest { watch }),
         RequestBody::WatchCredit { watch } => {
@@ -257,7 +270,7 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
         Op::Guarded(GuardedOp { guards, op }) => (guards, *op),
         op => (Vec::new(), op),
     };
-    let writes = matches!(op, Op::Put(_) | Op::Delete(_) | Op::Txn(_));
+    let writes = matches!(op, Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_) | Op::Txn(_));
     if !guards.is_empty() && !writes {
         let text = "guards are for puts, deletes and transactions";
         return Err(Failure::new(Code::Unsupported, text));
@@ -265,6 +278,11 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
     let (name, guards) = (id.map(encode_id), encode_guards(guards));
     Ok(match op {
         Op::Put(put) => Body::Put(pb::PutRequest { id: name, guards, ..encode_put(put) }),
+        Op::ExpiringPut(put, expiry) => {
+            let (ttl_ms, expires_at_ms) = encode_expiry(expiry);
+            Body::Put(pb::PutRequest { id: name, guards, ttl_ms, expires_at_ms, ..encode_put(put) })
+        }
+        Op::ExpireKeys => return Err(leaders_own()),
         Op::Delete(delete) => {
             Body::Delete(pb::DeleteRequest { id: name, guards, ..encode_delete(delete) })
         }

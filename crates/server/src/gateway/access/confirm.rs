@@ -38,6 +38,7 @@ impl Stage {
             request.body,
             RequestBody::Get { consistency: Consistency::Stale { max: None }, .. }
                 | RequestBody::Range { consistency: Consistency::Stale { max: None }, .. }
+                | RequestBody::ExpiringRange { consistency: Consistency::Stale { max: None }, .. }
         );
         let is_catalog = request.shard == ShardId::SYSTEM;
         let is_leaderless =

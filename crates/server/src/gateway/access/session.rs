@@ -122,7 +122,9 @@ fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<R
 
 fn skip_to(first: &'static [u8], body: &mut RequestBody) {
     let (start, end): (_, &KeyEnd) = match body {
-        RequestBody::Range { query, .. } => (&mut query.start, &query.end),
+        RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+            (&mut query.start, &query.end)
+        }
         RequestBody::Watch(watch) => (&mut watch.start, &watch.end),
         _ => return,
     };

@@ -7,7 +7,7 @@ use atoll_base::checksum::crc32c_append;
 use atoll_base::{Code, Failure, NodeId, Revision};
 use atoll_client::Role;
 use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyEnd, RangePage, RangeQuery};
+use atoll_state_machine::{Expiries, KeyEnd, RangePage, RangeQuery};
 use atoll_transport::stub::etcdserverpb::maintenance_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
@@ -58,24 +58,24 @@ impl Call {
     pub(super) async fn next_page(
         &self,
         rest: &mut Option<RangeQuery>,
-    ) -> Result<Option<RangePage>, Status> {
+    ) -> Result<Option<(RangePage, Expiries)>, Status> {
         let Some(query) = rest.take() else { return Ok(None) };
         let consistency = Consistency::Stale { max: None };
-        let body = RequestBody::Range { query: query.clone(), consistency };
+        let body = RequestBody::ExpiringRange { query: query.clone(), consistency };
         let answer = self.ask_replica(body).await.map_err(|f| refused(&f))?;
-        let ResponseBody::Range { mut page, .. } = answer else {
+        let Ok((mut page, times, _)) = answer.into_page() else {
             return Err(refusal::unexpected("a range"));
         };
         let at = Some(page.revision);
         *rest = page.more.take().map(|start| RangeQuery { start, at, ..query });
-        Ok(Some(page))
+        Ok(Some((page, times)))
     }
 
     /// A hash over every pair at a revision, 0 for the newest, the same on every replica.
     async fn hash_at(&self, at: u64) -> Result<(Revision, u32), Status> {
         let (mut hash, mut revision) = (0, Revision::ZERO);
         let mut rest = Some(everything(at));
-        while let Some(page) = self.next_page(&mut rest).await? {
+        while let Some((page, _)) = self.next_page(&mut rest).await? {
             revision = page.revision;
             for kv in page.kvs {
                 let bytes = translate::key_value(kv).encode_length_delimited_to_vec();

@@ -3,15 +3,16 @@
 //! etcd orders pairs by revision and Atoll by key. So pairs are spooled to a temporary file, and
 //! only their positions are sorted in memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_base::{Code, LeaseId, Revision};
+use atoll_base::{Code, LeaseId, Revision, Rng};
 use atoll_cluster::Include;
-use atoll_state_machine::KeyValue;
+use atoll_state_machine::{Expiries, KeyValue};
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
@@ -25,6 +26,8 @@ use super::refusal::refused;
 use super::{Call, VERSION, translate};
 
 const CHUNK_BYTES: u64 = 256 << 10;
+/// In seconds.
+const ETCD_TTL_MAX: u64 = 9_000_000_000;
 /// Buckets that etcd expects, and fills when it restores or starts.
 const EMPTY_BUCKETS: [&str; 7] =
     ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed"];
@@ -55,15 +58,19 @@ impl Call {
         let mut spool = Spool { file, bytes: 0, positions: Vec::new() };
         let (mut revision, mut lease_ids) = (Revision::ZERO, BTreeSet::new());
         let mut rest = Some(everything(0));
-        while let Some(page) = self.next_page(&mut rest).await? {
+        let mut for_ttls = BTreeMap::new();
+        while let Some((mut page, times)) = self.next_page(&mut rest).await? {
             revision = page.revision;
             lease_ids.extend(page.kvs.iter().filter_map(|kv| kv.lease));
+            attach_expiring(&mut page.kvs, times, &mut for_ttls);
             spool = blocking(move || spool.append(page.kvs)).await?;
         }
         let mut leases = Vec::new();
         for id in lease_ids {
             leases.push(self.stored_lease(id).await?);
         }
+        leases.extend(for_ttls.into_values());
+        leases.sort_unstable_by_key(|lease| lease.id);
         let header = self.store.header(revision);
         blocking(move || send(spool.into_database(&folder, revision, &leases)?, header, &sender))
             .await
@@ -77,6 +84,21 @@ impl Call {
             Err(failure) => return Err(refused(&failure)),
         };
         Ok(StoredLease { id: id.0, ttl_seconds })
+    }
+}
+
+/// etcd has no expiry times, so the keys that expire in one second get a lease that lasts until
+/// then. Its id is pseudo-random, like those of granted leases.
+fn attach_expiring(kvs: &mut [KeyValue], times: Expiries, leases: &mut BTreeMap<u64, StoredLease>) {
+    let (now, mut times) = (SystemTime::now(), times.into_iter().peekable());
+    for kv in kvs {
+        let Some((_, time)) = times.next_if(|(key, _)| *key == kv.key) else { continue };
+        let second = time.0.div_ceil(1000);
+        let left = (UNIX_EPOCH + Duration::from_secs(second)).duration_since(now);
+        let ttl_seconds = left.unwrap_or_default().as_secs().clamp(1, ETCD_TTL_MAX);
+        let id = (Rng::new(second).next_u64() >> 1).max(1);
+        leases.insert(id, StoredLease { id, ttl_seconds });
+        kv.lease = Some(LeaseId(id));
     }
 }
 

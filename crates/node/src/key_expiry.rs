@@ -1,0 +1,66 @@
+//! When to delete keys whose time to live is over. One batch is in the log at a time.
+
+use std::time::Duration;
+
+use atoll_base::{LogIndex, Revision, Term, Time, Timestamp};
+use atoll_state_machine::{BatchWriter, Command, Op};
+
+use crate::replica::Replica;
+use crate::turn::TurnContext;
+
+/// The time between two batches, unless the first one left expired keys.
+pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// The wall clock is read at least this often while keys wait, since it may be set.
+const CLOCK_POLL: Duration = Duration::from_secs(5);
+
+/// The expiry timer of a leader.
+#[derive(Default)]
+pub(crate) struct KeyExpiry {
+    pub(crate) wake_at: Option<Time>,
+    last: Option<Batch>,
+}
+
+/// The batch that was proposed last.
+struct Batch {
+    /// `None` if the proposal was rejected.
+    entry: Option<(Term, LogIndex)>,
+    at: Time,
+    stamp: Timestamp,
+    revision_before: Revision,
+}
+
+/// When to compare the wall clock with `time` next; now if it has come.
+pub(crate) fn wake_for(time: Timestamp, turn: &TurnContext) -> Time {
+    turn.now.after(Duration::from_millis(time.0.saturating_sub(turn.wall.0)).min(CLOCK_POLL))
+}
+
+impl Replica {
+    /// Proposes a batch if one is due.
+    pub(crate) fn propose_key_expiry(&mut self, turn: &mut TurnContext) {
+        if self.next_key_expiry(turn).is_none_or(|at| at > turn.now) {
+            return;
+        }
+        let mut batch = BatchWriter::new(turn.wall);
+        batch.push(&Command::anonymous(Op::ExpireKeys));
+        let entry = self.propose(vec![batch.finish()], turn).ok();
+        let revision_before = self.revision();
+        self.key_expiry.last =
+            Some(Batch { entry, at: turn.now, stamp: turn.wall, revision_before });
+    }
+
+    /// When the next batch may be due; `None` until the last one is applied.
+    pub(crate) fn next_key_expiry(&self, turn: &TurnContext) -> Option<Time> {
+        let (term, time) = (self.led()?, self.state_machine()?.next_key_expiry()?);
+        if self.writes.is_delayed(turn.now) {
+            // A snapshot of several shards waits for revisions that stand still.
+            return Some(turn.now.after(BATCH_PAUSE));
+        }
+        let due = wake_for(time, turn);
+        let Some(last) = &self.key_expiry.last else { return Some(due) };
+        match last.entry {
+            Some((proposed_in, index)) if proposed_in == term && index > self.applied => None,
+            Some(_) if time <= last.stamp && self.revision() > last.revision_before => Some(due),
+            _ => Some(due.max(last.at.after(BATCH_PAUSE))),
+        }
+    }
+}

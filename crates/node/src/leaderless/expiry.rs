@@ -1,0 +1,57 @@
+//! Deletes the expired versions of a leaderless replica, one update at a time. Reads skip them
+//! before that, so this only frees space.
+
+use atoll_base::{Time, Timestamp};
+use atoll_state_machine::WritesWriter;
+
+use super::running::Running;
+use crate::error_text::text_of;
+use crate::key_expiry::{BATCH_PAUSE, wake_for};
+use crate::turn::TurnContext;
+
+/// Each voter waits this much longer than the one before it, so that usually one writes the delete.
+const STAGGER_MS: u64 = 2000;
+
+/// The expiry timer of a replica.
+#[derive(Default)]
+pub(super) struct VersionExpiry {
+    pub(super) wake_at: Option<Time>,
+    paused_until: Time,
+    /// The number of the last update, and the time up to which it deletes.
+    last: Option<(u64, Timestamp)>,
+}
+
+impl Running {
+    /// Appends an update if one is due. Runs after the turn's engine write.
+    pub(super) fn delete_expired(&mut self, turn: &mut TurnContext) -> Result<(), String> {
+        self.expiry.wake_at = None;
+        let id = self.group.id();
+        let is_pending = |(number, _)| !self.store.state().has.has(id, number);
+        if !self.is_serving() || self.expiry.last.is_some_and(is_pending) {
+            return Ok(());
+        }
+        let rank = self.group.members().voters.iter().filter(|node| **node < id.node).count();
+        let delay = rank as u64 * STAGGER_MS;
+        let now = Timestamp(turn.wall.0.saturating_sub(delay));
+        // What the last update left is deleted without a pause.
+        let rest = self.expiry.last.take().map(|(_, until)| until.min(now));
+        let until = rest.or((self.expiry.paused_until <= turn.now).then_some(now));
+        if let Some(until) = until
+            && self.store.next_expiry().is_some_and(|time| time <= until)
+        {
+            self.expiry.paused_until = turn.now.after(BATCH_PAUSE);
+            let deletes = self.store.expired(turn.engine.view().as_ref(), until);
+            let deletes = deletes.map_err(|error| text_of(&error))?;
+            if !deletes.is_empty() {
+                let mut writer = WritesWriter::new(self.store.next_stamp(turn.wall));
+                deletes.iter().for_each(|delete| writer.push(delete));
+                let number = self.group.log.write(id, writer.finish(), &mut turn.sink);
+                self.expiry.last = Some((number, until));
+                return Ok(());
+            }
+        }
+        let next = self.store.next_expiry().map(|time| Timestamp(time.0.saturating_add(delay)));
+        self.expiry.wake_at = next.map(|time| wake_for(time, turn).max(self.expiry.paused_until));
+        Ok(())
+    }
+}
