@@ -94,7 +94,7 @@ async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
             fs::remove_file(entry.path()).map_err(failed("removal", &entry.path()))?;
         }
     }
-    manifest.users = Some(users::save(transfer).await?);
+    manifest.users = Some(users::save(folder, &*client.auth().await?)?);
     let mut keyspaces = client.keyspaces().await?;
     keyspaces.retain(|info| !is_internal(&info.keyspace.name));
     let strict = keyspaces.iter().filter(|info| !info.keyspace.protocol.is_hashed());

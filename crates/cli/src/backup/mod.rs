@@ -22,6 +22,7 @@ use self::create::Interrupted;
 use self::manifest::{Manifest, SavedKeyspace};
 use self::restore::Existing;
 use self::transfer::Transfer;
+use self::users::Users;
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::output::note;
@@ -60,6 +61,10 @@ enum BackupCommand {
         /// Replace existing keyspaces of the same names, with all their data
         #[arg(long)]
         replace: bool,
+        /// Add the backup's missing users and roles even if the cluster has its own; this brings
+        /// back deleted ones
+        #[arg(long, conflicts_with = "abort")]
+        users: bool,
         /// Drop the hidden keyspaces of an interrupted restore, and exit
         #[arg(long, conflicts_with = "replace")]
         abort: bool,
@@ -93,10 +98,18 @@ impl BackupArgs {
                 let keys: u64 = keyspaces.iter().map(SavedKeyspace::keys).sum();
                 note!("{} keyspaces, {keys} keys: complete", keyspaces.len());
             }
-            BackupCommand::Restore { transfer, folder: Some(folder), replace, abort: false } => {
+            BackupCommand::Restore {
+                transfer,
+                folder: Some(folder),
+                replace,
+                users,
+                abort: false,
+            } => {
+                let users = if users { Users::Always } else { Users::IntoNewCluster };
                 let manifest = Manifest::verified(&folder)?;
                 let existing = if replace { Existing::Replace } else { Existing::Refuse };
-                restore::restore(&transfer.start(folder).await?, &manifest, existing).await?;
+                restore::restore(&transfer.start(folder).await?, &manifest, existing, users)
+                    .await?;
             }
             BackupCommand::Restore { transfer, .. } => {
                 restore::abort(&transfer.connect.client().await?).await?;

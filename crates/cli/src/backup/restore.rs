@@ -11,6 +11,7 @@ use tokio::task::block_in_place;
 
 use super::manifest::{Manifest, SavedKeyspace, SavedRange};
 use super::transfer::{SHARDS_AT_ONCE, Transfer, concurrently};
+use super::users::Users;
 use super::{leaderless, users};
 use crate::exit::Problem;
 use crate::output::note;
@@ -33,6 +34,7 @@ pub(super) async fn restore(
     transfer: &Transfer,
     manifest: &Manifest,
     existing: Existing,
+    users: Users,
 ) -> Result<(), Problem> {
     let client = &transfer.client;
     client.newest_catalog().await?.format().require(ClusterFormat::V2, "restores")?;
@@ -78,12 +80,13 @@ pub(super) async fn restore(
     // Clients may have started to use the cluster meanwhile.
     check_existing(client, manifest, existing).await?;
     transfer.bar.finish_and_clear();
-    if let Some(file) = &manifest.users {
-        users::restore(transfer, file).await?;
-    }
     client.publish_keyspaces(&loaded).await?;
     restore_split_policies(client, manifest).await;
     super::report(transfer, manifest);
+    if let Some(file) = &manifest.users {
+        let restored = users::restore(transfer, file, users).await;
+        restored.map_err(|problem| problem.with("; the keyspaces are restored, not all users"))?;
+    }
     Ok(())
 }
 

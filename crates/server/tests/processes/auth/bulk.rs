@@ -46,3 +46,18 @@ async fn job_of_root_fetches_results_between_nodes() {
     expect(&cluster, &format!("job run sum --input=keyspace:in {ROOT}"), 0, "a\t1\nb\t2\n").await;
     expect(&cluster, &format!("job run sum --input=keyspace:in {APP}"), 3, "app").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_brings_a_deleted_user_back_only_on_request() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    std::fs::write(cluster.folder().join("pw"), PASSWORD).expect("a file");
+    expect(&cluster, &format!("backup create saved {ROOT}"), 0, "").await;
+    expect(&cluster, &format!("user delete app {ROOT}"), 0, "").await;
+    let restore = format!("backup restore saved --replace {ROOT}");
+    expect(&cluster, &restore, 0, "user app: left out").await;
+    assert!(!root.auth().await.expect("the users").users.contains_key("app"));
+    expect(&cluster, &format!("{restore} --users"), 0, "user app: added").await;
+    assert!(root.auth().await.expect("the users").users.contains_key("app"));
+}
