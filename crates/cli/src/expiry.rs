@@ -10,6 +10,11 @@ pub(crate) fn millis(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
+/// The time this many milliseconds after 1970.
+pub(crate) fn from_millis(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms)
+}
+
 /// The time that is left, by this machine's clock.
 pub(crate) fn left(time: SystemTime) -> Duration {
     time.duration_since(SystemTime::now()).unwrap_or_default()

@@ -4,25 +4,36 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use atoll_base::checksum::{crc32c, crc32c_append};
-use atoll_client::{Bytes, LoadData};
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_client::{Bytes, KeyValue, LoadData};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Problem;
+use crate::expiry;
 
 const HEADER_BYTES: usize = 8;
 /// A block holds one page of a scan: a value of each shard at least, if it is leaderless.
 const BLOCK_BYTES_MAX: u32 = 1 << 30;
 /// The content of a file's last block.
 const END: &[u8] = b"\xff";
+/// The first byte of a block of pairs that begins with their expiry times.
+const WITH_TIMES: u8 = 0xfe;
 /// One large sync at the end would stall the log of a node on the same disk.
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
+
+/// A pair and the time at which it expires.
+pub(super) type SavedPair = (KeyValue, Option<SystemTime>);
 
 /// Key count, size and checksum of a file.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Summary {
     pub(super) keys: u64,
+    /// Those of the keys that expire.
+    #[serde(default)]
+    pub(super) expiring: u64,
     pub(super) bytes: u64,
     /// Checksum of all block headers, which contain the checksums of the blocks.
     crc32c: u32,
@@ -100,12 +111,32 @@ impl BlockWriter {
 
     /// Appends a block and returns its size.
     pub(super) fn write(&mut self, data: &LoadData) -> Result<u64, Problem> {
-        let content = data.to_bytes();
+        self.write_encoded(&data.to_bytes(), data)
+    }
+
+    /// Appends a block of pairs and returns its size.
+    pub(super) fn write_pairs(&mut self, pairs: Vec<SavedPair>) -> Result<u64, Problem> {
+        let (pairs, times): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
+        let (data, expiring) = (LoadData::Pairs(pairs), times.iter().flatten().count() as u64);
+        if expiring == 0 {
+            return self.write(&data);
+        }
+        let mut w = Writer::default();
+        w.u8(WITH_TIMES).varint(times.len() as u64);
+        for time in times {
+            w.varint(time.map_or(0, |time| expiry::millis(time).max(1)));
+        }
+        w.raw(&data.to_bytes());
+        self.summary.expiring += expiring;
+        self.write_encoded(&w.finish(), &data)
+    }
+
+    fn write_encoded(&mut self, content: &[u8], data: &LoadData) -> Result<u64, Problem> {
         if content.len() > BLOCK_BYTES_MAX as usize {
             let text = format!("a block has {} bytes, limit is {BLOCK_BYTES_MAX}", content.len());
             return Err(failed("write", &self.path)(io::Error::other(text)));
         }
-        self.append(&content, Some(data)).map_err(failed("write", &self.path))?;
+        self.append(content, Some(data)).map_err(failed("write", &self.path))?;
         Ok(content.len() as u64)
     }
 
@@ -137,12 +168,22 @@ pub(super) struct BlockReader {
     read: Summary,
     block: u64,
     block_bytes: u64,
+    /// The expiry times in the block that was read last.
+    times: Vec<Option<SystemTime>>,
 }
 
 impl BlockReader {
     pub(super) fn open(path: PathBuf, expected: Option<Summary>) -> Result<Self, Problem> {
         let file = File::open(&path).map_err(failed("read", &path))?;
-        Ok(Self { path, file, expected, read: Summary::default(), block: 0, block_bytes: 0 })
+        Ok(Self {
+            path,
+            file,
+            expected,
+            read: Summary::default(),
+            block: 0,
+            block_bytes: 0,
+            times: Vec::new(),
+        })
     }
 
     /// The size of the block that was read last.
@@ -168,7 +209,7 @@ impl BlockReader {
         if crc32c(&content) != crc {
             return Err(self.bad("has a wrong checksum"));
         }
-        let data = (content != END).then(|| LoadData::from_bytes(content.into())).transpose();
+        let data = (content != END).then(|| self.decode(content.into())).transpose();
         let data = data.map_err(|error| self.bad(format!("cannot be decoded: {error}")))?;
         self.read.add(header.as_flattened(), length as usize, data.as_ref());
         self.block_bytes = length.into();
@@ -177,6 +218,27 @@ impl BlockReader {
             return Err(damaged(&self.path, "it is not the file that backup.json describes"));
         }
         Ok(data)
+    }
+
+    /// The next block of a file of pairs.
+    pub(super) fn next_pairs(&mut self) -> Result<Option<Vec<SavedPair>>, Problem> {
+        let Some(LoadData::Pairs(pairs)) = self.next_block()? else { return Ok(None) };
+        let mut times = self.times.drain(..);
+        Ok(Some(pairs.into_iter().map(|pair| (pair, times.next().flatten())).collect()))
+    }
+
+    fn decode(&mut self, content: Bytes) -> Result<LoadData, DecodeError> {
+        self.times.clear();
+        if content.first() != Some(&WITH_TIMES) {
+            return LoadData::from_bytes(content);
+        }
+        let mut r = Reader::new(content.slice(1..));
+        for _ in 0..r.varint("expiry times")? {
+            let ms = r.varint("expiry time")?;
+            self.read.expiring += u64::from(ms > 0);
+            self.times.push((ms > 0).then(|| expiry::from_millis(ms)));
+        }
+        LoadData::from_bytes(r.rest())
     }
 
     fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), Problem> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
-    Client, Code, KeyRange, KeyspaceInfo, LoadData, Revision, ShardId, Snapshot, SnapshotPart,
+    Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart,
 };
 use tokio::task::block_in_place;
 
@@ -54,16 +54,12 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
     }
     let copied = concurrently(SHARDS_AT_ONCE, copies).await?;
     let ranges = manifest.keyspaces.iter_mut().flat_map(|saved| &mut saved.ranges);
-    for (range, (summary, _)) in ranges.zip(&copied) {
+    for (range, summary) in ranges.zip(&copied) {
         range.file.summary = *summary;
     }
     check_source(client, &manifest).await?;
     manifest.save_complete(folder)?;
     super::report(transfer, &manifest);
-    let leased: usize = copied.iter().map(|(_, leased)| leased).sum();
-    if leased > 0 {
-        note!("left out: {leased} keys with a lease");
-    }
     Ok(())
 }
 
@@ -192,29 +188,30 @@ async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), Proble
     Ok(())
 }
 
-/// Writes the rest of a range's file. Also returns the number of keys left out.
+/// Writes the rest of a range's file. A restored cluster has no leases, so a key on one is saved
+/// with the time at which it would end if its holder stopped now.
 async fn copy(
     transfer: Transfer,
     snapshot: Snapshot,
     keyspace: String,
     range: SavedRange,
-) -> Result<(Summary, usize), Problem> {
+) -> Result<Summary, Problem> {
     transfer.bar.set_message(keyspace.clone());
     let path = transfer.folder.join(&range.file.name);
     let (mut writer, keys) = match block_in_place(|| BlockWriter::recover(path))? {
-        Recovered::Complete(summary) => return Ok((summary, 0)),
+        Recovered::Complete(summary) => return Ok(summary),
         Recovered::Partial(writer, last) => (writer, range.keys_after(last.as_ref())),
     };
     if range.revision == 0 {
         let saved = leaderless::save(&transfer, &keyspace, &range.file.name, (writer, keys));
-        return Ok((saved.await?, 0));
+        return saved.await;
     }
-    let mut scan = snapshot.keyspace(&keyspace)?.scan(keys).page_bytes(PAGE_BYTES);
-    let (mut next, mut leased) = (scan.next_page().await, 0);
+    let mut scan = snapshot.keyspace(&keyspace)?.scan(keys).page_bytes(PAGE_BYTES).with_expiry();
+    let mut next = scan.next_page().await;
     loop {
-        let mut pairs = match next {
+        let pairs = match next {
             Ok(Some(page)) => page.kvs,
-            Ok(None) => return Ok((block_in_place(|| writer.finish())?, leased)),
+            Ok(None) => return block_in_place(|| writer.finish()),
             Err(mut failure) if failure.code == Code::Compacted => {
                 let SavedRange { shard, revision, .. } = range;
                 failure.message =
@@ -223,10 +220,9 @@ async fn copy(
             }
             Err(failure) => return Err(failure.into()),
         };
-        // Such a key ends with its lease, which a restored cluster does not have.
-        leased += pairs.extract_if(.., |pair| pair.lease.is_some()).count();
+        let times: Vec<_> = pairs.iter().map(|pair| scan.expires_at(&pair.key)).collect();
         let writing = tokio::task::spawn_blocking(move || {
-            writer.write(&LoadData::Pairs(pairs)).map(|bytes| (writer, bytes))
+            writer.write_pairs(pairs.into_iter().zip(times).collect()).map(|bytes| (writer, bytes))
         });
         next = scan.next_page().await;
         let bytes;

@@ -1,15 +1,19 @@
 //! Leaderless keyspaces have no revisions, so they are copied key by key from a quorum, and not at
 //! one moment. Each has three files of pairs: values, counters, and elements of sets.
 
-use atoll_client::{
-    Bytes, Code, Context, Copies, Failure, KeyValue, Keys, Keyspace, LoadData, Write,
-};
+use std::time::SystemTime;
+
+use atoll_base::Timestamp;
+use atoll_client::{Bytes, Code, Copies, Failure, KeyValue, Keys, Keyspace, Write};
+use atoll_cluster::{LeaderlessOp, LeaderlessResult};
+use atoll_state_machine::{Expiry, Replaces};
 use tokio::task::block_in_place;
 
-use super::blocks::{BlockWriter, Summary, damaged};
+use super::blocks::{BlockWriter, SavedPair, Summary, damaged};
 use super::manifest::DataFile;
 use super::transfer::{Transfer, concurrently};
 use crate::exit::Problem;
+use crate::expiry;
 
 const VALUES: &str = "values-";
 const COUNTERS: &str = "counters-";
@@ -31,20 +35,19 @@ pub(super) async fn save(
     if !file.starts_with(VALUES) {
         writer = BlockWriter::create(transfer.folder.join(file))?;
     }
-    let mut write = |pairs: Vec<(Bytes, Bytes)>| {
-        let pair = |(key, value)| KeyValue { key, value, ..KeyValue::default() };
-        block_in_place(|| writer.write(&LoadData::Pairs(pairs.into_iter().map(pair).collect())))
-    };
+    let mut write = |pairs| block_in_place(|| writer.write_pairs(pairs));
     if file.starts_with(COUNTERS) {
         let mut counters = keyspace.counters(Keys::all());
         while let Some(page) = counters.next_page().await? {
-            let pairs = page.into_iter().map(|(key, sum)| (key, sum.to_string().into())).collect();
+            let pairs =
+                page.into_iter().map(|(key, sum)| pair(key, sum.to_string(), None)).collect();
             transfer.advance(write(pairs)?).await;
         }
     } else if file.starts_with(SETS) {
         let mut sets = keyspace.sets(Keys::all());
         while let Some(page) = sets.next_page().await? {
-            transfer.advance(write(page)?).await;
+            let pairs = page.into_iter().map(|(key, element)| pair(key, element, None)).collect();
+            transfer.advance(write(pairs)?).await;
         }
     } else {
         let mut scan = keyspace.scan(keys).page_bytes(PAGE_BYTES);
@@ -59,42 +62,85 @@ pub(super) async fn save(
 }
 
 /// Reads all concurrent values of a key. The one that a scan returns comes last.
-async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<(Bytes, Bytes)>, Problem> {
-    let values = keyspace.versions(key.clone()).await?.values;
-    Ok(values.into_iter().rev().map(|value| (key.clone(), value)).collect())
+async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<SavedPair>, Problem> {
+    let read = keyspace.execute(LeaderlessOp::ExpiringVersions { key: key.clone() }).await?;
+    let versions = match read.result {
+        LeaderlessResult::ExpiringVersions(versions) => versions,
+        LeaderlessResult::Versions(versions) => versions.into_iter().map(|it| (it, None)).collect(),
+        other => return Err(Problem::Local(format!("unexpected result of a read: {other:?}"))),
+    };
+    Ok(versions.into_iter().rev().map(|(it, time)| pair(key.clone(), it.value, time)).collect())
 }
 
-/// Writes one of the files to a new keyspace.
+/// A value, a counter or an element as it is saved.
+pub(super) fn pair(key: Bytes, value: impl Into<Bytes>, time: Option<Timestamp>) -> SavedPair {
+    let pair = KeyValue { key, value: value.into(), ..KeyValue::default() };
+    (pair, time.map(|time| expiry::from_millis(time.0)))
+}
+
+/// Writes the values of one key in order, each beside the others.
+async fn put_versions(keyspace: Keyspace, versions: Vec<SavedPair>) -> Result<(), Problem> {
+    // The first put replaces its own copy if it is retried.
+    let mut first = Some(Replaces::All);
+    for (KeyValue { key, value, .. }, time) in versions {
+        let replaces = first.take().unwrap_or(Replaces::These(Vec::new()));
+        let put = vec![Write::Put { key, value, replaces }];
+        let op = match time.map(expiry::millis) {
+            Some(ms) => LeaderlessOp::ExpiringWrite(put, Expiry::At(Timestamp(ms))),
+            None => LeaderlessOp::Write(put),
+        };
+        keyspace.execute(op).await?;
+    }
+    Ok(())
+}
+
+/// Returns the number of values that had expired.
+async fn put_values(keyspace: &Keyspace, mut pairs: Vec<SavedPair>) -> Result<u64, Problem> {
+    let now = SystemTime::now();
+    let expired = pairs.extract_if(.., |(_, time)| time.is_some_and(|time| time <= now)).count();
+    let (mut plain, mut others) = (Vec::new(), Vec::new());
+    for versions in pairs.chunk_by(|a, b| a.0.key == b.0.key) {
+        match versions {
+            [(only, None)] => plain.push(Write::put(only.key.clone(), only.value.clone())),
+            _ => others.push(put_versions(keyspace.clone(), versions.to_vec())),
+        }
+    }
+    keyspace.write_all(plain).await?;
+    concurrently(REQUESTS_AT_ONCE, others).await?;
+    Ok(expired as u64)
+}
+
+/// Writes one of the files to a new keyspace. Returns the number of values that had expired.
 pub(super) async fn restore(
     transfer: &Transfer,
     keyspace: &Keyspace,
     file: &DataFile,
-) -> Result<(), Problem> {
+) -> Result<u64, Problem> {
     let keyspace = keyspace.clone().copies(Copies::Quorum);
     let (mut blocks, mut total) = (file.open(&transfer.folder)?, 0_u128);
-    while let Some(LoadData::Pairs(pairs)) = block_in_place(|| blocks.next_block())? {
-        let (mut writes, mut concurrent) = (Vec::<Write>::new(), Vec::new());
-        for KeyValue { key, value, .. } in pairs {
+    let mut expired = 0;
+    while let Some(mut pairs) = block_in_place(|| blocks.next_pairs())? {
+        if file.name.starts_with(VALUES) {
+            expired += put_values(&keyspace, std::mem::take(&mut pairs)).await?;
+        }
+        let mut writes = Vec::new();
+        for (KeyValue { key, value, .. }, _) in pairs {
             if file.name.starts_with(COUNTERS) {
                 let amount = String::from_utf8_lossy(&value).parse::<i128>();
                 let amount = amount.map_err(|e| damaged(&transfer.folder.join(&file.name), e))?;
                 total = total.wrapping_add(amount.unsigned_abs());
                 writes.push(Write::Add { key, amount });
-            } else if file.name.starts_with(SETS) {
-                writes.push(Write::Insert { key, element: value });
-            } else if writes.last().is_some_and(|last| *last.key() == key) {
-                concurrent.push((key, value));
             } else {
-                writes.push(Write::put(key, value));
+                writes.push(Write::Insert { key, element: value });
             }
         }
         keyspace.write_all(writes).await?;
-        for (key, value) in concurrent {
-            keyspace.put_after(&Context::default(), key, value).await?;
-        }
         transfer.advance(blocks.block_bytes()).await;
     }
-    if file.name.starts_with(COUNTERS) { check_counters(&keyspace, total).await } else { Ok(()) }
+    if file.name.starts_with(COUNTERS) {
+        check_counters(&keyspace, total).await?;
+    }
+    Ok(expired)
 }
 
 /// Additions are not idempotent: a second restore at the same time would double them.

@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 use super::blocks::{BlockReader, Summary, damaged, failed, open_private};
 use crate::exit::Problem;
 
-/// The version that this program writes, and the only one it reads.
-pub(super) const VERSION: u32 = 1;
+/// The newest version. A backup without expiry times gets version 1, which older programs read.
+pub(super) const VERSION: u32 = 2;
 pub(super) const COMPLETE: &str = "backup.json";
 pub(super) const IN_PROGRESS: &str = "progress.json";
 /// The manifest's name before the atomic rename.
@@ -100,6 +100,10 @@ impl SavedRange {
 }
 
 impl SavedKeyspace {
+    pub(super) fn expiring(&self) -> u64 {
+        self.ranges.iter().map(|range| range.file.summary.expiring).sum()
+    }
+
     pub(super) fn keys(&self) -> u64 {
         self.ranges.iter().map(|range| range.file.summary.keys).sum()
     }
@@ -148,9 +152,9 @@ impl Manifest {
             return Err(damaged(path, "it has a wrong checksum"));
         }
         let Versioned { version } = serde_json::from_str(backup.get()).map_err(invalid)?;
-        if version != VERSION {
+        if !(1..=VERSION).contains(&version) {
             let path = path.display();
-            let text = format!("{path} has version {version}, this program reads {VERSION}");
+            let text = format!("{path} has version {version}, this program reads up to {VERSION}");
             return Err(Problem::Local(text));
         }
         let manifest: Self = serde_json::from_str(backup.get()).map_err(invalid)?;
@@ -176,7 +180,8 @@ impl Manifest {
 
     /// Marks the backup as complete.
     pub(super) fn save_complete(&self, folder: &Path) -> Result<(), Problem> {
-        self.save_progress(folder)?;
+        let version = if self.files().any(|file| file.summary.expiring > 0) { VERSION } else { 1 };
+        Self { version, ..self.clone() }.save_progress(folder)?;
         rename(folder, IN_PROGRESS, COMPLETE)
     }
 

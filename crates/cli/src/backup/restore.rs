@@ -3,9 +3,11 @@
 //! Keyspaces are filled under hidden names and get their own in one catalog transaction, so no
 //! client sees a part of a backup. The hidden keyspaces are the only record of progress.
 
+use std::time::SystemTime;
+
 use atoll_client::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LoadData, LoadedKeyspace,
-    Loader, Protocol, Revision,
+    Loader, Protocol, PutOp, Revision,
 };
 use tokio::task::block_in_place;
 
@@ -21,6 +23,8 @@ const HIDDEN: &str = "atoll.restore.";
 const REVISION_GAP: u64 = 1_000_000_000;
 /// Maximum number of shards of a new keyspace.
 const SHARDS_MAX: usize = 256;
+/// Concurrent puts of keys that expire, per shard.
+const PUTS_AT_ONCE: usize = 128;
 
 /// What to do with existing keyspaces that were written to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,12 +71,9 @@ pub(super) async fn restore(
         if !exists {
             create(client, &spec, saved).await?;
         }
-        if spec.protocol.is_hashed() {
-            for range in &saved.ranges {
-                leaderless::restore(transfer, &keyspace, &range.file).await?;
-            }
-        } else {
-            fill(transfer, saved, &keyspace, revision).await?;
+        match fill(transfer, saved, &keyspace, revision).await? {
+            0 => {}
+            expired => note!("{}: {expired} keys have expired and are left out", saved.name),
         }
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
@@ -187,13 +188,63 @@ async fn create(
     Ok(())
 }
 
+/// Returns the number of keys that had expired.
 async fn fill(
     transfer: &Transfer,
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
     revision_min: Revision,
+) -> Result<u64, Problem> {
+    if keyspace.protocol().await?.is_hashed() {
+        let mut expired = 0;
+        for range in &saved.ranges {
+            expired += leaderless::restore(transfer, keyspace, &range.file).await?;
+        }
+        return Ok(expired);
+    }
+    match keyspace.loader(revision_min).await {
+        // The puts below have ended the load of an earlier run, so it was complete.
+        Err(failure) if failure.code == Code::PreconditionFailed && saved.expiring() > 0 => {}
+        loader => load(transfer, saved, keyspace, loader?).await?,
+    }
+    let ranges = saved.ranges.iter().filter(|range| range.file.summary.expiring > 0).cloned();
+    let puts = ranges.map(|range| put_expiring(transfer.clone(), keyspace.clone(), range));
+    Ok(concurrently(SHARDS_AT_ONCE, puts.collect()).await?.into_iter().sum())
+}
+
+/// Writes the keys that expire. They can't be loaded: the first expiry would end the load.
+async fn put_expiring(
+    transfer: Transfer,
+    keyspace: Keyspace,
+    range: SavedRange,
+) -> Result<u64, Problem> {
+    let (mut blocks, mut expired) = (range.file.open(&transfer.folder)?, 0);
+    while let Some(pairs) = block_in_place(|| blocks.next_pairs())? {
+        let (mut puts, mut bytes) = (Vec::new(), 0);
+        for (pair, time) in pairs {
+            let Some(time) = time else { continue };
+            if time <= SystemTime::now() {
+                expired += 1;
+                continue;
+            }
+            bytes += pair.cost();
+            let (keyspace, op) =
+                (keyspace.clone(), PutOp { key: pair.key, value: pair.value, ..PutOp::default() });
+            puts.push(async move { Ok(keyspace.put_op_until(op, time).await?) });
+        }
+        concurrently(PUTS_AT_ONCE, puts).await?;
+        transfer.advance(bytes).await;
+    }
+    Ok(expired)
+}
+
+/// Loads the streams, and the keys that don't expire.
+async fn load(
+    transfer: &Transfer,
+    saved: &SavedKeyspace,
+    keyspace: &Keyspace,
+    loader: Loader,
 ) -> Result<(), Problem> {
-    let loader = keyspace.loader(revision_min).await?;
     let fill = |range| fill_range(transfer.clone(), keyspace.clone(), loader.clone(), range);
     concurrently(SHARDS_AT_ONCE, saved.ranges.iter().cloned().map(fill).collect()).await?;
     for file in &saved.streams {
@@ -203,7 +254,8 @@ async fn fill(
             transfer.advance(blocks.block_bytes()).await;
         }
     }
-    let (found, expected) = (keyspace.scan(Keys::all()).count().await?, saved.keys());
+    let (found, expected) =
+        (keyspace.scan(Keys::all()).count().await?, saved.keys().saturating_sub(saved.expiring()));
     if found != expected {
         let name = keyspace.name();
         let text = format!("{name} has {found} keys, the backup {expected}: use --abort");
@@ -222,8 +274,9 @@ async fn fill_range(
     let mut loaded = keyspace.scan(range.keys_after(None)).descending().keys_only().limit(1);
     let last = loaded.next().await?.map(|pair| pair.key).unwrap_or_default();
     let mut blocks = range.file.open(&transfer.folder)?;
-    while let Some(LoadData::Pairs(mut pairs)) = block_in_place(|| blocks.next_block())? {
-        pairs.retain(|pair| pair.key > last);
+    while let Some(mut pairs) = block_in_place(|| blocks.next_pairs())? {
+        pairs.retain(|(pair, time)| pair.key > last && time.is_none());
+        let pairs: Vec<_> = pairs.into_iter().map(|(pair, _)| pair).collect();
         if pairs.is_empty() {
             transfer.bar.inc(blocks.block_bytes());
         } else {

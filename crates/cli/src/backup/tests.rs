@@ -8,6 +8,7 @@ use atoll_client::{KeyValue, LoadData};
 
 use super::blocks::{BlockWriter, Recovered};
 use super::manifest::{COMPLETE, DataFile, Manifest, SavedKeyspace, SavedRange, VERSION};
+use crate::expiry::from_millis;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const FILE: &str = "shard-2";
@@ -81,4 +82,21 @@ fn data_file_keeps_its_bytes() {
     let bytes = fs::read(folder.path().join(FILE)).unwrap();
     assert_eq!(bytes[..17], *b"\x09\0\0\0\xf4\x4e\x97\x63\x01\x01\x01a\x01v\0\0\0");
     assert_eq!(bytes[3 * 17..], *b"\x01\0\0\0\0\0\0\xff\xff");
+}
+
+#[test]
+fn expiry_times_keep_their_bytes_and_need_version_2() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut manifest, path) = (write_backup(folder.path()), folder.path().join(FILE));
+    assert_eq!(Manifest::verified(folder.path()).unwrap().version, 1);
+    let pair = |key: &'static str| KeyValue { key: key.into(), ..KeyValue::default() };
+    let pairs = vec![(pair("a"), None), (pair("b"), Some(from_millis(9)))];
+    let mut writer = BlockWriter::create(path.clone()).unwrap();
+    writer.write_pairs(pairs.clone()).unwrap();
+    let file = &mut manifest.keyspaces[0].ranges[0].file;
+    file.summary = writer.finish().unwrap();
+    assert_eq!(fs::read(path).unwrap()[8..16], *b"\xfe\x02\0\x09\x01\x02\x01a");
+    assert_eq!(file.open(folder.path()).unwrap().next_pairs().unwrap(), Some(pairs));
+    manifest.save_complete(folder.path()).unwrap();
+    assert_eq!(Manifest::verified(folder.path()).unwrap().version, 2);
 }
