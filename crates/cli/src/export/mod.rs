@@ -1,21 +1,24 @@
 //! `export`: writes a snapshot of one or more keyspaces to files that `import` reads.
 
+mod source;
 mod target;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use atoll_client::{KeyValue, Scan};
+use atoll_client::{Client, Copies, Keys, Scan};
+use atoll_cluster::leaderless::only_leaderless;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Map, Value};
 
+use self::source::{Record, Source, WithTimes};
 use self::target::Target;
 use super::connect::DataArgs;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::output::note;
-use super::record::{FileFormat, write_row};
+use super::record::{FileFormat, Kind, write_row};
 use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
 
@@ -34,6 +37,12 @@ pub struct ExportArgs {
     /// File format [default: from the file extension, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
+    /// Let keys on leases expire when their lease would end without renewal
+    #[arg(long)]
+    lease_times: bool,
+    /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: quorum]
+    #[arg(long)]
+    copies: Option<Copies>,
 }
 
 /// Replaced by the keyspace name in a file name.
@@ -44,6 +53,8 @@ struct Sink {
     target: Target,
     format: FileFormat,
     encoding: Encoding,
+    /// Whether a table has only the columns `key` and `value`.
+    is_plain: bool,
     count: u64,
     /// Rows whose key or value is not UTF-8.
     binary: u64,
@@ -54,20 +65,53 @@ impl ExportArgs {
         let files = self.files()?;
         let keys = self.range.keys(self.text)?;
         let client = self.data.connect.client().await?;
-        let snapshot = client.snapshot(files.iter().map(|(keyspace, _)| keyspace)).await?;
+        let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
+        let sources = self.sources(&client, &names, &keys).await?;
         let is_one = files.len() == 1;
-        for (keyspace, file) in files {
-            let scan = snapshot.keyspace(&keyspace)?.scan(keys.clone());
-            let (count, binary) = self.write(scan, file.as_deref()).await?;
+        for ((keyspace, file), mut source) in files.into_iter().zip(sources) {
+            let (count, binary) = self.write(&mut source, file.as_deref()).await?;
             match is_one {
                 true => note!("{count} keys exported"),
                 false => note!("{count} keys of keyspace {keyspace} exported"),
+            }
+            if source.leased > 0 {
+                note!(
+                    "{} of them are on leases and won't expire after an import: use --lease-times",
+                    source.leased
+                );
             }
             if binary > 0 {
                 note!("{binary} of them are not UTF-8: import them with --encoding bytes");
             }
         }
         Ok(Ended::Success)
+    }
+
+    /// Strict keyspaces are read from one snapshot. Leaderless ones have none.
+    async fn sources(
+        &self,
+        client: &Client,
+        names: &[&str],
+        keys: &Keys,
+    ) -> Result<Vec<Source>, Problem> {
+        let mut strict = Vec::new();
+        for name in names {
+            if !client.keyspace(name).protocol().await?.is_hashed() {
+                strict.push(*name);
+            }
+        }
+        if self.copies.is_some() && strict == names {
+            return Err(only_leaderless(format!("keyspace {}", self.data.keyspace)).into());
+        }
+        let snapshot = if strict.is_empty() { None } else { Some(client.snapshot(&strict).await?) };
+        let with_times: WithTimes =
+            if self.lease_times { Scan::with_expiry } else { Scan::with_stored_expiry };
+        let copies = self.copies.unwrap_or(Copies::Quorum);
+        let source = |name: &&str| match snapshot.as_ref().filter(|_| strict.contains(name)) {
+            Some(snapshot) => Ok(Source::strict(&snapshot.keyspace(name)?, keys, with_times)),
+            None => Ok(Source::leaderless(&client.keyspace(name).copies(copies), keys)),
+        };
+        names.iter().map(source).collect()
     }
 
     /// The keyspaces to export and their output files.
@@ -91,22 +135,23 @@ impl ExportArgs {
     }
 
     /// Writes one file. Returns the number of keys and the number of rows that are not UTF-8.
-    async fn write(&self, mut scan: Scan, file: Option<&Path>) -> Result<(u64, u64), Problem> {
+    async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<(u64, u64), Problem> {
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
+        let is_plain = format != FileFormat::Jsonl && source.is_plain().await?;
         let target = Target::open(file)?;
         let is_temporary = target.is_temporary();
         let encoding = self.text.encoding();
-        let mut sink = Sink { target, format, encoding, count: 0, binary: 0 };
+        let mut sink = Sink { target, format, encoding, is_plain, count: 0, binary: 0 };
         if is_temporary {
             tokio::select! {
-                written = sink.write_all(&mut scan) => written?,
+                written = sink.write_all(source) => written?,
                 () = interrupted() => {
                     return Err(Problem::Local("interrupted; the file was not written".to_owned()));
                 }
             }
         } else {
             // No signal handler, so that a signal ends the process even during a blocked write.
-            sink.write_all(&mut scan).await?;
+            sink.write_all(source).await?;
         }
         let Sink { target, count, binary, .. } = sink;
         target.finish()?;
@@ -115,40 +160,50 @@ impl ExportArgs {
 }
 
 impl Sink {
-    async fn write_all(&mut self, scan: &mut Scan) -> Result<(), Problem> {
+    async fn write_all(&mut self, source: &mut Source) -> Result<(), Problem> {
         let bar = ProgressBar::new_spinner();
         if let Ok(style) = ProgressStyle::with_template("{spinner} {pos} keys  {per_sec}") {
             bar.set_style(style);
         }
         if self.format != FileFormat::Jsonl {
-            let header = write_row(&mut self.target, self.format, [b"key", b"value"]);
+            let header = self.write_row([b"key", b"value"], Kind::FIELDS.map(str::to_owned));
             header.map_err(|e| self.target.failed(&e))?;
         }
-        while let Some(page) = scan.next_page().await? {
-            for kv in &page.kvs {
-                self.write(kv).map_err(|e| self.target.failed(&e))?;
+        while let Some(page) = source.next_page().await? {
+            for record in &page {
+                self.write(record).map_err(|e| self.target.failed(&e))?;
             }
-            self.count += page.kvs.len() as u64;
+            self.count += page.len() as u64;
             bar.set_position(self.count);
         }
         bar.finish_and_clear();
         Ok(())
     }
 
-    fn write(&mut self, kv: &KeyValue) -> io::Result<()> {
+    fn write(&mut self, (key, value, kind): &Record) -> io::Result<()> {
         let encoding = self.encoding;
         if self.format == FileFormat::Jsonl {
             let mut object = Map::new();
-            encoding.put_json(&mut object, "key", &kv.key);
-            encoding.put_json(&mut object, "value", &kv.value);
+            encoding.put_json(&mut object, "key", key);
+            encoding.put_json(&mut object, "value", value);
+            let fields = Kind::FIELDS.into_iter().zip(kind.texts());
+            let fields = fields.filter(|(_, text)| !text.is_empty());
+            object.extend(fields.map(|(name, text)| (name.to_owned(), Value::String(text))));
             return writeln!(self.target, "{}", Value::Object(object));
         }
         if encoding != Encoding::Plain {
-            let (key, value) = (encoding.show(&kv.key), encoding.show(&kv.value));
-            return write_row(&mut self.target, self.format, [key.as_bytes(), value.as_bytes()]);
+            let (key, value) = (encoding.show(key), encoding.show(value));
+            return self.write_row([key.as_bytes(), value.as_bytes()], kind.texts());
         }
         let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
-        self.binary += u64::from(!is_text(&kv.key) || !is_text(&kv.value));
-        write_row(&mut self.target, self.format, [&kv.key, &kv.value])
+        self.binary += u64::from(!is_text(key) || !is_text(value));
+        self.write_row([key, value], kind.texts())
+    }
+
+    fn write_row(&mut self, [key, value]: [&[u8]; 2], [time, kind]: [String; 2]) -> io::Result<()> {
+        if self.is_plain {
+            return write_row(&mut self.target, self.format, [key, value]);
+        }
+        write_row(&mut self.target, self.format, [key, value, time.as_bytes(), kind.as_bytes()])
     }
 }

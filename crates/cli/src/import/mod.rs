@@ -22,12 +22,13 @@
 
 mod progress;
 mod read_ahead;
+mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use atoll_client::{Bytes, Failure, Keyspace, Revision, when};
+use atoll_client::{Bytes, Failure, Keyspace};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -36,6 +37,7 @@ use tokio::task::JoinSet;
 
 use self::progress::{Destination, Progress, ProgressFile, Witness};
 use self::read_ahead::read_ahead;
+use self::store::{Sent, Stored, store};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
@@ -98,7 +100,7 @@ struct WriteResult {
     key: Bytes,
     line: u64,
     end: u64,
-    result: Result<Revision, Failure>,
+    result: Result<Stored, Failure>,
 }
 
 /// An input position and the number of records before it.
@@ -125,6 +127,8 @@ struct Import {
     maybe_sent: u64,
     /// Number of acknowledged records.
     stored: u64,
+    /// Those of them that this run left out because their time had passed.
+    expired: u64,
     saved: Instant,
 }
 
@@ -171,6 +175,7 @@ impl ImportArgs {
             sent: Checkpoint { position: position_of(from), records: from.records },
             maybe_sent: from.claimed,
             stored: from.records,
+            expired: 0,
             saved: Instant::now(),
         };
         let done = import.run().await;
@@ -187,6 +192,9 @@ impl ImportArgs {
         match self.data.format() {
             Format::Json => print_line(json!({ "records": records, "seconds": seconds }))?,
             Format::Table => note!("{records} records imported in {seconds:.1} s"),
+        }
+        if import.expired > 0 {
+            note!("{} of them had expired and were left out", import.expired);
         }
         Ok(Ended::Success)
     }
@@ -341,21 +349,15 @@ impl Import {
     }
 
     fn start(&mut self, pair: Pair) {
-        let (keyspace, maybe_sent) =
-            (self.keyspace.clone(), self.sent.position.offset < self.maybe_sent);
-        let Pair { key, value, line, end } = pair;
+        let sent =
+            if self.sent.position.offset < self.maybe_sent { Sent::Maybe } else { Sent::Never };
+        let (keyspace, key, Pair { line, end, .. }) =
+            (self.keyspace.clone(), pair.key.clone(), pair.clone());
         self.open.insert(end.offset, self.sent);
         self.sent = Checkpoint { position: end, records: self.sent.records + 1 };
         self.keys.insert(key.clone());
         self.running.spawn(async move {
-            let result = match maybe_sent {
-                false => keyspace.put(key.clone(), value).await.map(|put| put.revision),
-                true => {
-                    let same = when::value_is(key.clone(), value.clone());
-                    let txn = keyspace.txn().when(same).otherwise().put(key.clone(), value);
-                    txn.commit().await.map(|done| done.revision)
-                }
-            };
+            let result = store(keyspace, pair, sent).await;
             WriteResult { key, line, end: end.offset, result }
         });
     }
@@ -375,12 +377,18 @@ impl Import {
         let WriteResult { key, line, end, result } = done;
         self.keys.remove(&key);
         // A failed record stays in `open`, so that `done` never passes it (IMPORT-1).
-        let revision = result.map_err(|mut failure| {
+        let stored = result.map_err(|mut failure| {
             failure.message = format!("line {line}: {}", failure.message);
             failure
         })?;
         self.open.remove(&end);
-        self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+        match stored {
+            Stored::Permanent(revision) => {
+                self.file.set_witness(|| Witness { key: key.to_vec(), revision: revision.0 });
+            }
+            Stored::Expired => self.expired += 1,
+            Stored::Other => {}
+        }
         self.stored += 1;
         self.bar.set_position(self.done().position.offset);
         if self.stored.is_multiple_of(1000) {

@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use serde_json::{Map, Value};
 
 use super::input::TextInput;
-use super::{Fields, FileFormat, Spaces, find_name};
+use super::{Fields, FileFormat, Kind, Spaces, find_name};
 use crate::exit::Problem;
 use crate::output::note;
 use crate::text::Encoding;
@@ -76,6 +76,8 @@ pub(super) struct Columns {
     key: usize,
     /// None: the whole row.
     value: Option<usize>,
+    /// The columns of [`Kind::FIELDS`].
+    kind: [Option<usize>; 2],
 }
 
 impl Columns {
@@ -155,7 +157,9 @@ impl Columns {
             let skips_spaces = names.len() > 1
                 && others.all(|(name, is_quoted)| name.starts_with(b" ") && !is_quoted);
             let dialect = Dialect { separator, quotes: fields.quotes.or(detected), skips_spaces };
-            return Ok(Some(Self { dialect, names, key, value: value.flatten() }));
+            let kind =
+                Kind::FIELDS.map(|wanted| names.iter().position(|name| is_same(name, wanted)));
+            return Ok(Some(Self { dialect, names, key, value: value.flatten(), kind }));
         }
         Ok(None)
     }
@@ -165,7 +169,7 @@ impl Columns {
         &self,
         input: &mut TextInput,
         fields: &Fields,
-    ) -> Result<Option<(Bytes, Bytes)>, Problem> {
+    ) -> Result<Option<(Bytes, Bytes, Kind)>, Problem> {
         let row = loop {
             input.begin();
             match read_row(input, self.dialect)? {
@@ -191,7 +195,8 @@ impl Columns {
             Some(column) => self.value_of(&row, column, input, fields, "value")?,
             None => self.whole(&row, input)?,
         };
-        Ok(Some((key, value)))
+        let texts = self.kind.map(|column| column.and_then(|it| row.get(it)).unwrap_or_default().0);
+        Ok(Some((key, value, Kind::parse(texts).map_err(|why| input.refuse(why))?)))
     }
 
     fn value_of(
@@ -377,13 +382,14 @@ fn needs_quotes(value: &[u8], separator: u8) -> bool {
 }
 
 /// Writes one row as [`Columns`] reads it.
-pub(crate) fn write_row(
+pub(crate) fn write_row<const N: usize>(
     out: &mut dyn Write,
     format: FileFormat,
-    values: [&[u8]; 2],
+    values: [&[u8]; N],
 ) -> io::Result<()> {
     let separator = format.separator();
-    for (value, end) in values.into_iter().zip([separator, b'\n']) {
+    for (column, value) in values.into_iter().enumerate() {
+        let end = if column + 1 < N { separator } else { b'\n' };
         if needs_quotes(value, separator) {
             out.write_all(b"\"")?;
             for (i, part) in value.split(|byte| *byte == b'"').enumerate() {

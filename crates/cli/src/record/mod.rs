@@ -1,5 +1,6 @@
 //! Reads JSON, CSV and TSV records one at a time, with their positions in the file.
 
+mod attributes;
 mod columns;
 mod input;
 mod objects;
@@ -12,6 +13,7 @@ use std::path::Path;
 use atoll_client::Bytes;
 use clap::ValueEnum;
 
+pub(crate) use self::attributes::Kind;
 use self::columns::Columns;
 pub(crate) use self::columns::{Quotes, write_row};
 use self::input::TextInput;
@@ -77,6 +79,7 @@ pub(crate) struct Fields {
 pub(crate) struct Pair {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
+    pub(crate) kind: Kind,
     /// The line in which the record begins.
     pub(crate) line: u64,
     /// The position after the record.
@@ -135,7 +138,7 @@ impl RecordReader {
             Source::Columns(columns) => columns.next(input, fields)?,
         };
         let (line, end) = (input.line(), input.position());
-        Ok(found.map(|(key, value)| Pair { key, value, line, end }))
+        Ok(found.map(|(key, value, kind)| Pair { key, value, kind, line, end }))
     }
 }
 

@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use super::input::TextInput;
-use super::{Fields, find_name};
+use super::{Fields, Kind, find_name};
 use crate::exit::Problem;
 use crate::text::Encoding;
 
@@ -40,7 +40,7 @@ impl Objects {
         &self,
         input: &mut TextInput,
         fields: &Fields,
-    ) -> Result<Option<(Bytes, Bytes)>, Problem> {
+    ) -> Result<Option<(Bytes, Bytes, Kind)>, Problem> {
         let between: &[u8] = if self.is_list { b"," } else { b"" };
         let first = skip(input, between)?;
         input.begin();
@@ -78,8 +78,17 @@ impl Objects {
             Some(name) => member(&members, name).map_err(|why| input.refuse(why))?,
             None => Bytes::copy_from_slice(text),
         };
-        Ok(Some((key, value)))
+        let kind = kind_of(&members).map_err(|why| input.refuse(why))?;
+        Ok(Some((key, value, kind)))
     }
+}
+
+fn kind_of(members: &Members<'_>) -> Result<Kind, String> {
+    let [time, kind] = Kind::FIELDS.map(|name| {
+        let found = members.get(name).filter(|value| value.get() != "null");
+        found.map_or(Ok(Bytes::new()), |value| text_of(value))
+    });
+    Kind::parse([&time?, &kind?])
 }
 
 /// Skips whitespace and `others`, and peeks at the next byte.

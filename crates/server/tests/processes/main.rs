@@ -18,6 +18,7 @@ mod catch_up;
 mod cli;
 mod console;
 mod coordination;
+mod copies;
 mod damage;
 mod dead_member;
 mod dev;
