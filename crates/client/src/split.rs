@@ -192,7 +192,7 @@ impl Client {
         }
     }
 
-    /// Checks that a majority has persisted the child. The error lists the missing nodes.
+    /// Checks that a quorum has persisted the child. The error lists the missing nodes.
     async fn check_persisted(&self, child: &Descriptor) -> Result<(), String> {
         let statuses =
             self.statuses(child.members.iter().map(|m| (child.shard, m.node)).collect()).await;

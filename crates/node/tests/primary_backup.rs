@@ -8,6 +8,7 @@ use atoll_cluster::plan::{self, KeyspaceSpec, in_sync, members};
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
 use atoll_node::{Input, Maintenance};
 use atoll_raft::Role;
+use atoll_state_machine::{Command, Op, PutOp};
 
 use lanes::{Cluster, SECOND};
 
@@ -250,4 +251,25 @@ fn required_backup_is_rebuilt_before_the_first_commit() {
     assert_in_sync(&mut cluster, &[primary, backup]);
     cluster.put(SHARD, "a", "1");
     cluster.assert_equal(SHARD);
+}
+
+#[test]
+fn eviction_acknowledges_no_write_below_min_in_sync() {
+    let (mut cluster, [primary, backup, spare, ..]) = start(2, 2);
+    let put = |key: &'static str| {
+        let put = PutOp { key: key.into(), ..PutOp::default() };
+        RequestBody::Command(Command::anonymous(Op::Put(put)))
+    };
+    cluster.loses = Box::new(move |_, to, message| to == backup && message.shard == SHARD);
+    let pending = cluster.call(primary, SHARD, put("pending"));
+    assert_eq!(in_sync::evict(&cluster.newest, SHARD, primary), None);
+    cluster.change(|c| Ok(in_sync::evict(c, SHARD, backup)));
+    assert_eq!(cluster.answer(pending).unwrap_err().code, Code::Indeterminate);
+    assert_in_sync(&mut cluster, &[primary]);
+    let refused = cluster.ask(primary, SHARD, put("refused")).unwrap_err();
+    assert!(refused.message.contains("1 of 2 required replicas"), "{refused}");
+    replace(&mut cluster, backup, spare);
+    assert_eq!(cluster.get(SHARD, "a").unwrap(), "1");
+    assert_eq!(cluster.get(SHARD, "refused"), None);
+    cluster.put(SHARD, "a", "2");
 }

@@ -6,6 +6,7 @@ use atoll_base::{Epoch, NodeId, ShardId};
 use bytes::Bytes;
 
 /// [`ReplicaReport::waiting_for`] of a leader that has proposed a split or a step of a merge.
+/// The planner compares it with the reports of other builds, so the text must not change.
 pub const WAITING_FOR_RESIZE: &str = "a split or merge to be applied";
 
 /// The reports of the nodes that responded.

@@ -105,7 +105,8 @@ pub fn recover(
 /// The remaining replicas have all committed entries, so nothing is lost. They commit their log,
 /// but accept no request until the set has its minimum again. The new term makes the primary step
 /// down, so that it does not acknowledge its pending writes.
-pub(crate) fn evict(catalog: &Catalog, shard: ShardId, node: NodeId) -> Option<TxnOp> {
+#[must_use]
+pub fn evict(catalog: &Catalog, shard: ShardId, node: NodeId) -> Option<TxnOp> {
     let old = catalog.in_sync(shard)?;
     let mut nodes = old.nodes.clone();
     let is_kept = nodes.len() <= old.min_in_sync as usize && old.primary? != node;
