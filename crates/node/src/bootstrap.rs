@@ -10,10 +10,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Term};
+use atoll_base::{Epoch, LogIndex, NodeId, ShardId, Term, injected_bug};
 use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
-use atoll_raft::Role;
+use atoll_raft::{Membership, Role};
 use atoll_state_machine::CHILD_START;
 use atoll_storage::{RecoveredShard, StoredLogLoss};
 
@@ -38,6 +38,37 @@ pub(crate) fn is_witness_of_child(descriptor: &Descriptor, node: NodeId) -> bool
     descriptor.parent.is_some()
         && descriptor.epoch == CHILD_EPOCH
         && descriptor.members.iter().any(|m| m.node == node && m.role == Role::Witness)
+}
+
+/// The configuration before the log, if none is recorded: that of the epoch 1 descriptor if it
+/// names this node, else empty; the replica then starts uninitialized.
+pub(crate) fn initial_members(descriptor: &Descriptor, node: NodeId) -> Membership {
+    match descriptor.epoch {
+        INITIAL_EPOCH => Some(desired_members(descriptor)).filter(|it| it.role(node).is_some()),
+        _ => None,
+    }
+    .unwrap_or_default()
+}
+
+/// How the start of a replica's log relates to its state in the engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogStart {
+    /// The engine has the state before the log, or the log was never compacted.
+    Covered,
+    /// The log begins at the split that created the shard; there is no state.
+    Split,
+    /// The log is compacted, and the state is being replaced by a snapshot.
+    Installing,
+    /// The log was compacted for an engine that has been lost since.
+    AfterEngine,
+}
+
+/// The configurations with which a replica starts. One that is unknown is empty.
+pub(crate) struct Configurations {
+    pub(crate) initial: Membership,
+    pub(crate) before_log: Membership,
+    /// `before_log` comes from an applied entry or a snapshot.
+    pub(crate) is_recorded: bool,
 }
 
 /// Initial replicas that wait for their configuration to be persisted.
@@ -75,8 +106,7 @@ impl Lane {
     ///   node that lost its disk can't start while it is a member.
     /// * The log is damaged. A child votes before the engine has persisted it, so a lost section of
     ///   unknown shards may have held its only trace.
-    /// * The log is compacted. If the engine was replaced since, the configuration at the log's
-    ///   start is lost, and an old descriptor would supply an outdated one.
+    /// * The log is compacted. Then it has a hard state, which records any loss.
     pub(crate) fn has_complete_log(
         &self,
         descriptor: &Descriptor,
@@ -90,6 +120,45 @@ impl Lane {
             && recovered.damaged.is_none()
             && recovered.hard_state.is_none_or(|state| state.log_loss == StoredLogLoss::None)
             && !records::has_lost_section(engine)?)
+    }
+
+    /// Finds the configuration before the log. Descriptors and replayed splits supply only the
+    /// shard's first one, which compacted entries may have changed.
+    pub(crate) fn configurations(
+        &mut self,
+        descriptor: &Descriptor,
+        start: LogStart,
+    ) -> Result<Configurations, RecordsError> {
+        let (shard, engine) = (descriptor.shard, self.turn.engine.as_ref());
+        let mut recorded = records::membership(engine, shard)?;
+        let mut initial = records::initial(engine, shard)?;
+        if start == LogStart::AfterEngine {
+            (recorded, initial) = (None, None);
+            records::remove_configurations(&mut self.turn.applied, shard);
+        }
+        let initial = initial.filter(|_| !injected_bug!(FoundingForgotten));
+        let initial = initial.unwrap_or_else(|| match start {
+            LogStart::Covered => initial_members(descriptor, self.turn.config.node),
+            // It may have to pass its log on as interim leader.
+            LogStart::Split if descriptor.epoch == CHILD_EPOCH => desired_members(descriptor),
+            _ => Membership::default(),
+        });
+        let is_recorded = recorded.is_some();
+        let before_log = match recorded {
+            Some(recorded) => recorded,
+            None if !initial.members.is_empty() => initial.clone(),
+            None => records::former(engine, shard)?.unwrap_or_default(),
+        };
+        Ok(Configurations { initial, before_log, is_recorded })
+    }
+
+    /// Why a replica without a log may have had one, if it may.
+    pub(crate) fn suspected_loss(&self, shard: ShardId) -> Option<String> {
+        let engine = self.turn.engine.as_ref();
+        let is_suspect = !matches!(records::former(engine, shard), Ok(None))
+            && !matches!(records::has_lost_section(engine), Ok(false));
+        let reason = "its node lost both its engine and a section of its log";
+        self.lost.clone().or_else(|| is_suspect.then(|| reason.to_owned()))
     }
 
     /// Records this node as an initial member. The replica is created once the record is persisted.

@@ -9,13 +9,13 @@
 //! epoch without local state is uninitialized: it has no configuration, neither votes nor
 //! campaigns, and waits for a snapshot. So new members and members that lost their disks can't
 //! outvote those that have the data. The exception is an initial member that missed the first
-//! descriptor or the split (SHARD-6): it votes if `Lane::has_complete_log`.
+//! descriptor or the split (SHARD-6): it votes if `Lane::has_complete_log`. A replica that lost
+//! its state but not its log votes too: elections compare only logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_base::{Epoch, KeyspaceId, LogIndex, NodeId, ShardId, Term, Time, injected_bug};
-use atoll_cluster::descriptor::CHILD_EPOCH;
 use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
@@ -28,11 +28,12 @@ use atoll_storage::{
 };
 use bytes::Bytes;
 
-use crate::bootstrap::{INITIAL_EPOCH, is_initial_member, is_witness_of_child};
+use crate::bootstrap::{
+    Configurations, INITIAL_EPOCH, LogStart, is_initial_member, is_witness_of_child,
+};
 use crate::config::LaneConfig;
 use crate::error_text::text_of;
 use crate::lane::Lane;
-use crate::members::desired_members;
 use crate::merge::MERGED;
 use crate::output::Output;
 use crate::records::{self, Held, RecordsError};
@@ -203,12 +204,13 @@ impl Lane {
     /// Returns the shard's recovered log, and whether all of it may have been lost.
     pub(crate) fn log_of(&mut self, shard: ShardId) -> (RecoveredShard, bool) {
         let recovered = self.undescribed.remove(&shard);
-        let may_be_lost = recovered.is_none() && self.lost.is_some();
+        let lost = recovered.is_none().then(|| self.suspected_loss(shard)).flatten();
+        let may_be_lost = lost.is_some();
         let tail_bytes = self.turn.config.raft.tail_bytes_max;
         let mut recovered = recovered.unwrap_or_else(|| RecoveredShard {
             hard_state: None,
             log: ShardLog::new(shard, tail_bytes, Some(self.log.clone())),
-            damaged: self.lost.clone(),
+            damaged: lost,
             forgot: StoredLogLoss::None,
         });
         recovered.log.limit_payload_bytes(tail_bytes);
@@ -239,34 +241,28 @@ impl Lane {
         let only_state_lost = unfinished && damage.is_none();
         let is_empty = matches!(&held, Ok(State::Machine(it)) if it.applied() == LogIndex::ZERO);
         let missed_start = has_complete_log && (is_empty || unfinished);
-        let staged = match only_state_lost {
-            true => self.unfinished_snapshot(shard)?,
-            false => None,
-        };
+        let before_log = recovered.log.first_index().prev();
+        let is_behind = held.as_ref().is_ok_and(|it| it.applied().0 < before_log);
+        let kept_votes = (is_empty || unfinished || is_behind)
+            && (damage.is_none() && left.is_none())
+            && recovered.hard_state.is_some_and(|it| it.log_loss == StoredLogLoss::None);
+        let staged = if only_state_lost { self.unfinished_snapshot(shard)? } else { None };
         let (mut condition, applied, log_state) =
             self.recover_state(held, damage, left, &mut recovered)?;
         if may_be_lost {
             atoll_base::cov_mark!("a lost log section may have held all of a shard");
             self.turn.sink.batch.records.push(marked_damaged(shard, &recovered.log));
         }
-        let recorded = records::membership(engine.as_ref(), shard)?;
-        let is_recorded = recorded.is_some();
-        let initial = records::initial(engine.as_ref(), shard)?;
-        let initial = initial.filter(|_| !injected_bug!(FoundingForgotten));
         let start_of_log = recovered.log.first_index().prev();
-        // A child that kept its log but not its state may have to pass it on as interim leader.
-        let kept_log = missed_start && start_of_log == CHILD_START;
-        let initial = initial.unwrap_or_else(|| match descriptor.epoch {
-            CHILD_EPOCH if kept_log && descriptor.parent.is_some() => desired_members(&descriptor),
-            _ => initial_members(&descriptor, self.turn.config.node),
-        });
-        let start = GroupStart {
-            shard,
-            epoch: descriptor.epoch,
-            recovered,
-            membership: recorded.unwrap_or_else(|| initial.clone()),
-            applied,
+        let start = match start_of_log {
+            CHILD_START if missed_start => LogStart::Split,
+            _ if is_behind => LogStart::AfterEngine,
+            LogIndex(1..) if unfinished => LogStart::Installing,
+            _ => LogStart::Covered,
         };
+        let Configurations { initial, before_log: membership, is_recorded } =
+            self.configurations(&descriptor, start)?;
+        let start = GroupStart { shard, epoch: descriptor.epoch, recovered, membership, applied };
         let config = raft_config(&self.turn.config, &descriptor, self.turn.now);
         let group = RaftGroup::new(config, self.turn.now, start)
             .map_err(|source| OpenError::Log { shard, source })?;
@@ -288,23 +284,35 @@ impl Lane {
             _ if is_uninitialized || log_state == LogState::Lost || may_be_lost => LogLoss::Votes,
             StoredLogLoss::None | StoredLogLoss::Entries => LogLoss::Entries,
         };
-        let rebuilding = matches!(condition, ReplicaState::Rebuilding { .. });
+        let votes = missed_start || kept_votes || only_state_lost && !is_uninitialized;
+        let input = match condition {
+            ReplicaState::Rebuilding { .. } if votes => Input::StateLost,
+            ReplicaState::Rebuilding { .. } => Input::Damaged(forgot),
+            _ => Input::Tick,
+        };
         let limits = &self.turn.config.limits;
         let mut replica = Replica::new((descriptor, range), group, condition, limits);
         replica.is_uninitialized = is_uninitialized;
-        if self.opened_with_loss {
-            replica.reshaping.suspect_through = replica.group.last_index();
-        }
         if !is_recorded {
             replica.mark_unrecorded(start_of_log);
         }
+        self.start_replica(replica, input, staged);
+        Ok(())
+    }
+
+    /// Adds a replica to the lane and steps its core with the first input.
+    fn start_replica(
+        &mut self,
+        mut replica: Replica,
+        input: Input,
+        staged: Option<StagedSnapshot>,
+    ) {
+        let (shard, engine) = (replica.shard(), self.turn.engine.clone());
+        if self.opened_with_loss {
+            replica.reshaping.suspect_through = replica.group.last_index();
+        }
         self.replicas.insert(shard, replica);
         self.guarded(shard, |replica, turn| {
-            let input = match (rebuilding, missed_start || only_state_lost && !is_uninitialized) {
-                (false, _) => Input::Tick,
-                (true, true) => Input::StateLost,
-                (true, false) => Input::Damaged(forgot),
-            };
             replica.report_down_peers(turn);
             replica.step(input, turn);
             replica.drain_output(turn);
@@ -315,7 +323,6 @@ impl Lane {
             replica.follow_role(turn);
             replica.load_in_sync(turn);
         });
-        Ok(())
     }
 
     /// Returns whether the replica tombstone `left` forbids the replica, and deletes its leftovers.
@@ -522,16 +529,6 @@ fn put_event(kv: KeyValue) -> Event {
     Event { revision: kv.mod_revision, key: kv.key, kind: EventKind::Put(record), previous: None }
 }
 
-/// The configuration before the log, if none is recorded: that of the epoch 1 descriptor if it
-/// names this node, else empty; the replica then starts uninitialized.
-fn initial_members(descriptor: &Descriptor, node: NodeId) -> Membership {
-    match descriptor.epoch {
-        INITIAL_EPOCH => Some(desired_members(descriptor)).filter(|it| it.role(node).is_some()),
-        _ => None,
-    }
-    .unwrap_or_default()
-}
-
 fn raft_config(config: &LaneConfig, descriptor: &Descriptor, now: Time) -> Config {
     let NodeId(node) = config.node;
     let seed = config.seed ^ node.rotate_left(40) ^ descriptor.shard.0.rotate_left(20) ^ now.0;
@@ -554,6 +551,8 @@ fn raft_config(config: &LaneConfig, descriptor: &Descriptor, now: Time) -> Confi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bootstrap::initial_members;
+    use crate::members::desired_members;
     use atoll_cluster::Catalog;
 
     #[test]

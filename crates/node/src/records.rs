@@ -3,8 +3,11 @@
 //! A key is `fe`, the shard id and a letter. (State machine records start with the big-endian shard
 //! id, so never with `fe`.) The letters are `d`: descriptor, `m`: applied configuration, `f`:
 //! initial configuration, `g`: replica tombstone, `w`: a witness's applied position, `s`: last
-//! entry of the latest installed snapshot, `r`: key range, if it may differ from the descriptor's.
-//! Formats: `docs/formats/replica.md`.
+//! entry of the latest installed snapshot, `r`: key range, if it may differ from the descriptor's,
+//! `v`: the replica's configuration in an engine that was lost. Formats: `docs/formats/replica.md`.
+
+mod copy;
+mod salvage;
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -19,10 +22,14 @@ use atoll_state_machine::KeyRange;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
+pub use copy::RecordsCopy;
+pub use salvage::salvage;
+
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';
 const MEMBERSHIP: u8 = b'm';
 const INITIAL: u8 = b'f';
+const FORMER: u8 = b'v';
 const TOMBSTONE: u8 = b'g';
 const TOMBSTONE_VERSION: u8 = 1;
 const WITNESS: u8 = b'w';
@@ -69,11 +76,17 @@ pub(crate) fn put_membership(batch: &mut WriteBatch, shard: ShardId, encoded: &B
 
 pub(crate) fn remove(batch: &mut WriteBatch, shard: ShardId) {
     batch.delete(Tree::Meta, key(shard, DESCRIPTOR));
-    batch.delete(Tree::Meta, key(shard, MEMBERSHIP));
+    batch.delete(Tree::Meta, key(shard, FORMER));
     remove_witness(batch, shard);
     batch.delete(Tree::Meta, key(shard, INSTALLED));
-    batch.delete(Tree::Meta, key(shard, INITIAL));
+    remove_configurations(batch, shard);
     batch.delete(Tree::Meta, key(shard, RANGE));
+}
+
+/// Deletes the applied and the initial configuration.
+pub(crate) fn remove_configurations(batch: &mut WriteBatch, shard: ShardId) {
+    batch.delete(Tree::Meta, key(shard, MEMBERSHIP));
+    batch.delete(Tree::Meta, key(shard, INITIAL));
 }
 
 /// The key range that a replica holds. It differs from the descriptor's during a split or merge.
@@ -310,6 +323,17 @@ pub(crate) fn initial(
     shard: ShardId,
 ) -> Result<Option<Membership>, RecordsError> {
     read_membership(engine, shard, INITIAL)
+}
+
+/// If a lost engine had a replica of `shard`: its configuration there, which may be empty.
+pub(crate) fn former(
+    engine: &dyn Engine,
+    shard: ShardId,
+) -> Result<Option<Membership>, RecordsError> {
+    match engine.get(Tree::Meta, &key(shard, FORMER))? {
+        Some(bytes) if bytes.is_empty() => Ok(Some(Membership::default())),
+        _ => read_membership(engine, shard, FORMER),
+    }
 }
 
 fn read_membership(

@@ -209,6 +209,8 @@ pub enum Damage {
     None,
     /// One bit of its log flips.
     BitFlip,
+    /// Its engine is lost, except for the copy of its replica records. Only in scripts.
+    LostEngine,
     /// A section of its log is garbage.
     LostStretch,
 }

@@ -56,6 +56,7 @@ scripts! {
     damaged_catalog_voter_removed,
     drain_primary_backup,
     drain_with_crashes,
+    engines_lost_on_a_majority,
     first_snapshot_with_a_full_disk,
     keyspace_dropped_and_power_lost,
     log_damaged_twice,

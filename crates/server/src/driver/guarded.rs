@@ -6,8 +6,9 @@
 //! - **DAMAGE-1** The first read or write that detects damage writes the marker `ENGINE-SUSPECT`
 //!   and aborts the process. No response uses the data.
 //! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
-//!   `engine.damaged` and replaced by an empty one. Replicas replay their logs, or wait for a
-//!   snapshot if those are compacted. Votes and acknowledged entries are in the log and survive.
+//!   `engine.damaged` and replaced by one with the replicas that can still be read. The others
+//!   replay their logs or wait for a snapshot. They vote meanwhile: votes and acknowledged entries
+//!   are in the log, and tombstones also in a [`RecordsFile`].
 //! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
 //!   found by a background thread) also aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
@@ -16,8 +17,11 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use atoll_base::KeyspaceId;
+use atoll_base::{ClusterFormat, KeyspaceId};
+use atoll_node::records::{self, RecordsCopy};
 use atoll_storage::engine::{KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, FjallEngine, FjallOptions, ReadView, Tree, WriteBatch,
@@ -25,13 +29,16 @@ use atoll_storage::{
 use atoll_transport::fatal::abort;
 use bytes::Bytes;
 
+use super::records_file::{RecordsFile, copy_of};
+
 const ENGINE: &str = "engine";
 const SUSPECT: &str = "ENGINE-SUSPECT";
 const SET_ASIDE: &str = "engine.damaged";
+const SALVAGED: &str = "engine.new";
 /// Prefix of a marker for confirmed damage. Any other marker triggers a verification.
 const PROVEN: &str = "damaged";
 
-/// Whether other nodes can rebuild this one.
+/// Whether the settings name other nodes. Members that were added later count too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Peers {
     Some,
@@ -41,13 +48,13 @@ pub(crate) enum Peers {
 /// An engine that aborts the process on failures that could cause a wrong response.
 pub(crate) struct GuardedEngine {
     inner: FjallEngine,
-    guard: Guard,
+    records: RecordsFile,
+    guard: Arc<Guard>,
 }
 
-#[derive(Clone)]
 struct Guard {
     folder: PathBuf,
-    peers: Peers,
+    has_peers: AtomicBool,
 }
 
 impl GuardedEngine {
@@ -59,26 +66,37 @@ impl GuardedEngine {
         folder: &Path,
         options: &FjallOptions,
         peers: Peers,
+        format: ClusterFormat,
     ) -> Result<Self, EngineError> {
-        let guard = Guard { folder: folder.to_owned(), peers };
+        let records = RecordsFile::new(folder);
+        let kept = records.read();
+        let has_peers = peers == Peers::Some || kept.as_ref().is_ok_and(RecordsCopy::has_peers);
+        let guard = Arc::new(Guard { folder: folder.to_owned(), has_peers: has_peers.into() });
         let failed = |e: io::Error| EngineError::Failed { during: "open", source: e.into() };
         let note = std::fs::read_to_string(guard.note()).ok();
         let inner = match open_checked(&folder.join(ENGINE), options, note.as_deref()) {
             Ok(engine) => engine,
-            Err(error @ EngineError::Damaged { .. }) if peers == Peers::Some => {
-                let aside = guard.set_aside().map_err(failed)?;
-                tracing::error!(%error, aside = %aside.display(),
-                    "the engine is damaged and was set aside; this node's replicas are rebuilt \
-                     from the log and the other nodes; remove the folder when they are");
+            Err(error @ EngineError::Damaged { .. }) if has_peers => {
+                tracing::error!(%error, aside = %folder.join(SET_ASIDE).display(),
+                    "the engine is damaged and was set aside; damaged replicas are rebuilt from \
+                     the log and the other nodes; remove the folder when they are");
+                guard.replace_engine(options, &error).map_err(failed)?;
                 FjallEngine::open(&folder.join(ENGINE), options.clone())?
             }
             Err(error) => return Err(error),
         };
-        if note.is_some() {
-            std::fs::remove_file(guard.note()).map_err(failed)?;
+        unless_missing(std::fs::remove_file(guard.note())).map_err(failed)?;
+        // Before format 3, a build that does not update the file may have run since it was written.
+        if format >= ClusterFormat::V3 && copy_of(&inner)? == RecordsCopy::default() {
+            inner.write(kept.map_err(failed)?.restore())?;
         }
-        Ok(Self { inner, guard })
+        Ok(Self { inner, records, guard })
     }
+}
+
+fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
+    removed
+        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 fn open_checked(
@@ -96,6 +114,7 @@ fn open_checked(
         tracing::warn!(note, "the engine failed in an earlier run: reading all of it");
         engine.check()?;
     }
+    copy_of(&engine)?;
     Ok(engine)
 }
 
@@ -104,22 +123,40 @@ impl Guard {
         self.folder.join(SUSPECT)
     }
 
-    /// Renames the damaged engine, replacing any earlier damaged one.
-    fn set_aside(&self) -> io::Result<PathBuf> {
-        let aside = self.folder.join(SET_ASIDE);
-        match std::fs::remove_dir_all(&aside) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
+    /// Renames the damaged engine, replacing any earlier one, and puts its intact replicas in its
+    /// place. The marker makes the next start continue after a crash.
+    fn replace_engine(&self, options: &FjallOptions, cause: &EngineError) -> io::Result<()> {
+        let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| self.folder.join(it));
+        let sync = || File::open(&self.folder)?.sync_all();
+        if engine.try_exists()? {
+            unless_missing(std::fs::remove_dir_all(&aside))?;
+            std::fs::write(self.note(), format!("{PROVEN}: {cause}\n"))?;
+            File::open(self.note())?.sync_all()?;
+            std::fs::rename(&engine, &aside)?;
+            sync()?;
         }
-        std::fs::rename(self.folder.join(ENGINE), &aside)?;
-        File::open(&self.folder)?.sync_all()?;
-        Ok(aside)
+        unless_missing(std::fs::remove_dir_all(&new))?;
+        let open = |path: &Path| FjallEngine::open(path, options.clone());
+        let salvaged = open(&aside).map_err(Into::into);
+        let salvaged = salvaged.and_then(|old| records::salvage(&old, &open(&new)?));
+        std::fs::remove_file(self.note())?;
+        match salvaged {
+            Ok(lost) => {
+                tracing::warn!(?lost, "the intact replicas were copied to a new engine");
+                std::fs::rename(new, engine)?;
+            }
+            Err(error) => {
+                tracing::warn!(?error, "no replica was copied from the damaged engine");
+                unless_missing(std::fs::remove_dir_all(new))?;
+            }
+        }
+        sync()
     }
 
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
     fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         match &result {
-            Err(EngineError::Damaged { .. }) if self.peers == Peers::Some => {
+            Err(EngineError::Damaged { .. }) if self.has_peers.load(Relaxed) => {
                 let error = result.err().map(|e| e.to_string()).unwrap_or_default();
                 self.end(PROVEN, &error, "it will be rebuilt from the other nodes");
             }
@@ -156,11 +193,18 @@ impl Engine for GuardedEngine {
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
-        self.guard.watch(self.inner.write(batch))
+        let changes_records = RecordsCopy::is_changed_by(&batch);
+        self.guard.watch(self.inner.write(batch))?;
+        if changes_records {
+            self.records.outdate();
+        }
+        Ok(())
     }
 
     fn persist(&self) -> Result<(), EngineError> {
-        self.guard.watch(self.inner.persist())
+        let has_peers = self.guard.watch(self.records.persist(&self.inner))?;
+        self.guard.has_peers.fetch_or(has_peers, Relaxed);
+        Ok(())
     }
 
     fn drop_keyspace(&self, keyspace: KeyspaceId) -> Result<(), EngineError> {
@@ -182,7 +226,7 @@ impl Engine for GuardedEngine {
 
 struct GuardedView {
     inner: Box<dyn ReadView>,
-    guard: Guard,
+    guard: Arc<Guard>,
 }
 
 impl ReadView for GuardedView {
@@ -202,8 +246,12 @@ mod tests {
 
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
+    fn open(folder: &Path, peers: Peers) -> Result<GuardedEngine, EngineError> {
+        GuardedEngine::open(folder, &FjallOptions::default(), peers, ClusterFormat::NEWEST)
+    }
+
     fn write_one(folder: &Path) {
-        let engine = GuardedEngine::open(folder, &FjallOptions::default(), Peers::Some).unwrap();
+        let engine = open(folder, Peers::Some).unwrap();
         let mut batch = WriteBatch::new();
         batch.put(TREE, &b"key"[..], &b"value"[..]);
         engine.write(batch).unwrap();
@@ -211,7 +259,22 @@ mod tests {
     }
 
     fn value(folder: &Path, peers: Peers) -> Result<Option<Bytes>, EngineError> {
-        GuardedEngine::open(folder, &FjallOptions::default(), peers)?.get(TREE, b"key")
+        open(folder, peers)?.get(TREE, b"key")
+    }
+
+    #[test]
+    fn tombstones_outlive_the_engine() {
+        let (dir, tombstone) = (tempfile::tempdir().unwrap(), &b"\xfe\0\0\0\0\0\0\0\x07g"[..]);
+        let engine = open(dir.path(), Peers::Some).unwrap();
+        engine.persist().unwrap();
+        let mut batch = WriteBatch::new();
+        batch.put(Tree::Meta, tombstone, vec![1, 3]);
+        engine.write(batch).unwrap();
+        engine.persist().unwrap();
+        drop(engine);
+        std::fs::remove_dir_all(dir.path().join(ENGINE)).unwrap();
+        let engine = open(dir.path(), Peers::Some).unwrap();
+        assert_eq!(engine.get(Tree::Meta, tombstone).unwrap().unwrap()[..], [1, 3]);
     }
 
     #[test]

@@ -72,6 +72,7 @@ mod metrics;
 mod node;
 mod node_context;
 mod pause;
+mod records_file;
 mod replica_stats;
 mod response_router;
 mod settle;

@@ -64,6 +64,12 @@ pub(crate) enum StartError {
     Engine { path: String, source: EngineError },
     #[error("the log in {path} can't be opened: {source}")]
     Log { path: String, source: LogError },
+    #[error(
+        "the log in {path} is missing, and this node has run before: it would vote without \
+         knowing what it acknowledged. Restore the folder, or join with a new folder and an id \
+         that was never used, then drain and remove this id"
+    )]
+    LostLog { path: String },
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(transparent)]
@@ -101,7 +107,7 @@ impl Node {
         let folder = Arc::new(DataFolder::open(&config.data)?);
         let Identified { identity, is_verified } = identity(config, &folder).await?;
         let reserve = DiskReserve::open(folder.path(), config.disk_reserve_bytes);
-        let opened = open(folder.path(), config)?;
+        let opened = open(folder.path(), config, identity)?;
         for warning in &opened.recovered.warnings {
             tracing::warn!("log: {warning}");
         }
@@ -260,26 +266,35 @@ async fn leave(ctx: &NodeContext, folder: &DataFolder) {
     ctx.fatal_error.send_replace(Some(why));
 }
 
-fn open(path: &Path, config: &NodeConfig) -> Result<Opened, StartError> {
-    let engine_path = path.join("engine");
+fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, StartError> {
+    let (engine_path, log_path) = (path.join("engine"), path.join("log"));
+    let has_files = |path: &Path| path.read_dir().is_ok_and(|mut files| files.next().is_some());
+    // A folder begins with format 1, which only a running node raises.
+    let is_log_lost = identity.format > ClusterFormat::V1 && !has_files(&log_path);
+    if is_log_lost && !has_files(&engine_path) {
+        return Err(StartError::LostLog { path: log_path.display().to_string() });
+    }
     let options = FjallOptions {
         cache_bytes: config.engine_cache_bytes,
         memtable_bytes: config.engine_write_buffer_bytes,
         compaction_free_bytes_min: config.disk_reserve_bytes / 4,
         ..FjallOptions::default()
     };
-    let peers = if config.bootstrap.members.len() > 1 { Peers::Some } else { Peers::None };
-    let engine = GuardedEngine::open(path, &options, peers)
+    let has_peers = config.bootstrap.members.len() > 1 || identity.origin == Origin::Joined;
+    let peers = if has_peers { Peers::Some } else { Peers::None };
+    let engine = GuardedEngine::open(path, &options, peers, identity.format)
         .map_err(|source| StartError::Engine { path: engine_path.display().to_string(), source })?;
-    let log_path = path.join("log");
     let segment_bytes = u32::try_from(config.wal_segment_bytes).unwrap_or(1 << 30) / 8 * 8;
     let options = LogOptions {
         segment_bytes,
         record_bytes_max: LOG_RECORD_BYTES_MAX.min(segment_bytes as usize - 4096),
         ..LogOptions::default()
     };
-    let (writer, recovered) = LogWriter::open(Arc::new(RealDisk), &log_path, options)
+    let (writer, mut recovered) = LogWriter::open(Arc::new(RealDisk), &log_path, options)
         .map_err(|source| StartError::Log { path: log_path.display().to_string(), source })?;
+    if is_log_lost {
+        recovered.unexplained = Some("the files of its log are missing".to_owned());
+    }
     Ok(Opened { engine: Arc::new(engine), writer, recovered })
 }
 

@@ -29,7 +29,8 @@
 //!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
 //! * `reach MARK`: at least one of the runs takes this branch.
 //!
-//! Faults: `crash WHO [losing bit\|stretch]`, `rot WHO`, `blackout`, `pause WHO`, `isolate WHO`,
+//! Faults: `crash WHO [losing bit\|stretch\|engine]`,
+//! `rot WHO`, `blackout`, `pause WHO`, `isolate WHO`,
 //! `mute WHO`, `deafen WHO`, `stall WHO by T`, `slow WHO by T`, `fill WHO`, `fail-sync WHO`,
 //! `transfer shard S to node N`, `part N,N`, `storm`. WHO is `node N`, `leader of shard S`, or
 //! `actor`: the node that triggered the fault. Shard 1 is the catalog's.

@@ -242,12 +242,13 @@ fn what(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
 
 fn crash(words: &mut Words<'_>) -> Read<(FaultKind, Fault)> {
     let target = words.target()?;
-    let lost = if words.may("losing") { Some(words.next("`bit` or `stretch`")?) } else { None };
+    let lost = if words.may("losing") { Some(words.next("what is lost")?) } else { None };
     let (kind, damage) = match lost {
         None => (FaultKind::Crash, Damage::None),
+        Some("engine") => (FaultKind::Crash, Damage::LostEngine),
         Some("bit") => (FaultKind::BitFlip, Damage::BitFlip),
         Some("stretch") => (FaultKind::LostStretch, Damage::LostStretch),
-        Some(other) => return Err(format!("`{other}` can't be lost; known: bit, stretch")),
+        Some(other) => return Err(format!("`{other}` can't be lost; known: bit, stretch, engine")),
     };
     Ok((kind, Fault::Crash { target, damage }))
 }

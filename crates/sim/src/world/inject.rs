@@ -5,7 +5,8 @@ use std::time::Duration;
 use atoll_base::{LaneId, NodeId, Time};
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_node::Input;
-use atoll_storage::{Disk, Location};
+use atoll_node::records::RecordsCopy;
+use atoll_storage::{Disk, Engine, Location, MemEngine};
 
 use super::log::log_dir;
 use super::{World, index};
@@ -113,6 +114,9 @@ impl World {
             Fault::Crash { target, damage } => {
                 let node = self.resolve(target);
                 self.power_off(node, extra);
+                if damage == Damage::LostEngine {
+                    self.lose_engine(node);
+                }
                 self.damage_log(node, damage);
             }
             Fault::Rot { target } => {
@@ -262,6 +266,14 @@ impl World {
         self.fabric.queue.after(off, Event::Boot { node, life });
     }
 
+    fn lose_engine(&mut self, node: NodeId) {
+        let it = &mut self.nodes[index(node)];
+        let copy = RecordsCopy::of(it.engine.view().as_ref()).expect("its records are intact");
+        (it.engine, it.has_lost_engine) = (MemEngine::default(), true);
+        let restored = it.engine.write(copy.restore()).and_then(|()| it.engine.persist());
+        restored.expect("a new engine has no faults");
+    }
+
     /// Damages durable log records from before the node's last write, on no more nodes than a group
     /// tolerates.
     fn damage_log(&mut self, node: NodeId, damage: Damage) {
@@ -274,7 +286,7 @@ impl World {
         let Some(Location { segment, offset, len }) = old else { return };
         let path = log_dir().join(format!("{segment:016x}.seg"));
         let (at, done) = match damage {
-            Damage::None => return,
+            Damage::None | Damage::LostEngine => return,
             Damage::BitFlip => {
                 let at = u64::from(offset) + self.rng.below(u64::from(len));
                 (at, it.disk.flip_bit(&path, at, self.rng.below(8) as u8).is_ok())

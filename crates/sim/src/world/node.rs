@@ -48,6 +48,7 @@ pub(crate) struct SimNode {
     /// The location of an entry from before the last crash, as a target for damage.
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_damaged: bool,
+    pub(crate) has_lost_engine: bool,
     pub(crate) turns: u64,
     pub(super) rng: Rng,
 }
@@ -98,6 +99,7 @@ impl SimNode {
             disk_stall: Duration::ZERO,
             old_entry: None,
             is_damaged: false,
+            has_lost_engine: false,
             turns: 0,
             rng,
         }
@@ -214,7 +216,7 @@ impl SimNode {
 
     /// On an undamaged disk there must be no gap between the engine and the log.
     fn check_log_gaps(&self, lane: &Lane, observer: &mut Observer) {
-        for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged) {
+        for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged && !self.has_lost_engine) {
             let trouble = lane.trouble(shard).unwrap_or_default();
             let result = observer.cuts.check(self.id, shard, &trouble);
             observer.note(result);

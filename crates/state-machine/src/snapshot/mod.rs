@@ -20,8 +20,10 @@
 
 mod chunk;
 mod reader;
+mod spans;
 mod writer;
 
 pub use chunk::{Chunk, SnapshotHead};
 pub use reader::SnapshotReader;
+pub use spans::{SpanReader, TreeSpan};
 pub use writer::SnapshotWriter;

@@ -3,13 +3,15 @@
 use std::ops::Bound;
 
 use atoll_base::checksum::crc32c_append;
-use atoll_base::{LogIndex, Revision, Term, injected_bug};
+use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, Term, injected_bug};
 use atoll_storage::{Direction, ReadView, Tree};
 use bytes::Bytes;
 
 use super::chunk::{Body, Chunk, Part, SnapshotHead};
+use super::spans::TreeSpan;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
+use crate::query::KeyRange;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 
@@ -29,6 +31,14 @@ pub struct SnapshotReader {
 }
 
 impl StateMachine {
+    /// Where the engine stores the replicated state of a shard.
+    #[must_use]
+    pub fn spans(shard: ShardId, keyspace: KeyspaceId, range: KeyRange) -> Vec<TreeSpan> {
+        let scope = Scope { shard, keyspace, range };
+        let parts = scope.parts().into_iter().map(|(_, tree, span)| (tree, span));
+        parts.chain([(Tree::Meta, scope.meta_span(keys::STATE..keys::LIMITS))]).collect()
+    }
+
     /// Reads the whole state as `view` has it, in chunks of about `chunk_bytes_max`; one pair may
     /// be larger. A shard that has applied nothing has an empty snapshot at index 0.
     ///
