@@ -92,6 +92,14 @@ impl Remote {
         let token = header.map(HeaderValue::as_bytes);
         let token = token.map(|text| text.strip_prefix(b"Bearer ").unwrap_or(text));
         let auth = self.access.auth()?;
+        if token == Some(NODE_CLAIM.as_bytes())
+            && self.identity == TlsIdentity::Plain
+            && self.access.stage() == Stage::Unconfirmed
+        {
+            // A node then fetches the real token, with which it is served in full.
+            let text = "call refused: this node can't tell whether users are enabled";
+            return Err(Failure::new(Code::Unauthenticated, text));
+        }
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let known = last.as_ref().filter(|last| last.token.as_deref() == token);
         if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.auth, &auth)) {
@@ -297,7 +305,9 @@ impl Login {
         }
         let mut stages = self.access().stage.subscribe();
         let reached = tokio::time::timeout(START_TIMEOUT, stages.wait_for(|it| *it >= needed));
-        reached.await.map(drop).map_err(|_| self.access().unconfirmed())
+        // Not `NoLeader`: on that, etcd's clients end their watches for good.
+        let late = |_| Failure { code: Code::DeadlineExceeded, ..self.access().unconfirmed() };
+        reached.await.map(drop).map_err(late)
     }
 
     /// Logs a change of users.

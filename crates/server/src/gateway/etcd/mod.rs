@@ -193,18 +193,7 @@ impl Etcd {
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
         let OpenStore { store, feed, lock_queues, keyspace } = match known {
             Some(known) if !known.store.is_dropped() => known,
-            _ => {
-                let mut readiness = self.shared.ctx.catalog.readiness();
-                let election = LEADER_POLL_INTERVAL * LEADER_POLLS_MAX as u32;
-                if wants_leader
-                    && tokio::time::timeout(election, readiness.wait_for(|it| it.is_ready()))
-                        .await
-                        .is_err()
-                {
-                    return Err(refusal::no_leader());
-                }
-                self.find(name).await.map_err(|f| refusal::while_starting(&f))?
-            }
+            _ => self.find(name).await.map_err(|f| refusal::while_starting(&f))?,
         };
 
         if wants_leader && !store.has_leader() && !finds_leader(&store).await {

@@ -222,6 +222,20 @@ async fn node_that_missed_enabling_users_forwards_no_anonymous_write() {
     };
     let caller = Caller::anonymous(&third.known_nodes()[2].client_address);
     let code = tokio::join!(caller.put("after"), resume).0.unwrap_err().code();
-    assert!(matches!(code, Code::Unauthenticated | Code::Unavailable), "{code}");
+    assert!(matches!(code, Code::Unauthenticated | Code::DeadlineExceeded), "{code}");
     expect(&cluster, "get after --as-node", 1, "not found").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_node_serves_other_nodes_while_the_catalog_has_no_leader() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(2, &[]).await;
+    // Node 2 has the only replica of the keyspace.
+    expect(&cluster, "put a 1", 0, "ok").await;
+    cluster.kill_node(1);
+    cluster.send(2, crate::harness::Signal::Terminate);
+    cluster.node(2).exit_code(LONG).await;
+    cluster.kill_node(2);
+    cluster.start_node(2);
+    expect(&cluster, "put a 2 --as-node --timeout 60", 0, "ok").await;
 }
