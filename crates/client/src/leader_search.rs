@@ -16,7 +16,7 @@ use crate::node_connection::CallSpec;
 /// The pause between two rounds of status requests for one shard.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// By then the keepalive has closed a dead connection. A call that still waits is a long poll.
+/// By then the keepalive has closed a dead connection.
 const SEARCH_MAX: Duration = Duration::from_secs(8);
 
 /// The time and result of a shard's last round, which all its slow calls share.
@@ -29,15 +29,22 @@ impl Inner {
         while !route.protocol.is_hashed() && Instant::now() < end {
             let mut last = route.state.last_round.lock().await;
             if last.is_none_or(|(at, _)| at.elapsed() >= ROUND_PAUSE) {
-                let leader = self.leader_among_others(route.shard, route.node).await;
+                let (shard, soon) = (route.shard, Instant::now() + ROUND_PAUSE);
+                let leader =
+                    match self.call_node(shard, route.node, RequestBody::Status, soon).await {
+                        Ok(ResponseBody::Status(status)) if status.state == "leader" => {
+                            Some(route.node)
+                        }
+                        _ => self.leader_among_others(shard, route.node).await,
+                    };
                 *last = Some((Instant::now(), leader));
             }
-            if let Some((_, Some(leader))) = *last
-                && leader != route.node
-            {
-                return leader;
+            match last.and_then(|(_, leader)| leader) {
+                // It responds: the call is a long poll, or the node will end it.
+                Some(leader) if leader == route.node => break,
+                Some(leader) => return leader,
+                None => drop(last),
             }
-            drop(last);
             tokio::time::sleep(ROUND_PAUSE).await;
         }
         std::future::pending().await

@@ -429,3 +429,15 @@ async fn write_to_a_silent_leader_moves_to_its_successor() {
     tokio::join!(keys.put("a", "2"), elect).0.unwrap();
     assert_eq!(keys.get("a").await.unwrap().unwrap().version, 2, "it was applied once");
 }
+
+#[tokio::test]
+async fn slow_call_to_a_responsive_leader_polls_no_other_node() {
+    let fake = Fake::new(3);
+    let keys = fake.client().await.keyspace("default");
+    fake.move_leader(2, 1);
+    keys.put("a", "1").await.unwrap();
+    let before = fake.requests(3);
+    fake.fault(Fault::DropResponse);
+    keys.with_timeout(Duration::from_secs(1)).put("a", "2").await.unwrap_err();
+    assert_eq!(fake.requests(3), before);
+}
