@@ -38,7 +38,7 @@ impl Replica {
         })
     }
 
-    /// Queues or refuses the waiting writes of the catalog, in their order.
+    /// Queues or refuses the waiting writes of the catalog.
     pub(crate) fn validate_catalog_writes(&mut self, turn: &mut TurnContext) {
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
         while self.can_validate() {
@@ -46,10 +46,18 @@ impl Replica {
             let checked = change.map_or(Ok(()), |txn| check(state_machine, &*turn.engine, txn));
             self.writes.on_checked(checked, turn);
         }
+        // A failover must not wait for a queue of changes. Alone, these would starve that queue.
+        if self.writes.has_unproposed() {
+            self.writes.pass_unchecked(|op| change_of(op).is_none());
+        }
     }
 }
 
 fn check(state_machine: &StateMachine, engine: &dyn Engine, txn: &TxnOp) -> Result<(), Failure> {
+    // The loser of a conflict writes nothing.
+    if txn.otherwise.is_empty() && !state_machine.check_compares(engine, &txn.compares)? {
+        return Ok(());
+    }
     let (mut catalog, view) = (Catalog::new(), engine.view());
     let mut next = Some(Bytes::new());
     while let Some(start) = next {

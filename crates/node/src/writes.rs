@@ -88,6 +88,17 @@ impl Writes {
         }
     }
 
+    /// Queues the commands that need no validation, ahead of those that wait for it.
+    pub(crate) fn pass_unchecked(&mut self, is_valid: impl Fn(&Op) -> bool) {
+        for entry in std::mem::take(&mut self.unchecked) {
+            if is_valid(&entry.1.op) {
+                self.queued.push(entry)
+            } else {
+                self.unchecked.push_back(entry)
+            }
+        }
+    }
+
     pub(crate) fn has_unproposed(&self) -> bool {
         !self.queued.is_empty() || !self.aside.is_empty()
     }
