@@ -18,7 +18,7 @@ use super::malformed;
 fn decode_mode(wire: Option<pb::LockMode>) -> Result<Mode, Failure> {
     let Some(wire) = wire else { return Ok(Mode::Exclusive) };
     Ok(match Kind::try_from(wire.kind) {
-        Ok(Kind::Exclusive | Kind::Shared) if wire.permits != 0 => {
+        Ok(Kind::Exclusive | Kind::Shared) if wire.permits > 1 => {
             return Err(malformed("lock mode refused: permits need the kind PERMITS"));
         }
         Ok(Kind::Exclusive) => Mode::Exclusive,
