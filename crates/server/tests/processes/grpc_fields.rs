@@ -204,7 +204,8 @@ async fn node_forgets_deliveries_that_transactions_acknowledged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
     use atoll_transport::stub::etcdserverpb::{cluster_client, kv_client};
-    use atoll_wire::etcd::etcdserverpb as etcd;
+    use atoll_transport::stub::v3electionpb::election_client::ElectionClient;
+    use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election};
     let _turn = Turn::among_others();
     let mut cluster = Cluster::start(2, &[]).await;
     done(&cluster, &["keyspace", "create", "carts", "--protocol=leaderless", "--shards=1"]).await;
@@ -214,6 +215,11 @@ async fn etcd_calls_that_cannot_be_served_as_asked_are_refused() {
     assert_refused(kv.put(put).await, "is leaderless");
     let compare = vec![etcd::Compare { key: "a".into(), result: 9, ..Default::default() }];
     assert_refused(kv.txn(etcd::TxnRequest { compare, ..Default::default() }).await, "unknown");
+
+    let leader = Some(election::LeaderKey { key: "boss/1".into(), ..Default::default() });
+    let proclaim = election::ProclaimRequest { leader, value: "me".into() };
+    assert_refused(ElectionClient::new(channel(&cluster)).proclaim(proclaim).await, "not leader");
+    assert_eq!(cluster.run(&["get", "-k", "etcd", "boss/1"]).await.0, 1);
 
     let mut members = cluster_client::ClusterClient::new(channel(&cluster));
     let list = |linearizable| Request::new(etcd::MemberListRequest { linearizable });

@@ -44,11 +44,12 @@ fn first(queue: impl IntoIterator<Item = KeyValue>) -> Option<KeyValue> {
 impl Call {
     /// Runs `step` if `leader` still holds its key.
     async fn as_leader(&self, leader: &pb::LeaderKey, step: TxnStep) -> Result<Revision, Status> {
-        let created = u64::try_from(leader.rev).unwrap_or(0);
+        // Revision 0 would match a missing key.
+        let Ok(created @ 1..) = u64::try_from(leader.rev) else { return Err(not_leader()) };
         let compares = vec![created_at(&leader.key, Revision(created))];
         let txn = TxnOp { compares, then: vec![step], otherwise: Vec::new() };
         match self.apply(Op::Txn(txn)).await? {
-            Reply::Txn { revision, succeeded: true, .. } if created != 0 => Ok(revision),
+            Reply::Txn { revision, succeeded: true, .. } => Ok(revision),
             Reply::Txn { .. } => Err(not_leader()),
             _ => Err(unexpected("a transaction")),
         }
