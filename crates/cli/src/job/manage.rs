@@ -84,6 +84,19 @@ impl LogsArgs {
         let job = self.connect.client().await?.jobs().get(JobId(self.job)).state().await?;
         let mut printer = Printer::new();
         let is_selected = |task: Task| self.task.is_none_or(|selected| selected == task);
+        if self.connect.output == Format::Json {
+            let fails = job.fails.iter().map(|((task, _), it)| {
+                (task, json!({ "node": it.node.0, "error": it.error, "log": it.log }))
+            });
+            let done = job.done.iter().map(|(task, (it, _))| {
+                (task, json!({ "node": it.node.0, "skipped": it.skipped, "log": it.log }))
+            });
+            for (task, mut object) in fails.chain(done).filter(|(task, _)| is_selected(**task)) {
+                object["task"] = task.to_string().into();
+                printer.line(object)?;
+            }
+            return printer.flush().map(|()| Ended::Success);
+        }
         for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_selected(*task)) {
             let (node, error) = (fail.node, &fail.error);
             printer.line(format_args!("{task}, failure {} on node {node}: {error}", number + 1))?;
@@ -107,7 +120,10 @@ impl CancelArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let was_running = self.connect.client().await?.jobs().get(JobId(self.job)).cancel().await?;
         let state = if was_running { "is cancelled" } else { "was finished before" };
-        print_line(format_args!("job {} {state}", self.job))?;
+        match self.connect.output {
+            Format::Json => print_line(json!({ "job": self.job, "cancelled": was_running }))?,
+            Format::Table => print_line(format_args!("job {} {state}", self.job))?,
+        }
         Ok(Ended::Success)
     }
 }

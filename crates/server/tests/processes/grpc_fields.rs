@@ -82,7 +82,7 @@ async fn fields_that_cannot_take_effect_are_refused() {
     );
 
     let mut locks = CoordinationClient::new(channel(&cluster));
-    let acquire = || pb::AcquireRequest { session: 1, wait_ms: 5, ..Default::default() };
+    let acquire = || pb::AcquireRequest { session: 1, wait_ms: 30_000, ..Default::default() };
     let mode = Some(pb::LockMode { kind: 0, permits: 1 });
     let one = pb::AcquireRequest { mode, lock: "a".into(), ..acquire() };
     assert_eq!(locks.acquire(one).await.unwrap_err().code(), tonic::Code::NotFound, "its session");

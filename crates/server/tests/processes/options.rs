@@ -1,6 +1,6 @@
 //! Each flag and header takes effect or is refused.
 
-use crate::auth::expect;
+use crate::auth::{expect, expect_local};
 use crate::harness::{Cluster, Turn};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,4 +45,19 @@ async fn flags_take_effect_or_are_refused() {
     ] {
         expect(&cluster, line, code, text).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flags_of_jobs_take_effect_or_are_refused() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    for name in ["a.txt", "b.txt"] {
+        std::fs::write(cluster.folder().join(name), "x").unwrap();
+    }
+    let grep = "grep:x --input ?.txt --whole --parts 1 --output out";
+    expect(&cluster, &format!("job run {grep}"), 2, "limit 1").await;
+    expect_local(&cluster, &format!("job local {grep}"), 2, "limit 1");
+    expect(&cluster, "job run count --input keyspace:default", 0, "").await;
+    expect(&cluster, "job logs 1 -o json", 0, r#""task":"m0""#).await;
+    expect(&cluster, "job cancel 1 -o json", 0, r#""cancelled":false"#).await;
 }
