@@ -1,11 +1,9 @@
 //! Formats errors and panics as one line.
 
-use atoll_state_machine::MachineError;
-
 /// An error with its causes.
-pub(crate) fn text_of(error: &MachineError) -> String {
+pub(crate) fn text_of(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
+    let mut source = error.source();
     while let Some(cause) = source {
         text = format!("{text}: {cause}");
         source = cause.source();

@@ -48,6 +48,7 @@
 //! | Raft snapshots | `snapshot_sender`, `snapshot_receiver`, `staged_snapshot` |
 //! | Other modes of a replica | `witness`, `quiesce`, `primary_backup`, `leaderless` |
 //! | Persistence and compaction | `maintenance`, `records` |
+//! | Reading the replicas of stopped nodes | `offline` |
 //! | Reports for the balancer and for status | `report`, `usage`, `inspect` |
 
 mod bootstrap;
@@ -69,6 +70,7 @@ mod lock_waiters;
 mod maintenance;
 mod members;
 mod merge;
+pub mod offline;
 pub mod output;
 mod pending_request;
 mod primary_backup;

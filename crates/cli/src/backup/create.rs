@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use atoll_client::{
     Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart,
 };
+use atoll_cluster::Catalog;
 use tokio::task::block_in_place;
 
 use super::blocks::{BlockWriter, Recovered, Summary, failed};
@@ -15,7 +16,7 @@ use super::manifest::{
 };
 use super::streams::StreamBackup;
 use super::transfer::{SHARDS_AT_ONCE, Transfer, concurrently};
-use super::{leaderless, users};
+use super::{from_data, leaderless, users};
 use crate::exit::Problem;
 use crate::output::note;
 
@@ -64,7 +65,7 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
 }
 
 /// Creates the folder, or accepts one that is empty or holds an interrupted backup.
-fn lock(folder: &Path) -> Result<File, Problem> {
+pub(super) fn lock(folder: &Path) -> Result<File, Problem> {
     let refuse = |cause| Problem::usage(format!("backup refused: {} {cause}", folder.display()));
     fs::create_dir_all(folder).map_err(failed("creation", folder))?;
     let lock = File::open(folder).map_err(failed("read", folder))?;
@@ -79,17 +80,25 @@ fn lock(folder: &Path) -> Result<File, Problem> {
     Ok(lock)
 }
 
-/// Takes the snapshot and saves users and streams, which cannot be read at a past revision.
-async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
-    let Transfer { client, folder, .. } = transfer;
-    let mut manifest = Manifest { version: VERSION, ..Manifest::default() };
+/// Removes what an interrupted backup left, and returns the manifest of a new one.
+pub(super) fn clear(folder: &Path) -> Result<Manifest, Problem> {
+    let manifest = Manifest { version: VERSION, ..Manifest::default() };
     manifest.save_progress(folder)?;
     for entry in fs::read_dir(folder).map_err(failed("read", folder))?.flatten() {
         let mut prefixes = DATA_FILES.iter().chain(&leaderless::FILES);
-        if prefixes.any(|name| entry.file_name().to_string_lossy().starts_with(name)) {
+        if entry.file_name() == from_data::COPIES {
+            fs::remove_dir_all(entry.path()).map_err(failed("removal", &entry.path()))?;
+        } else if prefixes.any(|name| entry.file_name().to_string_lossy().starts_with(name)) {
             fs::remove_file(entry.path()).map_err(failed("removal", &entry.path()))?;
         }
     }
+    Ok(manifest)
+}
+
+/// Takes the snapshot and saves users and streams, which cannot be read at a past revision.
+async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
+    let Transfer { client, folder, .. } = transfer;
+    let mut manifest = clear(folder)?;
     manifest.users = Some(users::save(folder, &*client.auth().await?)?);
     let mut keyspaces = client.keyspaces().await?;
     keyspaces.retain(|info| !is_internal(&info.keyspace.name));
@@ -101,45 +110,45 @@ async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
     manifest.taken_at = now.as_micros() as u64;
     manifest.cluster = client.catalog().cluster().map_or(0, |cluster| cluster.cluster_id);
     for info in &keyspaces {
-        let streams = streams.finish(&info.keyspace.name)?;
-        manifest.keyspaces.push(describe(client, info, &snapshot, streams));
+        let mut saved = describe(&client.catalog(), info);
+        saved.streams = streams.finish(&saved.name)?;
+        saved
+            .ranges
+            .extend(snapshot.parts().filter(|part| part.keyspace == saved.name).map(range_of));
+        manifest.keyspaces.push(saved);
     }
     manifest.save_progress(folder)?;
     Ok((manifest, snapshot))
 }
 
-fn is_internal(keyspace: &str) -> bool {
+pub(super) fn is_internal(keyspace: &str) -> bool {
     keyspace == "system" || keyspace.starts_with("atoll.")
 }
 
-fn describe(
-    client: &Client,
-    info: &KeyspaceInfo,
-    snapshot: &Snapshot,
-    streams: Vec<DataFile>,
-) -> SavedKeyspace {
-    let record = &info.keyspace;
-    let file = |name| DataFile { name, summary: Summary::default() };
-    let range = |part: &SnapshotPart| SavedRange {
+fn range_of(part: &SnapshotPart) -> SavedRange {
+    SavedRange {
         shard: part.shard.0,
         start: Key(part.range.start.clone()),
         end: part.range.end.clone().map(Key),
         revision: part.revision.0,
-        file: file(format!("shard-{}", part.shard)),
-    };
-    let ranges = if record.protocol.is_hashed() {
-        let files = leaderless::FILES.map(|prefix| file(format!("{prefix}{}", record.name)));
-        files.map(|file| SavedRange { file, ..SavedRange::default() }).to_vec()
-    } else {
-        snapshot.parts().filter(|part| part.keyspace == record.name).map(range).collect()
-    };
-    let catalog = client.catalog();
+        file: DataFile { name: format!("shard-{}", part.shard), summary: Summary::default() },
+    }
+}
+
+/// The options of a keyspace, and the names of its files if it is leaderless.
+pub(super) fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
+    let record = &info.keyspace;
+    let prefixes = leaderless::FILES.iter().filter(|_| record.protocol.is_hashed());
+    let ranges = prefixes.map(|prefix| {
+        let file = DataFile { name: format!("{prefix}{}", record.name), ..DataFile::default() };
+        SavedRange { file, ..SavedRange::default() }
+    });
     let subjects = catalog.stream_subjects().iter().filter(|(name, _)| name.0 == record.name);
     let subjects = subjects.map(|((_, stream), patterns)| {
         (Key(stream.clone()), patterns.iter().map(ToString::to_string).collect())
     });
     let policy = catalog.balance().keyspace(record.id);
-    let in_sync = info.shards.first().and_then(|shard| client.in_sync(shard.shard));
+    let in_sync = info.shards.first().and_then(|shard| catalog.in_sync(shard.shard));
     SavedKeyspace {
         name: record.name.clone(),
         id: record.id.0,
@@ -151,8 +160,8 @@ fn describe(
         lease_reads: record.options.lease_reads,
         auto_split: policy.auto_split,
         target_shards: policy.target_shards,
-        ranges,
-        streams,
+        ranges: ranges.collect(),
+        streams: Vec::new(),
         subjects: subjects.collect(),
     }
 }

@@ -30,6 +30,9 @@ pub(super) struct Manifest {
     /// Empty until the snapshot is taken.
     pub(super) keyspaces: Vec<SavedKeyspace>,
     pub(super) users: Option<DataFile>,
+    /// What a backup from data folders lacks, or may lack.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) warnings: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]

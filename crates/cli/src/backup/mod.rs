@@ -4,6 +4,7 @@
 
 mod blocks;
 mod create;
+mod from_data;
 mod leaderless;
 mod manifest;
 mod restore;
@@ -45,6 +46,9 @@ enum BackupCommand {
         /// Discard an interrupted backup in the folder and start over
         #[arg(long)]
         restart: bool,
+        /// Read these data folders of stopped nodes instead of a cluster; they are not changed
+        #[arg(long, value_name = "FOLDER", num_args = 1.., conflicts_with = "rate_limit")]
+        from_data: Vec<PathBuf>,
     },
     /// Check that a backup is complete and undamaged
     Verify {
@@ -89,12 +93,16 @@ impl TransferArgs {
 impl BackupArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         match self.command {
-            BackupCommand::Create { transfer, folder, restart } => {
+            BackupCommand::Create { folder, from_data, .. } if !from_data.is_empty() => {
+                from_data::create(&folder, &from_data)?;
+            }
+            BackupCommand::Create { transfer, folder, restart, .. } => {
                 let earlier = if restart { Interrupted::Restart } else { Interrupted::Continue };
                 create::create(&transfer.start(folder).await?, earlier).await?;
             }
             BackupCommand::Verify { folder } => {
-                let keyspaces = Manifest::verified(&folder)?.keyspaces;
+                let Manifest { keyspaces, warnings, .. } = Manifest::verified(&folder)?;
+                warnings.iter().for_each(|warning| note!("{warning}"));
                 let keys: u64 = keyspaces.iter().map(SavedKeyspace::keys).sum();
                 note!("{} keyspaces, {keys} keys: complete", keyspaces.len());
             }
@@ -122,11 +130,16 @@ impl BackupArgs {
 /// Prints what was saved or restored.
 fn report(transfer: &Transfer, manifest: &Manifest) {
     transfer.bar.finish_and_clear();
+    report_contents(manifest);
+    note!("{} in {:.1} s", HumanBytes(manifest.bytes()), transfer.bar.elapsed().as_secs_f64());
+}
+
+fn report_contents(manifest: &Manifest) {
     for saved in &manifest.keyspaces {
         match saved.streams.iter().filter(|file| file.name.starts_with("messages-")).count() {
             0 => note!("{}: {} keys", saved.name, saved.keys()),
             streams => note!("{}: {} keys, {streams} streams", saved.name, saved.keys()),
         }
     }
-    note!("{} in {:.1} s", HumanBytes(manifest.bytes()), transfer.bar.elapsed().as_secs_f64());
+    manifest.warnings.iter().for_each(|warning| note!("{warning}"));
 }

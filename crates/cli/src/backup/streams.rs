@@ -7,6 +7,7 @@
 //! leaders delay writes.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use atoll_client::{Bytes, Code, ConsumerPosition, Failure, LoadData, Snapshot, StreamInfo};
@@ -83,28 +84,18 @@ impl<'a> StreamBackup<'a> {
 
     /// Completes the files of a keyspace: its streams, their messages, their consumers.
     pub(super) fn finish(&mut self, keyspace: &str) -> Result<Vec<DataFile>, Problem> {
-        let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+        let mut streams = Vec::new();
         for (id, info) in self.positions.iter().filter(|(id, _)| id.0 == keyspace) {
-            let (stream, options) = (id.1.clone(), info.options);
-            streams.push(LoadData::Stream { stream: stream.clone(), options, first: info.first });
-            if let Some(MessageFile { name, writer, .. }) = self.files.remove(id) {
-                files.push(DataFile { name, summary: writer.finish()? });
-            }
-            positions.push(LoadData::Consumers { stream, consumers: consumers(info) });
+            let finish = |MessageFile { name, writer, .. }| {
+                writer.finish().map(|summary| DataFile { name, summary })
+            };
+            streams.push((
+                id.1.clone(),
+                info.clone(),
+                self.files.remove(id).map(finish).transpose()?,
+            ));
         }
-        if !streams.is_empty() {
-            files.insert(0, self.write(format!("streams-{keyspace}"), &streams)?);
-            files.push(self.write(format!("consumers-{keyspace}"), &positions)?);
-        }
-        Ok(files)
-    }
-
-    fn write(&self, name: String, blocks: &[LoadData]) -> Result<DataFile, Problem> {
-        let mut writer = BlockWriter::create(self.transfer.folder.join(&name))?;
-        for block in blocks {
-            writer.write(block)?;
-        }
-        Ok(DataFile { name, summary: writer.finish()? })
+        stream_files(&self.transfer.folder, keyspace, streams)
     }
 
     async fn read_positions(&self) -> Result<Positions, Problem> {
@@ -157,6 +148,38 @@ impl<'a> StreamBackup<'a> {
         }
         Ok(())
     }
+}
+
+/// Writes the files of streams and of consumers. Returns them and those of the messages, in the
+/// order of loading.
+pub(super) fn stream_files(
+    folder: &Path,
+    keyspace: &str,
+    all: Vec<(Bytes, StreamInfo, Option<DataFile>)>,
+) -> Result<Vec<DataFile>, Problem> {
+    let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+    for (stream, info, messages) in all {
+        streams.push(LoadData::Stream {
+            stream: stream.clone(),
+            options: info.options,
+            first: info.first,
+        });
+        files.extend(messages);
+        positions.push(LoadData::Consumers { stream, consumers: consumers(&info) });
+    }
+    if !streams.is_empty() {
+        files.insert(0, write(folder, format!("streams-{keyspace}"), &streams)?);
+        files.push(write(folder, format!("consumers-{keyspace}"), &positions)?);
+    }
+    Ok(files)
+}
+
+fn write(folder: &Path, name: String, blocks: &[LoadData]) -> Result<DataFile, Problem> {
+    let mut writer = BlockWriter::create(folder.join(&name))?;
+    for block in blocks {
+        writer.write(block)?;
+    }
+    Ok(DataFile { name, summary: writer.finish()? })
 }
 
 /// What publishing and acknowledging change. Retention may continue during a round.

@@ -27,6 +27,7 @@ mod doctor;
 mod etcd;
 mod expiry;
 mod faults;
+mod from_data;
 mod grpc_fields;
 mod hostile;
 mod import;

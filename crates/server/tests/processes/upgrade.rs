@@ -148,6 +148,28 @@ async fn format_2_backup_is_restored() {
     cluster.check_sound();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_is_made_from_the_data_of_each_release() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    unpack("format-2-killed", &cluster.folder().join("2"));
+    stdout(&cluster, "backup create second --from-data 2/node-1 2/node-3");
+    stdout(&cluster, "backup restore second");
+    check_format_2_contents(&cluster);
+    check_format_2_consumer(&cluster);
+    assert!(stdout(&cluster, "get -k pb expiring -o json").contains("expires_at"));
+
+    unpack("format-1-killed", &cluster.folder().join("1"));
+    stdout(&cluster, "backup create first --from-data 1/node-2");
+    stdout(&cluster, "backup restore first --replace");
+    // Removes the TTL that the key has in place of its lease.
+    stdout(&cluster, &format!("put leased {}", stdout(&cluster, "get leased")));
+    for (keyspace, expected) in EXPORTS {
+        let export = stdout(&cluster, &format!("export -k {keyspace}"));
+        assert_eq!(format!("{:x}", Sha256::digest(export)), expected, "keyspace {keyspace}");
+    }
+}
+
 /// Raises the format, once all nodes have registered their build.
 async fn upgrade(cluster: &Cluster) {
     eventually("the upgrade", LONG, async || match cluster.run(&["cluster", "upgrade"]).await {

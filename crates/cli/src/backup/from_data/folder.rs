@@ -1,0 +1,79 @@
+//! The data folder of a stopped node. Opening its log and engine repairs and compacts them, so
+//! that is done to a copy.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use atoll_client::{ClusterFormat, NodeId};
+use atoll_node::offline::OfflineCluster;
+use atoll_storage::{FjallEngine, FjallOptions, LogOptions, LogWriter, RealDisk};
+
+use crate::backup::blocks::failed;
+use crate::exit::Problem;
+
+/// A folder whose node can't start until this is dropped.
+pub(super) struct StoppedNode {
+    pub(super) path: PathBuf,
+    pub(super) node: NodeId,
+    pub(super) cluster: u64,
+    /// Tells clusters with the same id apart. Folders before format 3 have none.
+    pub(super) founding: Option<u64>,
+    _lock: Option<File>,
+}
+
+impl StoppedNode {
+    pub(super) fn open(path: &Path) -> Result<Self, Problem> {
+        let refuse =
+            |cause: &str| Problem::usage(format!("backup refused: {} {cause}", path.display()));
+        let identity = fs::read_to_string(path.join("IDENTITY")).map_err(|error| {
+            refuse(&format!("is not the data folder of a node: IDENTITY: {error}"))
+        })?;
+        let number = |name: &str, radix| {
+            let text = identity.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            let number = text.and_then(|text| u64::from_str_radix(text.trim(), radix).ok());
+            number.ok_or_else(|| refuse(&format!("has no {name} in its file IDENTITY")))
+        };
+        let (format, newest) = (ClusterFormat(number("format", 10)?), ClusterFormat::NEWEST);
+        if format > newest {
+            return Err(refuse(&format!("has format {format}, this build knows up to {newest}")));
+        }
+        let lock = File::open(path.join("LOCK")).ok();
+        if let Some(Err(fs::TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+            return Err(refuse("is in use: stop its node first"));
+        }
+        let (node, cluster) = (NodeId(number("node", 10)?), number("cluster", 16)?);
+        let founding = number("founding", 16).ok().filter(|id| *id != 0);
+        Ok(Self { path: path.to_owned(), node, cluster, founding, _lock: lock })
+    }
+
+    /// Copies log and engine to `copy`, and adds their replicas to `cluster`.
+    pub(super) fn read(&self, copy: &Path, cluster: &mut OfflineCluster) -> Result<(), Problem> {
+        let (log, engine) = (copy.join("log"), copy.join("engine"));
+        copy_tree(&self.path.join("log"), &log)?;
+        copy_tree(&self.path.join("engine"), &engine)?;
+        let unreadable = |error: &dyn std::error::Error| {
+            Problem::local(format!("read of {}", self.path.display()), error)
+        };
+        let engine =
+            FjallEngine::open(&engine, FjallOptions::default()).map_err(|e| unreadable(&e))?;
+        let opened = LogWriter::open(Arc::new(RealDisk), &log, LogOptions::default());
+        let (_writer, recovered) = opened.map_err(|e| unreadable(&e))?;
+        cluster.add(self.node, Arc::new(engine), recovered).map_err(|e| unreadable(&e))
+    }
+}
+
+/// The copies are writable even if the originals are not.
+fn copy_tree(from: &Path, to: &Path) -> Result<(), Problem> {
+    if !from.is_dir() {
+        let mut original = File::open(from).map_err(failed("read", from))?;
+        let copied = File::create(to).and_then(|mut copy| std::io::copy(&mut original, &mut copy));
+        return copied.map(drop).map_err(failed("copy", from));
+    }
+    fs::create_dir_all(to).map_err(failed("creation", to))?;
+    for entry in fs::read_dir(from).map_err(failed("read", from))? {
+        let name = entry.map_err(failed("read", from))?.file_name();
+        copy_tree(&from.join(&name), &to.join(&name))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! Writes the files of a keyspace from the replicas of stopped nodes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use atoll_base::Timestamp;
+use atoll_client::{
+    Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery, StreamInfo,
+};
+use atoll_node::offline::{OfflineCluster, Stored};
+use atoll_state_machine::versions::ListQuery;
+use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
+
+use crate::backup::blocks::{BlockWriter, SavedPair};
+use crate::backup::leaderless::pair;
+use crate::backup::manifest::{DataFile, Key, SavedKeyspace, SavedRange};
+use crate::backup::streams::stream_files;
+use crate::exit::Problem;
+use crate::expiry::from_millis;
+
+const PAGE_BYTES: u64 = 256 << 10;
+const PAGE_MESSAGES: u64 = 1000;
+
+/// Pairs, and where the next page begins.
+type Page = (Vec<SavedPair>, Option<Bytes>);
+
+pub(super) struct KeyspaceWriter<'a> {
+    folder: &'a Path,
+    cluster: &'a OfflineCluster,
+    /// Files that were numbered so far.
+    files: u64,
+    /// Data that no folder has, or that can't be read.
+    pub(super) missing: Vec<String>,
+}
+
+impl<'a> KeyspaceWriter<'a> {
+    pub(super) fn new(folder: &'a Path, cluster: &'a OfflineCluster) -> Self {
+        Self { folder, cluster, files: 0, missing: Vec::new() }
+    }
+
+    /// Writes the files and enters them in `saved`.
+    pub(super) fn write(
+        &mut self,
+        info: &KeyspaceInfo,
+        saved: &mut SavedKeyspace,
+    ) -> Result<(), Problem> {
+        if info.keyspace.protocol.is_hashed() {
+            return self.write_leaderless(info, saved);
+        }
+        let mut streams = Vec::new();
+        for (range, owner) in self.cluster.ranges(info.keyspace.id) {
+            let what = format!("keys and streams of {} {}", saved.name, bounds(&range));
+            let Some(shard) = owner else {
+                self.missing.push(format!("{what}: no folder has their shard"));
+                continue;
+            };
+            let (name, mut writer) = self.new_file("shard")?;
+            let read = |start| strict_page(shard, start, range.key_end());
+            self.copy(&what, range.start.clone(), read, &mut writer)?;
+            for stream in shard.state.stream_names().filter(|it| range.contains(&stream_home(it))) {
+                let file = self.write_messages(shard, stream)?;
+                streams.extend(file.map(|(info, file)| (stream.clone(), info, Some(file))));
+            }
+            saved.ranges.push(SavedRange {
+                shard: shard.state.shard().0,
+                start: Key(range.start),
+                end: range.end.map(Key),
+                revision: shard.state.revision().0,
+                file: DataFile { name, summary: writer.finish()? },
+            });
+        }
+        streams.sort_by(|a, b| a.0.cmp(&b.0));
+        saved.streams = stream_files(self.folder, &saved.name, streams)?;
+        Ok(())
+    }
+
+    fn write_leaderless(
+        &mut self,
+        info: &KeyspaceInfo,
+        saved: &mut SavedKeyspace,
+    ) -> Result<(), Problem> {
+        let stores = &self.cluster.leaderless;
+        let shards: Vec<_> = info.shards.iter().filter_map(|it| stores.get(&it.shard)).collect();
+        let (name, all) = (&saved.name, info.shards.len());
+        if shards.len() < all {
+            let count = all - shards.len();
+            self.missing.push(format!("{count} of {all} shards of {name}: no folder has them"));
+        }
+        for (range, page) in saved.ranges.iter_mut().zip([values, counters, elements]) {
+            let mut writer = BlockWriter::create(self.folder.join(&range.file.name))?;
+            for shard in &shards {
+                let read = |from| {
+                    page(shard, from).map_err(|e| Failure::new(Code::Damaged, e.to_string()))
+                };
+                self.copy(name, Bytes::new(), read, &mut writer)?;
+            }
+            range.file.summary = writer.finish()?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a stream that can't be read to its end.
+    fn write_messages(
+        &mut self,
+        Stored { state, engine }: &Stored<StateMachine>,
+        stream: &Bytes,
+    ) -> Result<Option<(StreamInfo, DataFile)>, Problem> {
+        let ((name, mut writer), mut from) = (self.new_file("messages")?, 0);
+        loop {
+            let messages = match state.messages(
+                &**engine,
+                (stream, None),
+                from,
+                (PAGE_MESSAGES, PAGE_BYTES),
+            ) {
+                Ok(page) => page.messages,
+                Err(failure) => {
+                    self.missing.push(format!(
+                        "stream {}: {}",
+                        stream.escape_ascii(),
+                        failure.message
+                    ));
+                    return Ok(None);
+                }
+            };
+            let Some(last) = messages.last() else { break };
+            from = last.offset + 1;
+            writer.write(&LoadData::Messages { stream: stream.clone(), messages })?;
+        }
+        Ok(Some((state.stream_info(stream)?, DataFile { name, summary: writer.finish()? })))
+    }
+
+    /// Copies pages up to the first that can't be read.
+    fn copy(
+        &mut self,
+        what: &str,
+        start: Bytes,
+        read: impl Fn(Bytes) -> Result<Page, Failure>,
+        writer: &mut BlockWriter,
+    ) -> Result<(), Problem> {
+        let mut next = Some(start);
+        while let Some(from) = next.take() {
+            match read(from.clone()) {
+                Ok((pairs, more)) => {
+                    writer.write_pairs(pairs)?;
+                    next = more;
+                }
+                Err(Failure { message, .. }) => {
+                    self.missing.push(format!(
+                        "of {what}, keys from \"{}\": {message}",
+                        from.escape_ascii()
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn new_file(&mut self, kind: &str) -> Result<(String, BlockWriter), Problem> {
+        self.files += 1;
+        let name = format!("{kind}-{}", self.files);
+        BlockWriter::create(self.folder.join(&name)).map(|writer| (name, writer))
+    }
+}
+
+fn bounds(KeyRange { start, end }: &KeyRange) -> String {
+    let end =
+        end.as_ref().map_or("the end".to_owned(), |end| format!("\"{}\"", end.escape_ascii()));
+    format!("from \"{}\" to {end}", start.escape_ascii())
+}
+
+fn query(start: Bytes, end: KeyEnd) -> RangeQuery {
+    RangeQuery { bytes_max: Some(PAGE_BYTES), ..RangeQuery::new(start, end) }
+}
+
+/// The deadlines of leases are not stored, so their keys get the full TTL, as from a new leader.
+fn strict_page(
+    Stored { state, engine }: &Stored<StateMachine>,
+    start: Bytes,
+    end: KeyEnd,
+) -> Result<Page, Failure> {
+    let (page, times) = state.expiring_range(&*engine.view(), &query(start, end))?;
+    let (times, now) = (BTreeMap::from_iter(times), SystemTime::now());
+    let pairs = page.kvs.into_iter().map(|kv| {
+        let time = match kv.lease.and_then(|id| state.lease(id)) {
+            Some(lease) => Some(now + Duration::from_millis(lease.ttl_ms)),
+            None => times.get(&kv.key).map(|time| from_millis(time.0)),
+        };
+        (kv, time)
+    });
+    Ok((pairs.collect(), page.more))
+}
+
+fn values(
+    Stored { state, engine }: &Stored<VersionStore>,
+    start: Bytes,
+) -> Result<Page, MachineError> {
+    let (page, _) = state.range(&*engine.view(), &query(start, KeyEnd::ToEnd), Timestamp(0))?;
+    let mut pairs = Vec::new();
+    for kv in page.kvs {
+        let row = state.get(&**engine, &kv.key)?;
+        let versions = row.versions().iter().rev();
+        pairs.extend(
+            versions.map(|it| pair(kv.key.clone(), it.value.clone(), row.expires_at(&it.id))),
+        );
+    }
+    Ok((pairs, page.more))
+}
+
+fn counters(shard: &Stored<VersionStore>, cursor: Bytes) -> Result<Page, MachineError> {
+    let page = shard.state.counters(&*shard.engine.view(), &list(cursor))?;
+    Ok((
+        page.items.into_iter().map(|(key, sum)| pair(key, sum.to_string(), None)).collect(),
+        page.next,
+    ))
+}
+
+fn elements(shard: &Stored<VersionStore>, cursor: Bytes) -> Result<Page, MachineError> {
+    let page = shard.state.elements(&*shard.engine.view(), &list(cursor))?;
+    Ok((page.items.into_iter().map(|(key, element)| pair(key, element, None)).collect(), page.next))
+}
+
+fn list(cursor: Bytes) -> ListQuery {
+    ListQuery { start: Bytes::new(), end: KeyEnd::ToEnd, cursor }
+}

@@ -1,0 +1,117 @@
+//! Reads the replicas of stopped nodes, for a backup of a cluster that has lost its majority.
+//!
+//! Each log is applied to its end, beyond the commit index: a follower learns of a commit after the
+//! client does. So the result may contain writes that were never acknowledged. Everything here
+//! writes to the engine, which must be a copy.
+//!
+//! `strict` replays Raft and primary-backup replicas, `leaderless` replays and merges the others,
+//! and `newest` chooses among the replicas of several nodes.
+
+mod leaderless;
+mod newest;
+mod strict;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_base::{Entry, KeyspaceId, LogIndex, NodeId, ShardId};
+use atoll_cluster::{Descriptor, Protocol};
+use atoll_state_machine::{StateMachine, VersionStore};
+use atoll_storage::{Engine, Recovered, ShardLog};
+
+use crate::records::{self, RecordsError};
+
+/// Bytes of entries or rows in one engine batch.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Why one replica can't be read further.
+type Cause = Box<dyn std::error::Error>;
+
+/// The state of a replica, in the engine of its node.
+pub struct Stored<T> {
+    /// The state.
+    pub state: T,
+    /// The engine that it is read from.
+    pub engine: Arc<dyn Engine>,
+}
+
+/// The newest state of each shard in the nodes that were added.
+#[derive(Default)]
+pub struct OfflineCluster {
+    /// Raft and primary-backup shards. Those of different nodes may overlap.
+    pub strict: BTreeMap<ShardId, Stored<StateMachine>>,
+    /// Leaderless shards, each merged from all its replicas.
+    pub leaderless: BTreeMap<ShardId, Stored<VersionStore>>,
+    /// The nodes whose replica of a shard was read to the end of an undamaged log.
+    pub complete: BTreeMap<ShardId, Vec<NodeId>>,
+    /// The descriptors that the nodes have stored, by keyspace.
+    pub descriptors: BTreeMap<KeyspaceId, BTreeMap<ShardId, Descriptor>>,
+    /// What could not be read or decided.
+    pub warnings: Vec<String>,
+}
+
+/// The storage of one node.
+struct NodeData {
+    node: NodeId,
+    engine: Arc<dyn Engine>,
+    log: Recovered,
+}
+
+impl OfflineCluster {
+    /// Adds the replicas of a node. A damaged one becomes a warning.
+    ///
+    /// # Errors
+    /// When the list of the node's replicas can't be read.
+    pub fn add(
+        &mut self,
+        node: NodeId,
+        engine: Arc<dyn Engine>,
+        log: Recovered,
+    ) -> Result<(), RecordsError> {
+        let data = NodeData { node, engine, log };
+        let mut strict = Vec::new();
+        for descriptor in records::descriptors(&*data.engine)? {
+            let shard = descriptor.shard;
+            if descriptor.protocol != Protocol::Leaderless {
+                strict.push(descriptor.clone());
+            } else if let Err(cause) = self.add_leaderless(&descriptor, &data) {
+                self.warn(shard, node, &cause);
+            }
+            self.descriptors.entry(descriptor.keyspace).or_default().insert(shard, descriptor);
+        }
+        self.add_strict(strict, &data);
+        Ok(())
+    }
+
+    fn warn(&mut self, shard: ShardId, node: NodeId, cause: &Cause) {
+        let cause = crate::error_text::text_of(cause.as_ref());
+        self.warnings.push(format!("shard {shard} on node {node} was not read in full: {cause}"));
+    }
+}
+
+impl NodeData {
+    fn log_of(&self, shard: ShardId) -> Option<&ShardLog> {
+        self.log.shards.get(&shard).map(|recovered| &recovered.log)
+    }
+
+    /// The next entries after `applied`; none at the end of an undamaged log.
+    fn entries_after(&self, shard: ShardId, applied: LogIndex) -> Result<Vec<Entry>, Cause> {
+        let mut entries = Vec::new();
+        if let Some(log) = self.log_of(shard) {
+            let first = log.first_index();
+            if applied.next() < first {
+                return Err(format!(
+                    "its engine ends at entry {applied}, its log begins at {first}"
+                )
+                .into());
+            }
+            log.entries(applied.next(), log.last_index().next(), BATCH_BYTES, &mut entries)?;
+        }
+        match self.log.shards.get(&shard).map_or(&self.log.unexplained, |it| &it.damaged) {
+            Some(damage) if entries.is_empty() => Err(damage.as_str().into()),
+            _ => Ok(entries),
+        }
+    }
+}

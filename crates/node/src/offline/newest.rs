@@ -1,0 +1,104 @@
+//! Chooses the newest state of each key among strict replicas, and ends open transactions.
+
+use std::collections::BTreeSet;
+
+use atoll_base::{Entry, EntryKind, KeyspaceId};
+use atoll_state_machine::{BatchWriter, Command, Decision, IntentOp, KeyRange, Op, StateMachine};
+use bytes::Bytes;
+
+use super::strict::apply;
+use super::{OfflineCluster, Stored};
+use crate::error_text::text_of;
+
+impl OfflineCluster {
+    /// Of two replicas of a shard, keeps the one that an election would prefer (Raft thesis 3.6.1),
+    /// unless only the other one can be read.
+    pub(super) fn keep_newer(&mut self, new: Stored<StateMachine>) {
+        let shard = new.state.shard();
+        let Some(old) = self.strict.remove(&shard) else {
+            self.strict.insert(shard, new);
+            return;
+        };
+        let last = |it: &Stored<StateMachine>| (it.state.applied_term(), it.state.applied());
+        let (mut newer, older) = if last(&new) > last(&old) { (new, old) } else { (old, new) };
+        if let Err(error) = newer.state.state_hash(&*newer.engine)
+            && older.state.state_hash(&*older.engine).is_ok()
+        {
+            self.warnings.push(format!("{}; another replica is used", text_of(&error)));
+            if last(&older) < last(&newer) {
+                self.complete.remove(&shard);
+            }
+            newer = older;
+        }
+        self.strict.insert(shard, newer);
+    }
+
+    /// Divides a keyspace into ranges in key order, each with its newest state if there is one.
+    #[must_use]
+    pub fn ranges(&self, keyspace: KeyspaceId) -> Vec<(KeyRange, Option<&Stored<StateMachine>>)> {
+        let mut starts = BTreeSet::from([Bytes::new()]);
+        for shard in self.strict.values().filter(|it| it.state.keyspace() == keyspace) {
+            let KeyRange { start, end } = shard.state.key_range().clone();
+            starts.extend(end.into_iter().chain([start]));
+        }
+        let mut owners: Vec<_> =
+            starts.into_iter().map(|start| (self.owner(keyspace, &start), start)).collect();
+        owners.dedup_by_key(|(owner, _)| owner.map(|it| it.state.shard()));
+        let ends = owners.iter().skip(1).map(|(_, start)| Some(start.clone())).chain([None]);
+        let ranges = owners.iter().zip(ends);
+        ranges
+            .map(|((owner, start), end)| (KeyRange { start: start.clone(), end }, *owner))
+            .collect()
+    }
+
+    /// Two shards have a key if one node missed a split or merge. Both pass on the log's clock and
+    /// the revision, so the later shard has the larger ones.
+    fn owner(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Stored<StateMachine>> {
+        let shards = self.strict.values().filter(|it| it.state.keyspace() == keyspace);
+        let holders = shards.filter(|it| it.state.key_range().contains(key));
+        holders.max_by_key(|it| (it.state.clock(), it.state.revision(), !it.state.is_closed()))
+    }
+
+    /// Applies the prepared parts of the transactions that their anchor shard has committed, and
+    /// leaves the others out. Call it once, after all nodes were added.
+    pub fn settle_transactions(&mut self) {
+        let states = self.strict.values().map(|it| &it.state);
+        let committed: BTreeSet<_> = states
+            .flat_map(|state| {
+                state.unsettled().map(|it| it.txn).filter(|txn| state.has_decision(*txn))
+            })
+            .collect();
+        for (shard, Stored { state, engine }) in &mut self.strict {
+            let (mut batch, mut undecided) = (BatchWriter::new(state.clock()), 0);
+            for open in state.unsettled().filter(|it| state.has_intent(it.txn)) {
+                if committed.contains(&open.txn) {
+                    let (txn, key, decision) = (open.txn, open.part.key, Decision::Commit);
+                    batch.push(&Command::anonymous(Op::Intent(IntentOp::Resolve {
+                        txn,
+                        key,
+                        decision,
+                    })));
+                } else {
+                    undecided += 1;
+                }
+            }
+            if undecided > 0 {
+                self.warnings.push(format!(
+                    "shard {shard}: the parts of {undecided} transactions are left out, since no \
+                     folder has their commit"
+                ));
+            }
+            if batch.is_empty() {
+                continue;
+            }
+            let (term, index) = (state.applied_term(), state.applied().next());
+            let entry = Entry { term, index, kind: EntryKind::Commands, payload: batch.finish() };
+            if let Err(cause) = apply(state, &[entry], &**engine) {
+                let cause = text_of(cause.as_ref());
+                self.warnings.push(format!(
+                    "shard {shard} lacks committed transactions and its streams: {cause}"
+                ));
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Nodes whose entries are only in their logs.
+
+use std::path::Path;
+
+use atoll_base::{ClientId, EntryKind, Epoch, Sequence, Term, Timestamp};
+use atoll_cluster::Catalog;
+use atoll_state_machine::{
+    AbsorbOp, BatchWriter, Command, CommandId, IntentOp, KeyRange, MergeOp, Op, PartKey, PutOp,
+    RangeQuery, SplitOp, TxnOp, TxnStep,
+};
+use atoll_storage::{
+    LogBatch, LogOptions, LogRecord, LogWriter, MemDisk, MemEngine, StartReason, WriteBatch,
+};
+
+use super::*;
+
+const LEFT: ShardId = ShardId(2);
+const RIGHT: ShardId = ShardId(3);
+const KEYSPACE: KeyspaceId = KeyspaceId::DEFAULT;
+
+/// Shard, term and command of each entry, in the order of time.
+type History = Vec<(ShardId, u64, Command)>;
+
+fn put(key: &'static str) -> PutOp {
+    PutOp { key: key.into(), ..PutOp::default() }
+}
+
+fn entry(shard: ShardId, op: Op) -> (ShardId, u64, Command) {
+    (shard, 1, Command::anonymous(op))
+}
+
+fn split() -> Op {
+    Op::Split(SplitOp { key: "m".into(), child: RIGHT, epoch: Epoch(2), record: "".into() })
+}
+
+/// The keys in a backup from nodes with these logs, and the number of warnings.
+fn saved(nodes: &[&[(ShardId, u64, Command)]]) -> (String, usize) {
+    let mut cluster = OfflineCluster::default();
+    for (node, history) in (1..).map(NodeId).zip(nodes) {
+        let (first, prev_term, reason) = (LogIndex(2), Term(1), StartReason::Snapshot);
+        let mut records = vec![LogRecord::LogStart { shard: RIGHT, first, prev_term, reason }];
+        let mut last = BTreeMap::from([(LEFT, 0), (RIGHT, 1)]);
+        for (stamp, (shard, term, command)) in (1..).zip(*history) {
+            let index = LogIndex(*last.entry(*shard).and_modify(|index| *index += 1).or_default());
+            let mut batch = BatchWriter::new(Timestamp(stamp));
+            batch.push(command);
+            let entry = Entry {
+                term: Term(*term),
+                index,
+                kind: EntryKind::Commands,
+                payload: batch.finish(),
+            };
+            records.push(LogRecord::Entry { shard: *shard, entry });
+        }
+        let disk = Arc::new(MemDisk::new(1));
+        let options = || LogOptions {
+            segment_bytes: 32 << 10,
+            record_bytes_max: 8 << 10,
+            ..LogOptions::default()
+        };
+        let open = || LogWriter::open(disk.clone(), Path::new("log"), options()).unwrap();
+        open().0.write(&[LogBatch { records }]).unwrap();
+        let (engine, mut batch) = (MemEngine::new(), WriteBatch::new());
+        let descriptor =
+            Descriptor { shard: LEFT, keyspace: KEYSPACE, ..Catalog::system_descriptor(&[node]) };
+        records::put_descriptor(&mut batch, &descriptor);
+        engine.write(batch).unwrap();
+        cluster.add(node, Arc::new(engine), open().1).unwrap();
+    }
+    cluster.settle_transactions();
+    let mut keys = String::new();
+    for (range, owner) in cluster.ranges(KEYSPACE) {
+        let Stored { state, engine } = owner.unwrap();
+        let page =
+            state.range(&*engine.view(), &RangeQuery::new(range.start.clone(), range.key_end()));
+        keys.extend(page.unwrap().kvs.iter().map(|kv| char::from(kv.key[0])));
+    }
+    (keys, cluster.warnings.len())
+}
+
+#[test]
+fn two_nodes_at_any_steps_of_a_split_and_merge_give_the_later_state() {
+    let range = KeyRange { start: "m".into(), end: None };
+    let absorb = AbsorbOp { epoch: Epoch(4), right: RIGHT, closed_at: Epoch(3), range };
+    let (history, keys): (History, Vec<_>) = [
+        (entry(LEFT, Op::Put(put("x"))), "x"),
+        (entry(LEFT, split()), "x"),
+        (entry(RIGHT, Op::Put(put("y"))), "xy"),
+        (entry(LEFT, Op::Put(put("a"))), "axy"),
+        (entry(RIGHT, Op::Merge(MergeOp::Close(Epoch(3)))), "axy"),
+        (entry(LEFT, Op::Merge(MergeOp::Absorb(absorb))), "axy"),
+        (entry(LEFT, Op::Put(put("z"))), "axyz"),
+    ]
+    .into_iter()
+    .unzip();
+    for one in 0..history.len() {
+        for other in 0..history.len() {
+            assert_eq!(
+                saved(&[&history[..=one], &history[..=other]]),
+                (keys[one.max(other)].into(), 0)
+            );
+        }
+    }
+    let without_right: History = history.into_iter().filter(|it| it.0 == LEFT).collect();
+    assert_eq!(saved(&[&without_right]), ("ax".into(), 1));
+}
+
+#[test]
+fn later_term_wins_over_a_longer_log() {
+    let deposed = ["a", "b", "c"].map(|key| entry(LEFT, Op::Put(put(key))));
+    let newer = [deposed[0].clone(), (LEFT, 2, Command::anonymous(Op::Put(put("d"))))];
+    assert_eq!(saved(&[&deposed, &newer]).0, "ad");
+    assert_eq!(saved(&[&newer, &deposed]).0, "ad");
+}
+
+#[test]
+fn prepared_part_is_saved_only_if_its_commit_is() {
+    let id =
+        CommandId { client: ClientId(1), sequence: Sequence(1), first_unacknowledged: Sequence(1) };
+    let part = |key| TxnOp { then: vec![TxnStep::Put(put(key))], ..TxnOp::default() };
+    let at = |key: &'static str| PartKey { keyspace: KEYSPACE, key: key.into() };
+    let prepare = IntentOp::Prepare {
+        txn: id.into(),
+        key: "x".into(),
+        anchor: at("a"),
+        part: part("x"),
+        guards: vec![],
+    };
+    let commit = IntentOp::Commit {
+        anchor: at("a"),
+        intents: vec![at("x")],
+        part: part("a"),
+        guards: vec![],
+    };
+    let prepared = [entry(LEFT, split()), entry(RIGHT, Op::Intent(prepare))];
+    let committed =
+        [entry(LEFT, split()), (LEFT, 1, Command { id: Some(id), op: Op::Intent(commit) })];
+    assert_eq!(saved(&[&prepared]), (String::new(), 1));
+    assert_eq!(saved(&[&prepared, &committed]), ("ax".into(), 0));
+}
