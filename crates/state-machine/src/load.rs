@@ -54,6 +54,7 @@ impl ApplyBatch<'_> {
         let change = self.kv.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward).next();
         let is_used = change.transpose().map_err(|e| scope.engine(e))?.is_some()
             || self.kv.leases.iter().next().is_some()
+            || self.kv.expiry.earliest().is_some()
             || self.intents.has_intents();
         if is_used || ![Revision(1), revision].contains(&current) {
             let text = format!(

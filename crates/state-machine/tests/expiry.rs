@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use atoll_base::{ClientId, Epoch, KeyspaceId, Revision, Rng, Sequence, ShardId, Timestamp};
 use atoll_state_machine::{
-    AbsorbOp, Command, Decision, DeleteOp, Expiry, IntentOp, KeyEnd, KeyRange, MachineLimits,
-    MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnId, TxnOp, TxnStep,
+    AbsorbOp, Command, Decision, DeleteOp, Expiry, IntentOp, KeyEnd, KeyRange, LoadData, LoadOp,
+    MachineLimits, MergeOp, Op, PartKey, PutOp, RangeQuery, Reply, SplitOp, StateMachine, TxnId,
+    TxnOp, TxnStep,
 };
 use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
@@ -148,4 +149,17 @@ fn commands_and_records_have_the_documented_bytes() {
     assert_eq!(stored(Tree::Current(keyspace), b"k"), b"\x14\x09\0\0\0\0\0\0\0\x03\x01\x02v");
     assert_eq!(stored(Tree::Messages(keyspace), b"\0\x01\x02\0\0\0\0\0\0\0\x09k"), b"");
     assert_eq!(stored(Tree::Meta, b"\0\0\0\0\0\0\0\x07\x1a"), [1, 8, 33]);
+}
+
+#[test]
+fn shard_with_an_expiring_key_and_no_history_refuses_loads() {
+    let mut replica = new();
+    run(&mut replica, 1, Op::ExpiringPut(put("a"), Expiry::After(9)));
+    let revision = run(&mut replica, 1, Op::Put(put("z"))).revision().unwrap();
+    run(&mut replica, 1, Op::Compact { revision });
+    let split =
+        SplitOp { key: "m".into(), child: ShardId(9), epoch: Epoch(2), record: Bytes::new() };
+    run(&mut replica, 1, Op::Split(split));
+    let load = Op::Load(LoadOp { revision, data: LoadData::Pairs(Vec::new()) });
+    assert!(matches!(replica.run(1, Command::anonymous(load)), Reply::Failed(_)));
 }

@@ -61,7 +61,7 @@ impl ExpiryIndex {
         Ok(index)
     }
 
-    pub(super) fn earliest(&self) -> Option<Timestamp> {
+    pub(crate) fn earliest(&self) -> Option<Timestamp> {
         self.by_time.first().map(|(time, _)| *time)
     }
 
