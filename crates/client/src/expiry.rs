@@ -80,7 +80,8 @@ impl Keyspace {
         self.put_expiring(op, Expiry::After(millis(ttl)), ttl).await
     }
 
-    /// As [`Keyspace::put_op_with_ttl`], for a key that expires at `time`.
+    /// As [`Keyspace::put_op_with_ttl`], for a key that expires at `time`. Before format 3 it
+    /// lives at least 2 s, and up to an eighth longer than requested.
     ///
     /// # Errors
     /// As [`Keyspace::put_with_ttl`].
@@ -103,7 +104,8 @@ impl Keyspace {
         match self.send_put(op.key.clone(), Op::ExpiringPut(op.clone(), expiry)).await {
             // Also from a node that has not seen the upgrade yet.
             Err(failure)
-                if failure.message.starts_with(Expiry::FEATURE)
+                if failure.code == Code::PreconditionFailed
+                    && failure.message.contains(Expiry::FEATURE)
                     && failure.happened == Happened::No
                     && !self.protocol().await?.is_hashed() =>
             {

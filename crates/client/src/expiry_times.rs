@@ -3,22 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_base::{Code, Failure, LeaseId};
+use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::{Consistency, Include, RequestBody};
 use atoll_state_machine::{Expiries, KeyEnd, KeyValue, RangeQuery};
 use bytes::Bytes;
+use tokio::task::JoinSet;
 
 use crate::call::{Where, unexpected};
 use crate::keyspace::{GetResponse, Keyspace, ReadOptions};
 
 /// Leases whose end a scan remembers.
 const LEASES_MAX: usize = 100_000;
+const REQUESTS_AT_ONCE: usize = 128;
 
 /// The times of the keys of one page.
 #[derive(Default)]
 pub(crate) struct ExpiryTimes {
     keys: BTreeMap<Bytes, SystemTime>,
-    leases: BTreeMap<LeaseId, SystemTime>,
+    leases: BTreeMap<(ShardId, LeaseId), SystemTime>,
     skips_leases: bool,
 }
 
@@ -61,7 +63,7 @@ impl Keyspace {
         let (mut page, stored, staleness) =
             response.into_page().map_err(|other| unexpected("a get", &other))?;
         let mut times = ExpiryTimes::default();
-        times.read_page(self, &page.kvs, stored, consistency).await?;
+        times.read_page(self, (shard, &page.kvs), stored, consistency).await?;
         let read = GetResponse { kv: page.kvs.pop(), shard, revision: page.revision, staleness };
         Ok((read, times.of(&key)))
     }
@@ -80,7 +82,7 @@ impl ExpiryTimes {
     pub(crate) async fn read_page(
         &mut self,
         keyspace: &Keyspace,
-        kvs: &[KeyValue],
+        (shard, kvs): (ShardId, &[KeyValue]),
         stored: Expiries,
         consistency: Consistency,
     ) -> Result<(), Failure> {
@@ -93,20 +95,33 @@ impl ExpiryTimes {
         if self.skips_leases || consistency != Consistency::Linearizable {
             return Ok(());
         }
-        for kv in kvs {
-            let Some(id) = kv.lease else { continue };
-            let end = match self.leases.get(&id) {
-                Some(end) => *end,
-                None => match keyspace.lease_status(&kv.key, id, Include::No).await {
-                    Ok(status) => SystemTime::now() + status.left,
-                    // It ended after the page's revision.
-                    Err(failure) if failure.code == Code::NotFound => SystemTime::now(),
-                    Err(failure) => return Err(failure),
-                },
-            };
-            self.leases.insert(id, end);
-            self.keys.insert(kv.key.clone(), end);
+        let leased: Vec<_> =
+            kvs.iter().filter_map(|kv| Some(((shard, kv.lease?), kv.key.clone()))).collect();
+        let mut unknown: BTreeMap<_, _> =
+            leased.iter().filter(|(id, _)| !self.leases.contains_key(id)).cloned().collect();
+        while !unknown.is_empty() {
+            let some = std::iter::from_fn(|| unknown.pop_first()).take(REQUESTS_AT_ONCE);
+            let requests: JoinSet<_> =
+                some.map(|((_, id), key)| end_of(keyspace.clone(), key, id)).collect();
+            for result in requests.join_all().await {
+                let (id, end) = result?;
+                self.leases.insert((shard, id), end);
+            }
         }
+        self.keys.extend(leased.into_iter().map(|(id, key)| (key, self.leases[&id])));
         Ok(())
+    }
+}
+
+async fn end_of(
+    keyspace: Keyspace,
+    key: Bytes,
+    id: LeaseId,
+) -> Result<(LeaseId, SystemTime), Failure> {
+    match keyspace.lease_status(&key, id, Include::No).await {
+        Ok(status) => Ok((id, SystemTime::now() + status.left)),
+        // It ended after the page's revision.
+        Err(failure) if failure.code == Code::NotFound => Ok((id, SystemTime::now())),
+        Err(failure) => Err(failure),
     }
 }

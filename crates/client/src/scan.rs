@@ -245,7 +245,7 @@ impl Scan {
         let deadline = self.keyspace.deadline();
         if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
             let (page, times, more) = self.merged_page(query, (shards, limit), deadline).await?;
-            self.read_expiry(&page.kvs, times).await?;
+            self.read_expiry((page.shard, &page.kvs), times).await?;
             self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
             self.rest =
                 remaining_after(&rest, self.direction, more).filter(|keys| !keys.is_empty());
@@ -257,7 +257,7 @@ impl Scan {
             self.rest = None;
             return Ok(None);
         };
-        self.read_expiry(&page.kvs, times).await?;
+        self.read_expiry((section.shard, &page.kvs), times).await?;
         self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
         self.advance(&rest, &section, &page);
         let (revision, kvs) = (page.revision, page.kvs);
@@ -298,9 +298,13 @@ impl Scan {
         Ok(count)
     }
 
-    async fn read_expiry(&mut self, kvs: &[KeyValue], stored: Expiries) -> Result<(), Failure> {
+    async fn read_expiry(
+        &mut self,
+        page: (ShardId, &[KeyValue]),
+        stored: Expiries,
+    ) -> Result<(), Failure> {
         let Some(times) = &mut self.expiry else { return Ok(()) };
-        Box::pin(times.read_page(&self.keyspace, kvs, stored, self.consistency)).await
+        Box::pin(times.read_page(&self.keyspace, page, stored, self.consistency)).await
     }
 
     pub(crate) fn request(&self, query: RangeQuery, consistency: Consistency) -> RequestBody {
