@@ -69,6 +69,9 @@ enum BackupCommand {
         /// back deleted ones
         #[arg(long, conflicts_with = "abort")]
         users: bool,
+        /// As --users, and restore nothing else
+        #[arg(long, conflicts_with_all = ["abort", "replace"])]
+        only_users: bool,
         /// Drop the hidden keyspaces of an interrupted restore, and exit
         #[arg(long, conflicts_with = "replace")]
         abort: bool,
@@ -106,12 +109,18 @@ impl BackupArgs {
                 let keys: u64 = keyspaces.iter().map(SavedKeyspace::keys).sum();
                 note!("{} keyspaces, {keys} keys: complete", keyspaces.len());
             }
+            BackupCommand::Restore { transfer, folder: Some(folder), only_users: true, .. } => {
+                if let Some(file) = Manifest::verified(&folder)?.users {
+                    users::restore(&transfer.start(folder).await?, &file, Users::Always).await?;
+                }
+            }
             BackupCommand::Restore {
                 transfer,
                 folder: Some(folder),
                 replace,
                 users,
                 abort: false,
+                ..
             } => {
                 let users = if users { Users::Always } else { Users::IntoNewCluster };
                 let manifest = Manifest::verified(&folder)?;

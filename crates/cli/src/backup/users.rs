@@ -46,7 +46,7 @@ pub(super) async fn restore(
     let (added, outcome) = if users == Users::Always || auth.revision == Revision::ZERO {
         (transfer.client.import_users(&missing).await?, "added")
     } else {
-        (0, "left out; it may have been deleted, and --users adds it")
+        (0, "left out; it may have been deleted, and --only-users adds it")
     };
     for (key, _) in &missing {
         let name = String::from_utf8_lossy(key).trim_start_matches(PREFIX).replacen('/', " ", 1);

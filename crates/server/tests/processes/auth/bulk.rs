@@ -58,6 +58,10 @@ async fn restore_brings_a_deleted_user_back_only_on_request() {
     let restore = format!("backup restore saved --replace {ROOT}");
     expect(&cluster, &restore, 0, "user app: left out").await;
     assert!(!root.auth().await.expect("the users").users.contains_key("app"));
+    root.keyspace("default").put("later", "").await.expect("a put");
+    expect(&cluster, &format!("backup restore saved --only-users {ROOT}"), 0, "app: added").await;
+    assert!(root.keyspace("default").get("later").await.expect("a get").is_some());
+    expect(&cluster, &format!("user delete app {ROOT}"), 0, "").await;
     expect(&cluster, &format!("{restore} --users"), 0, "user app: added").await;
     assert!(root.auth().await.expect("the users").users.contains_key("app"));
 }
