@@ -9,6 +9,7 @@ use atoll_client::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LoadData, LoadedKeyspace,
     Loader, Protocol, PutOp, Revision,
 };
+use atoll_state_machine::Expiry;
 use tokio::task::block_in_place;
 
 use super::manifest::{Manifest, SavedKeyspace, SavedRange};
@@ -41,7 +42,7 @@ pub(super) async fn restore(
     users: Users,
 ) -> Result<(), Problem> {
     let client = &transfer.client;
-    client.newest_catalog().await?.format().require(ClusterFormat::V2, "restores")?;
+    check_format(client.newest_catalog().await?.format(), manifest)?;
     let prefix = format!("{HIDDEN}{:x}.", manifest.taken_at ^ manifest.cluster);
     let started = hidden_keyspaces(client).await?;
     if let Some(other) = started.iter().find(|name| !name.starts_with(&prefix)) {
@@ -86,9 +87,20 @@ pub(super) async fn restore(
     super::report(transfer, manifest);
     if let Some(file) = &manifest.users {
         let restored = users::restore(transfer, file, users).await;
-        restored.map_err(|problem| problem.with("; the keyspaces are restored, not all users"))?;
+        restored.map_err(|problem| {
+            problem.with("; the keyspaces are restored, add users with --only-users")
+        })?;
     }
     Ok(())
+}
+
+/// Before format 3 only strict keyspaces can let keys expire, by leases.
+fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failure> {
+    let mut expiring = manifest.keyspaces.iter().filter(|saved| saved.expiring() > 0);
+    if expiring.any(|saved| saved.protocol == Protocol::Leaderless.name()) {
+        format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+    }
+    format.require(ClusterFormat::V2, "restores")
 }
 
 /// Hidden keyspaces must not be split, so they accept no policy before their rename.
@@ -203,10 +215,11 @@ async fn fill(
         return Ok(expired);
     }
     match keyspace.loader(revision_min).await {
-        // The puts below have ended the load of an earlier run, so it was complete.
+        // The puts below have ended the load of an earlier run, or another write has.
         Err(failure) if failure.code == Code::PreconditionFailed && saved.expiring() > 0 => {}
         loader => load(transfer, saved, keyspace, loader?).await?,
     }
+    check_loaded(saved, keyspace).await?;
     let ranges = saved.ranges.iter().filter(|range| range.file.summary.expiring > 0).cloned();
     let puts = ranges.map(|range| put_expiring(transfer.clone(), keyspace.clone(), range));
     Ok(concurrently(SHARDS_AT_ONCE, puts.collect()).await?.into_iter().sum())
@@ -245,8 +258,6 @@ async fn load(
     keyspace: &Keyspace,
     loader: Loader,
 ) -> Result<(), Problem> {
-    let fill = |range| fill_range(transfer.clone(), keyspace.clone(), loader.clone(), range);
-    concurrently(SHARDS_AT_ONCE, saved.ranges.iter().cloned().map(fill).collect()).await?;
     for file in &saved.streams {
         let mut blocks = file.open(&transfer.folder)?;
         while let Some(block) = blocks.next_block()? {
@@ -254,14 +265,27 @@ async fn load(
             transfer.advance(blocks.block_bytes()).await;
         }
     }
-    let (found, expected) =
-        (keyspace.scan(Keys::all()).count().await?, saved.keys().saturating_sub(saved.expiring()));
-    if found != expected {
-        let name = keyspace.name();
-        let text = format!("{name} has {found} keys, the backup {expected}: use --abort");
-        return Err(Failure::new(Code::PreconditionFailed, text).into());
-    }
+    let fill = |range| fill_range(transfer.clone(), keyspace.clone(), loader.clone(), range);
+    concurrently(SHARDS_AT_ONCE, saved.ranges.iter().cloned().map(fill).collect()).await?;
     Ok(())
+}
+
+/// Counts the keys that `load` writes last, so that no partly loaded keyspace is published.
+async fn check_loaded(saved: &SavedKeyspace, keyspace: &Keyspace) -> Result<(), Failure> {
+    let (mut scan, mut keys) = (keyspace.scan(Keys::all()).keys_only().with_stored_expiry(), 0);
+    if saved.expiring() == 0 {
+        keys = scan.count().await?;
+    } else {
+        while let Some(kv) = scan.next().await? {
+            keys += u64::from(kv.lease.is_none() && scan.expires_at(&kv.key).is_none());
+        }
+    }
+    let (name, expected) = (keyspace.name(), saved.keys().saturating_sub(saved.expiring()));
+    if keys == expected {
+        return Ok(());
+    }
+    let text = format!("{name} has {keys} keys, the backup {expected}: use --abort");
+    Err(Failure::new(Code::PreconditionFailed, text))
 }
 
 /// Loads a range in key order, after the last key that it has.

@@ -292,6 +292,28 @@ async fn leaderless_values_counters_and_sets_are_restored_once() {
     assert_eq!(carts.elements("k").await.expect("a read"), ["a", "b", "c"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_continues_among_expiring_keys_but_not_after_another_write() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let (client, path) = (cluster.client(LONG).await, path_in(&cluster, "monday"));
+    let hour = Duration::from_hours(1);
+    for key in ["a", "b"] {
+        client.keyspace("default").put_with_ttl(key, vec![0; 300_000], hour).await.expect("a put");
+    }
+    done(&cluster, &["backup", "create", &path]).await;
+    let target = Cluster::start(1, &[]).await;
+    let client = target.client(LONG).await;
+    interrupt_restore(&target, &client, &path).await;
+    let hidden = names(&client).await.into_iter().find(|name| name.starts_with("atoll.restore."));
+    let hidden = client.keyspace(&hidden.expect("a hidden keyspace"));
+    hidden.put("stray", "").await.expect("a put");
+    refused(&target, &["backup", "restore", &path], 3, "has 1 keys, the backup 0").await;
+    hidden.delete("stray").await.expect("a delete");
+    done(&target, &["backup", "restore", &path]).await;
+    assert!(client.keyspace("default").ttl("b").await.expect("a read") > Some(hour / 2));
+}
+
 fn flip_a_bit(path: &Path) {
     let mut bytes = std::fs::read(path).expect("a file");
     bytes[400_000] ^= 1;
