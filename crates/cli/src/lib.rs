@@ -28,6 +28,7 @@ mod import;
 mod job;
 mod keyspace;
 mod lease;
+mod left_out;
 mod lock;
 mod message;
 pub mod output;

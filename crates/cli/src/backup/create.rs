@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
-    Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart,
+    Client, Code, KeyRange, Keys, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart,
 };
 use atoll_cluster::Catalog;
 use tokio::task::block_in_place;
@@ -18,6 +18,7 @@ use super::streams::StreamBackup;
 use super::transfer::{SHARDS_AT_ONCE, Transfer, concurrently};
 use super::{from_data, leaderless, users};
 use crate::exit::Problem;
+use crate::left_out::note_locks;
 use crate::output::note;
 
 /// A shard serves no other request while it reads a page, so pages are small.
@@ -61,6 +62,9 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
     check_source(client, &manifest).await?;
     manifest.save_complete(folder)?;
     super::report(transfer, &manifest);
+    for saved in &manifest.keyspaces {
+        note_locks(&client.keyspace(&saved.name), &Keys::all()).await;
+    }
     Ok(())
 }
 

@@ -17,6 +17,7 @@ use self::target::Target;
 use super::connect::DataArgs;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
+use super::left_out::{note_locks, note_streams};
 use super::output::note;
 use super::record::{FileFormat, Kind, write_row};
 use super::supervised_command::interrupted;
@@ -73,6 +74,10 @@ impl ExportArgs {
             match is_one {
                 true => note!("{count} keys exported"),
                 false => note!("{count} keys of keyspace {keyspace} exported"),
+            }
+            note_locks(&client.keyspace(&keyspace), &keys).await;
+            if !self.range.is_given() {
+                note_streams(&client.keyspace(&keyspace)).await;
             }
             if source.leased > 0 {
                 note!(
