@@ -16,6 +16,7 @@ mod cache;
 mod catalog_writes;
 mod catch_up;
 mod cli;
+mod combinations;
 mod console;
 mod coordination;
 mod copies;
