@@ -157,8 +157,9 @@ impl Columns {
             let skips_spaces = names.len() > 1
                 && others.all(|(name, is_quoted)| name.starts_with(b" ") && !is_quoted);
             let dialect = Dialect { separator, quotes: fields.quotes.or(detected), skips_spaces };
-            let kind =
-                Kind::FIELDS.map(|wanted| names.iter().position(|name| is_same(name, wanted)));
+            let kind = Kind::FIELDS.map(|wanted| {
+                names.iter().position(|name| is_same(&name.replace([' ', '-'], "_"), wanted))
+            });
             return Ok(Some(Self { dialect, names, key, value: value.flatten(), kind }));
         }
         Ok(None)

@@ -91,7 +91,7 @@ async fn export_keeps_expiry_times_counters_and_sets() {
     done(&cluster, &["import", "-k", "raft", "leased.csv"]).await;
     check_lease_became_ttl(&client.keyspace("raft")).await;
 
-    let past = "key,value,atoll_expires_at\nold,v,2001-01-01T00:00:00+02:00\n";
+    let past = "key,value,Atoll Expires At\nold,v,2001-01-01T00:00:00+02:00\n";
     std::fs::write(cluster.folder().join("past.csv"), past).expect("a file");
     assert!(done(&cluster, &["import", "past.csv"]).await.contains("1 of them had expired"));
     assert_eq!(client.keyspace("default").get("old").await, Ok(None));
