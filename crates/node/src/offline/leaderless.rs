@@ -25,11 +25,16 @@ impl OfflineCluster {
         let mut replica = Stored { state, engine };
         replica.finish_merge()?;
         let replayed = replica.replay(descriptor, data);
-        // Damaged rows must not hide those of another node.
-        replica.state.digest(&*replica.engine)?;
+        // A replica with damaged rows is kept only until there is an intact one.
+        if let Err(error) = replica.state.digest(&*replica.engine) {
+            self.leaderless.entry(*shard).or_insert(replica);
+            return Err(error.into());
+        }
         match self.leaderless.get_mut(shard) {
-            Some(merged) => merged.merge(&replica)?,
-            None => drop(self.leaderless.insert(*shard, replica)),
+            Some(merged) if merged.state.digest(&*merged.engine).is_ok() => {
+                merged.merge(&replica)?
+            }
+            _ => drop(self.leaderless.insert(*shard, replica)),
         }
         replayed?;
         if !is_ready {

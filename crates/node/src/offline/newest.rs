@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_base::{Entry, EntryKind, KeyspaceId};
+use atoll_cluster::Catalog;
 use atoll_state_machine::{BatchWriter, Command, Decision, IntentOp, KeyRange, Op, StateMachine};
 use bytes::Bytes;
 
@@ -35,14 +36,20 @@ impl OfflineCluster {
 
     /// Divides a keyspace into ranges in key order, each with its newest state if there is one.
     #[must_use]
-    pub fn ranges(&self, keyspace: KeyspaceId) -> Vec<(KeyRange, Option<&Stored<StateMachine>>)> {
+    pub fn ranges(
+        &self,
+        keyspace: KeyspaceId,
+        catalog: &Catalog,
+    ) -> Vec<(KeyRange, Option<&Stored<StateMachine>>)> {
         let mut starts = BTreeSet::from([Bytes::new()]);
         for shard in self.strict.values().filter(|it| it.state.keyspace() == keyspace) {
             let KeyRange { start, end } = shard.state.key_range().clone();
             starts.extend(end.into_iter().chain([start]));
         }
-        let mut owners: Vec<_> =
-            starts.into_iter().map(|start| (self.owner(keyspace, &start), start)).collect();
+        let mut owners: Vec<_> = starts
+            .into_iter()
+            .map(|start| (self.owner(keyspace, catalog, &start), start))
+            .collect();
         owners.dedup_by_key(|(owner, _)| owner.map(|it| it.state.shard()));
         let ends = owners.iter().skip(1).map(|(_, start)| Some(start.clone())).chain([None]);
         let ranges = owners.iter().zip(ends);
@@ -52,16 +59,28 @@ impl OfflineCluster {
     }
 
     /// Two shards have a key if one node missed a split or merge. Both pass on the log's clock and
-    /// the revision, so the later shard has the larger ones.
-    fn owner(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Stored<StateMachine>> {
+    /// the revision, so the later shard has the larger ones. The exception is a deposed leader that
+    /// went on appending to a parent; the catalog shows that it is out of date.
+    fn owner(
+        &self,
+        keyspace: KeyspaceId,
+        catalog: &Catalog,
+        key: &[u8],
+    ) -> Option<&Stored<StateMachine>> {
         let shards = self.strict.values().filter(|it| it.state.keyspace() == keyspace);
         let holders = shards.filter(|it| it.state.key_range().contains(key));
-        holders.max_by_key(|it| (it.state.clock(), it.state.revision(), !it.state.is_closed()))
+        holders.max_by_key(|Stored { state, .. }| {
+            let missed_split = catalog
+                .live_shard(state.shard())
+                .is_some_and(|it| !it.contains(key) && it.epoch > state.shape_epoch());
+            (!missed_split, state.clock(), state.revision(), !state.is_closed())
+        })
     }
 
     /// Applies the prepared parts of the transactions that their anchor shard has committed, and
-    /// leaves the others out. Call it once, after all nodes were added.
-    pub fn settle_transactions(&mut self) {
+    /// leaves the others out. Call it once, after all nodes were added. Returns what was lost.
+    pub fn settle_transactions(&mut self) -> Vec<String> {
+        let mut lost = Vec::new();
         let states = self.strict.values().map(|it| &it.state);
         let committed: BTreeSet<_> = states
             .flat_map(|state| {
@@ -95,10 +114,9 @@ impl OfflineCluster {
             let entry = Entry { term, index, kind: EntryKind::Commands, payload: batch.finish() };
             if let Err(cause) = apply(state, &[entry], &**engine) {
                 let cause = text_of(cause.as_ref());
-                self.warnings.push(format!(
-                    "shard {shard} lacks committed transactions and its streams: {cause}"
-                ));
+                lost.push(format!("streams and committed transactions of shard {shard}: {cause}"));
             }
         }
+        lost
     }
 }

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use atoll_base::{ClientId, EntryKind, Epoch, Sequence, Term, Timestamp};
+use atoll_base::{ClientId, EntryKind, Epoch, Revision, Sequence, Term, Timestamp};
 use atoll_cluster::Catalog;
+use atoll_cluster::catalog::{Record, RecordKey, ShardRecord};
 use atoll_state_machine::{
     AbsorbOp, BatchWriter, Command, CommandId, IntentOp, KeyRange, MergeOp, Op, PartKey, PutOp,
     RangeQuery, SplitOp, TxnOp, TxnStep,
@@ -35,6 +36,10 @@ fn split() -> Op {
 
 /// The keys in a backup from nodes with these logs, and the number of warnings.
 fn saved(nodes: &[&[(ShardId, u64, Command)]]) -> (String, usize) {
+    keys_of(read(nodes), &Catalog::new())
+}
+
+fn read(nodes: &[&[(ShardId, u64, Command)]]) -> OfflineCluster {
     let mut cluster = OfflineCluster::default();
     for (node, history) in (1..).map(NodeId).zip(nodes) {
         let (first, prev_term, reason) = (LogIndex(2), Term(1), StartReason::Snapshot);
@@ -67,9 +72,13 @@ fn saved(nodes: &[&[(ShardId, u64, Command)]]) -> (String, usize) {
         engine.write(batch).unwrap();
         cluster.add(node, Arc::new(engine), open().1).unwrap();
     }
-    cluster.settle_transactions();
+    cluster
+}
+
+fn keys_of(mut cluster: OfflineCluster, catalog: &Catalog) -> (String, usize) {
+    assert!(cluster.settle_transactions().is_empty());
     let mut keys = String::new();
-    for (range, owner) in cluster.ranges(KEYSPACE) {
+    for (range, owner) in cluster.ranges(KEYSPACE, catalog) {
         let Stored { state, engine } = owner.unwrap();
         let page =
             state.range(&*engine.view(), &RangeQuery::new(range.start.clone(), range.key_end()));
@@ -137,4 +146,17 @@ fn prepared_part_is_saved_only_if_its_commit_is() {
         [entry(LEFT, split()), (LEFT, 1, Command { id: Some(id), op: Op::Intent(commit) })];
     assert_eq!(saved(&[&prepared]), (String::new(), 1));
     assert_eq!(saved(&[&prepared, &committed]), ("ax".into(), 0));
+}
+
+#[test]
+fn child_wins_over_later_entries_of_a_parent_that_missed_the_split() {
+    let mut cluster = read(&[&["a", "b", "x"].map(|key| entry(LEFT, Op::Put(put(key))))]);
+    let mut other = read(&[&[entry(LEFT, split()), entry(RIGHT, Op::Put(put("y")))]]);
+    cluster.strict.extend(other.strict.remove_entry(&RIGHT));
+    let whole = cluster.descriptors[&KEYSPACE][&LEFT].clone();
+    let descriptor = Descriptor { end: Some("m".into()), epoch: Epoch(2), ..whole };
+    let record = Record::Shard(ShardRecord { descriptor, unknown: "".into() }).encode();
+    let mut catalog = Catalog::new();
+    catalog.put(&RecordKey::Shard(LEFT).to_bytes(), &record, Revision(2)).unwrap();
+    assert_eq!(keys_of(cluster, &catalog).0, "aby");
 }

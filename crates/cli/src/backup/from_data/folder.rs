@@ -17,7 +17,8 @@ pub(super) struct StoppedNode {
     pub(super) path: PathBuf,
     pub(super) node: NodeId,
     pub(super) cluster: u64,
-    /// Tells clusters with the same id apart. Folders before format 3 have none.
+    /// Tells clusters with the same id apart. Zero before format 3; `None` in a new folder that
+    /// has seen no catalog.
     pub(super) founding: Option<u64>,
     _lock: Option<File>,
 }
@@ -43,7 +44,7 @@ impl StoppedNode {
             return Err(refuse("is in use: stop its node first"));
         }
         let (node, cluster) = (NodeId(number("node", 10)?), number("cluster", 16)?);
-        let founding = number("founding", 16).ok().filter(|id| *id != 0);
+        let founding = Some(number("founding", 16).unwrap_or(0)).filter(|id| *id != 1);
         Ok(Self { path: path.to_owned(), node, cluster, founding, _lock: lock })
     }
 

@@ -8,6 +8,7 @@ use atoll_base::Timestamp;
 use atoll_client::{
     Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery, StreamInfo,
 };
+use atoll_cluster::Catalog;
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
 use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
@@ -28,6 +29,7 @@ type Page = (Vec<SavedPair>, Option<Bytes>);
 pub(super) struct KeyspaceWriter<'a> {
     folder: &'a Path,
     cluster: &'a OfflineCluster,
+    catalog: &'a Catalog,
     /// Files that were numbered so far.
     files: u64,
     /// Data that no folder has, or that can't be read.
@@ -35,8 +37,8 @@ pub(super) struct KeyspaceWriter<'a> {
 }
 
 impl<'a> KeyspaceWriter<'a> {
-    pub(super) fn new(folder: &'a Path, cluster: &'a OfflineCluster) -> Self {
-        Self { folder, cluster, files: 0, missing: Vec::new() }
+    pub(super) fn new(folder: &'a Path, cluster: &'a OfflineCluster, catalog: &'a Catalog) -> Self {
+        Self { folder, cluster, catalog, files: 0, missing: Vec::new() }
     }
 
     /// Writes the files and enters them in `saved`.
@@ -49,7 +51,7 @@ impl<'a> KeyspaceWriter<'a> {
             return self.write_leaderless(info, saved);
         }
         let mut streams = Vec::new();
-        for (range, owner) in self.cluster.ranges(info.keyspace.id) {
+        for (range, owner) in self.cluster.ranges(info.keyspace.id, self.catalog) {
             let what = format!("keys and streams of {} {}", saved.name, bounds(&range));
             let Some(shard) = owner else {
                 self.missing.push(format!("{what}: no folder has their shard"));

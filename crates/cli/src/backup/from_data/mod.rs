@@ -59,7 +59,10 @@ fn check_folders(backup: &Path, nodes: &[StoppedNode]) -> Result<(), Problem> {
                 || other.founding.zip(node.founding).is_some_and(|(a, b)| a != b)
         };
         let cause = if let Some(other) = nodes.iter().find(differs) {
-            format!("belongs to another cluster than {}", other.path.display())
+            format!(
+                "belongs to another cluster than {}, or one missed an upgrade",
+                other.path.display()
+            )
         } else if node.path.canonicalize().is_ok_and(|path| parent.starts_with(path)) {
             "must not contain the backup".to_owned()
         } else {
@@ -81,14 +84,15 @@ fn write(
         node.read(&folder.join(COPIES).join(number.to_string()), &mut cluster)?;
         manifest.cluster = node.cluster;
     }
-    cluster.settle_transactions();
+    let mut missing = cluster.settle_transactions();
     manifest.warnings.append(&mut cluster.warnings);
     manifest.taken_at = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
-    let mut writer = KeyspaceWriter::new(folder, &cluster);
+
     let catalog = read_catalog(&cluster).unwrap_or_else(|cause| {
-        writer.missing.push(format!("users and the names of keyspaces: {cause}"));
+        missing.push(format!("users and the names of keyspaces: {cause}"));
         Catalog::new()
     });
+    let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
     manifest.users = Some(users::save(folder, catalog.auth())?);
     for info in keyspaces(&catalog, &cluster) {
         let is_saved = !create::is_internal(&info.keyspace.name);
@@ -101,7 +105,7 @@ fn write(
             manifest.keyspaces.push(saved);
         }
     }
-    Ok(writer.missing)
+    Ok([missing, writer.missing].concat())
 }
 
 fn read_catalog(cluster: &OfflineCluster) -> Result<Catalog, Box<dyn std::error::Error>> {
