@@ -191,19 +191,6 @@ impl Job {
         Ok(functions)
     }
 
-    /// Checks the limit on parts against the number of map tasks.
-    ///
-    /// # Errors
-    /// [`JobError::Refused`] if the output folder would get more parts.
-    pub fn check_parts(&self, functions: &Functions, maps: usize) -> Result<(), JobError> {
-        match self.parts.filter(|_| functions.is_map_only() && self.output_path().is_some()) {
-            Some(parts) if maps > parts as usize => Err(JobError::Refused(format!(
-                "without a reduce function each of the {maps} map tasks writes a part, limit {parts}"
-            ))),
-            _ => Ok(()),
-        }
-    }
-
     /// The inputs that are keyspaces: number of the input, name of the keyspace.
     pub fn keyspace_inputs(&self) -> impl Iterator<Item = (u32, &str)> {
         let names = (0..).zip(&self.inputs);

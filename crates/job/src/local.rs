@@ -98,15 +98,12 @@ pub fn run_local(
         staging.check()?;
     }
     let files = job.input_files()?;
-    let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
-    let splits = split(&files, size);
-    job.check_parts(functions, splits.len())?;
     // Remove the leftovers of a killed process with the same pid.
     staging.remove()?;
     staging.create()?;
-
+    let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
     let run = LocalRun { job, functions, options, progress, id: &id, folder: staging.folder() };
-    let result = run.tasks(&splits).and_then(|(done, paths)| {
+    let result = run.tasks(&split(&files, size)).and_then(|(done, paths)| {
         if job.output.is_some() {
             let left_out = progress.report().skipped;
             staging.publish(&paths, &success(&format!("job {id}"), &left_out))?;

@@ -39,7 +39,7 @@ pub(super) struct WorkArgs {
     /// New or empty output folder, or keyspace:NAME for a new keyspace [default: standard output]
     #[arg(long, value_name = "PATH")]
     output: Option<String>,
-    /// Maximum number of output files [default: based on the data size]
+    /// Maximum number of output files of a reduce function [default: based on the data size]
     #[arg(long, value_name = "N")]
     parts: Option<u32>,
     /// Run one map task per input file
@@ -70,7 +70,11 @@ impl WorkArgs {
         job.combine = self.combine;
         job.key_fields = self.key_fields;
         job.part_fields = self.part_fields;
-        job.with_named_files().map_err(problem)
+        let job = job.with_named_files().map_err(problem)?;
+        if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
+            note!("--parts has no effect without a reduce function: each map task writes a part");
+        }
+        Ok(job)
     }
 }
 

@@ -364,7 +364,6 @@ fn prepare(
     splits.extend(shards);
     // Functions see the inputs in their order.
     splits.sort_by_key(Split::input);
-    job.check_parts(&functions, splits.len()).map_err(refused)?;
     if splits.len() > TASKS_MAX {
         let text = format!("job refused: {} map tasks, the limit is {TASKS_MAX}", splits.len());
         return Err(Failure::new(Code::InvalidArgument, text));

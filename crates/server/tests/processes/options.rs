@@ -48,15 +48,15 @@ async fn flags_take_effect_or_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flags_of_jobs_take_effect_or_are_refused() {
+async fn flags_of_jobs_take_effect_or_warn() {
     let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
     for name in ["a.txt", "b.txt"] {
         std::fs::write(cluster.folder().join(name), "x").unwrap();
     }
     let grep = "grep:x --input ?.txt --whole --parts 1 --output out";
-    expect(&cluster, &format!("job run {grep}"), 2, "limit 1").await;
-    expect_local(&cluster, &format!("job local {grep}"), 2, "limit 1");
+
+    expect_local(&cluster, &format!("job local {grep}"), 0, "--parts has no effect");
     expect(&cluster, "job run count --input keyspace:default", 0, "").await;
     expect(&cluster, "job logs 1 -o json", 0, r#""task":"m0""#).await;
     expect(&cluster, "job cancel 1 -o json", 0, r#""cancelled":false"#).await;
