@@ -26,7 +26,7 @@ use self::transfer::Transfer;
 use self::users::Users;
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::note;
+use super::output::{Format, note};
 
 /// `atoll backup`.
 #[derive(Args)]
@@ -72,7 +72,8 @@ enum BackupCommand {
         /// As --users, and restore nothing else
         #[arg(long, conflicts_with_all = ["abort", "replace"])]
         only_users: bool,
-        /// Drop the hidden keyspaces of an interrupted restore, and exit
+        /// Drop the hidden keyspaces of an interrupted restore (with FOLDER, only of that
+        /// backup), and exit
         #[arg(long, conflicts_with = "replace")]
         abort: bool,
     },
@@ -82,7 +83,7 @@ enum BackupCommand {
 struct TransferArgs {
     #[command(flatten)]
     connect: ConnectArgs,
-    /// Maximum bytes per second, for example 50MiB
+    /// Maximum bytes per second, for example 50MiB; 0 is unlimited
     #[arg(long, value_name = "BYTES", value_parser = crate::quantity::bytes)]
     rate_limit: Option<u64>,
 }
@@ -95,6 +96,12 @@ impl TransferArgs {
 
 impl BackupArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
+        if let BackupCommand::Create { transfer, .. } | BackupCommand::Restore { transfer, .. } =
+            &self.command
+            && transfer.connect.output == Format::Json
+        {
+            note!("--output has no effect on a backup or restore");
+        }
         match self.command {
             BackupCommand::Create { folder, from_data, .. } if !from_data.is_empty() => {
                 from_data::create(&folder, &from_data)?;
@@ -128,8 +135,9 @@ impl BackupArgs {
                 restore::restore(&transfer.start(folder).await?, &manifest, existing, users)
                     .await?;
             }
-            BackupCommand::Restore { transfer, .. } => {
-                restore::abort(&transfer.connect.client().await?).await?;
+            BackupCommand::Restore { transfer, folder, .. } => {
+                let only = folder.as_deref().map(Manifest::verified).transpose()?;
+                restore::abort(&transfer.connect.client().await?, only.as_ref()).await?;
             }
         }
         Ok(Ended::Success)

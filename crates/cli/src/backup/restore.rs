@@ -43,7 +43,7 @@ pub(super) async fn restore(
 ) -> Result<(), Problem> {
     let client = &transfer.client;
     check_format(client.newest_catalog().await?.format(), manifest)?;
-    let prefix = format!("{HIDDEN}{:x}.", manifest.taken_at ^ manifest.cluster);
+    let prefix = hidden_prefix(manifest);
     let started = hidden_keyspaces(client).await?;
     if let Some(other) = started.iter().find(|name| !name.starts_with(&prefix)) {
         return Err(Problem::usage(format!(
@@ -118,9 +118,14 @@ async fn restore_split_policies(client: &Client, manifest: &Manifest) {
     }
 }
 
-/// Drops what interrupted restores left.
-pub(super) async fn abort(client: &Client) -> Result<(), Problem> {
-    let hidden = hidden_keyspaces(client).await?;
+fn hidden_prefix(manifest: &Manifest) -> String {
+    format!("{HIDDEN}{:x}.", manifest.taken_at ^ manifest.cluster)
+}
+
+/// Drops what interrupted restores left, or `only` the restore of one backup.
+pub(super) async fn abort(client: &Client, only: Option<&Manifest>) -> Result<(), Problem> {
+    let mut hidden = hidden_keyspaces(client).await?;
+    hidden.retain(|name| only.is_none_or(|backup| name.starts_with(&hidden_prefix(backup))));
     for name in &hidden {
         client.drop_keyspace(name).await?;
     }

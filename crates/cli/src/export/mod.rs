@@ -18,7 +18,7 @@ use super::connect::DataArgs;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::left_out::{note_locks, note_streams};
-use super::output::note;
+use super::output::{Format, note};
 use super::record::{FileFormat, Kind, write_row};
 use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
@@ -64,6 +64,9 @@ struct Sink {
 impl ExportArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         let files = self.files()?;
+        if self.data.format() == Format::Json {
+            note!("--output has no effect on an export: use --format");
+        }
         let keys = self.range.keys(self.text)?;
         let client = self.data.connect.client().await?;
         let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
@@ -122,11 +125,12 @@ impl ExportArgs {
     /// The keyspaces to export and their output files.
     fn files(&self) -> Result<Vec<(String, Option<PathBuf>)>, Problem> {
         let names: Vec<&str> = self.data.keyspace.split(',').collect();
-        if let [name] = names[..] {
-            return Ok(vec![(name.to_owned(), self.file.clone())]);
-        }
+
         let path = self.file.as_ref().and_then(|path| path.to_str());
         let Some(path) = path.filter(|path| path.contains(PLACEHOLDER)) else {
+            if let [name] = names[..] {
+                return Ok(vec![(name.to_owned(), self.file.clone())]);
+            }
             return Err(Problem::usage(format!(
                 "an export of {} keyspaces needs a file name with {PLACEHOLDER} in it, for example \
                  backup-{PLACEHOLDER}.jsonl",

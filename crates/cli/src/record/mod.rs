@@ -20,6 +20,7 @@ use self::input::TextInput;
 pub(crate) use self::input::{Charset, Position};
 use self::objects::Objects;
 use super::exit::Problem;
+use super::output::note;
 use super::text::Encoding;
 
 /// The format of an import or export file.
@@ -123,6 +124,15 @@ impl RecordReader {
     }
 
     fn new(mut input: TextInput, format: FileFormat, fields: Fields) -> Result<Self, Problem> {
+        let is_for_tables = fields.encoding != Encoding::Plain
+            || fields.quotes.is_some()
+            || fields.spaces.is_some();
+        if is_for_tables && format == FileFormat::Jsonl {
+            note!(
+                "--hex, --base64, --quotes and --spaces have no effect on JSON: field names such as \
+                 key_hex give the encoding"
+            );
+        }
         let source = match format {
             FileFormat::Jsonl => Source::Objects(Objects::begin(&mut input)?),
             _ => Source::Columns(Columns::find(&mut input, format, &fields)?),

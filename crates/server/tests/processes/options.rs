@@ -61,3 +61,14 @@ async fn flags_of_jobs_take_effect_or_warn() {
     expect(&cluster, "job logs 1 -o json", 0, r#""task":"m0""#).await;
     expect(&cluster, "job cancel 1 -o json", 0, r#""cancelled":false"#).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flags_of_file_commands_take_effect_or_warn() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    expect(&cluster, "put a 1", 0, "ok").await;
+    expect(&cluster, "export {keyspace}.jsonl -o json", 0, "--output has no effect").await;
+    expect(&cluster, "import default.jsonl --hex", 0, "no effect on JSON").await;
+    expect(&cluster, "backup create saved -o json", 0, "--output has no effect").await;
+    expect(&cluster, "backup restore --abort saved", 0, "dropped 0").await;
+}
