@@ -114,7 +114,8 @@ impl BackupArgs {
                 let Manifest { keyspaces, warnings, .. } = Manifest::verified(&folder)?;
                 warnings.iter().for_each(|warning| note!("{warning}"));
                 let keys: u64 = keyspaces.iter().map(SavedKeyspace::keys).sum();
-                note!("{} keyspaces, {keys} keys: complete", keyspaces.len());
+                let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
+                note!("{} keyspaces, {keys} keys: {state}", keyspaces.len());
             }
             BackupCommand::Restore { transfer, folder: Some(folder), only_users: true, .. } => {
                 if let Some(file) = Manifest::verified(&folder)?.users {
@@ -131,6 +132,7 @@ impl BackupArgs {
             } => {
                 let users = if users { Users::Always } else { Users::IntoNewCluster };
                 let manifest = Manifest::verified(&folder)?;
+                manifest.warnings.iter().for_each(|warning| note!("before restoring: {warning}"));
                 let existing = if replace { Existing::Replace } else { Existing::Refuse };
                 restore::restore(&transfer.start(folder).await?, &manifest, existing, users)
                     .await?;
