@@ -119,6 +119,12 @@ impl DataFile {
 }
 
 impl Manifest {
+    /// Reads the manifest of a complete backup without checking its files.
+    pub(super) fn unverified(folder: &Path) -> Result<Self, Problem> {
+        let missing = || Problem::Local(format!("{} has no {COMPLETE}", folder.display()));
+        Self::read(&folder.join(COMPLETE))?.ok_or_else(missing)
+    }
+
     /// Reads a complete backup and checks every byte of it.
     pub(super) fn verified(folder: &Path) -> Result<Self, Problem> {
         let Some(manifest) = Self::read(&folder.join(COMPLETE))? else {

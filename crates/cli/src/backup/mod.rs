@@ -138,7 +138,9 @@ impl BackupArgs {
                     .await?;
             }
             BackupCommand::Restore { transfer, folder, .. } => {
-                let only = folder.as_deref().map(Manifest::verified).transpose()?;
+                let only = folder.as_deref().map(Manifest::unverified).transpose();
+                let only =
+                    only.map_err(|it| it.with("; leave out the folder to abort any restore"))?;
                 restore::abort(&transfer.connect.client().await?, only.as_ref()).await?;
             }
         }

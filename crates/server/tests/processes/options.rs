@@ -70,5 +70,9 @@ async fn flags_of_file_commands_take_effect_or_warn() {
     expect(&cluster, "export {keyspace}.jsonl -o json", 0, "--output has no effect").await;
     expect(&cluster, "import default.jsonl --hex", 0, "no effect on JSON").await;
     expect(&cluster, "backup create saved -o json", 0, "--output has no effect").await;
+    expect(&cluster, "keyspace create atoll.restore.1.0", 0, "").await;
     expect(&cluster, "backup restore --abort saved", 0, "dropped 0").await;
+    let (_, output) = cluster.run(&["backup", "restore", "--abort", "gone"]).await;
+    assert!(output.contains("leave out the folder"), "{output}");
+    expect(&cluster, "backup restore --abort", 0, "dropped 1").await;
 }
