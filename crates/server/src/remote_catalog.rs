@@ -69,7 +69,7 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
     if addresses.is_empty() {
         return None;
     }
-    match Client::builder().addresses(&addresses).tls(config.tls.clone()).as_node().start() {
+    match ctx.client_builder(config).addresses(&addresses).start() {
         Ok(client) => Some(client),
         Err(failure) => {
             tracing::error!(%failure, ?addresses, "can't connect to the other nodes");
@@ -81,10 +81,14 @@ fn others(config: &NodeConfig, ctx: &NodeContext) -> Option<Client> {
 /// Applies each newer catalog to the node's view.
 async fn feed(client: &Client, ctx: &NodeContext) {
     let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
+    let mut known = atoll_base::Revision::ZERO;
     loop {
-        let known = ctx.catalog.with(|c| c.revision());
+        known = known.max(ctx.catalog.with(|c| c.revision()));
         tokio::select! {
-            catalog = client.newer_catalog(known) => ctx.adopt(catalog),
+            catalog = client.newer_catalog(known) => {
+                known = catalog.revision();
+                ctx.adopt(catalog);
+            }
             _ = refresh.tick() => {
                 if let Err(failure) = client.newest_catalog().await {
                     tracing::debug!(%failure, "can't fetch the catalog from its leader");

@@ -23,13 +23,14 @@
 //! - **LINK-1** Queues are bounded in messages and bytes. A full queue drops and counts new
 //!   messages; while disconnected it keeps only the newest few.
 //! - **LINK-2** A writer sends all queued messages in one frame, up to the frame size.
-//! - **LINK-3** No message is delivered before the peer's hello is checked: same cluster, addressed
-//!   to this node, from a known node, in a cluster format that this build supports.
+//! - **LINK-3** No message is delivered before the peer's hello is checked: same cluster and
+//!   founding, addressed to this node, from a known node, in a format that this build supports.
 //! - **LINK-4** A peer is alive while both directions are up: this node is connected to it and
 //!   receives frames from it. An idle sender sends empty frames, so a node that stalls with open
 //!   connections (stopped, hung, powered off) is reported down within `silence_max`.
 
 mod founding;
+mod foundings;
 mod node_token;
 mod outbound;
 mod queue;
@@ -38,7 +39,8 @@ mod stats;
 mod subjects;
 
 pub use founding::{IsNew, ask_founding};
-pub use node_token::{NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token};
+pub use foundings::Foundings;
+pub use node_token::{MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token};
 pub use outbound::{Links, Peer};
 pub use receiver::Receiver;
 pub use stats::{LinkStats, LinkTotals};

@@ -48,7 +48,15 @@ fn check_nodes(status: &ClusterStatus) -> Vec<Finding> {
             format!("node {id} at {address} does not respond ({cause}): start or replace it");
         Some(Finding::bad("nodes", text))
     });
-    let mut findings: Vec<_> = down.collect();
+    let unmarked = status.nodes.iter().filter(|n| n.node.incarnation.0 == 0).map(|n| {
+        let text = format!(
+            "node {} has never run in this cluster. If its folder has data, that belongs to an \
+             earlier cluster with the same bootstrap list: keep the folder",
+            n.node.id
+        );
+        Finding::bad("identity", text)
+    });
+    let mut findings: Vec<_> = down.chain(unmarked).collect();
     let count = status.nodes.len();
     if count < 3 {
         findings.push(Finding::warn("nodes", format!("only {count}: surviving a failure needs 3")));

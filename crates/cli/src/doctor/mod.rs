@@ -73,7 +73,10 @@ impl DoctorArgs {
                 Ok::<_, Problem>(cluster::check(&status, &client.known_keyspaces()))
             };
             let findings = check().await?;
-            if !findings.iter().any(|f| f.level == Level::Bad && f.check == "shards") {
+            if !findings
+                .iter()
+                .any(|f| f.level == Level::Bad && matches!(f.check, "shards" | "identity"))
+            {
                 return Ok(findings);
             }
             tokio::time::sleep(RECHECK_AFTER).await;

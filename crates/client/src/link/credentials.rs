@@ -5,7 +5,9 @@ use std::sync::Arc;
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::Secret;
 use atoll_transport::Tls;
-use atoll_transport::link::{NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token};
+use atoll_transport::link::{
+    MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
+};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
 use atoll_wire::etcd::etcdserverpb::AuthenticateRequest;
@@ -27,22 +29,28 @@ enum Source {
         password: Secret,
         token: Mutex<CallToken>,
     },
-    Node(Option<Tls>),
+    Node(Option<Tls>, Option<Box<dyn Fn() -> String + Send + Sync>>),
 }
 
 /// The token of one call, if it has one.
 #[derive(Clone, PartialEq, Default)]
-pub struct CallToken(Option<AsciiMetadataValue>);
+pub struct CallToken {
+    token: Option<AsciiMetadataValue>,
+    member: Option<AsciiMetadataValue>,
+}
 
 impl CallToken {
     fn new(text: &str) -> Self {
-        Self(text.parse().ok())
+        Self { token: text.parse().ok(), member: None }
     }
 
     /// Returns a request that carries the token.
     pub fn request<T>(self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(mut token) = self.0 {
+        if let Some(member) = self.member {
+            request.metadata_mut().insert(MEMBER_METADATA, member);
+        }
+        if let Some(mut token) = self.token {
             token.set_sensitive(true);
             request.metadata_mut().insert("token", token);
         }
@@ -60,11 +68,19 @@ impl Credentials {
     /// Calls as a node: proven by its certificate, or without TLS by access to the peer port.
     #[must_use]
     pub fn node(tls: Option<Tls>) -> Self {
-        Self(Some(Arc::new(Source::Node(tls))))
+        Self(Some(Arc::new(Source::Node(tls, None))))
+    }
+
+    /// As [`Credentials::node`], for a running node: other clusters refuse its calls. `member`
+    /// returns the value of [`MEMBER_METADATA`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn member(tls: Option<Tls>, member: impl Fn() -> String + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(Source::Node(tls, Some(Box::new(member))))))
     }
 
     pub(crate) fn is_node(&self) -> bool {
-        matches!(self.0.as_deref(), Some(Source::Node(_)))
+        matches!(self.0.as_deref(), Some(Source::Node(..)))
     }
 
     /// Makes a call on `channel`, and once more with a new token if the node rejects the first.
@@ -86,8 +102,8 @@ impl Credentials {
         };
         let peer = rejection.metadata().get(PEER_ADDRESS_METADATA).and_then(|v| v.to_str().ok());
         let token = match (&**source, peer) {
-            (Source::Node(tls), Some(peer)) => {
-                CallToken::new(&request_node_token(peer, tls.as_ref()).await?)
+            (Source::Node(tls, _), Some(peer)) => {
+                source.node_token(&request_node_token(peer, tls.as_ref()).await?)
             }
             _ => source.token(channel, &token).await?,
         };
@@ -96,10 +112,18 @@ impl Credentials {
 }
 
 impl Source {
+    fn node_token(&self, text: &str) -> CallToken {
+        let member = match self {
+            Self::Node(_, Some(member)) => member().parse().ok(),
+            _ => None,
+        };
+        CallToken { member, ..CallToken::new(text) }
+    }
+
     /// Returns the current token, after a login if that is the `unusable` one.
     async fn token(&self, channel: &Channel, unusable: &CallToken) -> Result<CallToken, Failure> {
         let Self::Password { user, password, token } = self else {
-            return Ok(CallToken::new(NODE_CLAIM));
+            return Ok(self.node_token(NODE_CLAIM));
         };
         let mut token = token.lock().await;
         if *token == *unusable {
@@ -108,7 +132,9 @@ impl Source {
             *token = match auth.authenticate(AuthenticateRequest { name, password }).await {
                 Ok(response) => CallToken::new(&response.get_ref().token),
                 // Users are not enabled.
-                Err(status) if status.code() == tonic::Code::FailedPrecondition => CallToken(None),
+                Err(status) if status.code() == tonic::Code::FailedPrecondition => {
+                    CallToken::default()
+                }
                 Err(status) => return Err(failure(status)),
             };
         }

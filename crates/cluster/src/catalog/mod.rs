@@ -22,6 +22,7 @@
 
 pub mod balance;
 pub mod check;
+mod founding;
 mod in_sync;
 mod record;
 mod stream_subjects;
@@ -37,6 +38,7 @@ use atoll_raft::{InSyncRecord, Role};
 use atoll_state_machine::{Event, EventKind};
 use bytes::Bytes;
 
+pub use founding::Founding;
 pub use record::{
     ClusterRecord, KeyspaceRecord, NODE_PREFIX, NextRecord, NodeRecord, RECORD_VERSION, Record,
     RecordError, RecordKey, ShardRecord,

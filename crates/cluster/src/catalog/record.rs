@@ -49,7 +49,7 @@ pub enum RecordError {
 /// The cluster's identity: `meta/cluster`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterRecord {
-    /// Chosen at random at bootstrap; nodes of different clusters refuse each other.
+    /// A hash of the cluster's name and bootstrap list. See also [`Founding`](super::Founding).
     pub cluster_id: u64,
     /// The [`ClusterFormat`].
     pub format: u64,
@@ -104,7 +104,7 @@ impl NodeRecord {
     }
 
     /// The format, and the fields that this program doesn't know.
-    fn later_fields(&self) -> (ClusterFormat, Bytes) {
+    pub(super) fn later_fields(&self) -> (ClusterFormat, Bytes) {
         let mut r = Reader::new(self.unknown.clone());
         match r.varint("node format") {
             Ok(format) => (ClusterFormat(format), rest(&mut r).unwrap_or_default()),

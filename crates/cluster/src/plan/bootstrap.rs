@@ -9,7 +9,8 @@ use bytes::Bytes;
 
 use super::{put, unchanged};
 use crate::catalog::{
-    Catalog, ClusterRecord, KeyspaceRecord, NextRecord, NodeRecord, Record, RecordKey, ShardRecord,
+    Catalog, ClusterRecord, Founding, KeyspaceRecord, NextRecord, NodeRecord, Record, RecordKey,
+    ShardRecord,
 };
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, ShardOptions};
 use crate::placement::{self, Load};
@@ -38,16 +39,26 @@ pub struct BootstrapNode {
 /// `InvalidArgument` when there are no nodes, an id is 0 or given twice, or an address is given
 /// twice.
 pub fn bootstrap(cluster_id: u64, nodes: &[BootstrapNode]) -> Result<TxnOp, Failure> {
+    bootstrap_with_founding(cluster_id, Founding::NONE, nodes)
+}
+
+/// As [`bootstrap`], for a cluster that has its founding id from the first record on.
+///
+/// # Errors
+/// As [`bootstrap`].
+pub fn bootstrap_with_founding(
+    cluster_id: u64,
+    founding: Founding,
+    nodes: &[BootstrapNode],
+) -> Result<TxnOp, Failure> {
     check(nodes)?;
     let ids: Vec<NodeId> = nodes.iter().map(|n| n.id).collect();
     let system = Catalog::system_descriptor(&ids);
     let default = default_descriptor(&system);
+    let cluster =
+        ClusterRecord { cluster_id, format: ClusterFormat::NEWEST.0, unknown: Bytes::new() };
     let mut then = vec![
-        put(&Record::Cluster(ClusterRecord {
-            cluster_id,
-            format: ClusterFormat::NEWEST.0,
-            unknown: Bytes::new(),
-        })),
+        put(&Record::Cluster(cluster.with_founding(founding))),
         put(&Record::Next(NextRecord {
             keyspace: KeyspaceId(KeyspaceId::DEFAULT.0 + 1),
             shard: ShardId(default.shard.0 + 1),

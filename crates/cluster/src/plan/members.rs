@@ -195,6 +195,7 @@ pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>,
         if new.format() != record.format() {
             new = new.with_format(record.format());
         }
+        new = new.with_founding(record.founding());
         if new == at.record {
             return Ok(None);
         }

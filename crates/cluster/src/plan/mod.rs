@@ -20,14 +20,14 @@ mod upgrade;
 use atoll_base::{Code, Failure, Happened, Revision};
 use atoll_state_machine::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnStep};
 
-pub use bootstrap::{BootstrapNode, bootstrap};
+pub use bootstrap::{BootstrapNode, bootstrap, bootstrap_with_founding};
 pub use change::Change;
 pub use keyspace::{CreatePlan, create_keyspace, drop_keyspace, rename_keyspaces};
 pub use shards::{
     SHARDS_OF_CLUSTER_MAX, SplitPlan, can_split, finish_split, split, split_waits_for,
 };
 pub use spec::{KeyspaceSpec, NAME_BYTES_MAX, SHARDS_MAX, validate_name};
-pub use upgrade::upgrade;
+pub use upgrade::{add_founding, upgrade};
 
 use crate::catalog::{Record, RecordKey};
 

@@ -5,7 +5,9 @@ use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use bytes::Bytes;
 
 use super::{not_bootstrapped, put, unchanged};
-use crate::catalog::{Catalog, ClusterRecord, NODE_PREFIX, NodeRecord, Record, RecordKey};
+use crate::catalog::{
+    Catalog, ClusterRecord, Founding, NODE_PREFIX, NodeRecord, Record, RecordKey,
+};
 
 /// Plans to raise the cluster to the format `wanted`; `None` when it has it already. No node record
 /// may change meanwhile: a node that joins with an older build and this step exclude each other.
@@ -33,6 +35,17 @@ pub fn upgrade(catalog: &Catalog, wanted: ClusterFormat) -> Result<Option<TxnOp>
         then: vec![put(&Record::Cluster(record))],
         otherwise: Vec::new(),
     }))
+}
+
+/// Plans to give an upgraded cluster its founding id; `None` if it has one, or an older format.
+#[must_use]
+pub fn add_founding(catalog: &Catalog, founding: Founding) -> Option<TxnOp> {
+    let cluster = catalog.cluster_at()?;
+    (catalog.format() >= ClusterFormat::V3 && !catalog.founding()?.is_id()).then(|| TxnOp {
+        compares: vec![unchanged(&RecordKey::Cluster, Some(cluster.revision))],
+        then: vec![put(&Record::Cluster(cluster.record.clone().with_founding(founding)))],
+        otherwise: Vec::new(),
+    })
 }
 
 fn too_old(node: &NodeRecord, wanted: ClusterFormat) -> Failure {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_base::ShardId;
 use atoll_cluster::RequestBody;
-use atoll_cluster::plan::{BootstrapNode, bootstrap};
+use atoll_cluster::plan::{BootstrapNode, bootstrap_with_founding};
 use atoll_state_machine::{Command, Op};
 
 use super::node_context::{Caller, NodeContext};
@@ -30,7 +30,7 @@ pub(crate) async fn bootstrap_catalog(ctx: Arc<NodeContext>, nodes: Vec<Bootstra
         if ready.is_bootstrapped || ctx.is_stopping() {
             return;
         }
-        let op = match bootstrap(ctx.cluster, &nodes) {
+        let op = match bootstrap_with_founding(ctx.cluster, super::founding::draw(), &nodes) {
             Ok(op) => op,
             Err(failure) => {
                 tracing::error!(%failure, "can't bootstrap the cluster from this member list");

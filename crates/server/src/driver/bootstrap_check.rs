@@ -12,14 +12,15 @@
 //!   with instructions. Otherwise it marks its record, and only then votes.
 //! - **BOOT-3** If too few peers respond, the node waits and logs the reason.
 //!
-//! Not detected: an initial member that loses its folder after its first vote and before it marks
-//! its record, which it does as soon as the catalog exists.
+//! A node that bootstraps the cluster votes in shard 1 before it can mark its record, but in no
+//! other shard (FOUND-2).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, Incarnation, NodeId, ShardId};
 use atoll_client::{Bytes, Client, NodeRecord};
+use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_transport::Tls;
 use atoll_transport::link::{self, IsNew, ask_founding};
@@ -62,27 +63,27 @@ enum Probe {
     Unknown(String),
 }
 
-/// Waits until this node may vote (BOOT-1, BOOT-2). Cancel safe: yes.
+/// Waits until this node may vote (BOOT-1, BOOT-2), and returns its founding id. Cancel safe: yes.
 ///
 /// # Errors
 /// [`LostData`]: the node must never vote under this id.
 pub(super) async fn check_bootstrap(
     config: &NodeConfig,
     ctx: &NodeContext,
-) -> Result<(), LostData> {
+) -> Result<Founding, LostData> {
     let me = config.node_id;
     let others: Vec<&Member> = config.bootstrap.members.iter().filter(|m| m.node != me).collect();
     let mut client: Option<Client> = None;
     let mut rounds = 0_u32;
     loop {
         let waits_for = match probe_peers(ctx, config.tls.as_ref(), &others).await {
-            Probe::AllEmpty => return Ok(()),
+            Probe::AllEmpty => return Ok(Founding::PENDING),
             Probe::Unknown(why) => why,
             Probe::HasData => match catalog(&mut client, config, &others).await {
                 Ok((client, catalog)) => match check_record(config, ctx.cluster, &catalog)? {
-                    None => return Ok(()),
+                    None => return Ok(Founding::PENDING),
                     Some(record) => match client.put_node(&record).await {
-                        Ok(()) => return Ok(()),
+                        Ok(()) => return Ok(record.founding()),
                         Err(failure) => format!("its mark in the catalog: {failure}"),
                     },
                 },
@@ -176,7 +177,8 @@ fn check_record(
         http_address: member.http.clone(),
         unknown: Bytes::new(),
     };
-    Ok(own.map(|member| record(member).with_format(ClusterFormat::NEWEST)))
+    let founding = catalog.founding().unwrap_or_default();
+    Ok(own.map(|member| record(member).with_format(ClusterFormat::NEWEST).with_founding(founding)))
 }
 
 /// The handler for probes: this node is empty during its own check, or while its log of shard 1 has
@@ -187,7 +189,7 @@ pub(super) fn is_new(ctx: &Arc<NodeContext>) -> IsNew {
     Arc::new(move || {
         let ctx = ctx.upgrade();
         Box::pin(async move {
-            let Some(ctx) = ctx else { return false };
+            let Some(ctx) = ctx.filter(|ctx| !ctx.founding().is_id()) else { return false };
             if ctx.is_bootstrap_check_pending() {
                 return true;
             }

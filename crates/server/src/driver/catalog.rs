@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::auth::Auth;
+use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
 use atoll_node::Input;
 use atoll_raft::Role;
@@ -19,6 +20,8 @@ use super::lanes::Lanes;
 pub(crate) struct Readiness {
     /// This node has the cluster's initial records.
     pub(crate) is_bootstrapped: bool,
+    /// This initial member has yet to mark its record, and waits with its replicas (FOUND-2).
+    pub(crate) is_unmarked: bool,
     /// This node leads shard 1.
     pub(crate) leads_system: bool,
     /// The local replica of shard 1 knows a leader.
@@ -36,7 +39,7 @@ pub(crate) struct Readiness {
 impl Readiness {
     /// Whether the node can serve clients: it has the catalog and receives updates.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_bootstrapped && (self.has_leader || self.is_followed)
+        self.is_bootstrapped && !self.is_unmarked && (self.has_leader || self.is_followed)
     }
 }
 
@@ -58,6 +61,8 @@ struct State {
     in_sync_sent: Revision,
     /// The last `Input::CatalogSummary`.
     summary_sent: Option<(ClusterFormat, Option<KeyspaceId>)>,
+    /// Descriptors that the lanes get once this node's record is marked.
+    withheld: BTreeMap<ShardId, Descriptor>,
     leaders: BTreeMap<ShardId, NodeId>,
     /// For each dropped keyspace, the lanes that have released its replicas.
     dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
@@ -67,6 +72,7 @@ impl CatalogView {
     pub(crate) fn new(node: NodeId) -> Self {
         let readiness = Readiness {
             is_bootstrapped: false,
+            is_unmarked: false,
             leads_system: false,
             has_leader: false,
             is_member: true,
@@ -126,6 +132,10 @@ impl CatalogView {
 
     /// Replaces the view with a catalog fetched from other nodes, if that is newer.
     pub(super) fn adopt(&self, catalog: Catalog, links: &Links, lanes: &Lanes) {
+        // A build from before format 3 serves its catalog to any node (FOUND-1).
+        if !catalog.admits(self.node, links.foundings().borrow().own) {
+            return;
+        }
         let mut state = self.lock();
         if catalog.revision() > state.catalog.revision() {
             let is_changed = |d: &&Descriptor| {
@@ -148,7 +158,7 @@ impl CatalogView {
     fn notify_lanes(
         &self,
         mut state: MutexGuard<'_, State>,
-        changed: BTreeMap<ShardId, Descriptor>,
+        mut changed: BTreeMap<ShardId, Descriptor>,
         links: &Links,
         lanes: &Lanes,
     ) {
@@ -171,6 +181,16 @@ impl CatalogView {
         // witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == self.node && m.role == Role::Voter;
         let is_member = system.is_none_or(|d| d.members.iter().any(votes));
+        let recorded: BTreeMap<_, _> =
+            state.catalog.nodes().map(|n| (n.id, n.founding())).collect();
+        let is_unmarked = recorded.get(&self.node) == Some(&Founding::PENDING);
+        links.foundings().send_if_modified(|known| {
+            std::mem::replace(&mut known.recorded, recorded) != known.recorded
+        });
+        state.withheld.append(&mut changed);
+        if !is_unmarked {
+            changed = std::mem::take(&mut state.withheld);
+        }
         let in_sync = state.catalog.in_sync_since(state.in_sync_sent);
         state.in_sync_sent = state.catalog.revision();
         let jobs = state.catalog.keyspace(atoll_cluster::job::KEYSPACE).map(|at| at.record.id);
@@ -192,6 +212,7 @@ impl CatalogView {
         // Always notifies, since tasks also wait here for other catalog changes.
         self.readiness.send_modify(|r| {
             r.is_bootstrapped = is_bootstrapped;
+            r.is_unmarked = is_unmarked;
             r.is_member = is_member;
             r.format = format;
             r.is_removed = is_removed;

@@ -1,10 +1,12 @@
-//! Applies the cluster format: first to the data folder, then to links and lanes. So no lane writes
-//! data that an older build could still try to open.
+//! Applies the cluster format and the founding id: first to the data folder, then to links and
+//! lanes. So no lane writes data that an older build could still try to open.
 
 use std::sync::Arc;
 
 use atoll_base::ClusterFormat;
+use atoll_cluster::catalog::Founding;
 use atoll_node::Input;
+use atoll_storage::EngineError;
 
 use super::identity::DataFolder;
 use super::node_context::NodeContext;
@@ -31,20 +33,38 @@ impl NodeContext {
 pub(super) async fn follow(ctx: Arc<NodeContext>, folder: Arc<DataFolder>) {
     let mut readiness = ctx.catalog.readiness();
     loop {
-        let known = ctx.format();
-        let Ok(newer) = readiness.wait_for(|r| r.format > known).await.map(|r| r.format) else {
-            return;
-        };
-        if let Err(why) = raise(newer, &folder).await {
-            ctx.fatal_error.send_replace(Some(why));
+        readiness.mark_unchanged();
+        let (format, found) = ctx.catalog.with(|catalog| (catalog.format(), catalog.founding()));
+        let (format, own) = (format.max(ctx.format()), ctx.founding());
+        // A catalog that is being replayed may be from before the upgrade.
+        let founding = found.filter(|it| it.is_id() || !own.is_id()).unwrap_or(own);
+        if (format, founding) != (ctx.format(), own) {
+            if let Err(why) = raise(format, founding, &ctx, &folder).await {
+                ctx.fatal_error.send_replace(Some(why));
+                return;
+            }
+            ctx.set_founding(founding);
+            ctx.set_format(format);
+            tracing::info!(format = format.0, "cluster format raised, with {founding}");
+        }
+        if readiness.changed().await.is_err() {
             return;
         }
-        ctx.set_format(newer);
-        tracing::info!(format = newer.0, "cluster format raised");
     }
 }
 
-async fn raise(format: ClusterFormat, folder: &Arc<DataFolder>) -> Result<(), String> {
+async fn raise(
+    format: ClusterFormat,
+    founding: Founding,
+    ctx: &NodeContext,
+    folder: &Arc<DataFolder>,
+) -> Result<(), String> {
+    let own = ctx.founding();
+    if own.is_id() && own != founding {
+        return Err(format!(
+            "the data folder has files of two clusters: IDENTITY has {own}, the catalog {founding}"
+        ));
+    }
     if format > ClusterFormat::NEWEST {
         let newest = ClusterFormat::NEWEST;
         return Err(format!(
@@ -52,7 +72,14 @@ async fn raise(format: ClusterFormat, folder: &Arc<DataFolder>) -> Result<(), St
              with a newer one"
         ));
     }
-    let folder = folder.clone();
-    let written = tokio::task::spawn_blocking(move || folder.raise_format(format));
-    written.await.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())
+    let (folder, engine) = (folder.clone(), ctx.engine.clone());
+    let written = tokio::task::spawn_blocking(move || {
+        // After a restart, only the catalog shows which peers may still lack the id.
+        match engine.persist() {
+            Ok(()) | Err(EngineError::DiskFull { .. }) => {}
+            Err(error) => return Err(error.to_string()),
+        }
+        folder.raise_format(format, founding).map_err(|error| error.to_string())
+    });
+    written.await.map_err(|panic| panic.to_string())?
 }

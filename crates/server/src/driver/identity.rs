@@ -1,15 +1,16 @@
 //! The identity and the exclusive lock of a data folder.
 //!
 //! `IDENTITY` records the node, the cluster and the format. It is written first. Later only the
-//! format changes: it is raised before any data of that format is written. The running process
-//! holds `LOCK`. `REMOVED` marks a node that the cluster removed, which must not restart with this
-//! data.
+//! founding id is added, and the format is raised before any data of that format is written. The
+//! running process holds `LOCK`. `REMOVED` marks a node that the cluster removed, which must not
+//! restart with this data.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use atoll_base::{ClusterFormat, NodeId};
+use atoll_cluster::catalog::Founding;
 use atoll_storage::{Disk, RealDisk};
 
 /// The contents of `IDENTITY`.
@@ -17,6 +18,7 @@ use atoll_storage::{Disk, RealDisk};
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: u64,
+    pub(crate) founding: Founding,
     pub(crate) origin: Origin,
     /// The newest format that the folder may contain.
     pub(crate) format: ClusterFormat,
@@ -141,11 +143,15 @@ impl DataFolder {
         Ok(identity)
     }
 
-    /// Raises the recorded format to at least `format`.
-    pub(crate) fn raise_format(&self, format: ClusterFormat) -> Result<(), FolderError> {
+    /// Raises the recorded format to at least `format`, and records the founding id.
+    pub(crate) fn raise_format(
+        &self,
+        format: ClusterFormat,
+        founding: Founding,
+    ) -> Result<(), FolderError> {
         match self.identity()? {
-            Some(known) if known.format < format => self
-                .write(Identity { format, ..known })
+            Some(known) if known.format < format || known.founding != founding => self
+                .write(Identity { format: format.max(known.format), founding, ..known })
                 .map_err(|source| self.failed("writing IDENTITY", source)),
             _ => Ok(()),
         }
@@ -157,8 +163,9 @@ impl DataFolder {
             Origin::Joined => "joined",
         };
         let text = format!(
-            "atoll data folder\nformat {}\nnode {}\ncluster {:016x}\norigin {origin}\n",
-            identity.format, identity.node, identity.cluster
+            "atoll data folder\nformat {}\nnode {}\ncluster {:016x}\norigin {origin}\n\
+             founding {:016x}\n",
+            identity.format, identity.node, identity.cluster, identity.founding.0
         );
         let temporary = self.path.join("IDENTITY.new");
         let mut file = File::create(&temporary)?;
@@ -184,6 +191,10 @@ impl DataFolder {
             format,
             node: NodeId(number("node", 10).ok_or_else(|| unreadable("it has no node"))?),
             cluster: number("cluster", 16).ok_or_else(|| unreadable("it has no cluster"))?,
+            founding: match (field("founding"), number("founding", 16)) {
+                (Some(_), None) => return Err(unreadable("its founding id is not a number")),
+                (_, id) => id.map_or(Founding::NONE, Founding),
+            },
             origin: match field("origin").map(str::trim) {
                 None | Some("founded") => Origin::Bootstrapped,
                 Some("joined") => Origin::Joined,
@@ -211,6 +222,7 @@ mod tests {
         let identity = Identity {
             node: NodeId(2),
             cluster: 0xabc,
+            founding: Founding::PENDING,
             origin: Origin::Joined,
             format: ClusterFormat::V1,
         };
@@ -221,9 +233,10 @@ mod tests {
         assert_eq!(folder.claim(other).unwrap(), identity, "the first cluster id stays");
         let error = folder.claim(Identity { node: NodeId(3), ..other }).unwrap_err();
         assert!(error.to_string().contains("belongs to node 2, this is node 3"), "{error}");
-        folder.raise_format(ClusterFormat::V2).unwrap();
-        folder.raise_format(ClusterFormat::V1).unwrap();
-        let raised = Identity { format: ClusterFormat::V2, ..identity };
+        let founding = Founding(0xdef);
+        folder.raise_format(ClusterFormat::V2, founding).unwrap();
+        folder.raise_format(ClusterFormat::V1, founding).unwrap();
+        let raised = Identity { format: ClusterFormat::V2, founding, ..identity };
         assert_eq!(folder.identity().unwrap(), Some(raised), "it never goes down");
         let removed = folder.mark_removed(NodeId(2)).unwrap().to_string();
         assert_eq!(folder.identity_of(NodeId(2)).unwrap_err().to_string(), removed);

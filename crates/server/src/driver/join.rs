@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry};
 use atoll_client::Client;
 use atoll_cluster::Catalog;
+use atoll_cluster::catalog::Founding;
 
 use crate::config::NodeConfig;
 
@@ -30,8 +31,8 @@ pub(crate) enum JoinError {
     TooNew { format: ClusterFormat },
 }
 
-/// Fetches the id of the cluster at the `join` addresses.
-pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<u64, JoinError> {
+/// Fetches the ids of the cluster at the `join` addresses.
+pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<(u64, Founding), JoinError> {
     let unreachable = |source| JoinError::Unreachable { join: config.join.join(","), source };
     let client = Client::builder().addresses(&config.join).tls(config.tls.clone()).as_node();
     let client = client.start().map_err(unreachable)?;
@@ -44,7 +45,7 @@ pub(super) async fn cluster_to_join(config: &NodeConfig) -> Result<u64, JoinErro
         let (node, address) = (config.node_id, known.client_address.clone());
         return Err(JoinError::Taken { node, address });
     }
-    let cluster = catalog.cluster().map(|c| c.cluster_id);
+    let cluster = catalog.cluster().map(|c| c.cluster_id).zip(catalog.founding());
     Ok(cluster.expect("a client that is connected knows the cluster"))
 }
 

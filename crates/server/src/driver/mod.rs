@@ -62,6 +62,7 @@ mod counts;
 mod disk_full;
 mod disk_reserve;
 mod format;
+mod founding;
 mod guarded;
 mod identity;
 mod in_sync;

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, LaneId, NodeId, ShardId};
+use atoll_cluster::catalog::Founding;
 use atoll_cluster::plan::BootstrapNode;
 use atoll_cluster::{Catalog, RequestBody};
 use atoll_node::{Lane, LaneConfig, LaneStart, Limits, Maintenance, OpenError, RaftSettings};
@@ -25,7 +26,6 @@ use super::clock::Clock;
 use super::counts::RaftCounts;
 use super::disk_full::{DiskFullState, Observer};
 use super::disk_reserve::DiskReserve;
-use super::format;
 use super::guarded::{GuardedEngine, Peers};
 use super::identity::{DataFolder, FolderError, Identity, Origin};
 use super::join::{JoinError, cluster_to_join};
@@ -33,12 +33,14 @@ use super::lanes::Lanes;
 use super::metrics::Metrics;
 use super::node_context::{Caller, NodeContext, PeerInbox};
 use super::pause::Pause;
+use super::records_file::RecordsFile;
 use super::response_router::ResponseRouter;
 use super::settle::Reports;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
 use super::threads::{self, Running};
 use super::work::{LogQueue, MaintenanceQueue};
+use super::{format, founding};
 use crate::config::NodeConfig;
 
 /// How long a stopping node waits for its leadership transfers.
@@ -70,6 +72,11 @@ pub(crate) enum StartError {
          that was never used, then drain and remove this id"
     )]
     LostLog { path: String },
+    #[error(
+        "data folder {path} has replicas but no IDENTITY file, so their cluster is unknown: \
+         restore the file, or use a new folder"
+    )]
+    LostIdentity { path: String },
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(transparent)]
@@ -108,6 +115,9 @@ impl Node {
         let Identified { identity, is_verified } = identity(config, &folder).await?;
         let reserve = DiskReserve::open(folder.path(), config.disk_reserve_bytes);
         let opened = open(folder.path(), config, identity)?;
+        if !is_verified && !opened.recovered.shards.is_empty() {
+            return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
+        }
         for warning in &opened.recovered.warnings {
             tracing::warn!("log: {warning}");
         }
@@ -117,6 +127,7 @@ impl Node {
             tracing::error!("new data is refused: {}", failure.message);
             ctx.disk_full.set(Observer::Maintenance, Some(failure), &ctx.lanes);
         }
+        ctx.set_founding(identity.founding);
         ctx.set_format(identity.format);
         let initial_members = match identity.origin {
             Origin::Bootstrapped => initial_members(config),
@@ -214,17 +225,22 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
         return Ok(Identified { identity, is_verified: true });
     }
     if config.is_joining() {
-        let cluster = cluster_to_join(config).await?;
+        if !RecordsFile::new(folder.path()).read().is_ok_and(|kept| kept == Default::default()) {
+            return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
+        }
+        let (cluster, founding) = cluster_to_join(config).await?;
         let identity = folder.claim(Identity {
             node,
             cluster,
+            founding,
             origin: Origin::Joined,
             format: ClusterFormat::V1,
         })?;
         return Ok(Identified { identity, is_verified: true });
     }
     let cluster = config.bootstrap.cluster_id(&config.cluster_name);
-    let new = Identity { node, cluster, origin: Origin::Bootstrapped, format: ClusterFormat::V1 };
+    let (founding, origin) = (Founding::PENDING, Origin::Bootstrapped);
+    let new = Identity { node, cluster, founding, origin, format: ClusterFormat::V1 };
     if config.bootstrap.members.len() > 1 {
         return Ok(Identified { identity: new, is_verified: false });
     }
@@ -239,19 +255,23 @@ async fn begin(
     identity: Identity,
     initial_members: Vec<BootstrapNode>,
 ) {
+    let nodes: Vec<NodeId> = initial_members.iter().map(|n| n.id).collect();
     if ctx.is_bootstrap_check_pending() {
         let verified = check_bootstrap(&config, &ctx).await.map_err(|e| e.to_string());
-        let claimed = verified.and_then(|()| folder.claim(identity).map_err(|e| e.to_string()));
-        if let Err(why) = claimed {
-            ctx.fatal_error.send_replace(Some(why));
-            return;
+        let claim = |founding| folder.claim(Identity { founding, ..identity });
+        match verified.and_then(|founding| claim(founding).map_err(|e| e.to_string())) {
+            Ok(claimed) => ctx.set_founding(claimed.founding),
+            Err(why) => return drop(ctx.fatal_error.send_replace(Some(why))),
         }
-        let nodes: Vec<NodeId> = initial_members.iter().map(|n| n.id).collect();
         ctx.lanes.describe(&[Catalog::system_descriptor(&nodes)]);
         ctx.bootstrap_check_pending.send_replace(false);
     }
-    bootstrap_catalog(ctx.clone(), initial_members).await;
-    leave(&ctx, &folder).await;
+    tokio::join!(
+        bootstrap_catalog(ctx.clone(), initial_members),
+        founding::add_after_upgrade(&ctx),
+        founding::stop_if_replaced(&ctx, nodes),
+        leave(&ctx, &folder),
+    );
 }
 
 /// Waits until the cluster removes this node, marks its folder, and triggers shutdown.

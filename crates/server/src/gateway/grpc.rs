@@ -151,7 +151,7 @@ pub(crate) fn own_client(
     let members = &config.bootstrap.members;
     let (own, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node == config.node_id);
     let others = others.iter().map(|m| &m.client).chain(&config.join);
-    let mut builder = Client::builder().addresses(others).tls(config.tls.clone()).as_node();
+    let mut builder = ctx.client_builder(config).addresses(others);
     for member in own {
         builder = builder.local(&member.client, link.clone());
     }

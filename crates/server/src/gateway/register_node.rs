@@ -1,4 +1,4 @@
-//! Registers this node's addresses and supported formats in the catalog.
+//! Registers this node's addresses, supported formats and founding id in the catalog.
 //!
 //! The bootstrap list supplies the initial addresses. A node that joins, or restarts with other
 //! addresses, writes its own record. Its peers learn them from the catalog.
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, ShardId};
 use atoll_client::{Bytes, Client, NodeRecord, when};
-use atoll_cluster::catalog::{Record, RecordKey};
+use atoll_cluster::catalog::{Founding, Record, RecordKey};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
 
@@ -21,11 +21,21 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The pause before the record is compared again.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// Waits for the catalog and corrects this node's record, if that is needed.
+/// Registers this node once its folder names a cluster (FOUND-2), and again when an upgrade adds
+/// the founding id.
 pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
+    let mut founding = Founding::PENDING;
+    while !founding.is_id() {
+        founding = ctx.founding_after(founding).await;
+        register(&config, &ctx, &client).await;
+    }
+}
+
+/// Waits for the catalog and corrects this node's record, if that is needed.
+async fn register(config: &NodeConfig, ctx: &Arc<NodeContext>, client: &Client) {
     let Some(member) = config.bootstrap.member(config.node_id) else { return };
     if config.is_joining() {
-        return join(config.node_id, member, &ctx, &client).await;
+        return join(config.node_id, member, ctx, client).await;
     }
     let mut readiness = ctx.catalog.readiness();
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
@@ -34,10 +44,10 @@ pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: 
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
-        if is_current(&known, member) {
+        if is_current(&known, member) && known.founding() == ctx.founding() {
             return;
         }
-        match correct(&ctx, &client, known, member).await {
+        match correct(ctx, client, known, member).await {
             Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
             Ok(true) => {
                 let at = &member.client;
@@ -62,7 +72,8 @@ async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
         http_address: member.http.clone(),
         unknown: Bytes::new(),
     }
-    .with_format(ClusterFormat::NEWEST);
+    .with_format(ClusterFormat::NEWEST)
+    .with_founding(ctx.founding());
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
@@ -101,7 +112,8 @@ async fn correct(
         http_address: member.http.clone(),
         ..known
     };
-    let after = Record::Node(after.with_format(ClusterFormat::NEWEST));
+    let after =
+        Record::Node(after.with_format(ClusterFormat::NEWEST).with_founding(ctx.founding()));
     let unchanged = when::value_is(key.clone(), before);
     if !ctx.catalog.readiness().borrow().leads_system {
         let system = client.keyspace("system").with_timeout(PAUSE);

@@ -28,6 +28,7 @@ mod doctor;
 mod etcd;
 mod expiry;
 mod faults;
+mod founding;
 mod from_data;
 mod grpc_fields;
 mod hostile;

@@ -15,6 +15,9 @@ use crate::tls::Tls;
 
 /// The token that a node sends until it has been issued one.
 pub const NODE_CLAIM: &str = "node";
+/// The metadata in which a node names its cluster id, founding id and node id: hexadecimal numbers,
+/// separated by spaces.
+pub const MEMBER_METADATA: &str = "atoll-member";
 /// The metadata in which a refusal of [`NODE_CLAIM`] names the peer port.
 pub const PEER_ADDRESS_METADATA: &str = "atoll-peer-address";
 

@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
+use super::foundings::{FOREIGN, Foundings};
 use super::queue::{Queue, QueueBounds, framed};
 use super::stats::{LinkStats, add};
 use super::subjects::{SubjectLink, SubjectSink};
@@ -47,6 +48,7 @@ pub struct Links {
     alive: Arc<Liveness>,
     peers: RwLock<BTreeMap<NodeId, Link>>,
     format: watch::Sender<ClusterFormat>,
+    foundings: watch::Sender<Foundings>,
     subjects: OnceLock<Arc<dyn SubjectSink>>,
     stop: watch::Sender<bool>,
     /// Set by `isolate`, cleared by `rejoin`.
@@ -114,6 +116,7 @@ impl Links {
             alive: Arc::new(Liveness::new(sink)),
             peers: RwLock::default(),
             format: watch::Sender::new(ClusterFormat::V1),
+            foundings: watch::Sender::default(),
             subjects: OnceLock::new(),
             stop: watch::Sender::new(false),
             isolated: watch::Sender::new(false),
@@ -149,6 +152,12 @@ impl Links {
     /// that builds that don't support it refuse them.
     pub fn set_format(&self, format: ClusterFormat) {
         self.format.send_if_modified(|known| std::mem::replace(known, format) != format);
+    }
+
+    /// The founding ids. Inbound links are checked again when this node's own changes.
+    #[must_use]
+    pub fn foundings(&self) -> &watch::Sender<Foundings> {
+        &self.foundings
     }
 
     /// The counters.
@@ -195,6 +204,7 @@ impl Links {
             addresses,
             failures: 0,
             format: self.format.subscribe(),
+            foundings: self.foundings.clone(),
             stop: self.stop.subscribe(),
             isolated: self.isolated.subscribe(),
         };
@@ -355,6 +365,7 @@ struct Owner {
     /// Connections that have failed; selects the address of the next one.
     failures: usize,
     format: watch::Receiver<ClusterFormat>,
+    foundings: watch::Sender<Foundings>,
     stop: watch::Receiver<bool>,
     isolated: watch::Receiver<bool>,
 }
@@ -391,6 +402,12 @@ impl Owner {
             self.traffic.disconnected();
             if matches!(self.traffic, Traffic::Consensus(_)) {
                 self.alive.outbound(self.to, false);
+                self.foundings.send_if_modified(|known| match &error {
+                    LinkError::Refused(why) if why.starts_with(FOREIGN) => {
+                        known.foreign.insert(self.to)
+                    }
+                    _ => known.foreign.remove(&self.to),
+                });
             }
             if began.elapsed() > self.settings.backoff_max {
                 pause = self.settings.backoff_min;
@@ -443,6 +460,7 @@ impl Owner {
         let on_alive = || {
             if matches!(self.traffic, Traffic::Consensus(_)) {
                 self.alive.outbound(self.to, true);
+                self.foundings.send_if_modified(|known| known.foreign.remove(&self.to));
             }
         };
         tokio::select! {
@@ -463,7 +481,10 @@ impl Owner {
             Traffic::Subjects(link) => link.next_connection().0,
             Traffic::Consensus(_) | Traffic::Bulk(_) => 0,
         };
+        let foundings = self.foundings.borrow();
         let hello = Hello {
+            founding: foundings.own.0,
+            recipient_founding: foundings.recorded.get(&self.to).map(|it| it.0),
             cluster: self.identity.cluster,
             from: self.identity.node.0,
             to: self.to.0,

@@ -125,8 +125,36 @@ impl Receiver {
     }
 
     async fn take_all(&self, link: &mut Accepted) -> Result<(), Ended> {
+        let (frames, hello) = timeout(GREETING_MAX, self.greet(link)).await??;
+        let mut foundings = self.links.foundings().subscribe();
+        let refused = async {
+            let (mut own, mut why) = (None, None);
+            let refuses = |known: &super::Foundings| {
+                if own.replace(known.own) != Some(known.own) {
+                    why = known.refusal(&hello);
+                }
+                why.is_some()
+            };
+            let _ = foundings.wait_for(refuses).await;
+            why
+        };
+        tokio::select! {
+            // Before the first frame, and again when this node learns an id.
+            biased;
+            why = tokio::task::coop::unconstrained(refused) => {
+                Err(Ended::Refused(why.unwrap_or_default()))
+            }
+            ended = self.take_frames(link, frames, hello) => ended,
+        }
+    }
+
+    async fn take_frames(
+        &self,
+        link: &mut Accepted,
+        mut frames: Frames,
+        hello: Hello,
+    ) -> Result<(), Ended> {
         let settings = self.links.settings();
-        let (mut frames, hello) = timeout(GREETING_MAX, self.greet(link)).await??;
         let from = NodeId(hello.from);
         if hello.subjects != 0 {
             return self.take_subjects(link, frames, hello).await;

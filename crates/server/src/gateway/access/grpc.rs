@@ -42,6 +42,7 @@ pub(in crate::gateway) async fn serve<F: Future<Output = Response<OutgoingBody>>
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> F,
 ) -> Result<Response<OutgoingBody>, Status> {
+    login.access().ctx.check_member(request.headers()).map_err(|failure| to_status(&failure))?;
     let (mut head, mut body) = request.into_parts();
     head.extensions.insert(login.clone());
     let path = head.uri.path();

@@ -1,0 +1,131 @@
+//! The founding id, which tells apart clusters that began with the same bootstrap list.
+//!
+//! The leader of shard 1 draws it for the catalog's first records, or after an upgrade to format 3.
+//! Each node stores it in its data folder, and then confirms that in its own record. So the catalog
+//! knows which nodes may still lack it: any other node without it belongs to another cluster.
+
+use std::fmt;
+
+use atoll_base::codec::{Reader, Writer};
+use atoll_base::{Incarnation, NodeId};
+use bytes::Bytes;
+
+use super::{Catalog, ClusterRecord, NodeRecord};
+
+/// A founding id, or the reason why there is none.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Founding(pub u64);
+
+impl Founding {
+    /// The cluster began before format 3.
+    pub const NONE: Self = Self(0);
+    /// A new data folder that has not seen a catalog yet.
+    pub const PENDING: Self = Self(1);
+
+    /// Makes an id of a random number.
+    #[must_use]
+    pub fn from_random(number: u64) -> Self {
+        Self(number.max(2))
+    }
+
+    /// Whether it identifies a cluster.
+    #[must_use]
+    pub fn is_id(self) -> bool {
+        self.0 > 1
+    }
+
+    fn read(fields: Bytes) -> Self {
+        Reader::new(fields).u64_fixed("founding id").map_or(Self::NONE, Self)
+    }
+
+    /// Replaces the first of `fields`. Records before format 3 stay as they are.
+    fn write(self, mut w: Writer, fields: &[u8]) -> Bytes {
+        match self.is_id() {
+            true => w.u64_fixed(self.0).raw(fields.get(8..).unwrap_or_default()),
+            false => w.raw(fields),
+        };
+        w.finish().into()
+    }
+}
+
+impl fmt::Display for Founding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::NONE => f.write_str("data from before format 3"),
+            Self::PENDING => f.write_str("a new data folder"),
+            Self(id) => write!(f, "founding id {id:016x}"),
+        }
+    }
+}
+
+impl ClusterRecord {
+    pub(crate) fn with_founding(self, founding: Founding) -> Self {
+        Self { unknown: founding.write(Writer::default(), &self.unknown), ..self }
+    }
+}
+
+impl NodeRecord {
+    /// What the node's data folder had when the node last wrote this record.
+    #[must_use]
+    pub fn founding(&self) -> Founding {
+        match self.incarnation {
+            Incarnation::ZERO => Founding::PENDING,
+            _ => Founding::read(self.later_fields().1),
+        }
+    }
+
+    /// The same record with `founding`, if that is an id.
+    #[must_use]
+    pub fn with_founding(self, founding: Founding) -> Self {
+        if !founding.is_id() {
+            return self;
+        }
+        let ((format, rest), mut w) = (self.later_fields(), Writer::default());
+        w.varint(format.0);
+        Self { unknown: founding.write(w, &rest), ..self }
+    }
+}
+
+impl Catalog {
+    /// The cluster's founding id; `None` while the view is empty.
+    #[must_use]
+    pub fn founding(&self) -> Option<Founding> {
+        self.cluster().map(|record| Founding::read(record.unknown.clone()))
+    }
+
+    /// Whether a data folder of `node` with `founding` belongs to this catalog's cluster.
+    #[must_use]
+    pub fn admits(&self, node: NodeId, founding: Founding) -> bool {
+        [self.founding(), self.node(node).map(NodeRecord::founding)].contains(&Some(founding))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::ClusterFormat;
+
+    use super::*;
+    use crate::plan::tests::{carry_out, cluster};
+    use crate::plan::{self, members};
+
+    #[test]
+    fn node_may_lack_the_id_only_until_it_confirms_it() {
+        let ((mut catalog, mut present), id) = (cluster(3), Founding(0x0102));
+        let txn = plan::add_founding(&catalog, id).unwrap();
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+        assert_eq!(plan::add_founding(&catalog, Founding(9)), None);
+        for (node, has) in [(NodeId(2), Founding::NONE), (NodeId(3), id)] {
+            let known = catalog.node(node).unwrap().clone().with_format(ClusterFormat::V3);
+            let record = NodeRecord { incarnation: Incarnation(1), ..known }.with_founding(has);
+            let txn = members::put_node(&catalog, &record).unwrap().unwrap();
+            assert!(carry_out(&mut catalog, &txn, &mut present));
+        }
+        assert_eq!(catalog.cluster().unwrap().unknown[..], [2, 1, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(catalog.node(NodeId(3)).unwrap().unknown[..], [3, 2, 1, 0, 0, 0, 0, 0, 0]);
+        let admitted = |it| [1, 2, 3, 4].map(|node| catalog.admits(NodeId(node), it));
+        assert_eq!(admitted(id), [true; 4]);
+        assert_eq!(admitted(Founding(9)), [false; 4]);
+        assert_eq!(admitted(Founding::PENDING), [true, false, false, false]);
+        assert_eq!(admitted(Founding::NONE), [false, true, false, false]);
+    }
+}
