@@ -51,19 +51,17 @@ impl Client {
     ) -> Result<Descriptor, Failure> {
         let (key, pins) = (key.into(), Mutex::default());
         let result = replan(|| self.merge_step(keyspace, &key, &pins)).await;
-        if result.is_err() {
-            for (shard, pin) in pins.into_inner() {
-                let plan = |catalog: &Catalog| balance::restore_pin(catalog, shard, pin);
-                if let Err(failure) = self.change_if_needed(plan, self.default_deadline()).await {
-                    tracing::warn!(%shard, %failure, "shard may stay pinned after a failed merge");
-                }
+        for (shard, pin) in pins.into_inner() {
+            let plan = |catalog: &Catalog| balance::restore_pin(catalog, shard, pin);
+            if let Err(failure) = self.change_if_needed(plan, self.default_deadline()).await {
+                tracing::warn!(%shard, %failure, "shard may stay pinned after a merge");
             }
         }
         result
     }
 
-    /// Takes the next step, or returns the merged shard. Moving a shard pins it: `pins` receives
-    /// the previous pins of such shards.
+    /// Takes the next step, or returns the merged shard. Shards on different nodes are pinned:
+    /// `pins` receives their previous pins.
     async fn merge_step(
         &self,
         keyspace: &str,
@@ -83,14 +81,17 @@ impl Client {
         self.check_members(left, "merged").await?;
         self.check_members(right, "merged").await?;
         self.check_lease_ids(keyspace, [left, right]).await?;
-        let moved = self.colocate([left, right]).await;
-        if moved != Ok(false) {
-            pins.lock()
-                .await
-                .entry(right.shard)
-                .or_insert(catalog.balance().shard(right.shard).pin);
-        }
-        if !moved? && let Some(txn) = merge::begin(&catalog, keyspace, key)? {
+        let is_on =
+            |a: &Descriptor, b: &Descriptor| a.members.iter().all(|m| b.role_of(m.node).is_some());
+        if !is_on(left, right) || !is_on(right, left) {
+            // The move makes the nodes uneven, and the balancer would then move the left shard.
+            for shard in [left.shard, right.shard] {
+                pins.lock().await.entry(shard).or_insert(catalog.balance().shard(shard).pin);
+                let plan = |c: &Catalog| Ok(balance::with_pin(c, shard, Pin::Members, None));
+                self.change_if_needed(plan, self.default_deadline()).await?;
+            }
+            self.colocate([left, right]).await?;
+        } else if let Some(txn) = merge::begin(&catalog, keyspace, key)? {
             self.commit_catalog_txn(txn, self.default_deadline()).await?;
         }
         Ok(None)
@@ -144,8 +145,8 @@ impl Client {
         }
     }
 
-    /// Moves the right shard to the nodes of the left one. Returns false if it was already there.
-    async fn colocate(&self, [left, right]: [&Descriptor; 2]) -> Result<bool, Failure> {
+    /// Moves the right shard to the nodes of the left one.
+    async fn colocate(&self, [left, right]: [&Descriptor; 2]) -> Result<(), Failure> {
         let has = |shard: &Descriptor, node| shard.members.iter().any(|m| m.node == node);
         let mut added: Vec<_> = left.members.iter().filter(|m| !has(right, m.node)).collect();
         let mut removed: Vec<_> = right.members.iter().filter(|m| !has(left, m.node)).collect();
@@ -161,7 +162,7 @@ impl Client {
                 self.change_members(member.node).shard(right.shard).remove().await?;
             }
         }
-        Ok(steps > 0)
+        Ok(())
     }
 
     /// Clients may choose lease ids. Two leases with the same one would become one lease.

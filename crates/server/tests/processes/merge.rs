@@ -307,3 +307,21 @@ async fn member_changes_wait_for_splits_and_merges() {
     done(&cluster, &["cluster", "remove", "2"]).await;
     assert!(members().await.iter().all(|count| *count == 1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn balancer_leaves_the_left_shard_of_a_merge_in_place() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(3, &[]).await;
+    let client = cluster.client(LONG).await;
+    done(&cluster, &["cluster", "balance", "on", "--join-delay=1ms"]).await;
+    done(&cluster, &["keyspace", "create", "p", "--protocol=primary-backup", "--split=m"]).await;
+    let shards = client.describe_keyspace("p").await.unwrap().shards;
+    let nodes = |shard: &atoll_client::Descriptor| {
+        shard.members.iter().map(|m| m.node).collect::<std::collections::BTreeSet<_>>()
+    };
+    assert_ne!(nodes(&shards[0]), nodes(&shards[1]));
+    let merged = client.merge("p", "m").await.unwrap();
+    assert_eq!(nodes(&merged), nodes(&shards[0]));
+    let pin = client.catalog().balance().shard(merged.shard).pin;
+    assert_eq!(pin, atoll_cluster::balance::Pin::None);
+}
