@@ -142,7 +142,7 @@ impl ImportArgs {
         })?;
         let keyspace = self.guards.over(self.data.keyspace().await?).await?;
         let destination = Destination {
-            cluster: keyspace.client().catalog().cluster().map_or(0, |c| c.cluster_id),
+            cluster: keyspace.client().catalog().unique_id(),
             keyspace: u64::from(keyspace.id().await?.0),
         };
         let file = match self.is_stream() {

@@ -167,7 +167,10 @@ fn apply(
 
 fn check_meta(before: &Catalog, after: &Catalog) -> Checked {
     let [old, new] = [before, after].map(|it| it.cluster().map(|cluster| cluster.cluster_id));
-    if old != new {
+    let may_get_id = before.format() >= ClusterFormat::V3
+        && before.founding().is_some_and(|it| !it.is_id())
+        && after.founding().is_some_and(|it| it.is_id());
+    if old != new || before.founding() != after.founding() && !may_get_id {
         return Err("meta/cluster keeps the id of the cluster".to_owned());
     }
     let (old, new) = (before.format(), after.format());

@@ -93,6 +93,13 @@ impl Catalog {
         self.cluster().map(|record| Founding::read(record.unknown.clone()))
     }
 
+    /// A number that tells this cluster from all others, for work that resumes after an
+    /// interruption. Without a founding id it is the cluster id.
+    #[must_use]
+    pub fn unique_id(&self) -> u64 {
+        self.cluster().map_or(0, |it| it.cluster_id) ^ self.founding().unwrap_or_default().0
+    }
+
     /// Whether a data folder of `node` with `founding` belongs to this catalog's cluster.
     #[must_use]
     pub fn admits(&self, node: NodeId, founding: Founding) -> bool {
@@ -105,6 +112,7 @@ mod tests {
     use atoll_base::ClusterFormat;
 
     use super::*;
+    use crate::catalog::check::check_change;
     use crate::plan::tests::{carry_out, cluster};
     use crate::plan::{self, members};
 
@@ -112,7 +120,12 @@ mod tests {
     fn node_may_lack_the_id_only_until_it_confirms_it() {
         let ((mut catalog, mut present), id) = (cluster(3), Founding(0x0102));
         let txn = plan::add_founding(&catalog, id).unwrap();
+        let other = plan::add_founding(&catalog, Founding(9)).unwrap();
+        let is_valid = |catalog: &Catalog| check_change(catalog, &other, &|_| Ok(true)).is_ok();
+        let before = catalog.clone();
         assert!(carry_out(&mut catalog, &txn, &mut present));
+        assert!(is_valid(&before) && !is_valid(&catalog), "the id is written once");
+        assert_ne!(before.unique_id(), catalog.unique_id());
         assert_eq!(plan::add_founding(&catalog, Founding(9)), None);
         for (node, has) in [(NodeId(2), Founding::NONE), (NodeId(3), id)] {
             let known = catalog.node(node).unwrap().clone().with_format(ClusterFormat::V3);
