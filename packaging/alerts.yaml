@@ -51,6 +51,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} found a damaged log"
           description: The replica is rebuilt from the others. Replace the disk.
+      - alert: AtollDataDamaged
+        expr: max(atoll_scrub_damaged) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The scrub found damage that it could not repair
+          description: atoll doctor names it and the reason.
+      - alert: AtollDataRepaired
+        expr: max(atoll_scrub_repaired) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The scrub repaired a damaged file or replica
+          description: atoll doctor names the node. Test its disk and memory.
+      - alert: AtollScrubIncomplete
+        expr: min(atoll_scrub_age_seconds) > 7 * 86400 or max(atoll_scrub_unchecked) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: The scrub has not read all data recently
+          description: Run atoll cluster check. A large cluster may need a higher scrub_rate.
       - alert: AtollRequestsRejected
         expr: rate(atoll_requests_rejected_total[5m]) > 1
         for: 5m

@@ -1,5 +1,7 @@
 //! `cluster`.
 
+mod check;
+
 use std::time::Duration;
 
 use atoll_client::{Descriptor, NodeId, ReplicaMember, Role, ShardId};
@@ -29,6 +31,11 @@ enum ClusterCommand {
         #[arg(long)]
         wide: bool,
     },
+    /// Verify the files of all nodes, compare all replicas, and repair what is damaged
+    ///
+    /// A node with a damaged file restarts. The exit code is 3 if damage is left or something
+    /// could not be checked.
+    Check(check::CheckArgs),
     /// Show or change how shards move, split and merge automatically
     Balance(BalanceArgs),
     /// Move all replicas off a node, whether it is up or not
@@ -95,6 +102,7 @@ impl ClusterArgs {
                     Format::Table => cluster_status::print(&status, &catalog, width)?,
                 }
             }
+            ClusterCommand::Check(args) => return args.run().await,
             ClusterCommand::Balance(args) => args.run().await?,
             ClusterCommand::Drain(args) => args.run().await?,
             ClusterCommand::Moves(args) => args.run().await?,

@@ -54,6 +54,7 @@ mod cached;
 mod call;
 mod catalog_change;
 mod catalog_watcher;
+mod check;
 mod client;
 mod coordinator;
 mod deprecated;
@@ -109,6 +110,7 @@ pub use atoll_cluster::job::{JobId, JobState, Phase, ResultLocation, Task};
 pub use atoll_cluster::leaderless::Copies;
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
+pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
 pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,
@@ -132,6 +134,7 @@ pub use barrier::{Barrier, Latch};
 pub use batch::{Batch, BatchResponse};
 pub use bytes::Bytes;
 pub use cached::{CacheBuilder, CacheStats, Cached};
+pub use check::ClusterCheck;
 pub use client::{Client, ClientBuilder};
 #[allow(deprecated, reason = "old names stay usable")]
 pub use deprecated::*;

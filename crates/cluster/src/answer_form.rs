@@ -54,7 +54,7 @@ impl LeaderlessOp {
             | RequestBody::Lease { .. }
             | RequestBody::Leases { .. } => Err("leases"),
             RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
-            RequestBody::Report => Err("reports"),
+            RequestBody::Report | RequestBody::Scrub(_) => Err("reports"),
             RequestBody::Check { .. } => Err("conditions"),
             RequestBody::DelayWrites { .. } | RequestBody::AwaitResolved => Err("transactions"),
             RequestBody::Lock { .. } | RequestBody::Locks { .. } | RequestBody::Observe { .. } => {

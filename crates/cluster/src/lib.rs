@@ -7,6 +7,7 @@
 //! - [`auth`]: users, roles, and the permission that each request needs.
 //! - [`plan`], [`placement`]: changes of the catalog, as transactions.
 //! - [`balance`]: which replicas move and which shards split or merge.
+//! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
 //! - [`routing`], [`retry`]: how a caller finds a shard's leader and retries failed requests.
 //! - [`txn`]: transactions over several shards; [`snapshot`]: several shards at one moment.
@@ -27,6 +28,7 @@ pub mod plan;
 pub mod request;
 pub mod retry;
 pub mod routing;
+pub mod scrub;
 pub mod snapshot;
 pub mod stream;
 pub mod subjects;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use crate::leaderless::{LeaderlessRequest, LeaderlessResponse};
 use crate::lease_walk::LeaseExtent;
+use crate::scrub::{ScrubRequest, ScrubResponse};
 use crate::stream::{StreamQuery, StreamQueryResponse};
 
 /// A connection or an in-process caller of one node. Responses are routed by it.
@@ -118,6 +119,8 @@ pub enum RequestBody {
     Stream(StreamQuery),
     /// Describes all replicas of the lane that the shard id maps to. The shard need not exist.
     Report,
+    /// A step of a check of this node's replica or files.
+    Scrub(ScrubRequest),
     /// Transfers leadership to a member.
     Transfer(NodeId),
     /// Waits until this membership is committed and not joint. The leader follows the shard's
@@ -335,6 +338,8 @@ pub enum ResponseBody {
     Stream(StreamQueryResponse),
     /// The replicas of a lane.
     Report(crate::balance::LaneReport),
+    /// The result of a step of a check.
+    Scrub(ScrubResponse),
     /// The leadership transfer has started; the status shows when it is complete.
     Transferred,
     /// The requested membership is committed and not joint.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use atoll_base::injected_bug;
 use atoll_base::{Code, Failure, LogIndex, LogWriteId, NodeId, ShardId, Time, Timestamp};
-use atoll_cluster::{Descriptor, RequestBody, ShardRequest};
+use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
 use atoll_raft::Counters;
 use atoll_replica::{CoreWrite, PeerBody, PeerMessage};
 use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard, WrittenEntry};
@@ -188,6 +188,7 @@ impl Lane {
         self.run_retirements();
         self.run_lane_maintenance(output);
         self.count_sizes();
+        self.serve_scrubs();
         for shard in touched.drain(..) {
             self.settle(shard);
         }
@@ -207,6 +208,7 @@ impl Lane {
             self.maintenance.next_deadline(),
             self.leaderless.next_deadline(),
             self.reporting.next_deadline(),
+            self.turn.scrubs.next_deadline(),
         ])
     }
 
@@ -299,11 +301,16 @@ impl Lane {
                 continue;
             }
             let shard = request.shard;
+            let caller = crate::pending_request::PendingRequest::of(&request);
+            if let RequestBody::Scrub(step) = request.body {
+                let response = self.scrub(shard, step).map(ResponseBody::Scrub);
+                self.turn.answers.push(caller.answer(response));
+                continue;
+            }
             if self.leaderless.is_here(shard) {
                 self.leaderless.on_request(request, &mut self.turn);
                 continue;
             }
-            let caller = crate::pending_request::PendingRequest::of(&request);
             if let RequestBody::Retire { epoch, index } = request.body {
                 self.retire(shard, caller, epoch, index);
                 continue;
@@ -510,6 +517,7 @@ impl Lane {
         output.in_sync.append(&mut self.turn.in_sync_requests);
         output.described.append(&mut self.turn.described);
         output.leaders.append(&mut self.maintenance.leaders_changed);
+        output.replace_engine = self.turn.scrubs.replace_engine.take();
         if sink.has_no_write() {
             return;
         }

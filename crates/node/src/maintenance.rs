@@ -3,6 +3,8 @@
 //! A log is compacted only up to the index that the engine has persisted. A leader also retains
 //! entries for followers that lag slightly.
 
+pub(crate) mod scrub;
+
 use std::collections::VecDeque;
 
 use atoll_base::{LogIndex, NodeId, Revision, ShardId, Time, Timestamp, injected_bug};

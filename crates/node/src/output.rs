@@ -41,6 +41,8 @@ pub struct Output {
     pub in_sync: Vec<(ShardId, InSyncRecord)>,
     /// A request to persist the engine. Respond with `Input::Persisted` and this number.
     pub persist: Option<u64>,
+    /// A damaged file, because of which the node is to restart with a new engine.
+    pub replace_engine: Option<String>,
     /// The log may discard these shards' entries below the index.
     pub release: Vec<(ShardId, LogIndex)>,
 }

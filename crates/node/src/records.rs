@@ -24,6 +24,7 @@ use bytes::Bytes;
 
 pub use copy::RecordsCopy;
 pub use salvage::salvage;
+pub(crate) use salvage::shard_span;
 
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';

@@ -290,6 +290,7 @@ impl Replica {
             self.damaged(format!("committed entries can't be read: {e}"), turn);
             return false;
         }
+        turn.scrubs.cut_at_marker(self.shard(), &mut entries);
         let absorbed = self.gate_absorb(&mut entries, turn);
         if entries.is_empty() {
             return false;

@@ -125,6 +125,7 @@ impl Replica {
             RequestBody::Status
             | RequestBody::WatchCredit { .. }
             | RequestBody::Report
+            | RequestBody::Scrub(_)
             | RequestBody::Leaderless(_) => {}
         }
     }

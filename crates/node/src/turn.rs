@@ -12,6 +12,7 @@ use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::config::LaneConfig;
+use crate::maintenance::scrub::Scrubs;
 use crate::pending_request::PendingRequest;
 
 /// The environment and the accumulated output of a turn.
@@ -42,6 +43,7 @@ pub(crate) struct TurnContext {
     pub(crate) in_sync_requests: Vec<(ShardId, InSyncRecord)>,
     /// What the turn applied should be persisted without delay.
     pub(crate) wants_persist: bool,
+    pub(crate) scrubs: Scrubs,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
@@ -71,6 +73,7 @@ impl TurnContext {
             in_sync: BTreeMap::new(),
             in_sync_requests: Vec::new(),
             wants_persist: false,
+            scrubs: Scrubs::default(),
             peers: BTreeMap::new(),
             format: ClusterFormat::V1,
             catalog_format: ClusterFormat::V1,

@@ -57,14 +57,30 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
             why = node.wait_fatal_error() => Some(why),
             never = systemd.report_status(node.ctx()) => match never {},
         };
-        systemd.report_stopping();
+        let restarts = fatal_error.is_some() && node.ctx().damaged_file.get().is_some();
+        if !restarts {
+            systemd.report_stopping();
+        }
         node.stop().await;
         match fatal_error {
+            Some(why) if restarts => {
+                tracing::warn!("restarting: {why}");
+                anyhow::bail!("{why}; the restart failed: {}", restart())
+            }
             Some(why) => anyhow::bail!(why),
             None => tracing::info!("stopped"),
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Replaces this process by a new run of the same command. Returns only if that fails.
+fn restart() -> std::io::Error {
+    use std::os::unix::process::CommandExt as _;
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    }
 }
 
 async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {

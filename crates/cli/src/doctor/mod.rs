@@ -2,6 +2,7 @@
 
 mod cluster;
 mod finding;
+mod scrub;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -70,7 +71,9 @@ impl DoctorArgs {
             let client = self.connect.client().await?;
             let check = async || {
                 let status = client.cluster_status().await?;
-                Ok::<_, Problem>(cluster::check(&status, &client.known_keyspaces()))
+                let mut findings = cluster::check(&status, &client.known_keyspaces());
+                findings.extend(client.catalog().last_check().into_iter().flat_map(scrub::check));
+                Ok::<_, Problem>(findings)
             };
             let findings = check().await?;
             if !findings

@@ -157,7 +157,7 @@ impl Client {
     }
 
     /// The reports of all nodes that respond.
-    async fn reports(&self) -> Reports {
+    pub(crate) async fn reports(&self) -> Reports {
         let mut requests = JoinSet::new();
         for node in self.known_nodes() {
             let client = self.clone();

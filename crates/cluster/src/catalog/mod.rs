@@ -47,6 +47,7 @@ pub use stream_subjects::{StreamName, StreamSubjects};
 
 use crate::auth::{self, Auth};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, ShardOptions, hash_place};
+use crate::scrub::{CheckReport, REPORT_KEY};
 
 /// A record and the revision at which it was written, for compare-and-set.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,6 +65,7 @@ pub struct Catalog {
     auth: Arc<Auth>,
     cluster: Option<At<ClusterRecord>>,
     balance: balance::BalanceRecords,
+    last_check: Option<Arc<CheckReport>>,
     next: Option<At<NextRecord>>,
     nodes: BTreeMap<NodeId, At<NodeRecord>>,
     keyspaces: BTreeMap<String, At<KeyspaceRecord>>,
@@ -105,6 +107,12 @@ impl Catalog {
         }
     }
 
+    /// The last check of the whole cluster, with its first findings.
+    #[must_use]
+    pub fn last_check(&self) -> Option<&CheckReport> {
+        self.last_check.as_deref()
+    }
+
     /// Applies an event of shard 1 and returns the changed descriptors.
     ///
     /// # Errors
@@ -133,6 +141,9 @@ impl Catalog {
         let record = Record::decode(key, value)?;
         self.balance.set(key, Some(value), revision)?;
         self.stream_subjects.put(key, value)?;
+        if key == REPORT_KEY.as_bytes() {
+            self.last_check = Some(Arc::new(CheckReport::decode(value)?));
+        }
         self.revision = self.revision.max(revision);
         match record {
             None => {}
@@ -193,6 +204,7 @@ impl Catalog {
         self.balance.set(key, None, revision)?;
         self.apply_auth(key, None, revision);
         self.stream_subjects.delete(key);
+        self.last_check.take_if(|_| key == REPORT_KEY.as_bytes());
         let key = RecordKey::parse(key)?;
         self.revision = self.revision.max(revision);
         match key {

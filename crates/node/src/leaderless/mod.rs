@@ -18,6 +18,7 @@ mod open;
 mod replica;
 mod requests;
 mod running;
+mod scrub;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -110,7 +110,11 @@ pub(super) fn empty_store(
     store_of(descriptor, VersionState::new(new_id(descriptor.shard, turn), lifecycle), turn)
 }
 
-fn store_of(descriptor: &Descriptor, state: VersionState, turn: &TurnContext) -> VersionStore {
+pub(super) fn store_of(
+    descriptor: &Descriptor,
+    state: VersionState,
+    turn: &TurnContext,
+) -> VersionStore {
     let limits = turn.config.limits.state_machine.clone();
     VersionStore::new(descriptor.shard, descriptor.keyspace, limits, state)
 }

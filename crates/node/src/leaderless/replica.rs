@@ -55,6 +55,8 @@ pub(super) struct Replica {
     pub(super) phase: Phase,
     pub(super) timer: Option<Time>,
     pub(super) retire_requests: Vec<PendingRequest>,
+    /// Set while it has paused for a rebuild (`scrub`).
+    pub(super) handover_until: Option<Time>,
     persisting: Option<Persisting>,
 }
 
@@ -68,7 +70,14 @@ impl Replica {
             tracing::error!(shard = descriptor.shard.0, reason, "leaderless replica can't start");
             Phase::Stopped(reason)
         });
-        Self { descriptor, phase, timer: None, retire_requests: Vec::new(), persisting: None }
+        Self {
+            descriptor,
+            phase,
+            timer: None,
+            retire_requests: Vec::new(),
+            handover_until: None,
+            persisting: None,
+        }
     }
 
     pub(super) fn is_member(&self, turn: &TurnContext) -> bool {
@@ -132,15 +141,20 @@ impl Replica {
             }
             Phase::Opening(..) | Phase::Running(_) | Phase::Stopped(_) => {
                 tracing::info!(shard = shard.0, epoch = known.0, "replica is retired");
-                self.refuse_waiting(turn);
-                let mut store = empty_store(&self.descriptor, Lifecycle::Retired, turn);
-                store.save(&mut turn.applied, |_| {});
-                (self.phase, self.persisting) = (Phase::Retiring(store), None);
+                self.begin_deletion(turn);
             }
             _ => {}
         }
         self.retire_requests.push(request);
         Ok(())
+    }
+
+    /// Deletes the replica. If it is a member afterwards, it starts again without data.
+    pub(super) fn begin_deletion(&mut self, turn: &mut TurnContext) {
+        self.refuse_waiting(turn);
+        let mut store = empty_store(&self.descriptor, Lifecycle::Retired, turn);
+        store.save(&mut turn.applied, |_| {});
+        (self.phase, self.persisting) = (Phase::Retiring(store), None);
     }
 
     pub(super) fn written(&mut self, write: CoreWrite) {
@@ -160,6 +174,7 @@ impl Replica {
         if let Err(reason) = self.try_apply(turn) {
             self.stop(reason, turn);
         }
+        self.continue_rebuild(turn);
     }
 
     fn try_apply(&mut self, turn: &mut TurnContext) -> Result<(), String> {
@@ -189,7 +204,7 @@ impl Replica {
 
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
         match &self.phase {
-            Phase::Running(running) => running.next_deadline(now),
+            Phase::Running(it) => Time::earliest([it.next_deadline(now), self.handover_until]),
             Phase::Deleting(..) | Phase::Deleted => Some(now),
             _ => None,
         }

@@ -82,6 +82,11 @@ impl Snapshots {
         self.outgoing.values().map(|outgoing| outgoing.applied).min()
     }
 
+    /// Whether no snapshot is being received.
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.incoming, Incoming::Idle)
+    }
+
     /// Whether a merge waits to be persisted.
     pub(super) fn is_merged(&self) -> bool {
         matches!(self.incoming, Incoming::Merged)

@@ -29,7 +29,7 @@ pub fn salvage(old: &dyn Engine, new: &dyn Engine) -> Result<Vec<ShardId>, Recor
     for (shard, (keys, _)) in all_held(new)? {
         let described = descriptor(new, shard)?;
         let is_leaderless = described.as_ref().is_some_and(|d| d.protocol == Protocol::Leaderless);
-        let of_shard = |tree| span(tree, &shard.0.to_be_bytes(), &(shard.0 + 1).to_be_bytes());
+        let of_shard = |tree| shard_span(tree, shard);
         let mut spans = match is_leaderless {
             true => Tree::of_keyspace(keys.keyspace).map(of_shard).to_vec(),
             false => StateMachine::spans(shard, keys.keyspace, keys.range.clone()),
@@ -49,6 +49,11 @@ pub fn salvage(old: &dyn Engine, new: &dyn Engine) -> Result<Vec<ShardId>, Recor
     }
     new.persist()?;
     Ok(lost)
+}
+
+/// The keys of `tree` that begin with the shard's id.
+pub(crate) fn shard_span(tree: Tree, shard: ShardId) -> TreeSpan {
+    span(tree, &shard.0.to_be_bytes(), &(shard.0 + 1).to_be_bytes())
 }
 
 fn span(tree: Tree, from: &[u8], to: &[u8]) -> TreeSpan {

@@ -276,10 +276,10 @@ impl UpdateLog {
 
     /// The applied updates that `vector` lacks, as many as fit one message, and whether there are
     /// more.
-    pub(super) fn missing_from(
-        &self,
-        vector: &VersionVector,
-    ) -> Result<(Vec<Bytes>, bool), LogError> {
+    ///
+    /// # Errors
+    /// [`LogError`] when the log can't be read there.
+    pub fn missing_from(&self, vector: &VersionVector) -> Result<(Vec<Bytes>, bool), LogError> {
         // Searching from the end makes the cost depend on the difference, not on the log.
         let lacks = |slot: Slot| !vector.has(slot.origin, slot.number);
         let mut count: u64 = self.has.iter().map(|(id, n)| n.saturating_sub(vector.get(id))).sum();

@@ -130,6 +130,14 @@ impl LeaderlessGroup {
         !self.is_member() && (copies >= self.members.majority() || injected_bug!(RetiredWithWrites))
     }
 
+    /// Whether there are other voters, and each is synced and has all updates of this replica.
+    #[must_use]
+    pub fn is_redundant(&self) -> bool {
+        let Members { epoch, voters, .. } = &self.members;
+        let has_all = |peer: &Peer| peer.is_synced_at(*epoch) && peer.has.covers(&self.log.taken);
+        voters[..] != [self.id.node] && self.count(voters, has_all) == voters.len()
+    }
+
     /// Returns whether this replica became synced or its epoch stable.
     pub(super) fn advance_sync(&mut self) -> bool {
         self.peers.values_mut().for_each(|peer| peer.confirm(&self.log.has));

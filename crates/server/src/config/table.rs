@@ -47,6 +47,8 @@ pub(crate) struct NodeConfig {
     pub(crate) engine_write_buffer_bytes: u64,
     pub(crate) persist_bytes: u64,
     pub(crate) persist_interval: Duration,
+    pub(crate) scrub_interval: Duration,
+    pub(crate) scrub_rate: u64,
     pub(crate) log_keep_entries: u64,
     pub(crate) disk_reserve_bytes: u64,
     pub(crate) history_revisions: u64,
@@ -460,10 +462,21 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "100ms to 1h",
         "Maximum time before applied changes are persisted in the engine. 1 MiB or more is \
          persisted earlier, after half a second with almost no writes.",
-        |c, v| {
-            c.persist_interval = timed(v, MS(100), MS(3_600_000))?;
-            Ok(())
-        },
+        |c, v| timed(v, MS(100), MS(3_600_000)).map(|time| c.persist_interval = time),
+    ),
+    setting(
+        "scrub_interval",
+        Some("1d"),
+        "0s to 365d",
+        "Time between two background checks of all files and replicas; 0s turns them off.",
+        |c, v| timed(v, MS(0), MS(365 * 86_400_000)).map(|time| c.scrub_interval = time),
+    ),
+    setting(
+        "scrub_rate",
+        Some("8MiB"),
+        "1MiB to 16GiB",
+        "Bytes per second that each node reads for a background check.",
+        |c, v| sized(v, MIB, 16 * GIB).map(|rate| c.scrub_rate = rate),
     ),
     setting(
         "log_keep_entries",

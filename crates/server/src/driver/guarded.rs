@@ -13,6 +13,8 @@
 //!   found by a background thread) also aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
 //!   running and keeps its engine.
+//! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
+//!   the check orders it to stop, write the marker and start again.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use atoll_base::{ClusterFormat, KeyspaceId};
 use atoll_node::records::{self, RecordsCopy};
-use atoll_storage::engine::{KeyRange, Scan};
+use atoll_storage::engine::{FileVerifier, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, FjallEngine, FjallOptions, ReadView, Tree, WriteBatch,
 };
@@ -94,6 +96,12 @@ impl GuardedEngine {
     }
 }
 
+/// Makes the next start replace the engine in `folder` (DAMAGE-5).
+pub(crate) fn mark_damaged(folder: &Path, cause: &str) -> io::Result<()> {
+    std::fs::write(folder.join(SUSPECT), format!("{PROVEN}: {cause}\n"))?;
+    File::open(folder.join(SUSPECT))?.sync_all()
+}
+
 fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
     removed
         .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
@@ -130,8 +138,7 @@ impl Guard {
         let sync = || File::open(&self.folder)?.sync_all();
         if engine.try_exists()? {
             unless_missing(std::fs::remove_dir_all(&aside))?;
-            std::fs::write(self.note(), format!("{PROVEN}: {cause}\n"))?;
-            File::open(self.note())?.sync_all()?;
+            mark_damaged(&self.folder, &cause.to_string())?;
             std::fs::rename(&engine, &aside)?;
             sync()?;
         }
@@ -217,6 +224,10 @@ impl Engine for GuardedEngine {
 
     fn memory_bytes(&self) -> u64 {
         self.inner.memory_bytes()
+    }
+
+    fn verify_files(&self) -> FileVerifier {
+        self.inner.verify_files()
     }
 
     fn check(&self) -> Result<(), EngineError> {

@@ -194,6 +194,11 @@ impl Node {
         log.ended().await;
         ctx.maintenance.close();
         maintenance.ended().await;
+        if let Some(file) = ctx.damaged_file.get()
+            && let Err(error) = super::guarded::mark_damaged(folder.path(), file)
+        {
+            tracing::error!(%error, "the engine can't be marked as damaged");
+        }
         drop(folder);
     }
 }
@@ -369,6 +374,7 @@ pub(super) fn ctx(
         stream_stats: StreamStats::new(count),
         stopping: AtomicBool::new(false),
         bootstrap_check_pending: watch::Sender::new(false),
+        damaged_file: Default::default(),
         fatal_error: watch::Sender::new(None),
     })
 }

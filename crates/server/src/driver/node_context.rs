@@ -56,6 +56,8 @@ pub(crate) struct NodeContext {
     pub(super) stopping: AtomicBool,
     /// The bootstrap check has not passed yet.
     pub(super) bootstrap_check_pending: tokio::sync::watch::Sender<bool>,
+    /// The damaged file because of which this node stops to get a new engine.
+    pub(crate) damaged_file: std::sync::OnceLock<String>,
     /// The error that stops this node.
     pub(super) fatal_error: tokio::sync::watch::Sender<Option<String>>,
 }

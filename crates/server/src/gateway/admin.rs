@@ -265,6 +265,31 @@ impl admin_server::Admin for Admin {
         response.map(Response::new).map_err(refused)
     }
 
+    async fn check_cluster(
+        &self,
+        request: Request<pb::CheckClusterRequest>,
+    ) -> Result<Response<pb::CheckClusterResponse>, Status> {
+        let pb::CheckClusterRequest { no_repair, shard, trust } = request.into_inner();
+        let mut check = self.client.check_cluster();
+        if no_repair {
+            check = check.no_repair();
+        }
+        if let Some(shard) = shard {
+            check = check.shard(ShardId(shard), trust.map(NodeId));
+        } else if trust.is_some() {
+            return Err(refused(Failure::new(Code::InvalidArgument, "trust needs a shard")));
+        }
+        let report = check.run().await.map_err(refused)?;
+        let findings = report.findings.into_iter().map(|it| pb::check_cluster_response::Finding {
+            outcome: it.outcome.name().to_owned(),
+            shard: it.shard.map(|id| id.0),
+            node: it.node.map(|id| id.0),
+            message: it.message,
+        });
+        let (shards, bytes, findings) = (report.shards, report.bytes, findings.collect());
+        Ok(Response::new(pb::CheckClusterResponse { shards, bytes, findings }))
+    }
+
     async fn transfer_leader(
         &self,
         request: Request<pb::TransferLeaderRequest>,

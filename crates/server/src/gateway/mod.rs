@@ -201,7 +201,8 @@ impl Collector for NodeCollector {
                 ctx.subjects.buffered().bytes() as u64,
             ),
         ];
-        for (name, help, value) in gauges.into_iter().chain(ctx.replica_stats.gauges()) {
+        let gauges = gauges.into_iter().chain(crate::tasks::scrub::gauges(&ctx));
+        for (name, help, value) in gauges.chain(ctx.replica_stats.gauges()) {
             let gauge = ConstGauge::new(value as i64);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }

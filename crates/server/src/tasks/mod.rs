@@ -1,5 +1,7 @@
 //! The background tasks of a node. Each has a name, and its panic aborts the node (FATAL-2).
 
+pub(crate) mod scrub;
+
 use std::sync::Arc;
 
 use atoll_client::Client;
@@ -23,6 +25,7 @@ impl Tasks {
         tasks.spawn("the writer of in-sync records", write_in_sync(config(), ctx(), client()));
         tasks.spawn("the stream feed task", ctx().subjects.clone().feed_streams(client()));
         tasks.spawn("the job worker", job::run(config(), ctx(), client()));
+        tasks.spawn("the scrub", scrub::run(config(), ctx(), client()));
         tasks.spawn("the balancer", balance(config(), ctx(), client()));
         tasks
     }

@@ -1,5 +1,7 @@
 //! Bit flips in the log and the engine are detected, logged, never served, and repaired from peers.
 
+mod check;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

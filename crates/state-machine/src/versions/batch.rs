@@ -37,7 +37,12 @@ pub struct VersionBatch<'a> {
 impl VersionStore {
     /// Starts to apply updates.
     pub fn begin<'a>(&'a mut self, engine: &dyn Engine) -> VersionBatch<'a> {
-        VersionBatch { view: engine.view(), rows: BTreeMap::new(), store: self }
+        self.begin_on(engine.view())
+    }
+
+    /// Starts to apply updates to the rows of `view`, which must match this store's state.
+    pub fn begin_on(&mut self, view: Box<dyn ReadView>) -> VersionBatch<'_> {
+        VersionBatch { view, rows: BTreeMap::new(), store: self }
     }
 }
 

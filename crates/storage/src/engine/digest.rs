@@ -27,7 +27,7 @@ impl Digest {
 
 /// A pair's hash.
 #[must_use]
-pub(super) fn of_pair(key: &[u8], value: &[u8]) -> u64 {
+pub fn of_pair(key: &[u8], value: &[u8]) -> u64 {
     mix(mix(Digest::default().0, key), value)
 }
 

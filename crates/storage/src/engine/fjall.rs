@@ -18,6 +18,7 @@ use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::memtable::MemtableScan;
 use super::merged::MergedScan;
 use super::tables::{FjallOptions, Tables, TablesView};
+use super::verify::{FileVerifier, TableVerifier};
 use super::{
     Direction, Engine, EngineError, EngineOp, KeyRange, ReadView, Scan, Tree, WriteBatch,
     check_keys,
@@ -137,6 +138,10 @@ impl Engine for FjallEngine {
 
     fn reclaim_space(&self) {
         self.store.tables().compactions.request_space();
+    }
+
+    fn verify_files(&self) -> FileVerifier {
+        Box::new(TableVerifier::new(self.store.tables().trees()))
     }
 
     fn check(&self) -> Result<(), EngineError> {

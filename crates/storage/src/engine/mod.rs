@@ -34,6 +34,7 @@ mod table_scan;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod watermark;
 
 use std::ops::Bound;
@@ -43,9 +44,10 @@ use bytes::Bytes;
 
 pub use self::fjall::FjallEngine;
 pub use batch::{EngineOp, WriteBatch};
-pub use digest::Digest;
+pub use digest::{Digest, of_pair as hash_pair};
 pub use mem::MemEngine;
 pub use tables::{Compression, FjallOptions};
+pub use verify::{FileVerifier, Verified};
 
 /// The longest key.
 pub const KEY_BYTES_MAX: usize = 65_535;
@@ -220,6 +222,11 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// [`EngineError::Damaged`] at the first bytes that fail their checks.
     fn check(&self) -> Result<(), EngineError>;
+
+    /// Starts to verify the files that the engine has now.
+    fn verify_files(&self) -> FileVerifier {
+        Box::new(std::iter::empty())
+    }
 }
 
 /// Refuses a batch with a key that is empty or too long.

@@ -72,6 +72,7 @@ fn encode_body(body: ResponseBody) -> Result<pb::response::Body, Failure> {
         ResponseBody::Locks(locks) => Body::LockList(encode_lock_list(locks)),
         ResponseBody::Observed(leadership) => Body::Observe(encode_observed(leadership)),
         ResponseBody::Stream(response) => Body::StreamQuery(stream::encode_response(response)),
+        ResponseBody::Scrub(step) => Body::Scrub(super::scrub::encode_response(step)),
         ResponseBody::Report(report) => Body::Report(super::report::encode(report)),
         ResponseBody::Transferred => Body::Transfer(pb::TransferResponse {}),
         ResponseBody::Members { epoch, index } => {
@@ -124,6 +125,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         }
         Body::Watch(watch) => ResponseBody::Watch(decode_watch_answer(watch)?),
         Body::Cancel(pb::CancelResponse {}) => ResponseBody::WatchCancelled,
+        Body::Scrub(step) => ResponseBody::Scrub(super::scrub::decode_response(step)?),
         Body::Report(report) => ResponseBody::Report(super::report::decode(report)),
         Body::Transfer(pb::TransferResponse {}) => ResponseBody::Transferred,
         Body::Members(members) => {

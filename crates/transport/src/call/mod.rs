@@ -17,6 +17,7 @@ mod page;
 mod read;
 mod report;
 mod request;
+mod scrub;
 mod snapshot;
 mod stream;
 mod watch;

@@ -90,6 +90,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::Members(members) => RequestBody::Members(
             members.members.into_iter().map(decode_member).collect::<Result<_, _>>()?,
         ),
+        Body::Scrub(step) => RequestBody::Scrub(super::scrub::decode_request(step)?),
         Body::Report(pb::ReportRequest {}) => RequestBody::Report,
         Body::Retire(retire) => {
             RequestBody::Retire { epoch: Epoch(retire.epoch), index: LogIndex(retire.index) }
@@ -250,6 +251,7 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::Members(members) => Body::Members(pb::MembersRequest {
             members: members.into_iter().map(encode_member).collect(),
         }),
+        RequestBody::Scrub(step) => Body::Scrub(super::scrub::encode_request(step)),
         RequestBody::Report => Body::Report(pb::ReportRequest {}),
         RequestBody::Retire { epoch, index } => {
             Body::Retire(pb::RetireRequest { epoch: epoch.0, index: index.0 })

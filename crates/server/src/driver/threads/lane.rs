@@ -125,6 +125,11 @@ fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
     if let Some(request) = output.persist.take() {
         ctx.maintenance.persist(lane, request);
     }
+    if let Some(file) = output.replace_engine.take() {
+        let file = ctx.damaged_file.get_or_init(|| file);
+        let why = format!("the engine is damaged ({file}); the next start replaces it");
+        ctx.fatal_error.send_replace(Some(why));
+    }
     // The lane's log writes carry the same releases, and the log acts on those.
     output.release.clear();
 }

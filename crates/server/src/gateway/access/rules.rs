@@ -121,7 +121,7 @@ fn admin(method: &str) -> Option<Need> {
     Some(match method {
         "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
-        "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" => ROOT,
+        "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,
         _ => return None,

@@ -65,3 +65,19 @@ async fn restore_brings_a_deleted_user_back_only_on_request() {
     expect(&cluster, &format!("{restore} --users"), 0, "user app: added").await;
     assert!(root.auth().await.expect("the users").users.contains_key("app"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_needs_root_and_the_scrub_no_user() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(3, &["--scrub-interval=1s"]).await;
+    let root = enable(&cluster).await;
+    std::fs::write(cluster.folder().join("pw"), PASSWORD).expect("a file");
+    expect(&cluster, &format!("cluster check {APP}"), 3, "root").await;
+    expect(&cluster, &format!("cluster check {ROOT}"), 0, "0 damaged").await;
+    let manual = root.check_cluster().run().await.expect("it may").finished_at;
+    crate::harness::eventually("a later scrub passes", LONG, async || {
+        let last = root.catalog().last_check().cloned().unwrap_or_default();
+        (last.finished_at > manual && last.is_healthy()).then_some(()).ok_or(format!("{last:?}"))
+    })
+    .await;
+}

@@ -1,0 +1,116 @@
+//! Verifies the files of all nodes. This comes first, because a read that meets damage stops its
+//! node at once. Damaged nodes restart one at a time instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_base::{Failure, NodeId, ShardId};
+use atoll_cluster::scrub::{CheckOutcome, ScrubRequest, ScrubResponse};
+use atoll_cluster::{Catalog, Descriptor};
+use atoll_raft::Role;
+use tokio::time::Instant;
+
+use super::replicas::copies;
+use super::{ClusterCheck, PAUSE, REPAIR_TIMEOUT};
+
+/// Any id addresses a lane; it must be the same for all steps.
+const LANE: ShardId = ShardId::SYSTEM;
+
+type Findings = BTreeMap<NodeId, (CheckOutcome, String)>;
+
+impl ClusterCheck {
+    pub(super) async fn check_files(&mut self) -> Result<(), Failure> {
+        let nodes = self.client.known_nodes().iter().map(|node| node.id).collect();
+        let found = self.verify(nodes).await?;
+        for (node, (outcome, message)) in found.clone() {
+            self.report.add(outcome, (None, Some(node)), message);
+        }
+        for (at, (node, (outcome, _))) in found.into_iter().enumerate() {
+            if outcome == CheckOutcome::Damaged && self.repairs {
+                match self.replace_engine(node).await? {
+                    None => self.report.findings[at].outcome = CheckOutcome::Repaired,
+                    Some(why) => self.report.findings[at].message += &format!("; {why}"),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first finding of each node that has one.
+    async fn verify(&mut self, mut nodes: BTreeSet<NodeId>) -> Result<Findings, Failure> {
+        self.unreadable.retain(|(node, _)| !nodes.contains(node));
+        let (step, mut found) = (ScrubRequest::VerifyFiles(crate::ids::random()), Findings::new());
+        while !nodes.is_empty() {
+            for (node, response) in self.ask(LANE, nodes.clone(), step.clone()).await? {
+                match response {
+                    Ok(ScrubResponse::Pending(_)) => {}
+                    Ok(ScrubResponse::Damaged(file, keyspace)) => {
+                        self.unreadable.insert((node, keyspace));
+                        found.entry(node).or_insert((CheckOutcome::Damaged, file));
+                    }
+                    Ok(_) => _ = nodes.remove(&node),
+                    Err(failure) => {
+                        nodes.remove(&node);
+                        self.unreadable.insert((node, None));
+                        found.entry(node).or_insert((CheckOutcome::Unchecked, failure.message));
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Restarts a node with a new engine. Returns why it is not repaired, if it is not.
+    async fn replace_engine(&mut self, node: NodeId) -> Result<Option<String>, Failure> {
+        let catalog = self.client.catalog();
+        let reports = self.client.reports().await;
+        for shard in catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some()) {
+            let report = |node| reports.get(&node)?.replicas.get(&shard.shard);
+            let is_ready = |node| report(node).is_some_and(|it| it.is_ready);
+            if !self.survives(&catalog, shard, node, is_ready) {
+                return Ok(Some(format!("shard {} has no other intact copy", shard.shard)));
+            }
+            let mut voters = shard.members.iter().filter(|m| m.role.votes());
+            if let Some(down) = voters.find(|m| !reports.contains_key(&m.node)) {
+                return Ok(Some(format!("it is not restarted while node {} is down", down.node)));
+            }
+        }
+        // The node may be the one that runs this check.
+        self.record().await;
+        let ordered = Instant::now();
+        self.ask(LANE, [node], ScrubRequest::ReplaceEngine).await?;
+        while ordered.elapsed() < REPAIR_TIMEOUT {
+            tokio::time::sleep(4 * PAUSE).await;
+            if self.is_rebuilt(node, ordered).await {
+                return Ok(self.verify([node].into()).await?.remove(&node).map(|(_, why)| why));
+            }
+        }
+        self.unreadable.insert((node, None));
+        Ok(Some(format!("it restarts with a new engine, and is not done after {REPAIR_TIMEOUT:?}")))
+    }
+
+    /// Whether `shard` keeps an intact copy if `node` drops its damaged replicas.
+    fn survives(
+        &self,
+        catalog: &Catalog,
+        shard: &Descriptor,
+        node: NodeId,
+        is_ready: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let can_lead = |other| {
+            shard.role_of(other) == Some(Role::Voter)
+                && catalog.in_sync(shard.shard).is_none_or(|it| it.nodes.contains(&other))
+        };
+        self.is_readable(node, shard.keyspace)
+            || copies(shard)
+                .any(|it| self.is_readable(it, shard.keyspace) && can_lead(it) && is_ready(it))
+    }
+
+    /// Whether the node has restarted after `since`, and all its replicas have their state.
+    async fn is_rebuilt(&self, node: NodeId, since: Instant) -> bool {
+        let Ok(status) = self.client.cluster_status().await else { return false };
+        let Some(it) = status.nodes.iter().find(|it| it.node.id == node) else { return false };
+        let is_copying = |state| matches!(state, "joining" | "rebuilding" | "installing");
+        it.facts.as_ref().is_ok_and(|facts| facts.uptime < since.elapsed())
+            && it.replicas.as_ref().is_ok_and(|all| !all.iter().any(|it| is_copying(it.state)))
+    }
+}

@@ -1,0 +1,125 @@
+//! Compares table files with the checksums that fjall recorded when it wrote them.
+//!
+//! A scan would not do: it is served from the caches, and skips filters and indexes.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use fjall::{AbstractTree, Keyspace};
+use rustix::io::Errno;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::tables::Trees;
+use super::{EngineError, Tree};
+
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Verifies an engine's files, at most a mebibyte per item. Damage is no error.
+pub type FileVerifier = Box<dyn Iterator<Item = Result<Verified, EngineError>> + Send>;
+
+/// One step of a [`FileVerifier`].
+#[derive(Debug)]
+pub enum Verified {
+    /// This many bytes were read.
+    Read(u64),
+    /// A file of the tree is damaged, as described.
+    Damaged(Tree, String),
+}
+
+/// The path and checksum of a table.
+type TableFile = (PathBuf, u128);
+
+pub(super) struct TableVerifier {
+    trees: Arc<Trees>,
+    /// The current one is last.
+    left: Vec<(Tree, TableFile)>,
+    open: Option<(File, Xxh3Default)>,
+}
+
+impl TableVerifier {
+    pub(super) fn new(trees: Arc<Trees>) -> Self {
+        let all = trees.iter().flat_map(|(tree, it)| files(it).into_iter().map(|f| (*tree, f)));
+        Self { left: all.collect(), trees, open: None }
+    }
+
+    /// Returns 0 at the end of an intact file.
+    fn read(&mut self, (path, checksum): &TableFile) -> io::Result<u64> {
+        let (file, mut hasher) = match self.open.take() {
+            Some(open) => open,
+            None => (File::open(path)?, Xxh3Default::new()),
+        };
+        let mut bytes = Vec::with_capacity(STEP_BYTES as usize);
+        if (&file).take(STEP_BYTES).read_to_end(&mut bytes)? > 0 {
+            hasher.update(&bytes);
+            self.open = Some((file, hasher));
+        } else if hasher.digest128() != *checksum {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch"));
+        }
+        Ok(bytes.len() as u64)
+    }
+}
+
+impl Iterator for TableVerifier {
+    type Item = Result<Verified, EngineError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (tree, file) = self.left.pop()?;
+        Some(match self.read(&file) {
+            Ok(bytes) => {
+                self.left.extend((bytes > 0).then_some((tree, file)));
+                Ok(Verified::Read(bytes))
+            }
+            // A compaction has replaced it.
+            Err(_) if !files(&self.trees[&tree]).contains(&file) => Ok(Verified::Read(0)),
+            Err(error) => match Errno::from_io_error(&error) {
+                None | Some(Errno::IO | Errno::NOENT) => {
+                    Ok(Verified::Damaged(tree, format!("{}: {error}", file.0.display())))
+                }
+                Some(_) => Err(EngineError::Failed { during: "check", source: error.into() }),
+            },
+        })
+    }
+}
+
+fn files(tree: &Keyspace) -> Vec<TableFile> {
+    let version = tree.tree.current_version();
+    version.iter_tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Engine, FjallEngine, FjallOptions, WriteBatch};
+
+    #[test]
+    fn only_changed_files_are_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
+        let damaged = || {
+            let steps = engine.verify_files().map(Result::unwrap);
+            steps.filter(|step| matches!(step, Verified::Damaged(..))).count()
+        };
+        let flush = |tree, round: u8| {
+            let mut batch = WriteBatch::new();
+            batch.put(tree, vec![1], vec![round; 1_200_000]);
+            engine.write(batch).and_then(|()| engine.persist()).unwrap();
+        };
+        flush(Tree::Meta, 0);
+        let trees = std::fs::read_dir(dir.path().join("fjall/keyspaces")).unwrap().flatten();
+        let tables = trees.flat_map(|it| it.path().join("tables").read_dir().unwrap().flatten());
+        let table = tables.max_by_key(|it| it.metadata().unwrap().len()).unwrap().path();
+        // Enough for compactions.
+        for round in 0..10 {
+            flush(Tree::Current(atoll_base::KeyspaceId(1)), round);
+            assert_eq!(damaged(), 0);
+        }
+        let mut bytes = std::fs::read(&table).unwrap();
+        bytes[1_100_000] ^= 1;
+        std::fs::write(&table, bytes).unwrap();
+        assert_eq!(damaged(), 1);
+        std::fs::remove_file(table).unwrap();
+        assert_eq!(damaged(), 1);
+    }
+}
