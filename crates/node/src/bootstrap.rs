@@ -157,7 +157,7 @@ impl Lane {
         let engine = self.turn.engine.as_ref();
         let is_suspect = !matches!(records::former(engine, shard), Ok(None))
             && !matches!(records::has_lost_section(engine), Ok(false));
-        let reason = "its node lost both its engine and a section of its log";
+        let reason = "its records may have been in a lost section of the log";
         self.lost.clone().or_else(|| is_suspect.then(|| reason.to_owned()))
     }
 

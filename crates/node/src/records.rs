@@ -386,6 +386,17 @@ pub(crate) fn persist_lost_section(engine: &dyn Engine) -> Result<(), RecordsErr
     Ok(())
 }
 
+/// Records durably that the whole log is lost, so that every replica here counts as having lost its
+/// votes. Call it before a new log is created.
+///
+/// # Errors
+/// When the engine fails.
+pub fn persist_lost_log(engine: &dyn Engine) -> Result<(), RecordsError> {
+    engine.write(RecordsCopy::of(engine.view().as_ref())?.restore())?;
+    persist_lost_section(engine)?;
+    Ok(engine.persist()?)
+}
+
 /// Whether this node's log has ever lost a section of unknown shards.
 pub(crate) fn has_lost_section(engine: &dyn Engine) -> Result<bool, RecordsError> {
     Ok(engine.get(Tree::Meta, &key(ShardId(0), LOST_SECTION))?.is_some())

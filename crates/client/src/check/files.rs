@@ -74,6 +74,12 @@ impl ClusterCheck {
                 return Ok(Some(format!("it is not restarted while node {} is down", down.node)));
             }
         }
+        let status = self.client.cluster_status().await?;
+        let facts = status.nodes.iter().filter(|it| it.node.id == node).flat_map(|it| &it.facts);
+        let mut space = facts.map(|it| (it.disk_used_bytes, it.disk_free_bytes));
+        if let Some((used, free)) = space.find(|(used, free)| used > free) {
+            return Ok(Some(format!("a new engine needs {used} bytes, {free} are free")));
+        }
         // The node may be the one that runs this check.
         self.record().await;
         let ordered = Instant::now();

@@ -76,6 +76,9 @@ impl GuardedEngine {
         let guard = Arc::new(Guard { folder: folder.to_owned(), has_peers: has_peers.into() });
         let failed = |e: io::Error| EngineError::Failed { during: "open", source: e.into() };
         let note = std::fs::read_to_string(guard.note()).ok();
+        if note.is_none() {
+            guard.adopt_salvaged().map_err(failed)?;
+        }
         let inner = match open_checked(&folder.join(ENGINE), options, note.as_deref()) {
             Ok(engine) => engine,
             Err(error @ EngineError::Damaged { .. }) if has_peers => {
@@ -144,20 +147,36 @@ impl Guard {
         }
         unless_missing(std::fs::remove_dir_all(&new))?;
         let open = |path: &Path| FjallEngine::open(path, options.clone());
-        let salvaged = open(&aside).map_err(Into::into);
-        let salvaged = salvaged.and_then(|old| records::salvage(&old, &open(&new)?));
-        std::fs::remove_file(self.note())?;
-        match salvaged {
-            Ok(lost) => {
-                tracing::warn!(?lost, "the intact replicas were copied to a new engine");
-                std::fs::rename(new, engine)?;
+        match open(&aside).and_then(|old| copy_of(&old).map(|_| old)) {
+            Ok(old) => {
+                let salvaged = open(&new).map_err(Into::into);
+                let lost = salvaged.and_then(|new| records::salvage(&old, &new)).map_err(|error| {
+                    let _ = std::fs::remove_dir_all(&new);
+                    io::Error::other(format!(
+                        "the intact replicas in {SET_ASIDE} can't be copied ({error:?}), which \
+                         needs {} free bytes; if all have copies on other nodes, delete that folder",
+                        old.disk_bytes().unwrap_or_default()
+                    ))
+                })?;
+                for shard in lost {
+                    tracing::error!(
+                        shard = shard.0,
+                        "replica is damaged; without another copy, {SET_ASIDE} is all that is left"
+                    );
+                }
             }
-            Err(error) => {
-                tracing::warn!(?error, "no replica was copied from the damaged engine");
-                unless_missing(std::fs::remove_dir_all(new))?;
-            }
+            Err(error) => tracing::error!(%error,
+                "no replica can be read; of those without another copy, only {SET_ASIDE} is left"),
         }
-        sync()
+        std::fs::remove_file(self.note())?;
+        sync()?;
+        self.adopt_salvaged()
+    }
+
+    /// Renames the new engine, if there is one. It is complete once the marker is gone.
+    fn adopt_salvaged(&self) -> io::Result<()> {
+        unless_missing(std::fs::rename(self.folder.join(SALVAGED), self.folder.join(ENGINE)))?;
+        File::open(&self.folder)?.sync_all()
     }
 
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
@@ -271,6 +290,14 @@ mod tests {
 
     fn value(folder: &Path, peers: Peers) -> Result<Option<Bytes>, EngineError> {
         open(folder, peers)?.get(TREE, b"key")
+    }
+
+    #[test]
+    fn crash_before_the_last_rename_keeps_the_salvaged_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        write_one(dir.path());
+        std::fs::rename(dir.path().join(ENGINE), dir.path().join(SALVAGED)).unwrap();
+        assert!(value(dir.path(), Peers::Some).unwrap().is_some());
     }
 
     #[test]

@@ -309,17 +309,18 @@ fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, 
     let peers = if has_peers { Peers::Some } else { Peers::None };
     let engine = GuardedEngine::open(path, &options, peers, identity.format)
         .map_err(|source| StartError::Engine { path: engine_path.display().to_string(), source })?;
+    if is_log_lost {
+        tracing::error!("the files of the log are missing; all replicas are rebuilt");
+        atoll_node::records::persist_lost_log(&engine).map_err(OpenError::from)?;
+    }
     let segment_bytes = u32::try_from(config.wal_segment_bytes).unwrap_or(1 << 30) / 8 * 8;
     let options = LogOptions {
         segment_bytes,
         record_bytes_max: LOG_RECORD_BYTES_MAX.min(segment_bytes as usize - 4096),
         ..LogOptions::default()
     };
-    let (writer, mut recovered) = LogWriter::open(Arc::new(RealDisk), &log_path, options)
+    let (writer, recovered) = LogWriter::open(Arc::new(RealDisk), &log_path, options)
         .map_err(|source| StartError::Log { path: log_path.display().to_string(), source })?;
-    if is_log_lost {
-        recovered.unexplained = Some("the files of its log are missing".to_owned());
-    }
     Ok(Opened { engine: Arc::new(engine), writer, recovered })
 }
 

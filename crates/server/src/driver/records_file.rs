@@ -14,7 +14,7 @@ const FILE: &str = "REPLICAS";
 pub(super) struct RecordsFile {
     folder: PathBuf,
     is_outdated: AtomicBool,
-    /// What this process wrote last. Locked during a persist, so that copies are written in order.
+    /// The file's contents, if known. Locked during a persist, so that copies are written in order.
     written: Mutex<Option<RecordsCopy>>,
 }
 
@@ -46,6 +46,7 @@ impl RecordsFile {
     pub(super) fn persist(&self, engine: &dyn Engine) -> Result<bool, EngineError> {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if self.is_outdated.swap(false, SeqCst) {
+            *written = written.take().or_else(|| self.read().ok());
             let copy = self.replace(engine, written.as_ref());
             *written = Some(copy.inspect_err(|_| self.outdate())?);
         } else {

@@ -174,6 +174,7 @@ async fn damaged_files_of_all_nodes_are_repaired_and_single_copies_kept() {
     let _turn = Turn::among_others();
     let (mut cluster, client) = start(&[]).await;
     create(&cluster, "single", "raft", "1").await;
+    client.split("raft", "m").await.unwrap();
     for (node, name) in (1..).zip(PROTOCOLS) {
         flip_value(&cluster, node, name).await;
     }
