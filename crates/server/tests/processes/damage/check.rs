@@ -157,8 +157,9 @@ async fn without_a_majority_the_operator_decides() {
     alter(&mut cluster, &client, shard.members[0].node.0 as usize, &["pair"]).await;
     let (code, said) = cluster.run(&["cluster", "check"]).await;
     assert!(code == 3 && said.contains("differ without a majority"), "{said}");
-    let mut admin = AdminClient::connect(format!("http://{}", cluster.client_address(1))).await;
-    let found = admin.as_mut().unwrap().check_cluster(CheckClusterRequest::default()).await;
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.client_address(1)));
+    let mut admin = AdminClient::new(endpoint.unwrap().connect().await.unwrap());
+    let found = admin.check_cluster(CheckClusterRequest::default()).await;
     assert_eq!(found.unwrap().into_inner().findings[0].shard, Some(shard.shard.0));
     let (id, right) = (shard.shard.to_string(), shard.members[1].node.to_string());
     done(&cluster, &["cluster", "check", "--shard", &id, "--trust", &right]).await;
