@@ -112,7 +112,7 @@ async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
     let snapshot = streams.snapshot().await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     manifest.taken_at = now.as_micros() as u64;
-    manifest.cluster = client.catalog().cluster().map_or(0, |cluster| cluster.cluster_id);
+    manifest.cluster = client.catalog().unique_id();
     for info in &keyspaces {
         let mut saved = describe(&client.catalog(), info);
         saved.streams = streams.finish(&saved.name)?;
@@ -190,7 +190,7 @@ fn parts(manifest: &Manifest) -> Vec<SnapshotPart> {
 async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), Problem> {
     let refuse = |cause: &str| Problem::usage(format!("backup refused: {cause}: use --restart"));
     let catalog = client.newest_catalog().await?;
-    if catalog.cluster().is_none_or(|cluster| cluster.cluster_id != manifest.cluster) {
+    if catalog.unique_id() != manifest.cluster {
         return Err(refuse("it was started on another cluster"));
     }
     for SavedKeyspace { name, id, .. } in &manifest.keyspaces {

@@ -170,13 +170,14 @@ async fn backup_is_made_from_the_data_of_each_release() {
     }
 }
 
-/// Raises the format, once all nodes have registered their build.
+/// Raises the format, once all nodes have registered their build, and compares the replicas.
 async fn upgrade(cluster: &Cluster) {
     eventually("the upgrade", LONG, async || match cluster.run(&["cluster", "upgrade"]).await {
         (0, _) => Ok(()),
         (_, output) => Err(output),
     })
     .await;
+    done(cluster, &["cluster", "check", "--no-repair", "--timeout=60"]).await;
 }
 
 /// The binary of a release. It is built from the repository's history once, and kept in the folder
