@@ -66,7 +66,8 @@ async fn alter(cluster: &mut Cluster, client: &Client, node: usize, names: &[&st
     cluster.node_ready(node).await;
 }
 
-/// Flips a bit of the keyspace's value in a table of a running node.
+/// Flips a bit of the keyspace's value in a table of a running node. The block is cached first, so
+/// that no read meets the damage and stops the node.
 async fn flip_value(cluster: &Cluster, node: usize, name: &str) {
     let tables = cluster.data(node).join("engine/fjall/keyspaces");
     let (path, at) = eventually("a table holds the value", LONG, async || {
@@ -75,6 +76,8 @@ async fn flip_value(cluster: &Cluster, node: usize, name: &str) {
         found.filter(|_| !is_flushing).ok_or_else(String::new)
     })
     .await;
+    let client = cluster.client(LONG).await;
+    client.check_cluster().shard(shard_of(&client, name).await.shard, None).run().await.unwrap();
     flip(&path, at);
 }
 
@@ -196,13 +199,7 @@ async fn scrub_repairs_its_own_node_and_reports_that() {
     let (mut cluster, client) = start(&["--scrub-interval=2s"]).await;
     flip_value(&cluster, 1, "raft").await;
     eventually("the repair is reported", LONG, async || {
-        // A read that meets the damage first stops the node; its supervisor starts it again.
-        if cluster.node(1).ended().is_some() {
-            cluster.kill_node(1);
-            cluster.start_node(1);
-            cluster.node_ready(1).await;
-            flip_value(&cluster, 1, "raft").await;
-        }
+        cluster.check_sound();
         let (_, metrics) = http_get(&cluster.http_address(2), "/metrics")?;
         metrics.contains("atoll_scrub_repaired 1").then_some(()).ok_or_else(String::new)
     })
