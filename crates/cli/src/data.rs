@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_client::{
-    Bytes, Consistency, Keys, Keyspace, LeaseId, Previous, Protocol, PutOp, ReadOptions, Revision,
+    Bytes, Consistency, Keys, Keyspace, LeaseId, Protocol, PutOp, ReadOptions, Revision,
     Scan, Written,
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
@@ -353,13 +353,13 @@ impl DeleteArgs {
         if self.all && !self.yes && has_terminal() {
             confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
         }
-        let deleted = keyspace.delete_range(keys, Previous::Drop).await?;
+        let deleted = keyspace.delete_in_batches(keys).await?;
         self.copies.save(&keyspace)?;
         match self.data.format() {
-            Format::Json => print_line(json!({ "deleted": deleted.count }))?,
-            Format::Table => note!("{} deleted", deleted.count),
+            Format::Json => print_line(json!({ "deleted": deleted }))?,
+            Format::Table => note!("{deleted} deleted"),
         }
-        match (deleted.count, &self.key) {
+        match (deleted, &self.key) {
             (0, Some(_)) => Ok(Ended::NotFound),
             _ => Ok(Ended::Success),
         }

@@ -65,6 +65,7 @@ mod ids;
 mod job;
 mod keys;
 mod keyspace;
+mod large_delete;
 mod leader_search;
 mod leaderless;
 mod lease_copies;
