@@ -82,7 +82,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
             Ok(Write::Delete { key: key.clone(), end: end.clone(), replaces })
         }
         Op::Txn(_) | Op::Intent(_) => Err("transactions"),
-        Op::ExpiringPut(..) | Op::ExpireKeys => Err("expiry by a leader"),
+        Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => Err("expiry by a leader"),
         Op::Load(_) => Err("bulk loads"),
         Op::Lock(_) => Err("locks"),
         Op::Stream(_) => Err("streams"),

@@ -14,6 +14,7 @@ use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard, WrittenE
 use crate::bootstrap::BootstrapReplicas;
 use crate::config::LaneConfig;
 use crate::error_text::panic_text;
+use crate::full_disks::FullDisks;
 use crate::input::Input;
 use crate::keyspace_drops::KeyspaceDrops;
 use crate::leaderless::LeaderlessReplicas;
@@ -56,6 +57,7 @@ pub struct Lane {
     pub(crate) opened_with_loss: bool,
     /// The Raft counters of removed replicas.
     pub(crate) counted: Counters,
+    pub(crate) full_disks: FullDisks,
     pub(crate) reporting: Reporting,
     touched: Vec<ShardId>,
     /// The replicas of the turn in progress.
@@ -93,6 +95,7 @@ impl Lane {
             lost: None,
             opened_with_loss: false,
             counted: Counters::default(),
+            full_disks: FullDisks::default(),
             reporting: Reporting::default(),
             touched: Vec::new(),
             turning: Vec::new(),
@@ -138,6 +141,7 @@ impl Lane {
         for input in inputs.drain(..) {
             self.on_input(input, output);
         }
+        self.update_full_disks();
         self.fire_timers();
         self.work_left = false;
         let mut empty = std::mem::take(&mut self.turning);
@@ -147,6 +151,7 @@ impl Lane {
             self.guarded(*shard, |replica, turn| {
                 replica.reconcile(turn);
                 replica.flush(turn);
+                replica.free_space(turn);
             });
         }
         self.turning = turning;
@@ -208,6 +213,7 @@ impl Lane {
             self.maintenance.next_deadline(),
             self.leaderless.next_deadline(),
             self.reporting.next_deadline(),
+            self.full_disks.update_at,
             self.turn.scrubs.next_deadline(),
         ])
     }
@@ -266,6 +272,10 @@ impl Lane {
                     self.leaderless.on_message((from, epoch), shard, message, &mut self.turn);
                     continue;
                 }
+                PeerBody::DiskFull => {
+                    self.full_disks.on_announcement(from, self.turn.now);
+                    continue;
+                }
                 body => body,
             };
             self.guarded(shard, |replica, turn| {
@@ -281,7 +291,7 @@ impl Lane {
                     PeerBody::Raft(message) => {
                         tracing::warn!(from = from.0, claimed = message.from.0, "forged sender");
                     }
-                    PeerBody::Leaderless(_) => {}
+                    PeerBody::Leaderless(_) | PeerBody::DiskFull => {}
                     PeerBody::SnapshotPull { index, term, chunk } => {
                         replica.on_snapshot_pull(from, index, term, chunk, turn);
                     }

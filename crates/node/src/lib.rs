@@ -58,6 +58,7 @@ pub mod config;
 mod delay;
 mod deliveries;
 mod error_text;
+mod full_disks;
 mod history;
 pub mod input;
 mod inspect;

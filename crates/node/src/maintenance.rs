@@ -303,14 +303,14 @@ impl Replica {
         }
     }
 
-    fn propose_cleanup(&mut self, op: Op, turn: &mut TurnContext) {
-        if turn.disk_full.is_some() {
-            return;
-        }
+    /// Returns whether the command was proposed.
+    pub(crate) fn propose_cleanup(&mut self, op: Op, turn: &mut TurnContext) -> bool {
         let mut batch = BatchWriter::new(turn.wall);
         batch.push(&Command::anonymous(op));
         if let Err(failure) = self.propose(vec![batch.finish()], turn) {
             tracing::debug!(shard = self.shard().0, %failure, "cleanup proposal rejected");
+            return false;
         }
+        true
     }
 }

@@ -194,6 +194,10 @@ impl Replica {
             let text = format!("shard {shard} is transferring leadership to node {other}");
             return Some(Failure::new(Code::Overloaded, text));
         }
+        if core.avoided_as_leaders().contains(&to) {
+            let text = format!("node {to} has a full disk and can't take shard {shard} over");
+            return Some(Failure::new(Code::PreconditionFailed, text));
+        }
         if core.is_out_of_sync(to) {
             let text = format!("node {to} is not in sync and can't take shard {shard} over");
             return Some(Failure::new(Code::PreconditionFailed, text));
@@ -393,8 +397,10 @@ fn plan_transfer(core: &RaftCore, desired: &Membership) -> Transfer {
         .iter()
         .filter(|(node, p)| stays(node) && p.alive && p.state == SendState::Replicate)
         .filter(|(node, _)| !core.is_out_of_sync(*node));
-    let best =
-        able.max_by_key(|(node, p)| (desired.priority(*node), p.matched)).map(|(node, _)| *node);
+    let has_space = |node| !core.avoided_as_leaders().contains(node);
+    let best = able
+        .max_by_key(|(node, p)| (has_space(node), desired.priority(*node), p.matched))
+        .map(|(node, _)| *node);
     let Some(to) = best else {
         let text = "a remaining voter that can take over the leadership";
         return Transfer::Step(Step::Wait(text.to_owned()));

@@ -94,6 +94,8 @@ pub(crate) struct Replica {
     pub(crate) pinned_through: LogIndex,
     /// Limits how often history compaction is proposed: the next target must exceed this.
     pub(crate) trimmed_to: Revision,
+    /// Keys were deleted for lack of space.
+    pub(crate) must_drop_history: bool,
 }
 
 impl Replica {
@@ -141,6 +143,7 @@ impl Replica {
             touched: false,
             pinned_through: LogIndex::ZERO,
             trimmed_to: Revision::ZERO,
+            must_drop_history: false,
         }
     }
 

@@ -69,6 +69,7 @@ impl Replica {
                 {
                     *id = Some(new_lease_id(&caller, turn));
                 }
+                self.note_delete(&command.op, turn);
                 match self.shard() {
                     ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
                     _ => self.writes.push(caller, command),
@@ -188,29 +189,7 @@ impl Replica {
             RequestBody::Command(command) => {
                 command.id.map_or(Ok(()), |id| check_id(&id))?;
                 self.check_against_catalog(&command.op, turn)?;
-                if let Some(full) = &turn.disk_full
-                    && !matches!(
-                        command.op,
-                        Op::Delete(_)
-                            | Op::Compact { .. }
-                            | Op::Lease(LeaseOp::Revoke { .. })
-                            | Op::Lock(LockOp::Release { .. } | LockOp::Cancel(_))
-                            | Op::Intent(
-                                IntentOp::Resolve { .. }
-                                    | IntentOp::Outcome { .. }
-                                    | IntentOp::Forget { .. }
-                            )
-                            | Op::Stream(
-                                StreamOp::Ack(_)
-                                    | StreamOp::Nak { .. }
-                                    | StreamOp::Leave { .. }
-                                    | StreamOp::Delete { .. }
-                                    | StreamOp::DeleteConsumer { .. }
-                            )
-                    )
-                {
-                    return Err(full.clone());
-                }
+                self.check_space(&command.op, turn)?;
                 if let Some(what) = command.op.needs_format_2() {
                     turn.format.require(ClusterFormat::V2, what)?;
                 }
@@ -273,6 +252,7 @@ impl Replica {
             Op::Intent(_) | Op::Load(_) => Ok(()),
             Op::Lease(LeaseOp::Expire { .. })
             | Op::ExpireKeys
+            | Op::DropHistory
             | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 // Only the leader has the timers; a client could end a live lease (known failure

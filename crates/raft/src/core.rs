@@ -102,6 +102,8 @@ pub struct RaftCore {
     pub(crate) transfer: Option<Transfer>,
     /// The earliest time for a transfer to a voter of higher priority.
     pub(crate) takeover_after: Time,
+    /// Nodes that should lead only if no other can.
+    pub(crate) avoided: BTreeSet<NodeId>,
     /// Consecutive idle heartbeat intervals.
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
@@ -184,6 +186,7 @@ impl RaftCore {
             heartbeat_deadline: None,
             transfer: None,
             takeover_after: Time::ZERO,
+            avoided: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,
             down: BTreeSet::new(),

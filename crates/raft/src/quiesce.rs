@@ -65,11 +65,9 @@ impl RaftCore {
     /// Whether a live voter has a higher priority. The transfer to it needs the heartbeat timer.
     fn awaits_takeover(&self) -> bool {
         let membership = self.membership();
-        let mine = membership.priority(self.config.id);
+        let mine = self.rank(self.config.id);
         self.progress.iter().any(|(node, p)| {
-            p.alive
-                && membership.members.get(node) == Some(&Role::Voter)
-                && membership.priority(*node) > mine
+            p.alive && membership.members.get(node) == Some(&Role::Voter) && self.rank(*node) > mine
         })
     }
 

@@ -4,6 +4,8 @@
 //! Priorities use the same mechanism: the leader transfers to a caught-up voter with a higher
 //! priority, so that voter never has to disrupt it.
 
+use std::collections::BTreeSet;
+
 use atoll_base::{NodeId, Time};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
@@ -26,6 +28,23 @@ impl RaftCore {
     #[must_use]
     pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    /// Ranks these nodes below all others as leaders, whatever their priorities, until the next
+    /// call. This is not replicated: give all members the same nodes, and wake a quiesced leader.
+    pub fn avoid_as_leaders(&mut self, nodes: BTreeSet<NodeId>) {
+        self.avoided = nodes;
+    }
+
+    /// The nodes given to [`Self::avoid_as_leaders`].
+    #[must_use]
+    pub fn avoided_as_leaders(&self) -> &BTreeSet<NodeId> {
+        &self.avoided
+    }
+
+    /// Leadership moves to the voter for which this is highest.
+    pub(crate) fn rank(&self, node: NodeId) -> impl Ord + use<> {
+        (!self.avoided.contains(&node), self.membership().priority(node))
     }
 
     pub(crate) fn on_transfer(&mut self, t: &mut StepContext<'_>, target: NodeId) {
@@ -79,7 +98,7 @@ impl RaftCore {
     /// Transfers leadership to the caught-up voter with the highest priority above the leader's.
     pub(crate) fn transfer_by_priority(&mut self, t: &mut StepContext<'_>) {
         let membership = self.membership();
-        if membership.priorities.is_empty()
+        if membership.priorities.is_empty() && self.avoided.is_empty()
             || self.transfer.is_some()
             || t.now < self.takeover_after
             || membership.is_joint()
@@ -87,18 +106,18 @@ impl RaftCore {
         {
             return;
         }
-        let mine = membership.priority(self.config.id);
+        let mine = self.rank(self.config.id);
         let recent = self.config.heartbeat_interval * 2;
         let ready = self.progress.iter().filter(|(node, p)| {
             membership.members.get(node) == Some(&Role::Voter)
-                && membership.priority(*node) > mine
+                && self.rank(*node) > mine
                 && p.state == SendState::Replicate
                 && p.recovery_target.is_none()
                 && !self.is_out_of_sync(*node)
                 && p.matched >= self.commit
                 && t.now < p.last_contact.after(recent)
         });
-        let best = ready.max_by_key(|(node, _)| membership.priority(*node)).map(|(node, _)| *node);
+        let best = ready.max_by_key(|(node, _)| self.rank(*node)).map(|(node, _)| *node);
         if let Some(target) = best {
             atoll_base::cov_mark!("leadership went to the preferred leader");
             self.takeover_after = t.now.after(self.config.election_timeout_min * 4);

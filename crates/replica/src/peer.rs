@@ -23,6 +23,8 @@ pub enum PeerBody {
     Raft(atoll_raft::Message),
     /// Between the replicas of a leaderless shard.
     Leaderless(ExchangeMessage),
+    /// The sender's disk is full. Repeated while that lasts. Since format 3.
+    DiskFull,
     /// Requests a chunk of the snapshot that ends at `(index, term)`.
     SnapshotPull {
         /// The snapshot's last entry.

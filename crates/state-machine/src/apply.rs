@@ -238,6 +238,7 @@ impl<'a> ApplyBatch<'a> {
             Op::ExpireKeys => return self.expire_keys(),
             Op::Delete(delete) => self.kv.delete(&delete),
             Op::Txn(txn) => self.txn(txn),
+            Op::DropHistory => self.kv.drop_history(),
             Op::Compact { revision } => self.kv.compact(revision),
             Op::ExpireSessions { unused_since } => {
                 let next = &mut self.kv.state.forgotten_next;

@@ -82,6 +82,9 @@ pub enum Op {
     ExpiringPut(PutOp, Expiry),
     /// Deletes a batch of the keys whose time has come. Proposed by the leader. Since format 3.
     ExpireKeys,
+    /// Adds a revision without changes and compacts to it, so that not even the values of the last
+    /// delete remain. Proposed by the leader on a full disk. Since format 3.
+    DropHistory,
 }
 
 impl Op {
@@ -106,6 +109,7 @@ impl Op {
             | Self::Lease(_)
             | Self::ExpiringPut(..)
             | Self::ExpireKeys
+            | Self::DropHistory
             | Self::Lock(_) => None,
         }
     }

@@ -40,6 +40,7 @@ const OP_SPLIT: u8 = 56;
 
 const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
+const OP_DROP_HISTORY: u8 = 80;
 const STEP_RANGE: u8 = 4;
 
 const WITH_ID: u8 = 1;
@@ -105,6 +106,7 @@ fn number(op: &Op) -> u8 {
         Op::Put(_) => OP_PUT,
         Op::ExpiringPut(..) => OP_EXPIRING_PUT,
         Op::ExpireKeys => OP_EXPIRE_KEYS,
+        Op::DropHistory => OP_DROP_HISTORY,
         Op::Delete(_) => OP_DELETE,
         Op::Txn(_) => OP_TXN,
         Op::Compact { .. } => OP_COMPACT,
@@ -128,7 +130,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
             encode_put(put, w);
             expiry.encode(w);
         }
-        Op::ExpireKeys => {}
+        Op::ExpireKeys | Op::DropHistory => {}
         Op::Delete(delete) => encode_delete(delete, w),
         Op::Txn(txn) => encode_txn(txn, w),
         Op::Compact { revision } => drop(w.varint(revision.0)),
@@ -168,6 +170,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         OP_PUT => Op::Put(decode_put(r)?),
         OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
         OP_EXPIRE_KEYS => Op::ExpireKeys,
+        OP_DROP_HISTORY => Op::DropHistory,
         OP_DELETE => Op::Delete(decode_delete(r)?),
         OP_TXN => Op::Txn(decode_txn(r, DEPTH_MAX)?),
         OP_COMPACT => Op::Compact { revision: Revision(r.varint("compact revision")?) },

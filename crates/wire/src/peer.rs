@@ -79,6 +79,7 @@ pub fn encode(message: PeerMessage) -> pb::PeerMessage {
     let body = match message.body {
         PeerBody::Raft(raft) => Wire::Raft(encode_raft(raft)),
         PeerBody::Leaderless(message) => Wire::Leaderless(encode_leaderless(message)),
+        PeerBody::DiskFull => Wire::DiskFull(true),
         PeerBody::SnapshotPull { index, term, chunk } => {
             Wire::SnapshotPull(pb::SnapshotPull { index: index.0, term: term.0, chunk })
         }
@@ -107,6 +108,7 @@ pub fn decode(message: pb::PeerMessage) -> Result<PeerMessage, WireError> {
     let body = match message.body.ok_or(WireError::NoBody { shard })? {
         Wire::Raft(raft) => PeerBody::Raft(decode_raft(shard, raft)?),
         Wire::Leaderless(message) => PeerBody::Leaderless(decode_leaderless(shard, message)?),
+        Wire::DiskFull(_) => PeerBody::DiskFull,
         Wire::SnapshotPull(pull) => PeerBody::SnapshotPull {
             index: LogIndex(pull.index),
             term: Term(pull.term),
@@ -137,7 +139,7 @@ pub fn size_hint(message: &PeerMessage) -> usize {
         }
         PeerBody::SnapshotChunk { data, .. } => data.len(),
         PeerBody::Leaderless(message) => message.cost(),
-        PeerBody::Raft(_) | PeerBody::SnapshotPull { .. } => 0,
+        PeerBody::Raft(_) | PeerBody::DiskFull | PeerBody::SnapshotPull { .. } => 0,
     };
     payload + 64
 }

@@ -81,7 +81,11 @@ fn check_write(descriptor: &Descriptor, write: &Write, turn: &TurnContext) -> Re
     }
     as_key("key", write.key())?;
     check_key(descriptor, write.key(), turn)?;
-    turn.disk_full.clone().map_or(Ok(()), Err)
+    let Some(full) = &turn.disk_full else { return Ok(()) };
+    // Any replica takes writes, so the client tries the next one.
+    let nodes = || descriptor.members.iter().map(|member| member.node);
+    let mut next = nodes().skip_while(|node| *node != turn.config.node).chain(nodes());
+    Err(full.clone().with_leader(next.find(|node| *node != turn.config.node)))
 }
 
 fn check_key(descriptor: &Descriptor, key: &Bytes, turn: &TurnContext) -> Result<(), Failure> {

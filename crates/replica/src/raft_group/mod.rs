@@ -182,6 +182,11 @@ impl RaftGroup {
         &self.core
     }
 
+    /// As [`RaftCore::avoid_as_leaders`].
+    pub fn avoid_as_leaders(&mut self, nodes: std::collections::BTreeSet<atoll_base::NodeId>) {
+        self.core.avoid_as_leaders(nodes);
+    }
+
     /// The log's first entry kept.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {

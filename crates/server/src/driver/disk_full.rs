@@ -31,10 +31,10 @@ impl DiskFullState {
     /// Records an observer's report and notifies all lanes if the combined state changes.
     pub(crate) fn set(&self, observer: Observer, failure: Option<Failure>, lanes: &Lanes) {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = failures.iter().any(Option::is_some);
+        let before = failures.iter().flatten().next().cloned();
         failures[observer as usize] = failure;
         let now = failures.iter().flatten().next().cloned();
-        if before != now.is_some() {
+        if before != now {
             lanes.broadcast(|| Input::DiskFull(now.clone()));
         }
     }

@@ -21,6 +21,7 @@ const RESERVE: &str = "RESERVE";
 pub(crate) struct DiskReserve {
     folder: PathBuf,
     reserve_bytes: u64,
+    segment_bytes: u64,
     kept: Mutex<Kept>,
 }
 
@@ -53,14 +54,19 @@ pub(crate) enum Change {
 impl DiskReserve {
     /// Opens the reserve in a data folder. Deletes an existing reserve file if space is low, so
     /// that the engine and the log can be opened.
-    pub(crate) fn open(folder: &Path, reserve_bytes: u64) -> Self {
+    pub(crate) fn open(folder: &Path, reserve_bytes: u64, segment_bytes: u64) -> Self {
         let file = folder.join(RESERVE);
         let held = is_allocated(&file, reserve_bytes) && reserve_bytes > 0;
         if !held {
             let _ = std::fs::remove_file(&file);
         }
         let kept = if held { Kept::File } else { Kept::Count };
-        let this = Self { folder: folder.to_owned(), reserve_bytes, kept: Mutex::new(kept) };
+        let this = Self {
+            folder: folder.to_owned(),
+            reserve_bytes,
+            segment_bytes,
+            kept: Mutex::new(kept),
+        };
         let mut kept = this.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let free = this.free();
         if held && free < this.low() {
@@ -79,14 +85,16 @@ impl DiskReserve {
         (*kept == Kept::Nothing).then(|| self.full(self.free()))
     }
 
-    /// Checks free space, and deletes or recreates the reserve file.
-    pub(crate) fn check(&self) -> SpaceCheck {
+    /// Checks free space, and deletes or recreates the reserve file. `pending_bytes` are
+    /// about to be written.
+    pub(crate) fn check(&self, pending_bytes: u64) -> SpaceCheck {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let free_bytes = self.free();
+        let left = free_bytes.saturating_sub(pending_bytes);
         let is_low = match *kept {
-            Kept::File => free_bytes < self.low(),
-            Kept::Count => free_bytes < self.reserve_bytes,
-            Kept::Nothing => free_bytes < self.enough(),
+            Kept::File => left < self.low(),
+            Kept::Count => left < self.reserve_bytes,
+            Kept::Nothing => left < self.enough(),
         };
         let change = match (*kept, is_low) {
             (Kept::File | Kept::Count, true) => {
@@ -103,14 +111,14 @@ impl DiskReserve {
         SpaceCheck { free_bytes, change }
     }
 
-    /// The file is deleted below this much free space.
+    /// The file is deleted below this much free space. The log grows by whole segments.
     fn low(&self) -> u64 {
-        self.reserve_bytes / 4
+        self.segment_bytes.max(self.reserve_bytes / 4)
     }
 
     /// The file is recreated at this much free space. The margin prevents flapping.
     fn enough(&self) -> u64 {
-        self.reserve_bytes + self.reserve_bytes / 2
+        self.reserve_bytes + self.reserve_bytes / 4 + self.low()
     }
 
     /// Free bytes, or `u64::MAX` if unknown.
@@ -166,7 +174,7 @@ mod tests {
         let path = dir.path().join(RESERVE);
         File::create(&path).unwrap().set_len(1 << 20).unwrap();
         assert!(!is_allocated(&path, 1 << 20));
-        DiskReserve::open(dir.path(), 1 << 20);
+        DiskReserve::open(dir.path(), 1 << 20, 0);
         assert!(is_allocated(&path, 1 << 20));
     }
 
@@ -174,22 +182,22 @@ mod tests {
     fn reserve_file_survives_restarts() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
-            let reserve = DiskReserve::open(dir.path(), 1 << 20);
+            let reserve = DiskReserve::open(dir.path(), 1 << 20, 0);
             assert_eq!(reserve.refusal(), None);
-            assert_eq!(reserve.check().change, None);
+            assert_eq!(reserve.check(0).change, None);
             assert_eq!(dir.path().join(RESERVE).metadata().unwrap().len(), 1 << 20);
         }
-        let reserve = DiskReserve::open(dir.path(), 0);
-        assert_eq!((reserve.refusal(), reserve.check().change), (None, None));
+        let reserve = DiskReserve::open(dir.path(), 0, 0);
+        assert_eq!((reserve.refusal(), reserve.check(0).change), (None, None));
         assert!(!dir.path().join(RESERVE).exists());
     }
 
     #[test]
     fn oversized_reserve_refuses_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let reserve = DiskReserve::open(dir.path(), 1 << 60);
+        let reserve = DiskReserve::open(dir.path(), 1 << 60, 0);
         assert_eq!(reserve.refusal().unwrap().code, Code::DiskFull);
-        assert_eq!(reserve.check().change, None);
+        assert_eq!(reserve.check(0).change, None);
         assert!(!dir.path().join(RESERVE).exists());
     }
 }

@@ -241,6 +241,14 @@ impl Engine for GuardedEngine {
         self.inner.disk_bytes()
     }
 
+    fn unflushed_bytes(&self) -> u64 {
+        self.inner.unflushed_bytes()
+    }
+
+    fn reclaim_space(&self) {
+        self.inner.reclaim_space();
+    }
+
     fn memory_bytes(&self) -> u64 {
         self.inner.memory_bytes()
     }

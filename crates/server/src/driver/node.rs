@@ -113,7 +113,8 @@ impl Node {
     ) -> Result<(Self, Registry), StartError> {
         let folder = Arc::new(DataFolder::open(&config.data)?);
         let Identified { identity, is_verified } = identity(config, &folder).await?;
-        let reserve = DiskReserve::open(folder.path(), config.disk_reserve_bytes);
+        let reserve =
+            DiskReserve::open(folder.path(), config.disk_reserve_bytes, config.wal_segment_bytes);
         let opened = open(folder.path(), config, identity)?;
         if !is_verified && !opened.recovered.shards.is_empty() {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });

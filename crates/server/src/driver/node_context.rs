@@ -95,7 +95,8 @@ impl NodeContext {
 
     /// Checks free disk space and notifies all lanes if the disk-full state changes.
     pub(super) fn check_disk_space(&self) {
-        let check = self.reserve.check();
+        // A flush writes its data twice: to the redo file and to tables.
+        let check = self.reserve.check(2 * self.engine.unflushed_bytes());
         self.metrics.disk_free.set(check.free_bytes);
         match check.change {
             None => {}
@@ -107,6 +108,14 @@ impl NodeContext {
                 tracing::info!(free_bytes = check.free_bytes, "disk space recovered");
                 self.disk_full.set(Observer::Maintenance, None, &self.lanes);
             }
+        }
+    }
+
+    /// While the disk is full, has the engine free space and renews the figures in the refusal.
+    pub(super) fn reclaim_disk_space(&self) {
+        self.disk_full.set(Observer::Maintenance, self.reserve.refusal(), &self.lanes);
+        if self.disk_full.is_full() {
+            self.engine.reclaim_space();
         }
     }
 

@@ -12,7 +12,7 @@ use atoll_storage::{
     Disk as _, Engine as _, EngineError, FjallEngine, FjallOptions, RealDisk, Tree, WriteBatch,
 };
 
-use crate::harness::{Cluster, Turn, eventually, within};
+use crate::harness::{Cluster, Turn, done, eventually, leader, not_checked, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -120,7 +120,7 @@ async fn fill(room: u64) {
     let disk = match SmallDisk::mount(&cluster.data(1), "512m") {
         Ok(disk) => disk,
         Err(why) => {
-            println!("skipped: a small disk can't be mounted here: {why}");
+            not_checked(&format!("a small disk can't be mounted: {why}"));
             return;
         }
     };
@@ -167,12 +167,101 @@ async fn fill(room: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_filled_by_writes_recovers() {
-    fill(20 << 20).await;
+    fill(44 << 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_filled_by_another_program_recovers() {
     fill(0).await;
+}
+
+/// Keys arrive in no order, so each table has some that stay. History has its default length.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_frees_a_full_disk() {
+    let _turn = Turn::alone();
+    for protocol in ["raft", "leaderless"] {
+        let mut cluster = Cluster::prepare(1, &["--disk-reserve-bytes=64MiB"]);
+        let Ok(_disk) = SmallDisk::mount(&cluster.data(1), "450m") else {
+            return not_checked("a small disk can't be mounted");
+        };
+        cluster.start_all();
+        cluster.ready().await;
+        done(&cluster, &["keyspace", "create", "data", "--protocol", protocol]).await;
+        let keyspace = cluster.client(LONG).await.keyspace("data");
+        let impatient = keyspace.clone().with_timeout(Duration::from_secs(5));
+        let mut rng = atoll_base::Rng::new(1);
+        let value: bytes::Bytes = (0..1 << 17).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+        let key =
+            |n: u64| format!("{}/{}/{n}", if n % 5 == 1 { "kept" } else { "old" }, n * 7 % 10);
+        let mut count = 0;
+        let refusal = loop {
+            match impatient.put(key(count), value.clone()).await {
+                Ok(_) => count += 1,
+                Err(failure) => break failure,
+            }
+        };
+        assert!(refusal.code == Code::DiskFull && count > 85, "after {count} puts: {refusal}");
+        // More than one command may delete.
+        let said = done(&cluster, &["delete", "-k", "data", "--prefix=old/", "--timeout=60"]).await;
+        let kept = (1..count).step_by(5);
+        assert_eq!(said, format!("{} deleted\n", count as usize - kept.clone().count()));
+        for n in 0..20 {
+            keyspace.put(format!("new/{n}"), value.clone()).await.expect("writes resume");
+        }
+        cluster.check_sound();
+        cluster.kill_node(1);
+        cluster.start_node(1);
+        cluster.ready().await;
+        assert_eq!(keyspace.scan(Keys::prefix("old/")).count().await, Ok(0));
+        for n in kept {
+            assert!(keyspace.get(key(n)).await.expect("a get").is_some_and(|kv| kv.value == value));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_continue_until_a_majority_is_full() {
+    let _turn = Turn::alone();
+    let mut cluster = Cluster::prepare(3, &["--disk-reserve-bytes=16MiB"]);
+    let [Ok(one), Ok(two)] = [1, 2].map(|node| SmallDisk::mount(&cluster.data(node), "200m"))
+    else {
+        return not_checked("a small disk can't be mounted");
+    };
+    cluster.start_all();
+    cluster.ready().await;
+    let client = cluster.client(LONG).await;
+    let protocols = ["raft", "primary-backup", "leaderless"];
+    for name in protocols {
+        let shards = if name == "leaderless" { "--shards=3" } else { "--split=h,p" };
+        done(&cluster, &["keyspace", "create", name, "--protocol", name, shards]).await;
+    }
+    one.fill_up_to(0);
+    let catalog = client.newest_catalog().await.expect("the catalog");
+    for shard in catalog.descriptors().filter(|it| !it.protocol.is_hashed()) {
+        eventually("the full node leads nothing", LONG, async || {
+            (leader(&client, shard.shard).await != 1).then_some(()).ok_or(format!("{shard:?}"))
+        })
+        .await;
+    }
+    for name in protocols {
+        for key in 'a'..='z' {
+            client.keyspace(name).put(key.to_string(), "1").await.expect("the others have space");
+        }
+    }
+    two.fill_up_to(0);
+    let keyspace = client.keyspace("raft");
+    put_until_full(&keyspace.clone().with_timeout(Duration::from_secs(3)), 0).await;
+    let mut watch = keyspace.watch(Keys::one("i")).start().await.expect("a watch");
+    assert!(keyspace.delete("i").await.expect("deletes go on"));
+    done(&cluster, &["keyspace", "drop", "leaderless", "--yes"]).await;
+    two.make_room();
+    keyspace.put("i", "2").await.expect("writes resume");
+    let mut events = 0;
+    while events < 2 {
+        let next = within("an event", LONG, watch.next()).await.expect("the watch continues");
+        events += next.expect("no failure").events.len();
+    }
+    cluster.check_sound();
 }
 
 /// Every flush overlaps all earlier ones, so compactions need more space than is left.
@@ -181,7 +270,7 @@ async fn engine_recovers_from_a_compaction_larger_than_free_space() {
     const KEYS: u64 = 48;
     let folder = tempfile::tempdir().expect("a temporary folder");
     let Ok(disk) = SmallDisk::mount(folder.path(), "256m") else {
-        return println!("skipped: a small disk can't be mounted here");
+        return not_checked("a small disk can't be mounted");
     };
     let engine = FjallEngine::open(&disk.0.join("engine"), FjallOptions::default()).expect("open");
     let random_value = |n| {

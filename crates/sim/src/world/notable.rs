@@ -15,6 +15,6 @@ pub(super) fn is_notable(message: &PeerMessage) -> bool {
                 | Body::Vote { .. }
         ),
         PeerBody::Leaderless(_) => false,
-        PeerBody::SnapshotPull { .. } | PeerBody::SnapshotChunk { .. } => true,
+        PeerBody::DiskFull | PeerBody::SnapshotPull { .. } | PeerBody::SnapshotChunk { .. } => true,
     }
 }

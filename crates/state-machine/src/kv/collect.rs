@@ -25,14 +25,26 @@ impl KvBatch<'_> {
         Ok(Reply::Compact { revision: now, compacted: revision })
     }
 
+    /// Collects as much as one delete can add, so that its values need not reach the disk again.
+    pub(crate) fn drop_history(&mut self) -> Result<Reply, Stop> {
+        self.state.revision = self.state.revision.next();
+        let reply = self.compact(self.state.revision)?;
+        self.collect_up_to(self.limits.scan_keys_max)?;
+        Ok(reply)
+    }
+
     /// Deletes a bounded number of changes below the compact revision, oldest first, so that a
     /// key's older versions are always deleted before its newer ones.
     pub(crate) fn collect(&mut self) -> Result<(), MachineError> {
+        self.collect_up_to(self.limits.collect_per_entry)
+    }
+
+    fn collect_up_to(&mut self, changes: u64) -> Result<(), MachineError> {
         if !self.state.must_collect() {
             return Ok(());
         }
         atoll_base::cov_mark!("history was collected");
-        let quantum = usize::try_from(self.limits.collect_per_entry).unwrap_or(usize::MAX).max(1);
+        let quantum = usize::try_from(changes).unwrap_or(usize::MAX).max(1);
         let span = self.scope.change_span(self.state.collected, Some(self.state.compacted));
         let mut cleared = Vec::with_capacity(quantum.min(1024));
         for pair in self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward).take(quantum)

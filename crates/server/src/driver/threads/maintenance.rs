@@ -37,6 +37,7 @@ impl Maintenance {
             if checked.is_none_or(|at| at.elapsed() >= DISK_CHECK_INTERVAL) {
                 checked = Some(Instant::now());
                 ctx.check_disk_space();
+                ctx.reclaim_disk_space();
             }
             match ctx.maintenance.mailbox.take(&mut jobs, Some(DISK_CHECK_INTERVAL)) {
                 Taken::Items(_) => self.work(&mut jobs),
@@ -89,6 +90,8 @@ impl Maintenance {
                     if self.ctx.is_stopping() {
                         return false;
                     }
+                    self.ctx.check_disk_space();
+                    self.ctx.reclaim_disk_space();
                     std::thread::sleep(DISK_CHECK_INTERVAL);
                 }
                 Err(error) => abort(&format!(

@@ -124,7 +124,7 @@ fn ctx_in(folder: &Path) -> Arc<NodeContext> {
     let data = format!("--data={}", folder.display());
     let flags = command.try_get_matches_from(["--node-id=1", &data, "--lanes=1"]).unwrap();
     let config = config::load_flags(&flags).unwrap();
-    let reserve = DiskReserve::open(folder, 0);
+    let reserve = DiskReserve::open(folder, 0, 0);
     ctx(&config, 1, Arc::new(MemEngine::new()), Metrics::new().0, reserve)
 }
 

@@ -1,0 +1,171 @@
+//! Shards with members whose disks are full.
+//!
+//! A full node says so to the other members of its shards, and leadership moves to one with space.
+//! When too few have space to commit, the shard takes only commands that free some. A delete moves
+//! values into the history, so the leader then drops the history after each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
+use atoll_raft::{Input, Role};
+use atoll_replica::{PeerBody, PeerMessage};
+use atoll_state_machine::{BatchWriter, IntentOp, LeaseOp, LockOp, Op, StreamOp, TxnOp, TxnStep};
+
+use crate::lane::Lane;
+use crate::replica::Replica;
+use crate::turn::TurnContext;
+
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node counts as full for this long after it has said so.
+const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(3);
+/// Empty entries proposed at once to collect compacted history; each collects a fixed amount.
+const COLLECTING_ENTRIES: usize = 64;
+
+/// What a lane knows of full disks.
+#[derive(Default)]
+pub(crate) struct FullDisks {
+    /// When each node, also this one, last said that it is full.
+    announced: BTreeMap<NodeId, Time>,
+    /// When to announce and to update the replicas; `None` while no node is full.
+    pub(crate) update_at: Option<Time>,
+}
+
+impl FullDisks {
+    pub(crate) fn on_announcement(&mut self, node: NodeId, now: Time) {
+        if self.announced.insert(node, now).is_none() {
+            self.update_at = Some(now);
+        }
+    }
+}
+
+impl Lane {
+    pub(crate) fn update_full_disks(&mut self) {
+        let (me, now, disks) = (self.turn.config.node, self.turn.now, &mut self.full_disks);
+        let is_full = self.turn.disk_full.is_some() && self.turn.format >= ClusterFormat::V3;
+        if is_full {
+            disks.on_announcement(me, now);
+        }
+        if disks.update_at.is_none_or(|at| at > now) {
+            return;
+        }
+        disks.announced.retain(|_, at| now.since(*at) < ANNOUNCEMENT_LIFE);
+        let full: BTreeSet<NodeId> = disks.announced.keys().copied().collect();
+        disks.update_at = (!full.is_empty()).then(|| now.after(ANNOUNCE_INTERVAL));
+        for shard in self.replicas.keys().copied().collect::<Vec<_>>() {
+            self.guarded(shard, |replica, turn| {
+                let members: BTreeSet<_> =
+                    replica.descriptor.members.iter().map(|m| m.node).collect();
+                for node in members.iter().filter(|node| is_full && **node != me) {
+                    let epoch = replica.descriptor.epoch;
+                    turn.sink.send(*node, PeerMessage { shard, epoch, body: PeerBody::DiskFull });
+                }
+                replica.set_full_members(&members & &full, turn);
+            });
+        }
+    }
+}
+
+impl Replica {
+    fn full_members(&self) -> &BTreeSet<NodeId> {
+        self.group.core().avoided_as_leaders()
+    }
+
+    fn set_full_members(&mut self, full: BTreeSet<NodeId>, turn: &mut TurnContext) {
+        let must_wake = self.leads() && *self.full_members() != full;
+        self.group.avoid_as_leaders(full);
+        if must_wake {
+            self.step(Input::Wake, turn);
+            self.drain_output(turn);
+        }
+    }
+
+    /// Why this shard takes no new data, if it doesn't.
+    fn lack_of_space(&self, turn: &TurnContext) -> Option<Failure> {
+        // The catalog is small, and drops, drains and failovers need it.
+        if self.shard() == ShardId::SYSTEM {
+            return None;
+        }
+        let (core, full) = (self.group.core(), self.full_members());
+        if turn.disk_full.is_some() || full.is_empty() {
+            return turn.disk_full.clone();
+        }
+        let voters =
+            || core.membership().members.iter().filter(|(_, role)| **role != Role::Learner);
+        let me = turn.config.node;
+        let is_full = |node: &NodeId| *node != me && full.contains(node);
+        let (first_full, _) = voters().find(|(node, _)| is_full(node))?;
+        let with_space = voters().filter(|(node, _)| !is_full(node)).count();
+        let needed = core.in_sync().map_or(voters().count() / 2 + 1, |it| it.min_in_sync as usize);
+        (with_space < needed).then(|| {
+            let text = format!(
+                "disk of node {first_full} is nearly full: shard {} needs {needed} replicas with \
+                 space beyond disk_reserve_bytes, and has {with_space}",
+                self.shard()
+            );
+            Failure::new(Code::DiskFull, text)
+        })
+    }
+
+    /// Refuses a command that adds data while the shard lacks space.
+    pub(crate) fn check_space(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
+        self.lack_of_space(turn).filter(|_| !frees_space(op)).map_or(Ok(()), Err)
+    }
+
+    /// Notes an admitted command.
+    pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
+        self.must_drop_history |=
+            is_delete(op) && turn.format >= ClusterFormat::V3 && self.lack_of_space(turn).is_some();
+    }
+
+    /// Proposes what frees the space of deleted keys. Called after the turn's proposals.
+    pub(crate) fn free_space(&mut self, turn: &mut TurnContext) {
+        if !self.leads() || turn.disk_full.is_none() && self.full_members().is_empty() {
+            self.must_drop_history = false;
+            return;
+        }
+        let Some(state_machine) = self.state_machine().filter(|it| !it.is_closed()) else { return };
+        let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
+        if self.must_drop_history && holds.is_ok() {
+            self.must_drop_history = !self.propose_cleanup(Op::DropHistory, turn);
+        } else if state_machine.must_collect() && self.applied == self.group.last_index() {
+            let empty = BatchWriter::new(turn.wall).finish();
+            // A rejected proposal is retried in the next turn.
+            let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
+        }
+    }
+}
+
+/// Whether the command deletes keys and writes none.
+fn is_delete(op: &Op) -> bool {
+    fn only_deletes(txn: &TxnOp) -> bool {
+        let steps = txn.then.iter().chain(&txn.otherwise);
+        let mut writes = steps.filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
+        writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
+    }
+    match op {
+        Op::Guarded(guarded) => is_delete(&guarded.op),
+        Op::Txn(txn) => only_deletes(txn),
+        op => matches!(op, Op::Delete(_)),
+    }
+}
+
+fn frees_space(op: &Op) -> bool {
+    is_delete(op)
+        || matches!(
+            op,
+            Op::Compact { .. }
+                | Op::Lease(LeaseOp::Revoke { .. })
+                | Op::Lock(LockOp::Release { .. } | LockOp::Cancel(_))
+                | Op::Intent(
+                    IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. }
+                )
+                | Op::Stream(
+                    StreamOp::Ack(_)
+                        | StreamOp::Nak { .. }
+                        | StreamOp::Leave { .. }
+                        | StreamOp::Delete { .. }
+                        | StreamOp::DeleteConsumer { .. }
+                )
+        )
+}
