@@ -36,6 +36,7 @@ pub(crate) struct NodeConfig {
     pub(crate) connections_max: usize,
     pub(crate) http_connections_max: usize,
     pub(crate) requests_in_flight_max: usize,
+    pub(crate) request_memory_bytes: usize,
     pub(crate) message_bytes_max: usize,
     pub(crate) key_bytes_max: u64,
     pub(crate) value_bytes_max: u64,
@@ -350,6 +351,17 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Maximum concurrent requests per connection. Further ones are rejected as overloaded.",
         |c, v| {
             c.requests_in_flight_max = value::number(v, 1, 1_000_000)? as usize;
+            Ok(())
+        },
+    ),
+    setting(
+        "request_memory_bytes",
+        Some("256MiB"),
+        "4MiB to 64GiB",
+        "Maximum bytes of client requests in progress, over all ports. Further ones wait or are \
+        rejected as overloaded.",
+        |c, v| {
+            c.request_memory_bytes = sized(v, 4 * MIB, 64 * GIB)? as usize;
             Ok(())
         },
     ),

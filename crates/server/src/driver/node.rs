@@ -34,6 +34,7 @@ use super::metrics::Metrics;
 use super::node_context::{Caller, NodeContext, PeerInbox};
 use super::pause::Pause;
 use super::records_file::RecordsFile;
+use super::request_budget::RequestBudget;
 use super::response_router::ResponseRouter;
 use super::settle::Reports;
 use super::stream_stats::StreamStats;
@@ -367,6 +368,11 @@ pub(super) fn ctx(
         engine,
         origins: ResponseRouter::new(RESPONSE_QUEUE_MAX),
         catalog: CatalogView::new(config.node_id),
+        request_budget: Arc::new(RequestBudget::new(
+            config.request_memory_bytes,
+            config.message_bytes_max,
+            metrics.requests_rejected.clone(),
+        )),
         disk_full: DiskFullState::default(),
         metrics,
         raft_counts: RaftCounts::new(count),

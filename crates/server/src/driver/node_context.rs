@@ -21,6 +21,7 @@ use super::lanes::Lanes;
 use super::metrics::Metrics;
 use super::pause::Pause;
 use super::replica_stats::ReplicaStats;
+use super::request_budget::RequestBudget;
 use super::response_router::{Attached, ResponseRouter};
 use super::settle::Reports;
 use super::stream_stats::StreamStats;
@@ -46,6 +47,7 @@ pub(crate) struct NodeContext {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) origins: ResponseRouter,
     pub(crate) catalog: CatalogView,
+    pub(crate) request_budget: Arc<RequestBudget>,
     pub(crate) disk_full: DiskFullState,
     pub(crate) metrics: Metrics,
     pub(crate) raft_counts: RaftCounts,

@@ -5,6 +5,7 @@ pub(crate) mod access;
 mod admin;
 mod authority;
 mod balance;
+mod budgeted_body;
 mod caught_up;
 mod certificates;
 mod connection;
@@ -83,8 +84,10 @@ impl Gateways {
         let monitoring =
             http::routes(ctx.clone(), registry).merge(caught_up::routes(ctx, own.clone()));
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
-        let routes =
-            access::http::protect(monitoring.clone().merge(console::routes(live)), access.clone());
+        let budget = access.ctx.request_budget.clone();
+        let limit = axum::middleware::from_fn_with_state(budget, budgeted_body::limit_http);
+        let console = console::routes(live).layer(limit);
+        let routes = access::http::protect(monitoring.clone().merge(console), access.clone());
         let grpc = grpc::serve(
             config.clone(),
             access.clone(),

@@ -42,10 +42,12 @@ use super::access::grpc::login_of;
 use super::access::{Login, SessionAccess, Verdict};
 use super::in_flight::{InFlight, InFlightGuard};
 use super::old_clients::OldClients;
-use crate::driver::{Batch, NodeContext, observe};
+use crate::driver::{Batch, NodeContext, Pool, Reservation, observe};
 
 /// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
+/// Smaller requests are limited by their number alone.
+const BUDGETED_BYTES_MIN: usize = 1 << 10;
 /// How long calls in flight may take after the caller's rights have changed.
 const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
 
@@ -74,6 +76,8 @@ struct Session {
     /// No more calls will come.
     is_closing: AtomicBool,
     long: Mutex<LongCalls>,
+    /// By the ids of calls in flight.
+    reservations: Mutex<BTreeMap<u64, Reservation>>,
 }
 
 /// A session's blocking and streaming calls.
@@ -124,6 +128,7 @@ impl session_server::Session for Sessions {
             in_flight_max: self.requests_in_flight_max,
             is_closing: AtomicBool::new(false),
             long: Mutex::default(),
+            reservations: Mutex::default(),
         });
         let (login, frames) = (login_of(&request)?, request.into_inner());
         tokio::spawn(read_requests(
@@ -174,7 +179,10 @@ async fn read_requests(
             });
             break;
         }
-        let calls = frame.calls.into_iter().map(Call::decode);
+        let calls = frame.calls.into_iter().map(|call| {
+            let bytes = call.len();
+            Call::decode(call).map(|call| (call, bytes))
+        });
         let Ok(calls) = calls.collect::<Result<Vec<_>, _>>() else { break };
         let Taken { refused, to_forward, about_leases } = session.take(calls, &access);
         for call in about_leases {
@@ -236,17 +244,21 @@ struct Taken {
 impl Session {
     /// Submits a frame's requests to their lanes. Returns those that are rejected, must be
     /// forwarded, or need a lease check.
-    fn take(&self, calls: Vec<Call>, access: &SessionAccess) -> Taken {
+    fn take(&self, calls: Vec<(Call, usize)>, access: &SessionAccess) -> Taken {
         let mut refused = Vec::new();
         let mut to_forward = Vec::new();
         let mut about_leases = Vec::new();
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
         let now = self.ctx.now();
         let mut requests = Vec::with_capacity(calls.len());
-        for call in calls {
+        for (call, bytes) in calls {
             let id = call.id;
             let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
                 let verdict = access.check(&mut request)?;
+                if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
+                    let reservation = self.ctx.request_budget.reserve(Pool::Sessions, bytes)?;
+                    self.reservations().insert(id, reservation);
+                }
                 self.admit(&request)?;
                 self.old_client.iter().for_each(|old| old.on_request(&request));
                 Ok((request, verdict))
@@ -310,6 +322,10 @@ impl Session {
             self.long().cancels.insert(id, watch);
         }
         Ok(())
+    }
+
+    fn reservations(&self) -> MutexGuard<'_, BTreeMap<u64, Reservation>> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn long(&self) -> MutexGuard<'_, LongCalls> {
@@ -409,6 +425,10 @@ impl Stream for ServerFrames {
                 observe(&this.session.ctx.metrics.reply, first.left_at.elapsed());
             }
             this.waiting.extend(this.batches.drain(..).flat_map(|batch| batch.answers));
+            let mut reservations = this.session.reservations();
+            for answer in &this.waiting {
+                reservations.remove(&answer.id);
+            }
         }
         Poll::Ready(Some(Ok(this.next_frame())))
     }

@@ -52,9 +52,8 @@ struct JobLimits {
 
 /// Runs tasks until it is dropped.
 pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
-    let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let limits = JobLimits {
-        slots: if config.job_slots == 0 { cores() } else { config.job_slots },
+        slots: slots(&config),
         memory: config.job_memory,
         results: results_folder(&config.data),
         folders: config.job_folders,
@@ -70,4 +69,10 @@ pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
         Worker::new(&client, ctx.node, &limits).run().await;
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// How many tasks a node runs at once.
+pub(crate) fn slots(config: &NodeConfig) -> usize {
+    let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    if config.job_slots == 0 { cores() } else { config.job_slots }
 }

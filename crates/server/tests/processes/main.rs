@@ -43,6 +43,7 @@ mod members;
 mod merge;
 mod old_clients;
 mod options;
+mod overload;
 mod packaging;
 mod passing_conditions;
 mod primary_backup;

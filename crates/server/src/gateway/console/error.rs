@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 /// Why a request of the console failed.
 #[derive(Debug)]
-pub(super) struct ApiError(Failure);
+pub(crate) struct ApiError(Failure);
 
 impl ApiError {
     pub(super) fn new(code: Code, message: impl Into<String>) -> Self {

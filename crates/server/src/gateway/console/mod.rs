@@ -23,7 +23,7 @@ use axum::{Router, middleware};
 
 pub(crate) use self::caller::Anonymous;
 use self::caller::Caller;
-use self::error::ApiError;
+pub(super) use self::error::ApiError;
 pub(crate) use self::live::Live;
 
 /// The content security policy: the page may load only its own files.

@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::codegen::http;
 
 use super::fast_path::{FastPath, OutgoingBody};
+use crate::gateway::budgeted_body::{BudgetedBody, CallReservation};
 
 /// A request with its response handle.
 pub(in crate::gateway) struct IncomingCall {
@@ -34,7 +35,14 @@ pub(in crate::gateway) fn spawn_with_permit(
     permit: Option<OwnedSemaphorePermit>,
 ) {
     let IncomingCall { head, body, respond } = incoming;
+    let reservation = CallReservation::default();
+    let budget = service.remote.access.ctx.request_budget.clone();
+    let body = BudgetedBody::new(body, budget, &reservation);
     let call = service.answer(http::Request::from_parts(head, body));
+    let call = async move {
+        let _reservation = reservation;
+        call.await
+    };
     tokio::spawn(async move {
         // Fails only if the client has cancelled or disconnected.
         let _ = answer(call, respond).await;

@@ -20,7 +20,9 @@ use tokio::time::{interval_at, timeout};
 use super::client::NatsClient;
 use super::parser::{Operation, ProtocolError, line, parse};
 use super::{HANDSHAKE_TIMEOUT, handshake};
-use crate::driver::{NodeContext, SubjectConnection, Subjects, Subscriber, Subscription};
+use crate::driver::{
+    NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
+};
 use crate::gateway::access::Login;
 
 const PING_INTERVAL: Duration = Duration::from_secs(120);
@@ -85,6 +87,7 @@ pub(super) struct Connection {
 
 /// Reads and executes the client's operations.
 struct Reader {
+    budget: Arc<RequestBudget>,
     login: Login,
     /// The login was checked.
     is_admitted: bool,
@@ -112,6 +115,7 @@ impl Connection {
         let client = Arc::new(NatsClient { outbox, has_headers, is_too_slow: Notify::new() });
         let pings = Arc::new(AtomicU32::new(0));
         let reader = Reader {
+            budget: ctx.request_budget.clone(),
             login,
             is_admitted: false,
             stream: stream.clone(),
@@ -177,7 +181,15 @@ impl Reader {
         let mut read_bytes = READ_BYTES_MIN;
         let mut user_changes = self.login.changes();
         let mut login_deadline = std::pin::pin!(tokio::time::sleep(HANDSHAKE_TIMEOUT));
+        let mut reservation = None;
         loop {
+            if buffer.len() > READ_BYTES_MAX && reservation.is_none() {
+                // The buffer of the largest message may have twice its size.
+                let bytes = 2 * atoll_cluster::subjects::MESSAGE_BYTES_MAX;
+                reservation = Some(self.budget.wait_for(Pool::Streams, bytes).await);
+            } else if buffer.len() <= READ_BYTES_MAX && reservation.take().is_some() {
+                buffer = BytesMut::from(&buffer[..]);
+            }
             buffer.reserve(read_bytes);
             tokio::select! {
                 biased;

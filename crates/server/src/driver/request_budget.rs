@@ -1,0 +1,88 @@
+//! Limits the bytes of clients' requests that a node holds, over all ports and connections.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use atoll_base::{Code, Failure};
+use prometheus_client::metrics::counter::Counter;
+
+/// Requests up to this size use [`Pool::Small`].
+const SMALL_BYTES_MAX: usize = 16 << 10;
+const POOLS: usize = 4;
+const RETRY_AFTER: Duration = Duration::from_millis(10);
+
+/// An equal part of the budget. A call may need a stream and a session of another node, so with a
+/// single pool two busy nodes would block each other.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pool {
+    /// gRPC and HTTP calls, until they are answered.
+    Calls,
+    /// Messages on gRPC streams and NATS connections, while they arrive.
+    Streams,
+    /// Requests of the client library, until they are answered.
+    Sessions,
+    /// Small requests of any kind, so that large ones don't block reads and keep-alives.
+    Small,
+}
+
+/// The bytes in use.
+#[derive(Debug)]
+pub(crate) struct RequestBudget {
+    used: [Arc<AtomicUsize>; POOLS],
+    bytes_max: usize,
+    message_bytes_max: usize,
+    rejected: Counter,
+}
+
+/// Bytes that return to the budget when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    used: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl RequestBudget {
+    pub(crate) fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
+        Self { used: Default::default(), bytes_max, message_bytes_max, rejected }
+    }
+
+    /// Reserves bytes, or refuses the request as `Overloaded`.
+    pub(crate) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
+        self.try_reserve(pool, bytes).ok_or_else(|| {
+            self.rejected.inc();
+            let text = format!(
+                "request of {bytes} bytes refused: the node holds {} bytes of such requests, a \
+                 quarter of request_memory_bytes",
+                self.bytes_max / POOLS
+            );
+            Failure::new(Code::Overloaded, text)
+        })
+    }
+
+    /// Waits until the bytes can be reserved. Cancel safe: yes.
+    pub(crate) async fn wait_for(&self, pool: Pool, bytes: usize) -> Reservation {
+        loop {
+            match self.try_reserve(pool, bytes) {
+                Some(reservation) => return reservation,
+                None => tokio::time::sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+
+    /// A pool that is not exhausted takes a request of any size, so the largest ones don't starve.
+    fn try_reserve(&self, pool: Pool, bytes: usize) -> Option<Reservation> {
+        // A larger message is refused before it is read.
+        let bytes = bytes.min(self.message_bytes_max);
+        let used = &self.used[if bytes <= SMALL_BYTES_MAX { Pool::Small } else { pool } as usize];
+        let add = |before| (before < self.bytes_max / POOLS).then_some(before + bytes);
+        used.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(Reservation { used: used.clone(), bytes })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.used.fetch_sub(self.bytes, Relaxed);
+    }
+}
