@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(60);
 /// Commits a step that its command would refuse once a member is down.
 async fn commit(client: &Client, txn: TxnOp) {
     let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-    client.ask_leader(ShardId::SYSTEM, body).await.unwrap();
+    client.ask_leader(ShardId::SYSTEM, body).await.expect("the catalog takes it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
