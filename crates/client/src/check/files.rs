@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Failure, NodeId, ShardId};
 use atoll_cluster::scrub::{CheckOutcome, ScrubRequest, ScrubResponse};
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_raft::Role;
 use tokio::time::Instant;
 
@@ -63,11 +63,22 @@ impl ClusterCheck {
     async fn replace_engine(&mut self, node: NodeId) -> Result<Option<String>, Failure> {
         let catalog = self.client.catalog();
         let reports = self.client.reports().await;
-        for shard in catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some()) {
+        let shards: Vec<&Descriptor> =
+            catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some()).collect();
+        for shard in shards {
             let report = |node| reports.get(&node)?.replicas.get(&shard.shard);
             let is_ready = |node| report(node).is_some_and(|it| it.is_ready);
             if !self.survives(&catalog, shard, node, is_ready) {
                 return Ok(Some(format!("shard {} has no other intact copy", shard.shard)));
+            }
+            if self.keeps_available && !serves_without(&catalog, shard, node, is_ready) {
+                return Ok(Some(format!(
+                    "shard {} would not serve during its restart",
+                    shard.shard
+                )));
+            }
+            if self.has_sole_updates(shard, node).await? {
+                return Ok(Some(format!("shard {} has writes that are only there", shard.shard)));
             }
             let mut voters = shard.members.iter().filter(|m| m.role.votes());
             if let Some(down) = voters.find(|m| !reports.contains_key(&m.node)) {
@@ -111,6 +122,28 @@ impl ClusterCheck {
                 .any(|it| self.is_readable(it, shard.keyspace) && can_lead(it) && is_ready(it))
     }
 
+    /// Whether a damaged leaderless replica may have updates that no intact one has (SCRUB-3).
+    async fn has_sole_updates(
+        &mut self,
+        shard: &Descriptor,
+        node: NodeId,
+    ) -> Result<bool, Failure> {
+        if shard.protocol != Protocol::Leaderless || self.is_readable(node, shard.keyspace) {
+            return Ok(false);
+        }
+        let step = ScrubRequest::Begin(self.id);
+        let own = self.ask(shard.shard, [node], step.clone()).await?.pop();
+        let Some((_, Ok(ScrubResponse::At(own)))) = own else { return Ok(true) };
+        // Its newest updates are still in transit.
+        tokio::time::sleep(4 * PAUSE).await;
+        let others: Vec<_> =
+            copies(shard).filter(|it| self.is_readable(*it, shard.keyspace)).collect();
+        let views = self.ask(shard.shard, others, step).await?;
+        Ok(!views.iter().any(|(_, view)| {
+            matches!(view, Ok(ScrubResponse::At(at)) if at.updates.covers(&own.updates))
+        }))
+    }
+
     /// Whether the node has restarted after `since`, and all its replicas have their state.
     async fn is_rebuilt(&self, node: NodeId, since: Instant) -> bool {
         let Ok(status) = self.client.cluster_status().await else { return false };
@@ -118,5 +151,20 @@ impl ClusterCheck {
         let is_copying = |state| matches!(state, "joining" | "rebuilding" | "installing");
         it.facts.as_ref().is_ok_and(|facts| facts.uptime < since.elapsed())
             && it.replicas.as_ref().is_ok_and(|all| !all.iter().any(|it| is_copying(it.state)))
+    }
+}
+
+/// Whether the other replicas that are ready can serve `shard`.
+fn serves_without(
+    catalog: &Catalog,
+    shard: &Descriptor,
+    node: NodeId,
+    is_ready: impl Fn(NodeId) -> bool,
+) -> bool {
+    let stays = |other: NodeId| other != node && is_ready(other);
+    let voters = || shard.members.iter().filter(|m| m.role.votes());
+    match catalog.in_sync(shard.shard) {
+        Some(set) => set.nodes.iter().filter(|it| stays(**it)).count() >= set.min_in_sync as usize,
+        None => voters().filter(|m| stays(m.node)).count() * 2 > voters().count(),
     }
 }

@@ -31,6 +31,7 @@ pub struct ClusterCheck {
     shard: Option<ShardId>,
     trusted: Option<NodeId>,
     repairs: bool,
+    keeps_available: bool,
     bytes_per_second: Option<u64>,
     id: u64,
     report: CheckReport,
@@ -57,6 +58,7 @@ impl Client {
             shard: None,
             trusted: None,
             repairs: true,
+            keeps_available: false,
             bytes_per_second: None,
             id: random(),
             report: CheckReport::default(),
@@ -69,6 +71,11 @@ impl ClusterCheck {
     /// Only reports damage.
     pub fn no_repair(self) -> Self {
         Self { repairs: false, ..self }
+    }
+
+    /// Restarts no node without which a shard can't serve.
+    pub fn keep_available(self) -> Self {
+        Self { keeps_available: true, ..self }
     }
 
     /// Only compares the replicas of this shard. If no majority of them is equal, those that differ
@@ -91,6 +98,9 @@ impl ClusterCheck {
         let invalid = |text: String| Err(Failure::new(Code::InvalidArgument, text));
         if let Some(rate) = self.bytes_per_second.filter(|rate| *rate < RATE_MIN) {
             return invalid(format!("the rate is {rate} bytes per second, minimum {RATE_MIN}"));
+        }
+        if self.trusted.is_some() && !self.repairs {
+            return invalid("a trusted node has no effect without repairs".to_owned());
         }
         let catalog = self.client.newest_catalog().await?;
         catalog.format().require(ClusterFormat::V3, "checks")?;

@@ -41,7 +41,7 @@ async fn run_when_due(config: &NodeConfig, ctx: &NodeContext, client: &Client) {
         });
         resumes = false;
         if is_due {
-            match client.check_cluster().rate(config.scrub_rate).run().await {
+            match client.check_cluster().keep_available().rate(config.scrub_rate).run().await {
                 Ok(report) => {
                     report.findings.iter().for_each(|finding| tracing::warn!("scrub: {finding}"));
                     tracing::info!(shards = report.shards, bytes = report.bytes, "scrub finished");
