@@ -80,24 +80,20 @@ impl Replica {
         }
     }
 
-    /// Why this shard takes no new data, if it doesn't.
+    /// Why the members with space can't commit new data, if they can't.
     fn lack_of_space(&self, turn: &TurnContext) -> Option<Failure> {
-        // The catalog is small, and drops, drains and failovers need it.
-        if self.shard() == ShardId::SYSTEM {
-            return None;
-        }
         let (core, full) = (self.group.core(), self.full_members());
-        if turn.disk_full.is_some() || full.is_empty() {
-            return turn.disk_full.clone();
-        }
+        let is_full = |node: &NodeId| match *node == turn.config.node {
+            true => turn.disk_full.is_some(),
+            false => full.contains(node),
+        };
         let voters =
             || core.membership().members.iter().filter(|(_, role)| **role != Role::Learner);
-        let me = turn.config.node;
-        let is_full = |node: &NodeId| *node != me && full.contains(node);
         let (first_full, _) = voters().find(|(node, _)| is_full(node))?;
-        let with_space = voters().filter(|(node, _)| !is_full(node)).count();
+        let is_up = |node: &NodeId| turn.peers.get(node) != Some(&false);
+        let with_space = voters().filter(|(node, _)| is_up(node) && !is_full(node)).count();
         let needed = core.in_sync().map_or(voters().count() / 2 + 1, |it| it.min_in_sync as usize);
-        (with_space < needed).then(|| {
+        (with_space < needed.max(1)).then(|| {
             let text = format!(
                 "disk of node {first_full} is nearly full: shard {} needs {needed} replicas with \
                  space beyond disk_reserve_bytes, and has {with_space}",
@@ -107,24 +103,36 @@ impl Replica {
         })
     }
 
-    /// Refuses a command that adds data while the shard lacks space.
+    /// Refuses a command that adds data while this node or the shard lacks space.
     pub(crate) fn check_space(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
-        self.lack_of_space(turn).filter(|_| !frees_space(op)).map_or(Ok(()), Err)
+        // The catalog is small, and drops, drains and failovers need it.
+        if !self.has_full_member(turn) || self.shard() == ShardId::SYSTEM || frees_space(op) {
+            return Ok(());
+        }
+        turn.disk_full.clone().or_else(|| self.lack_of_space(turn)).map_or(Ok(()), Err)
+    }
+
+    fn has_full_member(&self, turn: &TurnContext) -> bool {
+        turn.disk_full.is_some() || !self.full_members().is_empty()
     }
 
     /// Notes an admitted command.
     pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
-        self.must_drop_history |=
-            is_delete(op) && turn.format >= ClusterFormat::V3 && self.lack_of_space(turn).is_some();
+        self.must_drop_history |= is_delete(op)
+            && self.shard() != ShardId::SYSTEM
+            && turn.format >= ClusterFormat::V3
+            && self.lack_of_space(turn).is_some();
     }
 
     /// Proposes what frees the space of deleted keys. Called after the turn's proposals.
     pub(crate) fn free_space(&mut self, turn: &mut TurnContext) {
-        if !self.leads() || turn.disk_full.is_none() && self.full_members().is_empty() {
+        if !self.leads() || !self.has_full_member(turn) {
             self.must_drop_history = false;
             return;
         }
         let Some(state_machine) = self.state_machine().filter(|it| !it.is_closed()) else { return };
+        // Holds that only the previous leader knew don't count: after a restart, deletes would
+        // fill the disk further for a minute.
         let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
         if self.must_drop_history && holds.is_ok() {
             self.must_drop_history = !self.propose_cleanup(Op::DropHistory, turn);

@@ -3,12 +3,14 @@
 
 mod support;
 
+use std::ops::Bound::Unbounded;
+
 use atoll_base::{Code, KeyspaceId, LeaseId, Revision, Rng};
 use atoll_state_machine::{
     Command, DeleteOp, KeyEnd, KeyRange, MachineLimits, Op, PutOp, RangeQuery, Reply, StateMachine,
     TxnOp, TxnStep,
 };
-use atoll_storage::{Engine, MemEngine};
+use atoll_storage::{Direction, Engine, MemEngine, Tree};
 use bytes::Bytes;
 use support::model::{Model, assert_same};
 use support::{Replica, SHARD, random};
@@ -235,4 +237,22 @@ fn puts_of_a_transaction_are_checked_before_its_reads() {
     assert_eq!(both, Code::NotFound);
     let read_only = code(vec![TxnStep::Range(future), TxnStep::Put(put("b", "2"))]);
     assert_ne!(read_only, Code::NotFound);
+}
+
+#[test]
+fn dropping_history_removes_the_values_of_the_last_delete() {
+    let mut replica = Replica::new(small());
+    for key in ["a", "b", "b", "c"] {
+        run(&mut replica, Op::Put(put(key, "value")));
+    }
+    run(&mut replica, Op::Delete(DeleteOp { key: "b".into(), end: KeyEnd::ToEnd, prev_kv: false }));
+    let deleted_at = replica.state_machine.revision();
+    let entry = replica.entry(5, &[Command::anonymous(Op::DropHistory)]);
+    assert_eq!(entry.payload[..], *b"\x01\x05\x50\0");
+    replica.apply(&[entry]);
+    replica.state_machine.check(&replica.engine).unwrap();
+    assert_eq!(replica.state_machine.compact_revision(), deleted_at.next());
+    let (history, all) = (Tree::History(KeyspaceId::DEFAULT), (Unbounded, Unbounded));
+    assert_eq!(replica.engine.view().scan(history, all, Direction::Forward).count(), 0);
+    assert!(replica.engine.get(Tree::Current(KeyspaceId::DEFAULT), b"a").unwrap().is_some());
 }

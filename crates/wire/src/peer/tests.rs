@@ -193,3 +193,11 @@ fn broken_bytes_never_panic() {
     }
     assert!(read > 100, "only {read} mutated messages were readable");
 }
+
+#[test]
+fn full_disk_has_golden_bytes() {
+    let message = PeerMessage { shard: ShardId(7), epoch: Epoch(4), body: PeerBody::DiskFull };
+    let wire = encode(message.clone());
+    assert_eq!(wire.encode_to_vec(), [8, 7, 16, 4, 56, 1]);
+    assert_eq!(decode(wire).unwrap(), message);
+}
