@@ -129,11 +129,11 @@ async fn format_2_data_opens_and_upgrades() {
     cluster.start_all();
     cluster.ready().await;
     check_format_2_contents(&cluster);
-    check_format_2_consumer(&cluster);
     let expiring = cluster.client(LONG).await.keyspace("pb").get("expiring").await;
     assert!(expiring.expect("a get").expect("the key exists").lease.is_some());
     let lock = ["lock", "--endpoints", &cluster.endpoints(), "report", "--", "true"];
     assert!(done(&cluster, &lock).await.contains("token 2"));
+    check_format_2_consumer(&cluster);
     cluster.check_sound();
 }
 
