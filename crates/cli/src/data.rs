@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_client::{
-    Bytes, Consistency, Keys, Keyspace, LeaseId, Protocol, PutOp, ReadOptions, Revision,
-    Scan, Written,
+    Bytes, Consistency, Keys, Keyspace, LeaseId, Protocol, PutOp, ReadOptions, Revision, Scan,
+    Written,
 };
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 use atoll_state_machine::{Expiry, Write};

@@ -16,9 +16,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(10);
 /// single pool two busy nodes would block each other.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Pool {
-    /// gRPC and HTTP calls, until they are answered.
+    /// gRPC and HTTP calls until they are answered, and NATS messages while they arrive.
     Calls,
-    /// Messages on gRPC streams and NATS connections, while they arrive.
+    /// Messages on gRPC streams, while they arrive.
     Streams,
     /// Requests of the client library, until they are answered.
     Sessions,
@@ -43,6 +43,9 @@ pub(crate) struct Reservation {
 }
 
 impl RequestBudget {
+    /// A message that has reserved its bytes must arrive within this time.
+    pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
+
     pub(crate) fn new(bytes_max: usize, message_bytes_max: usize, rejected: Counter) -> Self {
         Self { used: Default::default(), bytes_max, message_bytes_max, rejected }
     }

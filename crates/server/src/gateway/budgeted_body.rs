@@ -14,6 +14,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::{Body, Frame};
+use tokio::time::{Sleep, sleep};
+use tonic::Status;
 use tonic::codegen::StdError;
 
 use super::console::ApiError;
@@ -36,12 +38,23 @@ pub(super) struct BudgetedBody<B> {
     prefix_read: usize,
     /// Bytes of the current message that have yet to arrive.
     missing: usize,
+    /// Set when the current message first has to be waited for.
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<B> BudgetedBody<B> {
     pub(super) fn new(body: B, budget: Arc<RequestBudget>, call: &CallReservation) -> Self {
         let call = Arc::downgrade(call);
-        Self { body, budget, call, arriving: None, prefix: [0; PREFIX], prefix_read: 0, missing: 0 }
+        Self {
+            body,
+            budget,
+            call,
+            arriving: None,
+            prefix: [0; PREFIX],
+            prefix_read: 0,
+            missing: 0,
+            deadline: None,
+        }
     }
 
     fn on_data(&mut self, mut data: &[u8]) -> Result<(), Failure> {
@@ -55,6 +68,7 @@ impl<B> BudgetedBody<B> {
             if self.prefix_read > 0 {
                 continue;
             }
+            self.deadline = None;
             let [_, length @ ..] = self.prefix;
             self.missing = u32::from_be_bytes(length) as usize;
             if let Some(call) = std::mem::take(&mut self.call).upgrade() {
@@ -74,8 +88,14 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for BudgetedBody
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        let frame =
-            ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose().map_err(Into::into)?;
+        let next = Pin::new(&mut self.body).poll_frame(cx);
+        if next.is_pending() && self.missing > 0 {
+            let limit = RequestBudget::ARRIVAL_TIMEOUT;
+            ready!(self.deadline.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx));
+            let text = format!("a message was still incomplete after {limit:?}");
+            return Poll::Ready(Some(Err(Status::deadline_exceeded(text).into())));
+        }
+        let frame = ready!(next).transpose().map_err(Into::into)?;
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             self.on_data(data).map_err(|failure| to_status(&failure))?;
         }

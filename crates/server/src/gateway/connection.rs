@@ -52,6 +52,9 @@ pub(super) async fn serve(
         .max_header_list_size(HEAD_BYTES_MAX)
         .max_send_buffer_size(SEND_BYTES_MAX)
         .max_pending_accept_reset_streams(limits.streams_max as usize)
+        // A client goes on sending to a refused call until it sees the refusal. That is no error.
+        .max_concurrent_reset_streams(limits.streams_max as usize)
+        .reset_stream_duration(limits.keepalive_timeout)
         .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX));
     // The acceptor has already seen the first bytes.
     let Ok(mut http) = builder.handshake::<_, Bytes>(io).await else { return };

@@ -38,7 +38,7 @@ async fn large_puts_are_refused_before_memory_runs_out() {
         }
         let refusals: Vec<_> = puts.join_all().await.into_iter().flatten().collect();
         cluster.check_sound();
-        assert!((1..300).contains(&refusals.len()), "{} were refused", refusals.len());
+        assert!((1..300).contains(&refusals.len()), "{:?}", refusals.first());
         for failure in refusals.iter().map(from_status) {
             assert_eq!(
                 (failure.code, failure.happened),

@@ -186,7 +186,7 @@ impl Reader {
             if buffer.len() > READ_BYTES_MAX && reservation.is_none() {
                 // The buffer of the largest message may have twice its size.
                 let bytes = 2 * atoll_cluster::subjects::MESSAGE_BYTES_MAX;
-                reservation = Some(self.budget.wait_for(Pool::Streams, bytes).await);
+                reservation = Some(self.budget.wait_for(Pool::Calls, bytes).await);
             } else if buffer.len() <= READ_BYTES_MAX && reservation.take().is_some() {
                 buffer = BytesMut::from(&buffer[..]);
             }
@@ -195,6 +195,8 @@ impl Reader {
                 biased;
                 Ok(()) = user_changes.changed(), if self.is_admitted => self.admit()?,
                 () = &mut login_deadline, if !self.is_admitted => self.admit()?,
+                () = async { tokio::time::sleep(RequestBudget::ARRIVAL_TIMEOUT).await },
+                    if reservation.is_some() => return Err(Ended::Stale),
                 ready = self.stream.readable() => ready?,
             }
             let read = match self.stream.try_read_buf(&mut buffer) {
