@@ -11,6 +11,7 @@ mod instance;
 mod job;
 mod open_files;
 mod remote_catalog;
+mod restart;
 mod serve;
 mod systemd;
 mod tasks;

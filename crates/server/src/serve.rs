@@ -9,6 +9,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::config::{self, LogFormat, NodeConfig};
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
+use crate::restart::{self, restart};
 use crate::systemd::Notifier;
 
 /// The flags of `atoll serve`: one per setting.
@@ -45,6 +46,7 @@ impl FromArgMatches for ServeArgs {
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let mut config = config::load(&args.flags, |name| std::env::var(name).ok())?;
     start_logging(&config)?;
+    restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);
     runtime(config.network_threads())?.block_on(async {
         let (node, mut signals) = start(config).await?;
@@ -72,15 +74,6 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         }
         Ok(ExitCode::SUCCESS)
     })
-}
-
-/// Replaces this process by a new run of the same command. Returns only if that fails.
-fn restart() -> std::io::Error {
-    use std::os::unix::process::CommandExt as _;
-    match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
-        Err(error) => error,
-    }
 }
 
 async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {

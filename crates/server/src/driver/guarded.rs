@@ -4,13 +4,13 @@
 //! trusted after a checksum failure, and a damaged table stays damaged. Therefore:
 //!
 //! - **DAMAGE-1** The first read or write that detects damage writes the marker `ENGINE-SUSPECT`
-//!   and aborts the process. No response uses the data.
+//!   and restarts the process at once. No response uses the data.
 //! - **DAMAGE-2** If the marker or the open shows damage at startup, the engine is renamed to
 //!   `engine.damaged` and replaced by one with the replicas that can still be read. The others
 //!   replay their logs or wait for a snapshot. They vote meanwhile: votes and acknowledged entries
 //!   are in the log, and tombstones also in a [`RecordsFile`].
 //! - **DAMAGE-3** An engine that rejects writes after an earlier failure (a full disk, or damage
-//!   found by a background thread) also aborts the process. The next start verifies all of it.
+//!   found by a background thread) aborts the process. The next start verifies all of it.
 //! - **DAMAGE-4** A node without peers cannot be rebuilt: it returns the error to the caller, keeps
 //!   running and keeps its engine.
 //! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
@@ -195,8 +195,16 @@ impl Guard {
     }
 
     fn end(&self, kind: &str, error: &str, what_then: &str) -> ! {
+        // A second thread would truncate the marker while the first ends the process.
+        static ENDING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+        let _first = ENDING.lock();
         // Without the marker, the next run detects the failure again.
-        let _ = std::fs::write(self.note(), format!("{kind}: {error}\n"));
+        let marked = std::fs::write(self.note(), format!("{kind}: {error}\n"));
+        if kind == PROVEN && marked.is_ok() {
+            tracing::error!(error, "restarting to replace the damaged engine");
+            let error = crate::restart::restart();
+            tracing::error!(%error, "the restart failed");
+        }
         abort(&format!(
             "the engine in {} can't be trusted: {error}; this node stops rather than serve from \
              it; start it again: {what_then}",

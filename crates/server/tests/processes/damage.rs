@@ -172,10 +172,10 @@ async fn engine_bit_flip_rebuilds_the_replica() {
     }
     scene.cluster.start_node(scene.victim);
     scene.cluster.node_ready(scene.victim).await;
-    // As leader it reads the damaged table and aborts. The others continue.
+    // As leader it reads the damaged table and restarts. The others continue.
     let to = NodeId(scene.victim as u64);
     eventually("the damage is found", LONG, async || {
-        if scene.cluster.node(scene.victim).ended().is_some() {
+        if scene.cluster.node(scene.victim).said().contains("is damaged and was set aside") {
             return Ok(());
         }
         let asked = scene.client.transfer_leader(scene.shard, to).await;
@@ -183,11 +183,6 @@ async fn engine_bit_flip_rebuilds_the_replica() {
         Err(format!("it runs; transfer: {asked:?}"))
     })
     .await;
-    scene.check_all().await;
-    let said = scene.cluster.node(scene.victim).said();
-    assert!(said.contains("damaged") && said.contains("start it again"), "{said}");
-    scene.cluster.kill_node(scene.victim);
-    scene.cluster.start_node(scene.victim);
     scene.check_all().await;
     scene.repaired().await;
 }
