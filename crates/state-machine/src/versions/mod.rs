@@ -171,10 +171,9 @@ impl VersionStore {
                 break;
             }
             let row = self.decode_row(Some(bytes))?.visible_at(now);
-            let Some(version) = row.first() else {
-                expired += 1;
-                continue;
-            };
+            let version = row.first();
+            expired += u64::from(version.is_none());
+            let Some(version) = version else { continue };
             let record = Record {
                 mod_revision: Revision::ZERO,
                 create_revision: Revision::ZERO,
