@@ -19,7 +19,14 @@ async fn expect_refusal(cluster: &mut Cluster, node: usize, text: &str) {
 
 async fn keys(cluster: &Cluster) -> Vec<atoll_client::Bytes> {
     let keyspace = cluster.client(LONG).await.keyspace("default");
-    keyspace.scan(Keys::all()).collect().await.unwrap().into_iter().map(|kv| kv.key).collect()
+    keyspace
+        .scan(Keys::all())
+        .collect()
+        .await
+        .expect("a scan")
+        .into_iter()
+        .map(|kv| kv.key)
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,6 +114,6 @@ async fn upgrade_gives_every_node_the_founding_id() {
 }
 
 fn identity(cluster: &Cluster, node: usize, field: &str) -> String {
-    let text = std::fs::read_to_string(cluster.data(node).join("IDENTITY")).unwrap();
-    text.lines().find_map(|line| line.strip_prefix(field)).unwrap().trim().to_owned()
+    let text = std::fs::read_to_string(cluster.data(node).join("IDENTITY")).expect("the file");
+    text.lines().find_map(|line| line.strip_prefix(field)).expect("the field").trim().to_owned()
 }

@@ -36,13 +36,13 @@ async fn create(cluster: &Cluster, name: &str, protocol: &str, replicas: &str) {
 }
 
 async fn shard_of(client: &Client, name: &str) -> Descriptor {
-    client.describe_keyspace(name).await.unwrap().shards.remove(0)
+    client.describe_keyspace(name).await.expect("the keyspace").shards.remove(0)
 }
 
 async fn assert_intact(client: &Client, names: &[&str]) {
-    assert_eq!(client.check_cluster().no_repair().run().await.unwrap().findings, []);
+    assert_eq!(client.check_cluster().no_repair().run().await.expect("a report").findings, []);
     for name in names {
-        let found = client.keyspace(name).get("key").await.unwrap().unwrap();
+        let found = client.keyspace(name).get("key").await.expect("a get").expect("the key");
         assert_eq!(found.value, format!("value-of-{name}"));
     }
 }
@@ -53,14 +53,14 @@ async fn alter(cluster: &mut Cluster, client: &Client, node: usize, names: &[&st
     cluster.node(node).exit_code(LONG).await;
     cluster.kill_node(node);
     let engine = FjallEngine::open(&cluster.data(node).join("engine"), FjallOptions::default());
-    let (engine, mut batch) = (engine.unwrap(), WriteBatch::new());
+    let (engine, mut batch) = (engine.expect("an engine"), WriteBatch::new());
     for name in names {
         let (tree, view) = (Tree::Current(shard_of(client, name).await.keyspace), engine.view());
         let first = view.scan(tree, (Unbounded, Unbounded), Direction::Forward).next();
-        let (key, value) = first.unwrap().unwrap();
+        let (key, value) = first.expect("a key").expect("a read");
         batch.put(tree, key, [&value[..value.len() - 1], b"!"].concat());
     }
-    engine.write(batch).and_then(|()| engine.persist()).unwrap();
+    engine.write(batch).and_then(|()| engine.persist()).expect("a write");
     drop(engine);
     cluster.start_node(node);
     cluster.node_ready(node).await;
@@ -77,7 +77,12 @@ async fn flip_value(cluster: &Cluster, node: usize, name: &str) {
     })
     .await;
     let client = cluster.client(LONG).await;
-    client.check_cluster().shard(shard_of(&client, name).await.shard, None).run().await.unwrap();
+    client
+        .check_cluster()
+        .shard(shard_of(&client, name).await.shard, None)
+        .run()
+        .await
+        .expect("a report");
     flip(&path, at);
 }
 
@@ -86,7 +91,7 @@ async fn flip_value(cluster: &Cluster, node: usize, name: &str) {
 async fn write(cluster: &Cluster, stop: &Arc<AtomicBool>) -> JoinSet<[i128; 2]> {
     let mut writers = JoinSet::new();
     for (node, name) in cluster.all().flat_map(|node| PROTOCOLS.map(|name| (node, name))) {
-        let client = Client::connect([cluster.client_address(node)]).await.unwrap();
+        let client = Client::connect([cluster.client_address(node)]).await.expect("a node");
         let (keyspace, stop) = (client.keyspace(name), stop.clone());
         writers.spawn(async move {
             let (mut acknowledged, mut sent) = (0, 0);
