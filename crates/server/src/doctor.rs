@@ -1,7 +1,7 @@
 //! The checks of `atoll doctor` that need a node's settings and run on its host.
 
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -36,6 +36,7 @@ pub(crate) fn check_host(file: &Path) -> Vec<Finding> {
             findings.push(Finding::bad("disk", text));
         }
     }
+    findings.extend(check_permissions(&config.data));
     findings.push(check_open_files(&config));
     findings.extend(memory_limit().map(|limit| check_memory(&config, limit)));
     findings
@@ -93,6 +94,14 @@ fn check_disk(config: &NodeConfig) -> io::Result<[Finding; 2]> {
     let stats = rustix::fs::statvfs(folder)?;
     let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
     Ok([fsync, check_free_space(&folder.display().to_string(), free_bytes, 0)])
+}
+
+/// A folder that the node did not create may be open to other accounts.
+fn check_permissions(data: &Path) -> Option<Finding> {
+    let mode = std::fs::metadata(data).ok().filter(|found| found.is_dir())?.mode() & 0o777;
+    let data = data.display();
+    let text = format!("every account can enter {data} (mode {mode:o}): run chmod 700 {data}");
+    (mode & 0o001 != 0).then(|| Finding::warn("permissions", text))
 }
 
 /// Writes as the log does, into space that is already allocated. The file has no name, so a

@@ -1,5 +1,7 @@
 //! `atoll doctor`.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use crate::harness::{Cluster, Turn, eventually};
@@ -44,4 +46,16 @@ async fn doctor_checks_settings_and_disk_offline() {
         expect(&cluster, &["--config=node.toml", "--offline"], texts).await;
     }
     assert!(!cluster.folder().join("new").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_data_folder_is_private_and_an_open_one_is_a_warning() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let data = cluster.data(1);
+    assert_eq!(data.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    std::fs::set_permissions(&data, Permissions::from_mode(0o755)).unwrap();
+    let settings = format!("node_id = 1\ndata = '{}'", data.display());
+    std::fs::write(cluster.folder().join("node.toml"), settings).unwrap();
+    expect(&cluster, &["--config=node.toml", "--offline"], &["warn  permissions", "755"]).await;
 }

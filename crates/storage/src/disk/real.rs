@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use super::{Disk, DiskFile, OpenMode};
@@ -53,7 +53,8 @@ impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let dir = std::path::absolute(dir)?;
         let missing = dir.ancestors().take_while(|folder| !folder.exists()).count();
-        fs::create_dir_all(&dir)?;
+        // Private: the files hold all values, password hashes and the key that signs tokens.
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         // Only the parents of new folders have changed. Those further up may not be readable.
         for parent in dir.ancestors().skip(1).take(missing) {
             self.sync_dir(parent)?;
