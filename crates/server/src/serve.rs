@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Context;
+use atoll_transport::Tls;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -49,6 +50,8 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     restart::allow();
     open_files::fit(&mut config, open_files::raise_limit(), 1);
     runtime(config.network_threads())?.block_on(async {
+        // Before the start, which may take long: without a handler the signal ends the process.
+        tokio::spawn(reload_on(signal(SignalKind::hangup())?, config.tls.clone()));
         let (node, mut signals) = start(config).await?;
         let systemd = Notifier::from_environment();
         let fatal_error = tokio::select! {
@@ -97,6 +100,18 @@ async fn start(config: NodeConfig) -> anyhow::Result<(Instance, StopSignals)> {
     tracing::info!(node = id.0, client = %at.client, peer = %at.peer, http = %at.http,
         data = %data.display(), bootstrap = members, "node is up");
     Ok((node, signals))
+}
+
+/// Reads the certificates again on each signal, which hooks for their renewal send.
+async fn reload_on(mut signals: Signal, tls: Option<Tls>) {
+    while signals.recv().await.is_some() {
+        let Some(tls) = tls.clone() else {
+            tracing::info!("SIGHUP ignored: there are no certificates to reload");
+            continue;
+        };
+        tracing::info!("SIGHUP: reading the certificates again");
+        let _ = tokio::task::spawn_blocking(move || tls.reload()).await;
+    }
 }
 
 /// Builds the runtime for connections.

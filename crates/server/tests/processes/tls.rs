@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{Client, Options, Tls};
+use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -189,6 +190,8 @@ async fn new_files_apply_without_restart_and_invalid_ones_do_not() {
         for file in ["ca.crt", "tls.crt", "tls.key"] {
             copy(&renewed, &format!("new/127.0.0.1/{file}"), &format!("old/127.0.0.1/{file}"));
         }
+        renewed.send(1, Signal::HUP);
+        logged(&mut renewed, 1, "SIGHUP: reading the certificates again").await;
         logged(&mut renewed, 1, "certificates reloaded").await;
         expect(&renewed, "get load --tls-dir=new/root", 0, "").await;
     })
