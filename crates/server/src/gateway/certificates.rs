@@ -12,7 +12,8 @@ use crate::tasks::Tasks;
 /// Starts a task that reads the files again at intervals, until the node stops.
 pub(super) fn start_reloading(tls: Tls, registry: &mut Registry, tasks: &mut Tasks) {
     let remaining = Gauge::<i64>::default();
-    registry.register("tls_expires_seconds", "Time until tls.crt expires", remaining.clone());
+    let help = "Time until tls.crt or its authority expires";
+    registry.register("tls_expires_seconds", help, remaining.clone());
     tasks.spawn("the certificate reloader", async move {
         loop {
             let left = tls.expires_at().and_then(|at| at.duration_since(SystemTime::now()).ok());

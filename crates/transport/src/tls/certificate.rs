@@ -21,6 +21,15 @@ pub(super) struct Certificate {
 impl Certificate {
     /// Parses a certificate (RFC 5280, 4.1) and checks that it is valid now.
     pub(super) fn parse_current(der: &[u8]) -> Result<Self, String> {
+        let certificate = Self::parse(der).ok_or("it is not an X.509 certificate")?;
+        match SystemTime::now() {
+            now if now > certificate.not_after => Err(validity("until", certificate.not_after)),
+            now if now < certificate.not_before => Err(validity("from", certificate.not_before)),
+            _ => Ok(certificate),
+        }
+    }
+
+    pub(super) fn parse(der: &[u8]) -> Option<Self> {
         let parsed = yasna::parse_der(der, |r| {
             r.read_sequence(|r| {
                 let certificate = Self::read(r.next())?;
@@ -28,12 +37,7 @@ impl Certificate {
                 Ok(certificate)
             })
         });
-        let certificate = parsed.map_err(|_| "it is not an X.509 certificate")?;
-        match SystemTime::now() {
-            now if now > certificate.not_after => Err(validity("until", certificate.not_after)),
-            now if now < certificate.not_before => Err(validity("from", certificate.not_before)),
-            _ => Ok(certificate),
-        }
+        parsed.ok()
     }
 
     fn read(r: BERReader<'_, '_>) -> ASN1Result<Self> {
@@ -96,6 +100,18 @@ pub(super) fn reason(error: &rustls::Error) -> String {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 "it is not signed by an authority in ca.crt".to_owned()
             }
+            // rustls has no variants for these errors of its verifier.
+            CertificateError::Other(other) => match other.to_string().as_str() {
+                "UnsupportedCertVersion" => {
+                    "it has X.509 version 1: sign it with a subjectAltName \
+                    (openssl x509 -req -extfile FILE)"
+                        .to_owned()
+                }
+                "CaUsedAsEndEntity" => "it belongs to an authority (CA:TRUE): use a certificate \
+                    that the authority signed"
+                    .to_owned(),
+                name => format!("it is not valid ({name})"),
+            },
             other => other.to_string(),
         },
         rustls::Error::InconsistentKeys(_) => "it does not belong to tls.key".to_owned(),

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version};
 
 use super::certificate::{Certificate, reason};
@@ -142,8 +142,13 @@ impl Configs {
             let client = Arc::new(client.with_no_client_auth());
             return Ok(Self { files, client, server: None, expires_at: None });
         };
-        let own = Certificate::parse_current(&chain[0]);
-        let expires_at = Some(own.map_err(|why| refused(folder, "tls.crt", &why))?.not_after);
+        Certificate::parse_current(&chain[0]).map_err(|why| refused(folder, "tls.crt", &why))?;
+        provider.key_provider.load_private_key(key.clone_key()).map_err(|_| {
+            let kinds = "use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519";
+            refused(folder, "tls.key", &format!("its type of key is not supported: {kinds}"))
+        })?;
+        let ends = chain.iter().filter_map(|der| Some(Certificate::parse(der)?.not_after));
+        let expires_at = ends.chain(authority_end(chain, &files.authorities)).min();
         if let Purpose::Peer(name) = purpose {
             // The checks that other nodes will make, while the cause can still be reported here.
             let now = UnixTime::now();
@@ -172,6 +177,38 @@ impl Configs {
     }
 }
 
+/// Returns when the authority that signed `chain` expires, or the last one if several match.
+/// `None` if it is not among `authorities`.
+pub(super) fn authority_end(
+    chain: &[CertificateDer<'_>],
+    authorities: &[CertificateDer<'_>],
+) -> Option<SystemTime> {
+    let (own, intermediates) = chain.split_first()?;
+    let (provider, now) = (Arc::new(provider()), UnixTime::now());
+    let end_if_signer = |authority: &CertificateDer<'_>| {
+        let mut roots = RootCertStore::empty();
+        roots.add(authority.clone()).ok()?;
+        let parsed = ParsedCertificate::try_from(own).ok()?;
+        let algorithms = provider.signature_verification_algorithms.all;
+        // A certificate may be valid for only one of the two uses.
+        if verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &roots,
+            intermediates,
+            now,
+            algorithms,
+        )
+        .is_err()
+        {
+            let clients =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+            clients.build().ok()?.verify_client_cert(own, intermediates, now).ok()?;
+        }
+        Some(Certificate::parse(authority)?.not_after)
+    };
+    authorities.iter().filter_map(end_if_signer).max()
+}
+
 #[allow(deprecated, reason = "the provider with post-quantum algorithms needs a large C library")]
 fn provider() -> CryptoProvider {
     ring::default_provider()
@@ -180,11 +217,17 @@ fn provider() -> CryptoProvider {
 /// Returns at least one item. The parser's error is left out: it may quote a line of a key.
 fn read_pem<T: PemObject>(folder: &Path, name: &str, what: &str) -> Result<Vec<T>, TlsError> {
     let text = std::fs::read(folder.join(name)).map_err(|error| refused(folder, name, &error))?;
-    let items = T::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().unwrap_or_default();
+    let items = parse_pem(&text);
     if items.is_empty() {
         return Err(refused(folder, name, &format!("it holds no {what} in PEM format")));
     }
     Ok(items)
+}
+
+/// Returns no items if the text is malformed.
+pub(super) fn parse_pem<T: PemObject>(text: &[u8]) -> Vec<T> {
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+    T::pem_slice_iter(text).collect::<Result<_, _>>().unwrap_or_default()
 }
 
 pub(super) fn refused(folder: &Path, name: &str, reason: &dyn Display) -> TlsError {

@@ -150,7 +150,7 @@ impl Tls {
         }
     }
 
-    /// Returns when the first `tls.crt` in use expires.
+    /// Returns when the first certificate in use expires: one in a `tls.crt`, or its authority.
     #[must_use]
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.clients.configs().expires_at.min(self.peers.configs().expires_at)
@@ -245,6 +245,13 @@ impl Tls {
             }
         }
     }
+}
+
+/// Returns when the authority that signed `certificate` expires; `None` if none of `authorities`
+/// signed it. Both are in PEM format.
+#[must_use]
+pub fn authority_expires_at(certificate: &[u8], authorities: &[u8]) -> Option<SystemTime> {
+    folder::authority_end(&folder::parse_pem(certificate), &folder::parse_pem(authorities))
 }
 
 fn server_name(host: &str) -> io::Result<ServerName<'static>> {
