@@ -2,16 +2,18 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use atoll_transport::tls::NODE_NAME;
+use atoll_transport::tls::{NODE_NAME, authority_expires_at};
 use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use time::OffsetDateTime;
 
 use super::exit::{Ended, Problem};
 use super::output::show;
@@ -42,6 +44,9 @@ enum CertsCommand {
         /// Host name or IP address of a node, as used by clients; may be repeated
         #[arg(long = "node", value_name = "HOST")]
         nodes: Vec<String>,
+        /// Further name in each node's certificate, such as a load balancer's; may be repeated
+        #[arg(long = "alt-name", value_name = "HOST", requires = "nodes")]
+        alt_names: Vec<String>,
         /// User to issue a client certificate for; may be repeated
         #[arg(long = "user", value_name = "NAME")]
         users: Vec<String>,
@@ -51,16 +56,17 @@ enum CertsCommand {
 /// The subject of a certificate.
 #[derive(Clone, Copy)]
 enum Owner<'a> {
-    Node(&'a str),
+    /// A host and its further names.
+    Node(&'a str, &'a [String]),
     User(&'a str),
 }
 
 impl CertsArgs {
     pub(crate) fn run(self) -> Result<Ended, Problem> {
-        let CertsCommand::Create { folder, nodes, users } = self.command;
+        let CertsCommand::Create { folder, nodes, alt_names, users } = self.command;
         let owners: Vec<Owner<'_>> = nodes
             .iter()
-            .map(|name| Owner::Node(name))
+            .map(|name| Owner::Node(name, &alt_names))
             .chain(users.iter().map(|name| Owner::User(name)))
             .collect();
         if owners.is_empty() {
@@ -82,11 +88,11 @@ impl CertsArgs {
 impl Owner<'_> {
     fn name(&self) -> &str {
         match self {
-            Self::Node(name) | Self::User(name) => name,
+            Self::Node(name, _) | Self::User(name) => name,
         }
     }
 
-    /// Checks that the name is safe to use as a folder name.
+    /// Checks that the name is safe to use as a folder name, and that hosts are well formed.
     fn check(&self) -> Result<(), Problem> {
         let name = self.name();
         let fits = |c: char| c.is_ascii_alphanumeric() || "-_.:@".contains(c);
@@ -97,14 +103,17 @@ impl Owner<'_> {
             );
             return Err(Problem::usage(text));
         }
-        Ok(())
+        let Self::Node(host, alt_names) = self else { return Ok(()) };
+        check_host(host)?;
+        alt_names.iter().try_for_each(|name| check_host(name))
     }
 
     fn params(self) -> Result<CertificateParams, rcgen::Error> {
         let mut params = match self {
-            Self::Node(host) => {
+            Self::Node(host, alt_names) => {
                 let names = [host, NODE_NAME, "localhost", "127.0.0.1", "::1"];
                 let mut names = names.map(str::to_owned).to_vec();
+                names.extend_from_slice(alt_names);
                 names.dedup();
                 let mut params = CertificateParams::new(names)?;
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -117,6 +126,18 @@ impl Owner<'_> {
         params.use_authority_key_identifier_extension = true;
         Ok(valid_for(params, self.name(), VALID_DAYS))
     }
+}
+
+fn check_host(host: &str) -> Result<(), Problem> {
+    let fits = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let name = host.strip_prefix("*.").unwrap_or(host);
+    let mut labels = name.strip_suffix('.').unwrap_or(name).split('.');
+    if host.parse::<IpAddr>().is_ok() || labels.all(|it| !it.is_empty() && it.chars().all(fits)) {
+        return Ok(());
+    }
+    Err(Problem::usage(format!(
+        "\"{host}\" is not a host name or an IP address: give it without a port"
+    )))
 }
 
 /// Sets the common name and the validity, backdated by a day to tolerate clock skew.
@@ -168,9 +189,30 @@ impl Authority {
         let what = format!("creation of a certificate for {}", owner.name());
         let failed = |error: rcgen::Error| Problem::local(&what, &error);
         let params = owner.params().map_err(failed)?;
-        let until = params.not_after.date().to_string();
         let key = KeyPair::generate().map_err(failed)?;
         let signed = params.signed_by(&key, &self.issuer).map_err(failed)?;
+        let refused =
+            |why| Problem::usage(format!("{} refused: {why}", folder.join("ca.crt").display()));
+        // Verify before replacing any file.
+        let authority_end =
+            authority_expires_at(signed.pem().as_bytes(), self.certificate.as_bytes());
+        let authority_end = OffsetDateTime::from(authority_end.ok_or_else(|| {
+            refused(
+                "it was not created by this command, or does not belong to ca.key: issue \
+                certificates with that authority's own tools, or use an empty folder"
+                    .to_owned(),
+            )
+        })?);
+        let date = authority_end.date();
+        if authority_end < SystemTime::now() {
+            return Err(refused(format!(
+                "it expired on {date}: create a new one in an empty folder"
+            )));
+        }
+        let until = match authority_end < params.not_after {
+            true => format!("{date}, when its authority expires"),
+            false => params.not_after.date().to_string(),
+        };
         let own = folder.join(owner.name());
         fs::create_dir_all(&own).map_err(|error| Problem::local(&what, &error))?;
         write(&own.join("ca.crt"), &self.certificate, 0o644)?;

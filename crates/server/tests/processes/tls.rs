@@ -290,3 +290,51 @@ fn bad_certificate_files_are_refused_with_the_cause() {
         "not valid for name \"x.test\"",
     );
 }
+
+/// Writes an authority with this name, which ends in `days`.
+fn write_authority(folder: &Path, name: &str, days: u32) {
+    let mut params = rcgen::CertificateParams::default();
+    params.distinguished_name.push(rcgen::DnType::CommonName, name);
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.not_after = (SystemTime::now() + DAY * days + DAY / 2).into();
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let certificate = params.self_signed(&key).expect("a certificate").pem();
+    fs::create_dir(folder).expect("a new folder");
+    fs::write(folder.join("ca.key"), key.serialize_pem()).expect("a new file");
+    fs::write(folder.join("ca.crt"), format!("\u{feff}{certificate}")).expect("a new file");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn authority_limits_the_certificates_that_it_signs() {
+    let cluster = Cluster::prepare(1, &[]);
+    write_authority(&cluster.folder().join("company"), "Company", 3650);
+    expect_local(&cluster, "certs create company --node=db1", 2, "ca.crt refused: it was not");
+    assert!(!cluster.folder().join("company/db1").exists());
+
+    write_authority(&cluster.folder().join("old"), "Atoll cluster authority", 2);
+    expect_local(&cluster, "certs create old --node=db1 --user=app", 0, "its authority expires");
+    fs::write(cluster.folder().join("node.toml"), "node_id = 1\ndata = 'd'\ntls_dir = 'old/db1'")
+        .unwrap();
+    let (_, report) = cluster.run(&["doctor", "--offline", "--config=node.toml"]).await;
+    assert!(report.contains("warn  certificate: expires in 2 days"), "{report}");
+    let end = Tls::load(&cluster.folder().join("old/app")).unwrap().expires_at().unwrap();
+    assert!(end < SystemTime::now() + DAY * 3);
+}
+
+#[test]
+fn node_certificates_take_further_names_but_no_port() {
+    let cluster = Cluster::prepare(1, &[]);
+    expect_local(&cluster, "certs create c --node=db1:7400", 2, "without a port");
+    expect_local(&cluster, "certs create c --node=::1 --alt-name=*.lb.lan", 0, "valid until");
+    let folder = cluster.folder().join("c/::1");
+    Tls::load_node(&folder, &folder, "atoll.lb.lan").unwrap();
+    Tls::load_node(&folder, &folder, "atoll.lan").unwrap_err();
+
+    fs::copy(cluster.folder().join("c/ca.crt"), folder.join("tls.crt")).unwrap();
+    let error = Tls::load_node(&folder, &folder, "localhost").unwrap_err().to_string();
+    assert!(error.contains("tls.crt refused: it belongs to an authority"), "{error}");
+    let unsupported = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
+    fs::write(folder.join("tls.key"), unsupported).unwrap();
+    let error = Tls::load(&folder).unwrap_err().to_string();
+    assert!(error.contains("tls.key refused: its type of key is not supported"), "{error}");
+}
