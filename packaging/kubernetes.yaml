@@ -10,6 +10,10 @@ data:
     peer_listen = "0.0.0.0:7401"
     http_listen = "0.0.0.0:7402"
     log_format = "json"
+    # The defaults follow the host's cores. These fit the pod's resources.
+    lanes = 2
+    worker_threads = 1
+    job_slots = 1
     bootstrap = """
       1=atoll-1.atoll.atoll.svc:7400/7401/7402,
       2=atoll-2.atoll.atoll.svc:7400/7401/7402,
@@ -46,9 +50,10 @@ spec:
   serviceName: atoll
   replicas: 3
   ordinals: {start: 1}
-  # No node is ready before a majority runs. Updates still replace one pod at a time.
+  # No node is ready before a majority runs.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # With Parallel, a rolling update may stop a second pod while one is down. See docs/install.md.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: atoll}
   template:
@@ -63,13 +68,12 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
-          labelSelector:
-            matchLabels: {app.kubernetes.io/name: atoll}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: atoll}
       containers:
         - name: atoll
           image: atoll:0.1.0
@@ -85,7 +89,7 @@ spec:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
             - {name: https, containerPort: 7402}
-          # A pod is not ready before this succeeds, so a rolling restart waits for it.
+          # A pod is not ready before this succeeds, so an update waits for it.
           startupProbe:
             httpGet: {path: /caught-up, port: https, scheme: HTTPS}
             periodSeconds: 2

@@ -155,7 +155,10 @@ impl Remote {
                 Ok(user(name).unwrap_or_else(|| level(Level::User, mode)))
             }
             (TlsIdentity::Named(name), None, AuthMode::On) => user(name).ok_or_else(|| {
-                refused(&format!("call refused: the certificate's user {name:?} does not exist"))
+                refused(&format!(
+                    "call refused: the certificate's user {name:?} does not exist; with a node's \
+                    certificate, use --as-node"
+                ))
             }),
             (TlsIdentity::Plain, None, AuthMode::Observe) => Ok(level(Level::User, mode)),
             (TlsIdentity::Plain | TlsIdentity::Anonymous, None, _) => Err(refused(LOG_IN)),
