@@ -56,6 +56,7 @@ mod catalog_change;
 mod catalog_watcher;
 mod check;
 mod client;
+mod clock;
 mod coordinator;
 mod deprecated;
 mod expiry;

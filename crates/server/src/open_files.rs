@@ -8,6 +8,9 @@ use crate::config::NodeConfig;
 /// Files that a node keeps for its log, its engine and its links.
 const OWN_FILES: u64 = 400;
 
+/// macOS reports an unlimited hard limit, but may refuse a soft limit above this.
+const MACOS_OPEN_MAX: u64 = 10_240;
+
 /// A limit below this many client connections gets a warning.
 const FEW_CONNECTIONS: usize = 1000;
 
@@ -15,14 +18,12 @@ const FEW_CONNECTIONS: usize = 1000;
 /// unlimited.
 pub(crate) fn raise_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
-        Err(error) => {
-            tracing::warn!(%error, "the limit of open files can't be raised");
-            limit.current
-        }
+    let raise = |current| setrlimit(Resource::Nofile, Rlimit { current, ..limit });
+    let fallback = limit.current.map(|current| current.max(MACOS_OPEN_MAX));
+    if let Err(error) = raise(limit.maximum).or_else(|_| raise(fallback)) {
+        tracing::warn!(%error, "the limit of open files can't be raised");
     }
+    getrlimit(Resource::Nofile).current
 }
 
 /// Lowers the connection limits to fit `limit` open files, shared by the `nodes` in this process.

@@ -17,8 +17,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::shared::{Checks, Shared, now};
+use super::shared::{Checks, Shared};
 use crate::call::{Where, unexpected};
+use crate::clock::now;
 use crate::keys::Keys;
 use crate::map::Route;
 use crate::node_connection::{CallSpec, WatchItem, WatchStream};

@@ -22,9 +22,10 @@ pub use stats::CacheStats;
 
 use crate::call::{Where, unexpected};
 use crate::client::Client;
+use crate::clock::now;
 use crate::keys::Keys;
 use crate::keyspace::{Keyspace, Previous, PutResponse};
-use shared::{Shared, now};
+use shared::Shared;
 
 const MAX_AGE_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(3600);

@@ -9,7 +9,6 @@ use atoll_base::{KeyspaceId, Time};
 use atoll_cluster::cache::{Access, Cache};
 use atoll_state_machine::KeyValue;
 use bytes::Bytes;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 
 use crate::keyspace::Keyspace;
@@ -121,13 +120,4 @@ impl Drop for Request<'_> {
             state.reads.remove(&self.key);
         }
     }
-}
-
-/// A monotonic clock that also runs while the host is suspended.
-pub(super) fn now() -> Time {
-    #[cfg(target_os = "linux")]
-    let time = clock_gettime(ClockId::Boottime);
-    #[cfg(not(target_os = "linux"))]
-    let time = clock_gettime(ClockId::Monotonic);
-    Time::ZERO.after(time.try_into().unwrap_or_default())
 }

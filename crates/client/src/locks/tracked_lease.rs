@@ -8,6 +8,8 @@ use atoll_state_machine::PartKey;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::clock::suspended;
+
 /// The client's view of a lease or lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaseState {
@@ -35,26 +37,6 @@ impl Moment {
     pub(crate) fn elapsed(&self) -> Duration {
         self.at.elapsed() + suspended().saturating_sub(self.suspended)
     }
-}
-
-/// Total time that the host was suspended since boot.
-#[cfg(target_os = "linux")]
-fn suspended() -> Duration {
-    use rustix::time::{ClockId, clock_gettime};
-    let read = |id| {
-        let time = clock_gettime(id);
-        let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-        Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or(0))
-    };
-    // The clocks are not read at the same instant. Rounding down to milliseconds hides that error.
-    let gap = read(ClockId::Boottime).saturating_sub(read(ClockId::Monotonic));
-    Duration::from_millis(u64::try_from(gap.as_millis()).unwrap_or(u64::MAX))
-}
-
-/// Zero: the monotonic clock is assumed to include suspension.
-#[cfg(not(target_os = "linux"))]
-fn suspended() -> Duration {
-    Duration::ZERO
 }
 
 /// One lease that is kept alive.

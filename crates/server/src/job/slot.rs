@@ -68,8 +68,10 @@ impl Slot {
         let (sender, receiver) = oneshot::channel();
         let name = format!("job {}/{}", self.job.id, self.task);
         std::thread::Builder::new().name(name).spawn(move || {
-            // If this is not permitted, the attempt runs at normal priority.
-            let _ = rustix::process::nice(NICE);
+            // Best effort. Other systems would lower the priority of the whole process.
+            if cfg!(target_os = "linux") {
+                let _ = rustix::process::nice(NICE);
+            }
             let result = self.run();
             // No caller waits if the node stops.
             let _ = sender.send(result);

@@ -36,7 +36,10 @@ const DISK_FULL_OVERFLOW_BYTES: u64 = 512 << 20;
 /// Lowers the priority of this thread and those that it starts, in favor of threads that serve
 /// requests. Best effort.
 pub(super) fn lower_priority() {
-    let _ = rustix::process::nice(5);
+    // Other systems would lower the whole process.
+    if cfg!(target_os = "linux") {
+        let _ = rustix::process::nice(5);
+    }
 }
 
 /// The current memtables.
