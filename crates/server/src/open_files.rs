@@ -1,12 +1,13 @@
 //! The limit of open files. Connections are capped so that the log and the engine always have
 //! enough.
 
+use atoll_storage::engine::cached_files_max;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::NodeConfig;
 
-/// Files that a node keeps for its log, its engine and its links.
-const OWN_FILES: u64 = 400;
+/// Files that a node keeps for its log, its links and its engine, beside the cached tables.
+const OWN_FILES: u64 = 272;
 
 /// macOS reports an unlimited hard limit, but may refuse a soft limit above this.
 const MACOS_OPEN_MAX: u64 = 10_240;
@@ -29,9 +30,12 @@ pub(crate) fn raise_limit() -> Option<u64> {
 /// Lowers the connection limits to fit `limit` open files, shared by the `nodes` in this process.
 pub(crate) fn fit(config: &mut NodeConfig, limit: Option<u64>, nodes: u64) {
     let Some(limit) = limit else { return };
-    let left = (limit / nodes.max(1)).saturating_sub(OWN_FILES).max(16);
+    let own = OWN_FILES + cached_files_max(Some(limit));
+    let left = (limit / nodes.max(1)).saturating_sub(own).max(16);
     let http = (left / 8).max(4) as usize;
-    let clients = (left as usize).saturating_sub(http);
+    // `connections_max` applies to the client port and to the NATS port separately.
+    let ports = if config.nats_listen.is_empty() { 1 } else { 2 };
+    let clients = (left as usize).saturating_sub(http) / ports;
     if clients < config.connections_max.min(FEW_CONNECTIONS) {
         tracing::warn!("the limit of {limit} open files allows only {clients} client connections");
     }
@@ -65,5 +69,18 @@ mod tests {
         assert_eq!(with(Some(1 << 20), 3), (10_000, 256));
         let (clients, http) = with(Some(1024), 1);
         assert!(clients > 500 && clients + http + 400 <= 1024, "{clients}, {http}");
+    }
+
+    #[test]
+    fn nats_connections_and_cached_tables_count_against_the_limit() {
+        let mut config = NodeConfig {
+            connections_max: 10_000,
+            http_connections_max: 1024,
+            nats_listen: ":4222".to_owned(),
+            ..NodeConfig::default()
+        };
+        fit(&mut config, Some(8192), 1);
+        let connections = 2 * config.connections_max + config.http_connections_max;
+        assert!((7000..=8192 - 900 - 272).contains(&connections), "{connections}");
     }
 }

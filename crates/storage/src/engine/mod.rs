@@ -46,7 +46,7 @@ pub use self::fjall::FjallEngine;
 pub use batch::{EngineOp, WriteBatch};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use mem::MemEngine;
-pub use tables::{Compression, FjallOptions};
+pub use tables::{Compression, FjallOptions, cached_files_max};
 pub use verify::{FileVerifier, Verified};
 
 /// The longest key.

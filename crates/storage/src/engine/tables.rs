@@ -23,6 +23,7 @@ use fjall::{
     AbstractTree, CompressionType, Database, Guard, Keyspace, KeyspaceCreateOptions, PersistMode,
     Readable, SeqNo, Snapshot,
 };
+use rustix::process::{Resource, getrlimit};
 
 use super::compaction::Compactions;
 use super::fjall_errors::{error, failed, io_error};
@@ -155,6 +156,7 @@ impl Tables {
             .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
             .cache_size(options.cache_bytes - rows_bytes - range_cache_bytes)
             .worker_threads_unchecked(usize::from(has_worker))
+            .max_cached_files(Some(cached_files_max(getrlimit(Resource::Nofile).current) as usize))
             .manual_journal_persist(true)
             .open()
             .map_err(|e| error("open", e))?;
@@ -570,6 +572,12 @@ fn tree_named(name: &str) -> Option<Tree> {
         Some(("messages", number)) => keyspace(number).map(Tree::Messages),
         _ => None,
     }
+}
+
+/// How many table files an engine keeps open in a process with this limit of open files.
+#[must_use]
+pub fn cached_files_max(limit: Option<u64>) -> u64 {
+    limit.map_or(u64::MAX, |limit| limit / 8).clamp(10, 900)
 }
 
 fn open_tree(db: &Database, compression: Compression, tree: Tree) -> fjall::Result<Keyspace> {
