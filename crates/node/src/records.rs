@@ -23,8 +23,8 @@ use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
 pub use copy::RecordsCopy;
-pub use salvage::salvage;
 pub(crate) use salvage::shard_span;
+pub use salvage::{Checkpoint, LostReplica, salvage};
 
 const PREFIX: u8 = 0xfe;
 const DESCRIPTOR: u8 = b'd';

@@ -1,9 +1,10 @@
-//! Verifies the files of all nodes. This comes first, because a read that meets damage stops its
-//! node at once. Damaged nodes restart one at a time instead.
+//! Verifies the files of all nodes. This comes first, because a read that meets damage restarts
+//! its node at once. Damaged nodes restart one at a time instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Failure, NodeId, ShardId};
+use atoll_cluster::balance::Reports;
 use atoll_cluster::scrub::{CheckOutcome, ScrubRequest, ScrubResponse};
 use atoll_cluster::{Catalog, Descriptor, Protocol};
 use atoll_raft::Role;
@@ -65,7 +66,7 @@ impl ClusterCheck {
         let reports = self.client.reports().await;
         let shards: Vec<&Descriptor> =
             catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some()).collect();
-        for shard in shards {
+        for shard in shards.iter().copied() {
             let report = |node| reports.get(&node)?.replicas.get(&shard.shard);
             let is_ready = |node| report(node).is_some_and(|it| it.is_ready);
             if !self.survives(&catalog, shard, node, is_ready) {
@@ -87,9 +88,10 @@ impl ClusterCheck {
         }
         let status = self.client.cluster_status().await?;
         let facts = status.nodes.iter().filter(|it| it.node.id == node).flat_map(|it| &it.facts);
-        let mut space = facts.map(|it| (it.disk_used_bytes, it.disk_free_bytes));
-        if let Some((used, free)) = space.find(|(used, free)| used > free) {
-            return Ok(Some(format!("a new engine needs {used} bytes, {free} are free")));
+        let mut space = facts
+            .map(|it| (space_needed(&shards, &reports, it.disk_used_bytes), it.disk_free_bytes));
+        if let Some((needed, free)) = space.find(|(needed, free)| needed > free) {
+            return Ok(Some(format!("a new engine needs {needed} bytes, {free} are free")));
         }
         // The node may be the one that runs this check.
         self.record().await;
@@ -152,6 +154,18 @@ impl ClusterCheck {
         it.facts.as_ref().is_ok_and(|facts| facts.uptime < since.elapsed())
             && it.replicas.as_ref().is_ok_and(|all| !all.iter().any(|it| is_copying(it.state)))
     }
+}
+
+/// An estimate of the free bytes that a node needs to move its replicas to a new engine: the
+/// largest one, and a quarter of all for the tables that several replicas share.
+fn space_needed(shards: &[&Descriptor], reports: &Reports, used: u64) -> u64 {
+    let bytes = |shard: &&Descriptor| {
+        let measured = reports.values().find_map(|it| it.replicas.get(&shard.shard)?.size);
+        let in_keyspace = || shards.iter().filter(|it| it.keyspace == shard.keyspace).count();
+        measured.map_or_else(|| used / in_keyspace() as u64, |size| size.bytes)
+    };
+    let with_data = shards.iter().filter(|it| it.shard != ShardId::SYSTEM);
+    used.min(used / 4 + with_data.map(bytes).max().unwrap_or(0))
 }
 
 /// Whether the other replicas that are ready can serve `shard`.

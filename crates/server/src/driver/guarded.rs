@@ -16,14 +16,13 @@
 //! - **DAMAGE-5** Damage that a check finds in a file has not been served. The node continues until
 //!   the check orders it to stop, write the marker and start again.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use atoll_base::{ClusterFormat, KeyspaceId};
-use atoll_node::records::{self, RecordsCopy};
+use atoll_node::records::RecordsCopy;
 use atoll_storage::engine::{FileVerifier, KeyRange, Scan};
 use atoll_storage::{
     Direction, Engine, EngineError, FjallEngine, FjallOptions, ReadView, Tree, WriteBatch,
@@ -31,14 +30,8 @@ use atoll_storage::{
 use atoll_transport::fatal::abort;
 use bytes::Bytes;
 
+use super::damaged_engine::{self, ENGINE, PROVEN, SET_ASIDE, SUSPECT, unless_missing};
 use super::records_file::{RecordsFile, copy_of};
-
-const ENGINE: &str = "engine";
-const SUSPECT: &str = "ENGINE-SUSPECT";
-const SET_ASIDE: &str = "engine.damaged";
-const SALVAGED: &str = "engine.new";
-/// Prefix of a marker for confirmed damage. Any other marker triggers a verification.
-const PROVEN: &str = "damaged";
 
 /// Whether the settings name other nodes. Members that were added later count too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,7 +70,7 @@ impl GuardedEngine {
         let failed = |e: io::Error| EngineError::Failed { during: "open", source: e.into() };
         let note = std::fs::read_to_string(guard.note()).ok();
         if note.is_none() {
-            guard.adopt_salvaged().map_err(failed)?;
+            damaged_engine::adopt_new(folder).map_err(failed)?;
         }
         let inner = match open_checked(&folder.join(ENGINE), options, note.as_deref()) {
             Ok(engine) => engine,
@@ -85,7 +78,7 @@ impl GuardedEngine {
                 tracing::error!(%error, aside = %folder.join(SET_ASIDE).display(),
                     "the engine is damaged and was set aside; damaged replicas are rebuilt from \
                      the log and the other nodes; remove the folder when they are");
-                guard.replace_engine(options, &error).map_err(failed)?;
+                damaged_engine::replace(folder, options, &error).map_err(failed)?;
                 FjallEngine::open(&folder.join(ENGINE), options.clone())?
             }
             Err(error) => return Err(error),
@@ -97,17 +90,6 @@ impl GuardedEngine {
         }
         Ok(Self { inner, records, guard })
     }
-}
-
-/// Makes the next start replace the engine in `folder` (DAMAGE-5).
-pub(crate) fn mark_damaged(folder: &Path, cause: &str) -> io::Result<()> {
-    std::fs::write(folder.join(SUSPECT), format!("{PROVEN}: {cause}\n"))?;
-    File::open(folder.join(SUSPECT))?.sync_all()
-}
-
-fn unless_missing(removed: io::Result<()>) -> io::Result<()> {
-    removed
-        .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 fn open_checked(
@@ -132,51 +114,6 @@ fn open_checked(
 impl Guard {
     fn note(&self) -> PathBuf {
         self.folder.join(SUSPECT)
-    }
-
-    /// Renames the damaged engine, replacing any earlier one, and puts its intact replicas in its
-    /// place. The marker makes the next start continue after a crash.
-    fn replace_engine(&self, options: &FjallOptions, cause: &EngineError) -> io::Result<()> {
-        let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| self.folder.join(it));
-        let sync = || File::open(&self.folder)?.sync_all();
-        if engine.try_exists()? {
-            unless_missing(std::fs::remove_dir_all(&aside))?;
-            mark_damaged(&self.folder, &cause.to_string())?;
-            std::fs::rename(&engine, &aside)?;
-            sync()?;
-        }
-        unless_missing(std::fs::remove_dir_all(&new))?;
-        let open = |path: &Path| FjallEngine::open(path, options.clone());
-        match open(&aside).and_then(|old| copy_of(&old).map(|_| old)) {
-            Ok(old) => {
-                let salvaged = open(&new).map_err(Into::into);
-                let lost = salvaged.and_then(|new| records::salvage(&old, &new)).map_err(|error| {
-                    let _ = std::fs::remove_dir_all(&new);
-                    io::Error::other(format!(
-                        "the intact replicas in {SET_ASIDE} can't be copied ({error:?}), which \
-                         needs {} free bytes; if all have copies on other nodes, delete that folder",
-                        old.disk_bytes().unwrap_or_default()
-                    ))
-                })?;
-                for shard in lost {
-                    tracing::error!(
-                        shard = shard.0,
-                        "replica is damaged; without another copy, {SET_ASIDE} is all that is left"
-                    );
-                }
-            }
-            Err(error) => tracing::error!(%error,
-                "no replica can be read; of those without another copy, only {SET_ASIDE} is left"),
-        }
-        std::fs::remove_file(self.note())?;
-        sync()?;
-        self.adopt_salvaged()
-    }
-
-    /// Renames the new engine, if there is one. It is complete once the marker is gone.
-    fn adopt_salvaged(&self) -> io::Result<()> {
-        unless_missing(std::fs::rename(self.folder.join(SALVAGED), self.folder.join(ENGINE)))?;
-        File::open(&self.folder)?.sync_all()
     }
 
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
@@ -289,6 +226,7 @@ impl ReadView for GuardedView {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::driver::damaged_engine::SALVAGED;
 
     const TREE: Tree = Tree::Current(KeyspaceId(1));
 
@@ -340,6 +278,33 @@ mod tests {
         assert!(matches!(error, EngineError::Damaged { .. }), "{error}");
         assert_eq!(value(dir.path(), Peers::Some).unwrap(), None);
         assert!(dir.path().join(SET_ASIDE).exists() && !dir.path().join(SUSPECT).exists());
+    }
+
+    #[test]
+    fn interrupted_replacement_keeps_what_was_moved() {
+        let dir = tempfile::tempdir().unwrap();
+        let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| dir.path().join(it));
+        write_one(dir.path());
+        std::fs::rename(engine, dir.path().join("elsewhere")).unwrap();
+        drop(FjallEngine::open(&aside, FjallOptions::default()).unwrap());
+        std::fs::write(aside.join("COPIED"), "7\n").unwrap();
+        damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
+        let error = value(dir.path(), Peers::Some).unwrap_err();
+        assert!(format!("{error:?}").contains("engine.new is missing"), "{error:?}");
+        std::fs::rename(dir.path().join("elsewhere"), new).unwrap();
+        assert!(value(dir.path(), Peers::Some).unwrap().is_some());
+    }
+
+    #[test]
+    fn later_damage_keeps_an_engine_with_a_last_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        for _ in 0..3 {
+            write_one(dir.path());
+            damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
+            value(dir.path(), Peers::Some).unwrap();
+            std::fs::write(dir.path().join(SET_ASIDE).join("LAST-COPY"), "7\n").unwrap();
+        }
+        assert!(dir.path().join("engine.damaged.2/LAST-COPY").exists());
     }
 
     #[test]

@@ -49,7 +49,7 @@
 //!   process: the disk's contents are unknown until a restart reads them.
 //! - **FATAL-2** A panic in a lane, log or maintenance thread, or in a background task, aborts the
 //!   process. A failed assertion in one replica is caught in the lane and quarantines only that
-//!   replica. An engine that is damaged or rejects writes also aborts the process; see [`guarded`].
+//!   replica. An engine that rejects writes also aborts it, and a damaged one restarts it; see [`guarded`].
 //! - **FATAL-3** Requests and peer messages are rejected when a lane's queue is full. Mandatory
 //!   inputs (written, persisted, catalog) are never rejected; their producers bound them.
 
@@ -59,6 +59,7 @@ mod bootstrap_check;
 mod catalog;
 mod clock;
 mod counts;
+mod damaged_engine;
 mod disk_full;
 mod disk_reserve;
 mod format;

@@ -197,7 +197,7 @@ impl Node {
         ctx.maintenance.close();
         maintenance.ended().await;
         if let Some(file) = ctx.damaged_file.get()
-            && let Err(error) = super::guarded::mark_damaged(folder.path(), file)
+            && let Err(error) = super::damaged_engine::mark_damaged(folder.path(), file)
         {
             tracing::error!(%error, "the engine can't be marked as damaged");
         }

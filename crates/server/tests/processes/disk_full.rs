@@ -12,7 +12,8 @@ use atoll_storage::{
     Disk as _, Engine as _, EngineError, FjallEngine, FjallOptions, RealDisk, Tree, WriteBatch,
 };
 
-use crate::harness::{Cluster, Turn, done, eventually, leader, not_checked, within};
+use crate::damage::{flip, places};
+use crate::harness::{Cluster, Signal, Turn, done, eventually, leader, not_checked, within};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -262,6 +263,68 @@ async fn writes_continue_until_a_majority_is_full() {
         events += next.expect("no failure").events.len();
     }
     cluster.check_sound();
+}
+
+/// Node 1 has less free space than data. Only node 3 keeps an intact replica of the first shard.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
+    let _turn = Turn::alone();
+    let settings = [
+        "--disk-reserve-bytes=0",
+        "--persist-interval=300ms",
+        "--log-keep-entries=0",
+        "--engine-write-buffer-bytes=4MiB",
+    ];
+    let mut cluster = Cluster::prepare(3, &settings);
+    let Ok(disk) = SmallDisk::mount(&cluster.data(1), "900m") else {
+        return not_checked("a small disk can't be mounted");
+    };
+    cluster.start_all();
+    cluster.ready().await;
+    done(&cluster, &["cluster", "balance", "off"]).await;
+    let client = cluster.client(LONG).await;
+    let mut rng = atoll_base::Rng::new(1);
+    let value: bytes::Bytes = (0..1 << 17).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+    let (first, info) = cluster.keyspace(&client, "first", &[]).await;
+    let first_shard = info.shards[0].shard;
+    first.put("key", "value-to-damage").await.expect("a put");
+    let names = ["a", "b", "c", "d", "e", "f"];
+    for name in names {
+        let (keyspace, _) = cluster.keyspace(&client, name, &[]).await;
+        for n in 0..17 {
+            keyspace.put(key(n), value.clone()).await.expect("a put");
+        }
+    }
+    for node in [1, 2] {
+        cluster.send(node, Signal::Terminate);
+        cluster.node(node).exit_code(LONG).await;
+        cluster.kill_node(node);
+        let tables = cluster.data(node).join("engine/fjall/keyspaces");
+        let found = places(&tables, "value-to-damage");
+        assert!(!found.is_empty(), "a table holds the value");
+        found.iter().for_each(|(path, at)| flip(path, *at));
+    }
+    disk.fill_up_to(70 << 20);
+    for node in [1, 2] {
+        cluster.start_node(node);
+    }
+    eventually("both nodes meet the damage", LONG, async || {
+        let _ = client.check_cluster().shard(first_shard, None).no_repair().run().await;
+        let is_replaced = |node| cluster.data(node).join("engine.damaged").exists();
+        [1, 2].into_iter().all(is_replaced).then_some(()).ok_or_else(String::new)
+    })
+    .await;
+    eventually("all replicas are equal", LONG, async || {
+        cluster.check_sound();
+        let report = client.check_cluster().no_repair().run().await.map_err(|e| e.to_string())?;
+        report.findings.is_empty().then_some(()).ok_or(format!("{report:?}"))
+    })
+    .await;
+    assert!(cluster.data(1).join("engine.damaged/COPIED").exists());
+    assert_eq!(first.get("key").await.expect("a get").expect("the key").value, "value-to-damage");
+    for name in names {
+        assert_eq!(client.keyspace(name).scan(Keys::all()).count().await, Ok(17));
+    }
 }
 
 /// Every flush overlaps all earlier ones, so compactions need more space than is left.

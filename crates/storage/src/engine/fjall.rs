@@ -13,7 +13,9 @@ use std::path::Path;
 
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
+use lsm_tree::AbstractTree;
 
+use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::memtable::MemtableScan;
 use super::merged::MergedScan;
@@ -51,6 +53,35 @@ impl FjallEngine {
         let store = LsmStore::start(tables, options.memtable_bytes.max(1))
             .map_err(|e| EngineError::Failed { during: "open", source: e.into() })?;
         Ok(Self { store })
+    }
+
+    /// Frees the space of all tables of keyspaces that have no key in `kept`. Reads outside `kept`
+    /// may then return outdated values, so this is only for an engine that is being replaced.
+    ///
+    /// # Errors
+    /// When the list of tables can't be written.
+    pub fn drop_tables_outside(&self, kept: &[(Tree, KeyRange<'_>)]) -> Result<(), EngineError> {
+        let tables = self.store.tables();
+        for (tree, handle) in tables.trees().iter().filter(|(tree, _)| **tree != Tree::Meta) {
+            let is_kept = |keys: &lsm_tree::KeyRange| {
+                kept.iter().any(|(of, range)| of == tree && keys.overlaps_with_bounds(range))
+            };
+            let mut unused: Vec<_> = handle
+                .tree
+                .current_version()
+                .iter_tables()
+                .map(|it| it.metadata.key_range.clone())
+                .collect();
+            unused.retain(|keys| !is_kept(keys));
+            unused
+                .iter()
+                .try_for_each(|keys| {
+                    handle.tree.drop_range(keys.min().clone()..=keys.max().clone())
+                })
+                .and_then(|()| tables.delete_unused_files(handle))
+                .map_err(|e| error("drop", e.into()))?;
+        }
+        Ok(())
     }
 
     /// The size of the range cache in bytes.
