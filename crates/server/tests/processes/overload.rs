@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tokio::task::JoinSet;
 
-use crate::harness::{Cluster, Turn};
+use crate::harness::{Cluster, Turn, eventually};
 
 const LONG: Duration = Duration::from_secs(120);
 
@@ -69,4 +69,27 @@ async fn library_retries_until_its_puts_fit() {
         crate::harness::http_get(&cluster.http_address(1), "/metrics").expect("metrics");
     assert!(!metrics.contains("atoll_requests_rejected_total 0"), "the budget was never reached");
     cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_puts_that_wait_for_a_starting_node_count_against_the_budget() {
+    use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
+    use atoll_wire::etcd::etcdserverpb::PutRequest;
+
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(3, &["--request-memory-bytes=4MiB"]).await;
+    cluster.all().for_each(|node| cluster.kill_node(node));
+    cluster.start_node(1);
+    let address = format!("http://{}", cluster.client_address(1));
+    let endpoint = tonic::transport::Endpoint::new(address).unwrap();
+    let connect = async || endpoint.connect().await.map_err(|e| e.to_string());
+    let kv = KvClient::new(eventually("the node listens", LONG, connect).await);
+    let mut puts = JoinSet::new();
+    for mut kv in std::iter::repeat_n(kv, 3) {
+        let put =
+            PutRequest { key: "a".into(), value: vec![7; 1 << 20].into(), ..Default::default() };
+        puts.spawn(async move { kv.put(put).await });
+    }
+    let first = puts.join_next().await.unwrap().unwrap().unwrap_err();
+    assert_eq!(first.code(), tonic::Code::ResourceExhausted, "{first}");
 }

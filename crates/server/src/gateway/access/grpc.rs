@@ -59,13 +59,17 @@ pub(in crate::gateway) async fn serve<F: Future<Output = Response<OutgoingBody>>
         }
         return Ok(service(Request::from_parts(head, body)).await);
     };
+    let is_unary = matches!(rule, Rule::Unary(_));
+    if is_unary && (login.access().auth().is_err() || login.stage() < Stage::Confirmed) {
+        // The call waits. Its message counts against the budget only once it is read.
+        (_, body) = peek(body, login.access().message_bytes_max).await?;
+    }
     login.node_started().await;
     if login.stage() < Stage::Confirmed {
         body = Box::pin(await_confirmation(&login, path, body)).await?;
     }
     // Before the message is read, so that only users occupy memory.
     let caller = login.identify(path).map_err(|failure| status(&login, path, &failure))?;
-    let is_unary = matches!(rule, Rule::Unary(_));
     if is_unary && caller.mode == AuthMode::Off {
         return Ok(service(Request::from_parts(head, body)).await);
     }
