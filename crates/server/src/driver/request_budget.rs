@@ -52,7 +52,7 @@ impl RequestBudget {
 
     /// Reserves bytes, or refuses the request as `Overloaded`.
     pub(crate) fn reserve(&self, pool: Pool, bytes: usize) -> Result<Reservation, Failure> {
-        self.try_reserve(pool, bytes).ok_or_else(|| {
+        self.try_reserve(pool, bytes, self.bytes_max / POOLS).ok_or_else(|| {
             self.rejected.inc();
             let text = format!(
                 "request of {bytes} bytes refused: the node holds {} bytes of such requests, a \
@@ -63,10 +63,11 @@ impl RequestBudget {
         })
     }
 
-    /// Waits until the bytes can be reserved. Cancel safe: yes.
+    /// Waits until the bytes can be reserved in the first half of the pool. Callers that can wait
+    /// may also keep their bytes for long, and must leave room for the others. Cancel safe: yes.
     pub(crate) async fn wait_for(&self, pool: Pool, bytes: usize) -> Reservation {
         loop {
-            match self.try_reserve(pool, bytes) {
+            match self.try_reserve(pool, bytes, self.bytes_max / POOLS / 2) {
                 Some(reservation) => return reservation,
                 None => tokio::time::sleep(RETRY_AFTER).await,
             }
@@ -74,11 +75,11 @@ impl RequestBudget {
     }
 
     /// A pool that is not exhausted takes a request of any size, so the largest ones don't starve.
-    fn try_reserve(&self, pool: Pool, bytes: usize) -> Option<Reservation> {
+    fn try_reserve(&self, pool: Pool, bytes: usize, used_max: usize) -> Option<Reservation> {
         // A larger message is refused before it is read.
         let bytes = bytes.min(self.message_bytes_max);
         let used = &self.used[if bytes <= SMALL_BYTES_MAX { Pool::Small } else { pool } as usize];
-        let add = |before| (before < self.bytes_max / POOLS).then_some(before + bytes);
+        let add = |before| (before < used_max).then_some(before + bytes);
         used.fetch_update(Relaxed, Relaxed, add).ok()?;
         Some(Reservation { used: used.clone(), bytes })
     }
@@ -87,5 +88,21 @@ impl RequestBudget {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.used.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_wait_leave_room_for_others() {
+        let budget = RequestBudget::new(16 << 20, 1 << 20, Counter::default());
+        let wait = || tokio::time::timeout(RETRY_AFTER * 9, budget.wait_for(Pool::Calls, 1 << 20));
+        let held = [wait().await.unwrap(), wait().await.unwrap()];
+        assert!(wait().await.is_err());
+        assert!(budget.reserve(Pool::Calls, 1 << 20).is_ok());
+        drop(held);
+        assert!(wait().await.is_ok());
     }
 }
