@@ -106,7 +106,8 @@ impl Replica {
     /// Refuses a command that adds data while this node or the shard lacks space.
     pub(crate) fn check_space(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
         // The catalog is small, and drops, drains and failovers need it.
-        if !self.has_full_member(turn) || self.shard() == ShardId::SYSTEM || frees_space(op) {
+        let is_catalog = self.shard() == ShardId::SYSTEM && !matches!(op, Op::Stream(_));
+        if !self.has_full_member(turn) || is_catalog || frees_space(op) {
             return Ok(());
         }
         turn.disk_full.clone().or_else(|| self.lack_of_space(turn)).map_or(Ok(()), Err)
@@ -116,26 +117,36 @@ impl Replica {
         turn.disk_full.is_some() || !self.full_members().is_empty()
     }
 
-    /// Notes an admitted command.
+    /// Notes a command that is about to be proposed.
     pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
-        self.must_drop_history |= is_delete(op)
+        let ends_keys = matches!(
+            op,
+            Op::ExpireKeys | Op::Lease(LeaseOp::Revoke { .. } | LeaseOp::Expire { .. })
+        );
+        if (ends_keys || is_delete(op))
             && self.shard() != ShardId::SYSTEM
             && turn.format >= ClusterFormat::V3
-            && self.lack_of_space(turn).is_some();
+            && self.lack_of_space(turn).is_some()
+        {
+            self.deleting_since = self.deleting_since.or(Some(self.revision()));
+        }
     }
 
     /// Proposes what frees the space of deleted keys. Called after the turn's proposals.
     pub(crate) fn free_space(&mut self, turn: &mut TurnContext) {
         if !self.leads() || !self.has_full_member(turn) {
-            self.must_drop_history = false;
+            self.deleting_since = None;
             return;
         }
+        self.deleting_since = self.deleting_since.filter(|_| self.lack_of_space(turn).is_some());
         let Some(state_machine) = self.state_machine().filter(|it| !it.is_closed()) else { return };
         // Holds that only the previous leader knew don't count: after a restart, deletes would
         // fill the disk further for a minute.
         let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
-        if self.must_drop_history && holds.is_ok() {
-            self.must_drop_history = !self.propose_cleanup(Op::DropHistory, turn);
+        if self.deleting_since.is_some_and(|before| self.revision() > before) && holds.is_ok() {
+            if self.propose_cleanup(Op::DropHistory, turn) {
+                self.deleting_since = None;
+            }
         } else if state_machine.must_collect() && self.applied == self.group.last_index() {
             let empty = BatchWriter::new(turn.wall).finish();
             // A rejected proposal is retried in the next turn.

@@ -40,6 +40,7 @@ impl Replica {
         if self.next_key_expiry(turn).is_none_or(|at| at > turn.now) {
             return;
         }
+        self.note_delete(&Op::ExpireKeys, turn);
         let mut batch = BatchWriter::new(turn.wall);
         batch.push(&Command::anonymous(Op::ExpireKeys));
         let entry = self.propose(vec![batch.finish()], turn).ok();

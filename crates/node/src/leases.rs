@@ -503,6 +503,7 @@ impl Replica {
         let mut batch = BatchWriter::new(turn.wall);
         for due in &all {
             if let Some(op) = due.op(term) {
+                self.note_delete(&op, turn);
                 batch.push(&Command::anonymous(op));
             }
         }

@@ -94,8 +94,8 @@ pub(crate) struct Replica {
     pub(crate) pinned_through: LogIndex,
     /// Limits how often history compaction is proposed: the next target must exceed this.
     pub(crate) trimmed_to: Revision,
-    /// Keys were deleted for lack of space.
-    pub(crate) must_drop_history: bool,
+    /// The revision before a command that may delete keys while the shard lacks space.
+    pub(crate) deleting_since: Option<Revision>,
 }
 
 impl Replica {
@@ -143,7 +143,7 @@ impl Replica {
             touched: false,
             pinned_through: LogIndex::ZERO,
             trimmed_to: Revision::ZERO,
-            must_drop_history: false,
+            deleting_since: None,
         }
     }
 

@@ -265,6 +265,33 @@ async fn writes_continue_until_a_majority_is_full() {
     cluster.check_sound();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_disk_drops_history_only_when_keys_end() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::prepare(1, &["--disk-reserve-bytes=64MiB"]);
+    let Ok(disk) = SmallDisk::mount(&cluster.data(1), "400m") else {
+        return not_checked("a small disk can't be mounted");
+    };
+    cluster.start_all();
+    cluster.ready().await;
+    let keyspace = cluster.client(LONG).await.keyspace("default");
+    let first = keyspace.put("key", "1").await.unwrap().revision.to_string();
+    let lease = keyspace.leases().grant(LONG * 9).await.unwrap();
+    done(&cluster, &["put", "key", "2", "--lease", &lease.id().to_string()]).await;
+    disk.fill_up_to(1 << 20);
+    put_until_full(&keyspace.clone().with_timeout(Duration::from_secs(3)), 0).await;
+    for _ in 0..2 {
+        assert!(!keyspace.delete("missing").await.unwrap());
+        assert_eq!(done(&cluster, &["get", "key", "--at", &first]).await.trim(), "1");
+    }
+    done(&cluster, &["lease", "revoke", &lease.id().to_string()]).await;
+    eventually("the history is dropped", LONG, async || {
+        let (_, said) = cluster.run(&["get", "key", "--at", &first]).await;
+        said.contains("compacted").then_some(()).ok_or(said)
+    })
+    .await;
+}
+
 /// Node 1 has less free space than data. Only node 3 keeps an intact replica of the first shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
