@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, injected_bug};
 use atoll_raft::Role;
-use atoll_state_machine::{Compare, KeyEnd, KeyRange, Op, PutOp, TxnOp, TxnStep};
+use atoll_state_machine::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
 
 use super::{Catalog, KeyspaceRecord};
 use crate::descriptor::Descriptor;
@@ -36,6 +36,8 @@ pub fn check_form(op: &Op) -> Result<(), Failure> {
         Op::Guarded(guarded) => check_form(&guarded.op),
         Op::Txn(txn) => check_steps(txn).map_err(refused),
         Op::Delete(delete) if !has_records(&delete.key, &delete.end) => Ok(()),
+        // Backups leave this keyspace out.
+        Op::Stream(StreamOp::Create { .. }) => Err(refused(USE_COMMANDS.to_owned())),
         // These write no key. The node refuses the parts of cross-shard transactions.
         Op::Compact { .. }
         | Op::ExpireSessions { .. }

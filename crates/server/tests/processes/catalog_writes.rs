@@ -22,6 +22,7 @@ async fn own_keyspaces_refuse_writes_of_users() {
     let client = cluster.client(LONG).await;
     client.create_keyspace(&KeyspaceSpec::new("atoll.jobs")).await.unwrap();
     std::fs::write(cluster.folder().join("in.jsonl"), r#"{"key":"a","value":"b"}"#).unwrap();
+    expect(&cluster, "stream create log -k system", 3, "keyspace system holds").await;
     for (name, key) in [("system", SHARD), ("atoll.jobs", "next")] {
         for command in [
             "put KEY x",
