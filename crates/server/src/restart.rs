@@ -11,10 +11,15 @@ pub(crate) fn allow() {
     IS_ALLOWED.store(true, Relaxed);
 }
 
+/// Declares that the operator is stopping the node.
+pub(crate) fn forbid() {
+    IS_ALLOWED.store(false, Relaxed);
+}
+
 /// Replaces this process by a new run of the same command. Returns only if that fails.
 pub(crate) fn restart() -> io::Error {
     if !IS_ALLOWED.load(Relaxed) {
-        return io::Error::other("only atoll serve restarts by itself");
+        return io::Error::other("only atoll serve restarts by itself, unless it is stopping");
     }
     match std::env::current_exe() {
         Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),

@@ -56,6 +56,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         let systemd = Notifier::from_environment();
         let fatal_error = tokio::select! {
             signal = signals.first() => {
+                restart::forbid();
                 tracing::info!(signal, "stopping");
                 None
             }
