@@ -66,6 +66,15 @@ pub fn salvage(
     }
     // In key order, since neighbors share tables.
     replicas.sort_by_key(|(shard, keys, ..)| (keys.keyspace, keys.range.start.clone(), *shard));
+    let checkpoint = |copied: &BTreeSet<ShardId>| {
+        let others = replicas.iter().filter(|(shard, ..)| !copied.contains(shard));
+        let kept: Vec<_> = others.flat_map(|(.., spans)| spans).map(borrowed).collect();
+        checkpoint(copied, &kept)
+    };
+    if !copied.is_empty() {
+        // The interrupted run may not have freed the space.
+        checkpoint(&copied)?;
+    }
     let (mut lost, mut bytes) = (Vec::new(), 0);
     for (shard, keys, described, spans) in &replicas {
         let shard = *shard;
@@ -74,7 +83,9 @@ pub fn salvage(
         }
         if SpanReader::new(old.view(), spans.clone()).read(u64::MAX, |_, _, _| {}).is_err() {
             let members = described.iter().flat_map(|it| &it.members);
-            let is_last_copy = members.filter(|it| it.role != Role::Witness).count() == 1;
+            let is_last_copy = members.filter(|it| it.role == Role::Voter).count() == 1;
+            // An interrupted run may have copied a part.
+            clear(new, spans.clone())?;
             lost.push(LostReplica { shard, is_last_copy });
             // A log with a split or merge must not be replayed: that would overwrite the other shard.
             let is_reshaped = held(new, shard)?.is_some();
@@ -84,13 +95,13 @@ pub fn salvage(
             }
             continue;
         }
+        // An interrupted run may have marked it as lost.
+        clear(new, vec![shard_span(Tree::Meta, shard)])?;
         bytes += copy(old, new, spans.clone())?;
         copied.insert(shard);
         if bytes >= CHECKPOINT_BYTES {
             new.persist()?;
-            let others = replicas.iter().filter(|(shard, ..)| !copied.contains(shard));
-            let kept: Vec<_> = others.flat_map(|(.., spans)| spans).map(borrowed).collect();
-            checkpoint(&copied, &kept)?;
+            checkpoint(&copied)?;
             bytes = 0;
         }
     }
@@ -124,4 +135,14 @@ fn copy(old: &dyn Engine, new: &dyn Engine, spans: Vec<TreeSpan>) -> Result<u64,
         new.write(batch)?;
     }
     Ok(bytes)
+}
+
+fn clear(engine: &dyn Engine, spans: Vec<TreeSpan>) -> Result<(), EngineError> {
+    let mut reader = SpanReader::new(engine.view(), spans);
+    while !reader.is_done() {
+        let mut batch = WriteBatch::new();
+        reader.read(BATCH_BYTES, |tree, key, _| _ = batch.delete(tree, key.clone()))?;
+        engine.write(batch)?;
+    }
+    Ok(())
 }

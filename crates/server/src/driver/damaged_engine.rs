@@ -78,13 +78,23 @@ pub(super) fn replace(
                 write_shards(&aside, LAST_COPY, last_copies)?;
             }
         }
-        Err(error) if !copied.is_empty() => return Err(refused(&error.to_string())),
-        Err(error) => tracing::error!(%error,
-            "no replica can be read; of those without another copy, only {SET_ASIDE} is left"),
+        Err(error @ EngineError::Damaged { .. }) if copied.is_empty() => {
+            tracing::error!(%error,
+                "no replica can be read; of those without another copy, only {SET_ASIDE} is left");
+            // Which shards it has is unknown.
+            write_shards(&aside, LAST_COPY, [].iter())?;
+        }
+        Err(error) => return Err(refused(&format!("{error:?}"))),
     }
     fs::remove_file(folder.join(SUSPECT))?;
     File::open(folder)?.sync_all()?;
     adopt_new(folder)
+}
+
+/// Refuses an engine that was set aside and renamed back: it lacks keys of the moved replicas.
+pub(super) fn check_whole(engine: &Path) -> io::Result<()> {
+    let text = format!("it was {SET_ASIDE}, and lacks the replicas that its file {COPIED} lists");
+    if engine.join(COPIED).try_exists()? { Err(io::Error::other(text)) } else { Ok(()) }
 }
 
 /// Renames the new engine, if there is one. It is complete once the marker is gone.

@@ -72,6 +72,7 @@ impl GuardedEngine {
         if note.is_none() {
             damaged_engine::adopt_new(folder).map_err(failed)?;
         }
+        damaged_engine::check_whole(&folder.join(ENGINE)).map_err(failed)?;
         let inner = match open_checked(&folder.join(ENGINE), options, note.as_deref()) {
             Ok(engine) => engine,
             Err(error @ EngineError::Damaged { .. }) if has_peers => {
@@ -285,7 +286,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [engine, aside, new] = [ENGINE, SET_ASIDE, SALVAGED].map(|it| dir.path().join(it));
         write_one(dir.path());
-        std::fs::rename(engine, dir.path().join("elsewhere")).unwrap();
+        std::fs::rename(&engine, dir.path().join("elsewhere")).unwrap();
         drop(FjallEngine::open(&aside, FjallOptions::default()).unwrap());
         std::fs::write(aside.join("COPIED"), "7\n").unwrap();
         damaged_engine::mark_damaged(dir.path(), "a checksum failed").unwrap();
@@ -293,6 +294,10 @@ mod tests {
         assert!(format!("{error:?}").contains("engine.new is missing"), "{error:?}");
         std::fs::rename(dir.path().join("elsewhere"), new).unwrap();
         assert!(value(dir.path(), Peers::Some).unwrap().is_some());
+        std::fs::remove_dir_all(&engine).unwrap();
+        std::fs::rename(aside, engine).unwrap();
+        let error = value(dir.path(), Peers::Some).unwrap_err();
+        assert!(format!("{error:?}").contains("lacks the replicas"), "{error:?}");
     }
 
     #[test]

@@ -43,6 +43,11 @@ impl StoppedNode {
         if let Some(Err(fs::TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(refuse("is in use: stop its node first"));
         }
+        if path.join("engine/COPIED").exists() {
+            return Err(refuse(
+                "has a renamed engine.damaged, whose intact replicas were moved out",
+            ));
+        }
         let (node, cluster) = (NodeId(number("node", 10)?), number("cluster", 16)?);
         let founding = Some(number("founding", 16).unwrap_or(0)).filter(|id| *id != 1);
         Ok(Self { path: path.to_owned(), node, cluster, founding, _lock: lock })

@@ -60,7 +60,8 @@ pub(in crate::gateway) async fn serve<F: Future<Output = Response<OutgoingBody>>
         return Ok(service(Request::from_parts(head, body)).await);
     };
     let is_unary = matches!(rule, Rule::Unary(_));
-    if is_unary && (login.access().auth().is_err() || login.stage() < Stage::Confirmed) {
+    let is_early_user = || login.stage() < Stage::Confirmed && login.caller().is_ok();
+    if is_unary && (login.access().auth().is_err() || is_early_user()) {
         // The call waits. Its message counts against the budget only once it is read.
         (_, body) = peek(body, login.access().message_bytes_max).await?;
     }
