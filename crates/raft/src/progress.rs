@@ -48,6 +48,8 @@ pub struct Progress {
     pub probe_at: Time,
     /// `false` while the driver reports its node as down.
     pub alive: bool,
+    /// It has answered no heartbeat since its node came back, so it may have lost what it matched.
+    pub is_unconfirmed: bool,
     /// Its latest log generation. Acknowledgements of earlier ones are ignored.
     pub log_generation: u64,
     /// The index that it must match to finish recovering from log loss.
@@ -76,6 +78,7 @@ impl Progress {
             window: Window::default(),
             probe_at: now,
             alive: true,
+            is_unconfirmed: false,
             log_generation: 0,
             recovery_target: None,
             is_witness: false,

@@ -43,11 +43,10 @@ impl RaftCore {
             && self.commit >= self.term_start
             && self.durable() == last
             && self.applied == last;
-        let all_know = self
-            .progress
-            .iter()
-            .all(|(_, p)| !p.alive || (p.matched == last && p.commit_sent == last))
-            && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
+        let all_know =
+            self.progress.iter().all(|(_, p)| {
+                !p.alive || (p.matched == last && p.commit_sent == last && !p.is_unconfirmed)
+            }) && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
         let enough_alive = self.is_quorum(|node| {
             node == self.config.id
                 || self.follower(node).is_some_and(|at| self.progress[at].1.alive)
@@ -180,6 +179,7 @@ impl RaftCore {
         };
         if let Some(at) = self.follower(node) {
             self.progress[at].1.alive = alive;
+            self.progress[at].1.is_unconfirmed = true;
             // A returning follower may need entries, and a failed one may cost the quorum.
             return self.wake(t);
         }

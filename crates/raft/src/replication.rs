@@ -402,6 +402,7 @@ impl RaftCore {
         let last = self.log.last();
         let progress = &mut self.progress[at].1;
         progress.last_contact = t.now;
+        progress.is_unconfirmed = false;
         progress.round = progress.round.max(round);
         if progress.is_stateless {
             progress.clear_stateless();
