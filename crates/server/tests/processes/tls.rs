@@ -9,13 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use atoll_client::{Client, Options, Tls};
-use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use crate::auth::{expect, expect_local, nats};
 use crate::etcd::program;
-use crate::harness::{Cluster, Ports, Process, Turn, eventually, http_get};
+use crate::harness::{Cluster, Ports, Process, Signal, Turn, eventually, http_get};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const LONG: Duration = Duration::from_secs(60);
@@ -190,7 +189,7 @@ async fn new_files_apply_without_restart_and_invalid_ones_do_not() {
         for file in ["ca.crt", "tls.crt", "tls.key"] {
             copy(&renewed, &format!("new/127.0.0.1/{file}"), &format!("old/127.0.0.1/{file}"));
         }
-        renewed.send(1, Signal::HUP);
+        renewed.send(1, Signal::Hangup);
         logged(&mut renewed, 1, "SIGHUP: reading the certificates again").await;
         logged(&mut renewed, 1, "certificates reloaded").await;
         expect(&renewed, "get load --tls-dir=new/root", 0, "").await;

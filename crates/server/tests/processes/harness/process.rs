@@ -20,6 +20,7 @@ pub(crate) enum Signal {
     Continue,
     Interrupt,
     Terminate,
+    Hangup,
 }
 
 /// A process of the binary under test; killed and awaited when dropped.
@@ -100,6 +101,7 @@ impl Process {
             Signal::Continue => Number::CONT,
             Signal::Interrupt => Number::INT,
             Signal::Terminate => Number::TERM,
+            Signal::Hangup => Number::HUP,
         };
         let id = i32::try_from(self.child.id()).expect("a process id");
         let pid = Pid::from_raw(id).expect("a process id is not zero");
