@@ -132,7 +132,8 @@ async fn format_2_data_opens_and_upgrades() {
     let expiring = cluster.client(LONG).await.keyspace("pb").get("expiring").await;
     assert!(expiring.expect("a get").expect("the key exists").lease.is_some());
     let lock = ["lock", "--endpoints", &cluster.endpoints(), "report", "--", "true"];
-    assert!(done(&cluster, &lock).await.contains("token 2"));
+    // The shard has given one token to this lock and ten to deliveries.
+    assert_eq!(done(&cluster, &lock).await.trim(), "holding report with token 12");
     check_format_2_consumer(&cluster);
     cluster.check_sound();
 }
