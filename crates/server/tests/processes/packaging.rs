@@ -48,6 +48,8 @@ async fn deb_installs_serves_upgrades_and_purges() {
     assert!(read(root.join("etc/passwd")).contains("atoll:x:"));
     let unit = root.join("usr/lib/systemd/system/atoll.service");
     fs::write(unit.with_file_name("sysinit.target"), "[Unit]\n").unwrap();
+    fs::create_dir(root.join("bin")).unwrap();
+    fs::copy("/bin/sh", root.join("bin/sh")).unwrap();
     run(Command::new(analyze).args(["verify", &in_root, "--recursive-errors=no", "atoll.service"]));
 
     // The unit's command, with paths below the root and with free ports.
