@@ -5,6 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use atoll_client::{Code, Failure, Happened};
+use atoll_text::TextError;
 
 /// The outcome of a command that ran without an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -122,6 +123,15 @@ impl fmt::Display for Problem {
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         Self::Failure(failure)
+    }
+}
+
+impl From<TextError> for Problem {
+    fn from(error: TextError) -> Self {
+        match error {
+            TextError::Invalid(why) => Self::Usage(why),
+            other => Self::Local(other.to_string()),
+        }
     }
 }
 

@@ -35,7 +35,6 @@ pub mod output;
 mod password;
 mod publish;
 pub mod quantity;
-mod record;
 mod semaphore;
 mod sim;
 mod stream;

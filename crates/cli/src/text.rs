@@ -47,27 +47,18 @@ impl Encoding {
     /// Decodes an argument. Plain arguments need not be UTF-8.
     pub(crate) fn decode(self, given: impl AsRef<OsStr>) -> Result<Bytes, Problem> {
         let given = given.as_ref();
-        let text = given.to_string_lossy();
-        let text = &*text;
-        let bad = |why: String| Problem::usage(format!("\"{}\" {why}", text.escape_debug()));
+        match self.decoder() {
+            Some(decode) => decode(&given.to_string_lossy()).map_err(Problem::usage),
+            None => Ok(Bytes::copy_from_slice(given.as_bytes())),
+        }
+    }
+
+    /// `None` if there is nothing to decode.
+    pub(crate) fn decoder(self) -> Option<atoll_text::Decode> {
         match self {
-            Self::Plain => Ok(Bytes::copy_from_slice(given.as_bytes())),
-            Self::Base64 => match STANDARD.decode(text) {
-                Ok(bytes) => Ok(Bytes::from(bytes)),
-                Err(error) => Err(bad(format!("is not base64: {error}"))),
-            },
-            Self::Hex => {
-                let digits: Option<Vec<u8>> =
-                    text.chars().map(|c| c.to_digit(16).map(|d| d as u8)).collect();
-                match digits {
-                    Some(d) if d.len() % 2 == 0 => {
-                        Ok(d.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
-                    }
-                    _ => {
-                        Err(bad("is not hexadecimal: two digits per byte are expected".to_owned()))
-                    }
-                }
-            }
+            Self::Plain => None,
+            Self::Hex => Some(atoll_text::from_hex),
+            Self::Base64 => Some(atoll_text::from_base64),
         }
     }
 
@@ -76,10 +67,7 @@ impl Encoding {
         match self {
             Self::Hex => bytes.iter().map(|b| format!("{b:02x}")).collect(),
             Self::Base64 => STANDARD.encode(bytes),
-            Self::Plain => match std::str::from_utf8(bytes) {
-                Ok(text) if !text.contains(char::is_control) => text.to_owned(),
-                _ => bytes.escape_ascii().to_string(),
-            },
+            Self::Plain => atoll_text::escaped(bytes),
         }
     }
 

@@ -10,6 +10,7 @@ const LAYERS: &[(&str, u8)] = &[
     ("base", 0),
     ("raft", 1),
     ("storage", 1),
+    ("text", 1),
     ("replica", 2),
     ("state-machine", 2),
     ("job", 2),
@@ -105,7 +106,7 @@ fn refuse_upward(name: &str, layer: u8, other: &str, refuse: &mut impl FnMut(Str
 }
 
 fn is_shell(name: &str, dependency: &str) -> bool {
-    let is_core = PURE.contains(&name) || ["storage", "job"].contains(&name);
+    let is_core = PURE.contains(&name) || ["storage", "text", "job"].contains(&name);
     is_core
         && SHELL.iter().any(|shell| {
             dependency

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use atoll_client::{Client, Copies, Keys, Scan};
 use atoll_cluster::leaderless::only_leaderless;
+use atoll_text::record::{FileFormat, Kind, write_row};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Map, Value};
@@ -17,9 +18,9 @@ use self::target::Target;
 use super::connect::DataArgs;
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
+use super::expiry;
 use super::left_out::{note_locks, note_streams};
 use super::output::{Format, note};
-use super::record::{FileFormat, Kind, write_row};
 use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
 
@@ -195,18 +196,18 @@ impl Sink {
             let mut object = Map::new();
             encoding.put_json(&mut object, "key", key);
             encoding.put_json(&mut object, "value", value);
-            let fields = Kind::FIELDS.into_iter().zip(kind.texts());
+            let fields = Kind::FIELDS.into_iter().zip(attributes(*kind));
             let fields = fields.filter(|(_, text)| !text.is_empty());
             object.extend(fields.map(|(name, text)| (name.to_owned(), Value::String(text))));
             return writeln!(self.target, "{}", Value::Object(object));
         }
         if encoding != Encoding::Plain {
             let (key, value) = (encoding.show(key), encoding.show(value));
-            return self.write_row([key.as_bytes(), value.as_bytes()], kind.texts());
+            return self.write_row([key.as_bytes(), value.as_bytes()], attributes(*kind));
         }
         let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
         self.binary += u64::from(!is_text(key) || !is_text(value));
-        self.write_row([key, value], kind.texts())
+        self.write_row([key, value], attributes(*kind))
     }
 
     fn write_row(&mut self, [key, value]: [&[u8]; 2], [time, kind]: [String; 2]) -> io::Result<()> {
@@ -214,5 +215,15 @@ impl Sink {
             return write_row(&mut self.target, self.format, [key, value]);
         }
         write_row(&mut self.target, self.format, [key, value, time.as_bytes(), kind.as_bytes()])
+    }
+}
+
+/// The texts of [`Kind::FIELDS`]; empty for one that is not needed.
+fn attributes(kind: Kind) -> [String; 2] {
+    match kind {
+        Kind::Value => Default::default(),
+        Kind::Expiring(time) => [expiry::show(time), String::new()],
+        Kind::Counter => [String::new(), "counter".to_owned()],
+        Kind::Element => [String::new(), "set".to_owned()],
     }
 }

@@ -1,8 +1,7 @@
 //! The records of one keyspace, page by page.
 
 use atoll_client::{Bytes, Failure, Keys, Keyspace, Listing, Scan, SnapshotKeyspace};
-
-use crate::record::Kind;
+use atoll_text::record::Kind;
 
 /// A key, a value, and what they are.
 pub(super) type Record = (Bytes, Bytes, Kind);

@@ -29,6 +29,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use atoll_client::{Bytes, Failure, Keyspace};
+use atoll_text::Charset;
+use atoll_text::record::{Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -42,7 +44,6 @@ use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
 use super::output::{Format, note, print_line};
-use super::record::{Charset, Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use super::supervised_command::interrupted;
 use super::text::TextArgs;
 
@@ -62,7 +63,7 @@ pub struct ImportArgs {
     guards: GuardArgs,
     /// Input file, or - for standard input
     file: PathBuf,
-    /// File format [default: from the file extension]
+    /// File format [default: from the file extension, otherwise from the content]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Field or column with the key
@@ -134,12 +135,7 @@ struct Import {
 
 impl ImportArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let format = self.format.or_else(|| FileFormat::of(&self.file)).ok_or_else(|| {
-            Problem::usage(format!(
-                "cannot detect the format of {} from its name; use --format jsonl, csv or tsv",
-                self.file.display()
-            ))
-        })?;
+        let format = self.format.or_else(|| FileFormat::of(&self.file));
         let keyspace = self.guards.over(self.data.keyspace().await?).await?;
         let destination = Destination {
             cluster: keyspace.client().catalog().unique_id(),
@@ -158,6 +154,7 @@ impl ImportArgs {
             Ok(opened) => opened,
             Err(problem) => return Err(abort(file, problem)),
         };
+        reader.notes().iter().for_each(|text| note!("{text}"));
         if from.records > 0 {
             note!("resuming at line {}, after {} records", from.line, from.records);
         }
@@ -201,21 +198,24 @@ impl ImportArgs {
 
     fn reader(
         &self,
-        format: FileFormat,
+        format: Option<FileFormat>,
         from: Progress,
     ) -> Result<(RecordReader, ProgressBar), Problem> {
         let fields = Fields {
             key: self.key.clone(),
             value: (!self.whole).then(|| self.value.clone()),
-            encoding: self.text.encoding(),
+            decode: self.text.encoding().decoder(),
             quotes: self.quotes,
             spaces: self.spaces,
+            allows_empty_keys: false,
         };
         let format = (format, self.encoding.unwrap_or_default());
         if self.is_standard_input() {
             return Ok((RecordReader::of_stream(std::io::stdin(), format, fields)?, spinner()));
         }
-        let reader = RecordReader::open(&self.file, format, fields, position_of(from))?;
+        let file = std::fs::File::open(&self.file)
+            .map_err(|e| Problem::local(format!("read of {}", self.file.display()), &e))?;
+        let reader = RecordReader::open(file, format, fields, position_of(from))?;
         let bar = match std::fs::metadata(&self.file) {
             Ok(found) if found.is_file() => progress_bar(found.len(), from.done),
             _ => spinner(),
@@ -234,13 +234,14 @@ impl ImportArgs {
     }
 
     /// The options that must be unchanged for an import to resume.
-    fn settings(&self, format: FileFormat) -> String {
+    fn settings(&self, format: Option<FileFormat>) -> String {
         let value = if self.whole { "whole record" } else { self.value.as_str() };
         let (keyspace, prefix, encoding) =
             (&self.data.keyspace, &self.key_prefix, self.text.encoding());
         let (charset, quotes, spaces) = (self.encoding, self.quotes, self.spaces);
+        let format = format.map_or("detected".to_owned(), |format| format!("{format:?}"));
         format!(
-            "{keyspace} {format:?} {encoding:?} {:?} {value:?} {prefix:?} {charset:?} {quotes:?} \
+            "{keyspace} {format} {encoding:?} {:?} {value:?} {prefix:?} {charset:?} {quotes:?} \
              {spaces:?}",
             self.key
         )

@@ -5,8 +5,7 @@ use std::time::SystemTime;
 use atoll_client::{
     Bytes, Code, Copies, Failure, Keyspace, PutOp, ReadOptions, Revision, Write, when,
 };
-
-use crate::record::{Kind, Pair};
+use atoll_text::record::{Kind, Pair};
 
 /// Whether an earlier run may have written a record.
 #[derive(Clone, Copy, PartialEq, Eq)]

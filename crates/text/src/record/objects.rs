@@ -4,14 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use atoll_client::Bytes;
+use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
 use super::input::TextInput;
 use super::{Fields, Kind, find_name};
-use crate::exit::Problem;
-use crate::text::Encoding;
+use crate::{Decode, TextError, from_base64, from_hex};
 
 /// Maximum number of field names in an error message.
 const NAMED_MAX: usize = 12;
@@ -26,7 +25,7 @@ pub(super) struct Objects {
 
 impl Objects {
     /// Consumes the opening bracket if the input is an array.
-    pub(super) fn begin(input: &mut TextInput) -> Result<Self, Problem> {
+    pub(super) fn begin(input: &mut TextInput) -> Result<Self, TextError> {
         input.begin();
         let is_list = skip(input, b"")? == Some(b'[');
         if is_list {
@@ -40,7 +39,7 @@ impl Objects {
         &self,
         input: &mut TextInput,
         fields: &Fields,
-    ) -> Result<Option<(Bytes, Bytes, Kind)>, Problem> {
+    ) -> Result<Option<(Bytes, Bytes, Kind)>, TextError> {
         let between: &[u8] = if self.is_list { b"," } else { b"" };
         let first = skip(input, between)?;
         input.begin();
@@ -71,7 +70,7 @@ impl Objects {
         let members: Members<'_> =
             serde_json::from_slice(text).map_err(|e| syntax_error(input, &e))?;
         let key = member(&members, &fields.key).map_err(|why| input.refuse(why))?;
-        if key.is_empty() {
+        if key.is_empty() && !fields.allows_empty_keys {
             return Err(input.refuse("the key is empty"));
         }
         let value = match &fields.value {
@@ -92,7 +91,7 @@ fn kind_of(members: &Members<'_>) -> Result<Kind, String> {
 }
 
 /// Skips whitespace and `others`, and peeks at the next byte.
-fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, Problem> {
+fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, TextError> {
     loop {
         match input.peek()? {
             Some(byte) if byte.is_ascii_whitespace() || others.contains(&byte) => input.advance(),
@@ -102,7 +101,7 @@ fn skip(input: &mut TextInput, others: &[u8]) -> Result<Option<u8>, Problem> {
 }
 
 /// Up to 40 bytes of the current line, for an error message.
-fn line_of(input: &mut TextInput) -> Result<String, Problem> {
+fn line_of(input: &mut TextInput) -> Result<String, TextError> {
     while input.mark() < 40 && input.peek()?.is_some_and(|byte| !matches!(byte, b'\r' | b'\n')) {
         input.advance();
     }
@@ -110,7 +109,7 @@ fn line_of(input: &mut TextInput) -> Result<String, Problem> {
 }
 
 /// Reads from the bracket that opens an object to the one that closes it.
-fn read_object(input: &mut TextInput) -> Result<(), Problem> {
+fn read_object(input: &mut TextInput) -> Result<(), TextError> {
     let (mut depth, mut is_string, mut is_escaped) = (0_u32, false, false);
     while let Some(byte) = input.peek()? {
         if is_string && byte == b'\n' {
@@ -139,14 +138,14 @@ fn read_object(input: &mut TextInput) -> Result<(), Problem> {
 }
 
 /// Converts a JSON error to one with the line number in the input.
-fn syntax_error(input: &TextInput, error: &serde_json::Error) -> Problem {
+fn syntax_error(input: &TextInput, error: &serde_json::Error) -> TextError {
     if error.is_eof() {
         return input.refuse("an object begins here and is not closed");
     }
     let line = input.line() + (error.line() as u64).saturating_sub(1);
     let text = error.to_string();
     let text = text.split(" at line ").next().unwrap_or_default();
-    Problem::usage(format!("line {line}, column {}: {text}", error.column()))
+    TextError::invalid(format!("line {line}, column {}: {text}", error.column()))
 }
 
 /// Extracts a field: the content of a string, or any other value as JSON. Fields with the suffix
@@ -155,10 +154,10 @@ fn member(members: &Members<'_>, name: &str) -> Result<Bytes, String> {
     if let Some(value) = members.get(name) {
         return text_of(value);
     }
-    for (ending, encoding) in [("_base64", Encoding::Base64), ("_hex", Encoding::Hex)] {
+    for (ending, decode) in [("_base64", from_base64 as Decode), ("_hex", from_hex)] {
         if let Some(value) = members.get(&format!("{name}{ending}")) {
             let text = String::from_utf8_lossy(&text_of(value)?).into_owned();
-            return encoding.decode(text).map_err(|why| why.to_string());
+            return decode(&text);
         }
     }
     let names: Vec<&str> = members.keys().map(String::as_str).collect();

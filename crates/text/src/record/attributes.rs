@@ -6,11 +6,10 @@ use std::time::SystemTime;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::expiry;
-
 /// What a record stores.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// A plain value.
     #[default]
     Value,
     /// A value that expires at this time.
@@ -23,17 +22,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// The names of the fields.
-    pub(crate) const FIELDS: [&str; 2] = ["atoll_expires_at", "atoll_type"];
-
-    /// The texts of the fields; empty for one that is not needed.
-    pub(crate) fn texts(self) -> [String; 2] {
-        match self {
-            Self::Value => Default::default(),
-            Self::Expiring(time) => [expiry::show(time), String::new()],
-            Self::Counter => [String::new(), "counter".to_owned()],
-            Self::Element => [String::new(), "set".to_owned()],
-        }
-    }
+    pub const FIELDS: [&str; 2] = ["atoll_expires_at", "atoll_type"];
 
     /// Parses the texts of the fields.
     pub(super) fn parse(texts: [&[u8]; 2]) -> Result<Self, String> {

@@ -8,22 +8,22 @@
 
 use std::io::{self, Write};
 
-use atoll_client::Bytes;
-use clap::ValueEnum;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use serde_json::{Map, Value};
 
 use super::input::TextInput;
 use super::{Fields, FileFormat, Kind, Spaces, find_name};
-use crate::exit::Problem;
-use crate::output::note;
-use crate::text::Encoding;
+use crate::{TextError, escaped};
 
 /// Number of rows searched for the header.
 const ROWS_ABOVE_MAX: usize = 10;
 
 /// The meaning of a quote at the start of a value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Quotes {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+pub enum Quotes {
     /// Quotes enclose values; a literal quote is doubled
     Csv,
     /// Quotes are part of the value
@@ -78,6 +78,8 @@ pub(super) struct Columns {
     value: Option<usize>,
     /// The columns of [`Kind::FIELDS`].
     kind: [Option<usize>; 2],
+    /// The line of the header, if a title is above it.
+    pub(super) line_after_title: Option<u64>,
 }
 
 impl Columns {
@@ -86,7 +88,7 @@ impl Columns {
         input: &mut TextInput,
         format: FileFormat,
         fields: &Fields,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, TextError> {
         input.begin();
         let usual = format.separator();
         let others = b",;\t|".iter().copied().filter(|separator| *separator != usual);
@@ -105,14 +107,14 @@ impl Columns {
         while first.filled() == 0 {
             match read_row(input, dialect)? {
                 Some(row) => first = row,
-                None => return Err(Problem::usage("the input is empty: it has no header")),
+                None => return Err(TextError::invalid("the input is empty: it has no header")),
             }
         }
         let known: Vec<_> = first.values().map(|(name, _)| String::from_utf8_lossy(name)).collect();
         let mut missing = [Some(&fields.key), fields.value.as_ref()].into_iter().flatten();
         let missing = missing.find(|name| !known.iter().any(|known| is_same(known, name)));
         let missing = missing.unwrap_or(&fields.key);
-        Err(Problem::usage(format!(
+        Err(TextError::invalid(format!(
             "there is no column \"{missing}\"; the first row has: {}. --key and --value name the \
              columns",
             known.join(", ")
@@ -125,7 +127,7 @@ impl Columns {
         (format, separator): (FileFormat, u8),
         rows: usize,
         fields: &Fields,
-    ) -> Result<Option<Self>, Problem> {
+    ) -> Result<Option<Self>, TextError> {
         let mut above = 0;
         for _ in 0..rows {
             let Some(row) = read_header(input, separator)? else { return Ok(None) };
@@ -143,12 +145,9 @@ impl Columns {
             let line = row.line;
             // A row with several values is not a title: it may be the real header.
             if above > 1 {
-                return Err(Problem::usage(format!(
+                return Err(TextError::invalid(format!(
                     "the header seems to be in line {line}: remove the lines above it"
                 )));
-            }
-            if above > 0 {
-                note!("line {line} is the header; skipping the lines above it");
             }
             let is_csv = format != FileFormat::Tsv || separator != b'\t';
             let is_quoted = row.values().any(|(_, is_quoted)| is_quoted);
@@ -160,7 +159,8 @@ impl Columns {
             let kind = Kind::FIELDS.map(|wanted| {
                 names.iter().position(|name| is_same(&name.replace([' ', '-'], "_"), wanted))
             });
-            return Ok(Some(Self { dialect, names, key, value: value.flatten(), kind }));
+            let (value, line_after_title) = (value.flatten(), (above > 0).then_some(line));
+            return Ok(Some(Self { dialect, names, key, value, kind, line_after_title }));
         }
         Ok(None)
     }
@@ -170,7 +170,7 @@ impl Columns {
         &self,
         input: &mut TextInput,
         fields: &Fields,
-    ) -> Result<Option<(Bytes, Bytes, Kind)>, Problem> {
+    ) -> Result<Option<(Bytes, Bytes, Kind)>, TextError> {
         let row = loop {
             input.begin();
             match read_row(input, self.dialect)? {
@@ -189,7 +189,7 @@ impl Columns {
             )));
         }
         let key = self.value_of(&row, self.key, input, fields, "key")?;
-        if key.is_empty() {
+        if key.is_empty() && !fields.allows_empty_keys {
             return Err(input.refuse("the key is empty"));
         }
         let value = match self.value {
@@ -207,11 +207,11 @@ impl Columns {
         input: &TextInput,
         fields: &Fields,
         what: &str,
-    ) -> Result<Bytes, Problem> {
+    ) -> Result<Bytes, TextError> {
         let (text, is_quoted) = row.get(column).unwrap_or_default();
-        if fields.encoding != Encoding::Plain {
+        if let Some(decode) = fields.decode {
             let text = String::from_utf8_lossy(text.trim_ascii());
-            return fields.encoding.decode(&*text).map_err(|why| input.refuse(why));
+            return decode(&text).map_err(|why| input.refuse(why));
         }
         input.check_text(text)?;
         let trimmed = text.trim_ascii();
@@ -222,20 +222,23 @@ impl Columns {
             None if has_spaces && what == "key" => Err(input.refuse(format!(
                 "the key \"{}\" begins or ends with a space: --spaces trim removes such spaces, \
                  --spaces keep stores them",
-                Encoding::Plain.show(text)
+                escaped(text)
             ))),
             _ => Ok(Bytes::copy_from_slice(text)),
         }
     }
 
     /// The row as a JSON object, columns in the table's order.
-    fn whole(&self, row: &Row, input: &TextInput) -> Result<Bytes, Problem> {
+    fn whole(&self, row: &Row, input: &TextInput) -> Result<Bytes, TextError> {
         let mut object = Map::new();
         for (name, (value, _)) in self.names.iter().zip(row.values()) {
             input.check_text(value)?;
             // Spreadsheets may write an empty, unnamed last column.
             if !name.is_empty() || !value.is_empty() {
-                Encoding::Plain.put_json(&mut object, name, value);
+                match std::str::from_utf8(value) {
+                    Ok(text) => object.insert(name.clone(), text.into()),
+                    _ => object.insert(format!("{name}_base64"), STANDARD.encode(value).into()),
+                };
             }
         }
         Ok(Bytes::from(Value::Object(object).to_string()))
@@ -247,7 +250,7 @@ fn is_same(known: &str, wanted: &str) -> bool {
 }
 
 /// Reads the next non-blank row as a header candidate. Malformed quotes are taken literally.
-fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, Problem> {
+fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, TextError> {
     loop {
         let mark = input.mark();
         let dialect = |quotes| Dialect { separator, quotes: Some(quotes), skips_spaces: false };
@@ -265,7 +268,7 @@ fn read_header(input: &mut TextInput, separator: u8) -> Result<Option<Row>, Prob
 }
 
 /// The next row; none at the end.
-fn read_row(input: &mut TextInput, dialect: Dialect) -> Result<Option<Row>, Problem> {
+fn read_row(input: &mut TextInput, dialect: Dialect) -> Result<Option<Row>, TextError> {
     if input.peek()?.is_none() {
         return Ok(None);
     }
@@ -294,7 +297,7 @@ fn read_value(
     input: &mut TextInput,
     dialect: Dialect,
     text: &mut Vec<u8>,
-) -> Result<bool, Problem> {
+) -> Result<bool, TextError> {
     while dialect.skips_spaces && input.peek()? == Some(b' ') {
         input.advance();
     }
@@ -302,11 +305,11 @@ fn read_value(
     if input.peek()? == Some(b'"') && dialect.quotes != Some(Quotes::Text) {
         let quoted = read_quoted(input, dialect.separator, text)?;
         let refuse =
-            |why: String| Err(Problem::usage(format!("line {}: {why}", input.line_at(mark))));
+            |why: String| Err(TextError::invalid(format!("line {}: {why}", input.line_at(mark))));
         match (quoted, dialect.quotes) {
             (Quoted::Needed, _) | (Quoted::Optional, Some(_)) => return Ok(true),
             (Quoted::Optional, None) => {
-                let value = Encoding::Plain.show(&text[start..]);
+                let value = escaped(&text[start..]);
                 return refuse(format!(
                     "the quotes of \"{value}\" may belong to the value or only enclose it: --quotes \
                      text keeps them, --quotes csv removes them"
@@ -349,7 +352,7 @@ fn read_quoted(
     input: &mut TextInput,
     separator: u8,
     text: &mut Vec<u8>,
-) -> Result<Quoted, Problem> {
+) -> Result<Quoted, TextError> {
     let start = text.len();
     input.advance();
     loop {
@@ -382,8 +385,11 @@ fn needs_quotes(value: &[u8], separator: u8) -> bool {
         || value.iter().any(|byte| *byte == b'"' || is_end(*byte, separator))
 }
 
-/// Writes one row as [`Columns`] reads it.
-pub(crate) fn write_row<const N: usize>(
+/// Writes one row as [`RecordReader`](super::RecordReader) reads it.
+///
+/// # Errors
+/// Those of `out`.
+pub fn write_row<const N: usize>(
     out: &mut dyn Write,
     format: FileFormat,
     values: [&[u8]; N],

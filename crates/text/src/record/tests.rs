@@ -9,14 +9,14 @@ const TSV: FileFormat = FileFormat::Tsv;
 fn fields(value: Option<&str>) -> Fields {
     let value = value.map(str::to_owned);
     let (quotes, spaces) = (None, None);
-    Fields { key: "key".to_owned(), value, encoding: Encoding::Plain, quotes, spaces }
+    Fields { key: "key".to_owned(), value, decode: None, quotes, spaces, allows_empty_keys: false }
 }
 
 /// Reads all keys and values as text, or returns the first error.
 fn read_all(mut reader: RecordReader) -> Result<Vec<(String, String)>, String> {
     let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
     let mut pairs = Vec::new();
-    while let Some(pair) = reader.next().map_err(|e| e.to_string())? {
+    while let Some(pair) = reader.next_pair().map_err(|e| e.to_string())? {
         pairs.push((text(&pair.key), text(&pair.value)));
     }
     Ok(pairs)
@@ -68,10 +68,16 @@ fn reader_resumes_after_any_record() {
         file.write_all(bytes).expect("it is written");
         let open = |from| {
             let format = (format, Charset::Detect);
-            RecordReader::open(file.path(), format, fields(Some("value")), from).expect("it opens")
+            RecordReader::open(
+                file.reopen().expect("it exists"),
+                format,
+                fields(Some("value")),
+                from,
+            )
+            .expect("it opens")
         };
         let all = |mut reader: RecordReader| -> Vec<Pair> {
-            std::iter::from_fn(|| reader.next().expect("it can be read")).collect()
+            std::iter::from_fn(|| reader.next_pair().expect("it can be read")).collect()
         };
         let pairs = all(open(Position::START));
         assert!(pairs.len() >= 2, "{format:?}");
@@ -165,10 +171,10 @@ fn rows_round_trip() {
         let mut reader =
             RecordReader::of_stream(stream, format, fields(Some("value"))).expect("it opens");
         for (key, value) in &wanted {
-            let pair = reader.next().expect("it is a row").expect("there are more");
+            let pair = reader.next_pair().expect("it is a row").expect("there are more");
             assert_eq!((&pair.key[..], &pair.value[..]), (key.as_bytes(), value.as_bytes()));
         }
-        assert_eq!(reader.next().expect("clean end of input"), None);
+        assert_eq!(reader.next_pair().expect("clean end of input"), None);
     }
 }
 
@@ -231,4 +237,22 @@ fn whole_record_is_stored_as_json() {
     assert_eq!(read(b"key,n,\na,1,\n", CSV), pairs(&[("a", r#"{\"key\":\"a\",\"n\":\"1\"}"#)]));
     let json = b" {\"key\":\"a\", \"n\":1.0} \n";
     assert_eq!(read(json, JSONL), pairs(&[("a", r#"{\"key\":\"a\", \"n\":1.0}"#)]));
+}
+
+#[test]
+fn format_is_detected_from_the_content() {
+    let read = |text: &'static str| {
+        let format = (None, Charset::Detect);
+        let reader = RecordReader::of_stream(text.as_bytes(), format, fields(Some("value")));
+        reader.map_err(|error| error.to_string()).and_then(read_all)
+    };
+    for text in [
+        "\n {\"key\":\"a\",\"value\":\"\\\"1\"}",
+        "[{\"key\":\"a\",\"value\":\"\\\"1\"}]",
+        "key;value\na;\"\"\"1\"",
+        "key\tvalue\na\t\"1",
+    ] {
+        assert_eq!(read(text), pairs(&[("a", "\\\"1")]), "{text}");
+    }
+    assert!(read("").unwrap_err().contains("empty"));
 }

@@ -1,0 +1,41 @@
+//! Bytes that are written as text.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+
+/// [`from_hex`] or [`from_base64`].
+pub type Decode = fn(&str) -> Result<Bytes, String>;
+
+/// Decodes base64 with padding.
+///
+/// # Errors
+/// A message with the text and the cause.
+pub fn from_base64(text: &str) -> Result<Bytes, String> {
+    let refuse = |error| format!("\"{}\" is not base64: {error}", text.escape_debug());
+    STANDARD.decode(text).map(Bytes::from).map_err(refuse)
+}
+
+/// Decodes hexadecimal digits.
+///
+/// # Errors
+/// A message with the text and the cause.
+pub fn from_hex(text: &str) -> Result<Bytes, String> {
+    let digits: Option<Vec<u8>> = text.chars().map(|c| c.to_digit(16).map(|d| d as u8)).collect();
+    match digits {
+        Some(d) if d.len() % 2 == 0 => Ok(d.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()),
+        _ => Err(format!(
+            "\"{}\" is not hexadecimal: two digits per byte are expected",
+            text.escape_debug()
+        )),
+    }
+}
+
+/// Formats bytes for display, escaping control characters and invalid UTF-8.
+#[must_use]
+pub fn escaped(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+        _ => bytes.escape_ascii().to_string(),
+    }
+}

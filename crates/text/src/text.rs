@@ -1,0 +1,82 @@
+//! The text of a file or pipe.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use crate::charset::{Charset, decoded};
+use crate::compressed::decompressed;
+use crate::error::invalid_data;
+use crate::head::Source;
+
+/// The longest text that [`read_to_string`] accepts.
+const STRING_BYTES_MAX: u64 = 256 << 20;
+
+/// Reads a source decompressed, converted to UTF-8 and without its byte order mark. Input that
+/// needs no conversion is not validated. Line ends are unchanged.
+pub struct Text<'a> {
+    content: Source<'a>,
+    is_compressed: bool,
+    start: Option<u64>,
+}
+
+impl<'a> Text<'a> {
+    /// Reads the first bytes to detect compression and encoding.
+    ///
+    /// # Errors
+    /// Those of the source; `InvalidData` for a known format that is not text.
+    pub fn new(source: impl Read + Send + 'a, charset: Charset) -> io::Result<Self> {
+        let (content, is_compressed) = decompressed(Box::new(source))?;
+        let (content, mark) = decoded(content, charset)?;
+        Ok(Self { content, is_compressed, start: mark.filter(|_| !is_compressed) })
+    }
+
+    /// Whether the source is compressed.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        self.is_compressed
+    }
+
+    /// The offset from which the bytes of the source are the text, so that a reader may seek.
+    /// `None` if they are converted.
+    #[must_use]
+    pub fn start(&self) -> Option<u64> {
+        self.start
+    }
+}
+
+impl Read for Text<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.content.read(buffer)
+    }
+}
+
+/// Reads a whole file, as [`read_to_string`].
+///
+/// # Errors
+/// As [`read_to_string`].
+pub fn read_file(path: &Path) -> io::Result<String> {
+    read_to_string(File::open(path)?)
+}
+
+/// Reads all text of a source in UTF-8 or UTF-16. Lines end with LF in the result.
+///
+/// # Errors
+/// Those of the source; `InvalidData`, with the line, for another encoding.
+pub fn read_to_string(source: impl Read + Send) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    Text::new(source, Charset::Detect)?.take(STRING_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > STRING_BYTES_MAX {
+        return Err(invalid_data(format!("the text is longer than {STRING_BYTES_MAX} bytes")));
+    }
+    let text = String::from_utf8(bytes).map_err(|error| {
+        let (before, rest) = error.as_bytes().split_at(error.utf8_error().valid_up_to());
+        let line = before.split(|byte| *byte == b'\n').count();
+        let byte = rest[..1].escape_ascii();
+        invalid_data(format!("line {line} is not UTF-8 (byte {byte}): save the text as UTF-8"))
+    })?;
+    Ok(if text.contains('\n') { text.replace("\r\n", "\n") } else { text.replace('\r', "\n") })
+}
+
+#[cfg(test)]
+mod tests;
