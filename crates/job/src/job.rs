@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::JobError;
 use crate::function::{Functions, named_files};
-use crate::input::{InputFile, SplitSize, expand};
+use crate::input::{Content, InputFile, Split, SplitSize, expand, split_with};
 
 /// The most parts that a job may have, and the most map tasks.
 pub const TASKS_MAX: usize = 10_000;
@@ -212,6 +212,12 @@ impl Job {
     #[must_use]
     pub fn split_size(&self, slots: u32) -> SplitSize {
         if self.whole_files { SplitSize::File } else { SplitSize::Slots(slots) }
+    }
+
+    /// Cuts the input files into splits. A file that has to be converted stays whole.
+    #[must_use]
+    pub fn splits(&self, files: &[InputFile], size: SplitSize) -> Vec<Split> {
+        split_with(files, size, |file| Content::is_whole(&self.folder, file))
     }
 
     /// The output folder, if the output is one.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::cuts::{cuts, parts};
 use crate::function::Functions;
-use crate::input::{Split, SplitSize, split};
+use crate::input::{Split, SplitSize};
 use crate::job::{Job, TASKS_MAX};
 use crate::output::{PartSummary, Staging, success};
 use crate::progress::Progress;
@@ -103,7 +103,7 @@ pub fn run_local(
     staging.create()?;
     let size = options.split.unwrap_or_else(|| job.split_size(options.slots));
     let run = LocalRun { job, functions, options, progress, id: &id, folder: staging.folder() };
-    let result = run.tasks(&split(&files, size)).and_then(|(done, paths)| {
+    let result = run.tasks(&job.splits(&files, size)).and_then(|(done, paths)| {
         if job.output.is_some() {
             let left_out = progress.report().skipped;
             staging.publish(&paths, &success(&format!("job {id}"), &left_out))?;

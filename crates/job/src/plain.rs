@@ -1,6 +1,6 @@
 //! The sequential reference implementation of jobs: all pairs in memory, sorted by key.
 //!
-//! It shares no code with the tasks but decompression and the running of programs, so that
+//! It shares no code with the tasks but the opening of files and the running of programs, so that
 //! tests can compare the two.
 
 use std::fs;
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use crate::JobError;
 use crate::function::{Functions, Map, Program, Reduce, encode_pair};
-use crate::input::{InputFile, Split, decompressed};
+use crate::input::{Content, InputFile, Split};
 use crate::job::Job;
 use crate::output::PartSummary;
 use crate::progress::Progress;
@@ -32,7 +32,7 @@ pub(crate) fn run(
         progress.check()?;
         let path = job.folder.join(&file.name);
         let mut text = Vec::new();
-        let opened = fs::File::open(&path).map(|opened| decompressed(&file.name, opened));
+        let opened = Content::open(&job.folder, file)?.into_reader(file.len);
         let read = opened.and_then(|mut content| content.read_to_end(&mut text));
         read.map_err(JobError::io("read", &path))?;
         if !text.is_empty() && !text.ends_with(b"\n") {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::JobError;
 use crate::collector::Collector;
 use crate::function::{Functions, Program, Source};
-use crate::input::{LineReader, ShardRange, Split, SplitRange};
+use crate::input::{Content, LineReader, ShardRange, Split, SplitRange};
 use crate::merge::Merge;
 use crate::output::{Output, PartSummary};
 use crate::progress::Progress;
@@ -219,7 +219,7 @@ impl Attempt<'_> {
                 result => result.map(|()| false),
             }
         };
-        for range in split.ranges.iter().filter(|range| !range.file.is_compressed()) {
+        for range in split.ranges.iter().filter(|range| !Content::is_whole(folder, &range.file)) {
             let Range { mut start, mut end } = range.bytes;
             if !fails(range, start..end)? || fails(range, start..start)? {
                 continue;

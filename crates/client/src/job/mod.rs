@@ -7,7 +7,7 @@ mod results;
 use atoll_base::{ClusterFormat, Code, Failure};
 use atoll_cluster::job::{JobId, JobInput, JobRecord, JobState, KEYSPACE, Phase, plan};
 use atoll_cluster::plan::KeyspaceSpec;
-use atoll_job::{Job, JobError, ShardRange, Split, Staging, TASKS_MAX, split};
+use atoll_job::{Job, JobError, ShardRange, Split, Staging, TASKS_MAX};
 use bytes::Bytes;
 
 pub use feed::JobsFeed;
@@ -359,7 +359,7 @@ fn prepare(
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
     let files = job.input_files().map_err(refused)?;
-    let mut splits = split(&files, job.split_size(slots));
+    let mut splits = job.splits(&files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
     splits.extend(shards);
     // Functions see the inputs in their order.

@@ -32,10 +32,11 @@ impl InputFile {
         Self { name, input, len: metadata.len(), modified: modified(metadata) }
     }
 
-    /// True if its lines can only be read from its start.
+    /// True if its name says that it is compressed. Other files may be compressed too.
     #[must_use]
     pub fn is_compressed(&self) -> bool {
-        super::compressed::is_compressed(&self.name)
+        let extension = self.name.rsplit_once('.').map_or("", |(_, extension)| extension);
+        ["gz", "zst", "bz2", "xz"].iter().any(|known| known.eq_ignore_ascii_case(extension))
     }
 
     /// True if this host has the file with the recorded length and modification time.

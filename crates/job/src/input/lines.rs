@@ -1,12 +1,11 @@
 //! Reads a range of a file as blocks of whole lines.
 
-use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 
 use crate::JobError;
-use crate::input::{SplitRange, decompressed};
+use crate::input::{Content, SplitRange};
 use crate::progress::Progress;
 
 /// Bytes read at a time.
@@ -84,17 +83,19 @@ impl<'p> LineReader<'p> {
         progress: &'p Progress,
     ) -> Result<Self, JobError> {
         let (name, path) = (&file.name, &folder.join(&file.name));
-        let is_compressed = file.is_compressed();
-        let mut file = File::open(path).map_err(JobError::io("open", path))?;
-        if is_compressed {
-            let source = decompressed(name, file);
-            return Ok(Self::new(source, name, 0..u64::MAX, progress));
-        }
+        let (mut file, start) = match Content::open(folder, file)? {
+            Content::Plain(file, start) => (file, start),
+            Content::Converted(text) => {
+                // If the file was cut nevertheless, its first range has all lines.
+                let end = if range.contains(&0) { u64::MAX } else { 0 };
+                return Ok(Self::new(text, name, 0..end, progress));
+            }
+        };
         // The byte before the range decides whether a line starts with the range.
-        let from = range.start.saturating_sub(1);
+        let from = range.start.saturating_sub(1).max(start);
         file.seek(SeekFrom::Start(from)).map_err(JobError::io("read", path))?;
         let mut reader = Self::new(Box::new(file), name, from..range.end, progress);
-        if range.start > 0 {
+        if range.start > start {
             reader.skip_line()?;
         }
         Ok(reader)

@@ -1,12 +1,13 @@
 //! The input of map tasks: finding files, splitting them, and reading whole lines.
 
-mod compressed;
+mod content;
 mod files;
 mod lines;
 mod split;
 
-pub(crate) use compressed::decompressed;
+pub(crate) use content::Content;
 pub use files::{InputFile, expand};
 pub use lines::LINE_BYTES_MAX;
 pub(crate) use lines::{LineReader, Lines, PADDING};
+pub(crate) use split::split_with;
 pub use split::{ShardRange, Split, SplitRange, SplitSize, split};

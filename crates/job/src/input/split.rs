@@ -84,9 +84,18 @@ pub enum SplitSize {
 }
 
 /// Cuts files, in the given order, into splits that cover each byte once. Small files share one.
-/// Compressed files stay whole.
+/// Files that are compressed by their names stay whole; [`Job::splits`](crate::Job::splits) also
+/// looks at the content.
 #[must_use]
 pub fn split(files: &[InputFile], size: SplitSize) -> Vec<Split> {
+    split_with(files, size, InputFile::is_compressed)
+}
+
+pub(crate) fn split_with(
+    files: &[InputFile],
+    size: SplitSize,
+    is_whole: impl Fn(&InputFile) -> bool,
+) -> Vec<Split> {
     let total: u64 = files.iter().map(|file| file.len).sum();
     let size = match size {
         SplitSize::File => {
@@ -106,7 +115,7 @@ pub fn split(files: &[InputFile], size: SplitSize) -> Vec<Split> {
         if is_full && !shared.ranges.is_empty() {
             splits.push(std::mem::take(&mut shared));
         }
-        if file.len <= size || file.is_compressed() {
+        if file.len <= size || is_whole(file) {
             shared.ranges.push(range(file, 0..file.len));
             continue;
         }

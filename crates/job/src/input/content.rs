@@ -1,0 +1,66 @@
+//! Opens an input file as text.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Read, Seek as _, SeekFrom};
+use std::path::Path;
+
+use atoll_text::{Charset, Text};
+
+use super::{InputFile, LINE_BYTES_MAX};
+use crate::JobError;
+
+/// The text of an input file.
+pub(crate) enum Content {
+    /// The bytes of the file from this offset on, which is after a byte order mark.
+    Plain(File, u64),
+    /// Text that can only be read from its start, and so by one task.
+    Converted(Box<dyn Read + Send>),
+}
+
+impl Content {
+    pub(crate) fn open(folder: &Path, input: &InputFile) -> Result<Self, JobError> {
+        let path = folder.join(&input.name);
+        let file = File::open(&path).map_err(JobError::io("open", &path))?;
+        Self::of(file, input).map_err(JobError::io("read", &path))
+    }
+
+    fn of(file: File, input: &InputFile) -> io::Result<Self> {
+        let len = file.metadata()?.len();
+        if len < input.len {
+            let why = format!("it had {} bytes when the job was submitted, now {len}", input.len);
+            return Err(io::Error::other(why));
+        }
+        let text = Text::new(file.try_clone()?.take(input.len), Charset::Detect)?;
+        if input.is_compressed() && !text.is_compressed() && input.len > 0 {
+            return Err(io::Error::other("its name says that it is compressed, but it is not"));
+        }
+        Ok(match text.start() {
+            Some(start) => Self::Plain(file, start),
+            None => Self::Converted(Box::new(text)),
+        })
+    }
+
+    /// Whether the file can't be cut into ranges. The task that reads it reports errors.
+    pub(crate) fn is_whole(folder: &Path, input: &InputFile) -> bool {
+        !matches!(Self::open(folder, input), Ok(Self::Plain(..)))
+    }
+
+    /// All lines that start within the first `len` bytes of the file.
+    pub(crate) fn into_reader(self, len: u64) -> io::Result<Box<dyn Read + Send>> {
+        match self {
+            Self::Converted(text) => Ok(text),
+            Self::Plain(mut file, start) => {
+                let end = end_of_line(&file, len)?;
+                file.seek(SeekFrom::Start(start))?;
+                Ok(Box::new(file.take(end.saturating_sub(start))))
+            }
+        }
+    }
+}
+
+/// The end of the line that has the last of the first `len` bytes.
+fn end_of_line(mut file: &File, len: u64) -> io::Result<u64> {
+    let Some(last) = len.checked_sub(1) else { return Ok(0) };
+    file.seek(SeekFrom::Start(last))?;
+    Ok(last + BufReader::new(file.take(LINE_BYTES_MAX as u64)).skip_until(b'\n')? as u64)
+}

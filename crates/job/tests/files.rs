@@ -1,0 +1,57 @@
+//! Jobs over files as other programs write them.
+
+use std::fs;
+use std::sync::Arc;
+
+use atoll_job::{Job, LocalOptions, SplitSize, run_local};
+use tempfile::TempDir;
+
+fn folder(files: &[(&str, &[u8])]) -> TempDir {
+    let dir = tempfile::tempdir().expect("a folder");
+    for (name, bytes) in files {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
+        fs::write(path, bytes).expect("a file");
+    }
+    dir
+}
+
+/// The output with tiny splits, which must be that of the sequential program; or the error.
+fn run(dir: &TempDir, job: Job) -> Result<String, String> {
+    let job = job.folder(dir.path());
+    let run = |plain| {
+        let size = if job.functions()?.runs_commands() { 1_000 } else { 2 };
+        let split = Some(SplitSize::Bytes(size));
+        let (options, mut output) =
+            (LocalOptions { slots: 1, memory: 1 << 16, split, plain }, vec![]);
+        run_local(&job, &job.functions()?, &options, &Arc::default(), &mut output)?;
+        Ok(String::from_utf8(output).expect("text"))
+    };
+    let output = run(false).map_err(|error: atoll_job::JobError| error.to_string())?;
+    assert_eq!(run(true).expect("the sequential program runs"), output);
+    Ok(output)
+}
+
+#[track_caller]
+fn assert_fails(result: Result<String, String>, cause: &str) {
+    let error = result.expect_err("it fails");
+    assert!(error.contains(cause), "{error}");
+}
+
+#[test]
+fn compression_and_encoding_are_recognized_by_content() {
+    let gzip = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\x4b\xe4\x4a\xe2\x02\0\x97\x2a\x57\x18\x04\0\0\0";
+    let dir = folder(&[
+        ("in/A.GZ", gzip),
+        ("in/rotated.1", gzip),
+        ("in/marked", b"\xef\xbb\xbfa\nb\n"),
+        ("in/only-a-mark", b"\xef\xbb\xbf"),
+        ("in/wide", b"\xff\xfea\0\r\0\n\0b\0"),
+        ("book.xlsx", b"PK\x03\x04...."),
+    ]);
+    assert_eq!(run(&dir, Job::new("count").input("in")).unwrap(), "a\t4\nb\t4\n");
+    assert_fails(
+        run(&dir, Job::new("count").input("*.xlsx")),
+        "book.xlsx failed: the input is a zip",
+    );
+}
