@@ -38,6 +38,10 @@ pub(crate) fn run(
         if !text.is_empty() && !text.ends_with(b"\n") {
             text.push(b'\n');
         }
+        if matches!(map, Map::Lines | Map::Program(_) | Map::Wasm(_)) {
+            let is_kept = |at: &usize| !text[*at..].starts_with(b"\r\n");
+            text = (0..text.len()).filter(is_kept).map(|at| text[at]).collect();
+        }
         if let Map::Wasm(module) = &map {
             let mut sink = |key: &[u8], value: &[u8]| {
                 pairs.push((key.to_vec(), Some(value.to_vec())));
@@ -142,7 +146,7 @@ fn map_line(
             let words = line.split(is_space).filter(|word| !word.is_empty());
             pairs.extend(words.map(|word| (word.to_vec(), value(b"1"))));
         }
-        Map::Lines => pairs.push((line.to_vec(), None)),
+        Map::ExactLines | Map::Lines => pairs.push((line.to_vec(), None)),
         _ => {
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             let mut fields = line.splitn(key_fields as usize + 1, |byte| *byte == b'\t');

@@ -55,3 +55,12 @@ fn compression_and_encoding_are_recognized_by_content() {
         "book.xlsx failed: the input is a zip",
     );
 }
+
+#[test]
+fn functions_get_lines_without_carriage_returns() {
+    let dir = folder(&[("unix", b"a\n"), ("windows", b"a\r\na\r")]);
+    for map in [r#"awk '{ print $1 "\t1" }'"#, "lines"] {
+        assert_eq!(run(&dir, Job::programs(map, Some("count")).input("*")).unwrap(), "a\t3\n");
+    }
+    assert_eq!(run(&dir, Job::new("sort").input("*")).unwrap(), "a\na\r\na\r\n", "as sort(1)");
+}

@@ -3,7 +3,7 @@
 use crate::JobError;
 use crate::collector::{Collector, Combine, number};
 use crate::function::{Map, split_pair};
-use crate::input::{LineReader, Lines};
+use crate::input::{LineReader, Lines, without_return};
 use crate::merge::Merge;
 use crate::output::Output;
 use crate::progress::Progress;
@@ -34,7 +34,7 @@ impl Source<'_> {
     ) -> Result<(), JobError> {
         let feed = |feed: &mut Feed<'_>| {
             while let Some(lines) = reader.next()? {
-                let text = lines.text();
+                let text = &lines.without_returns();
                 if !feed.write(text)? || !text.ends_with(b"\n") && !feed.write(b"\n")? {
                     break;
                 }
@@ -117,16 +117,16 @@ impl Map {
         match (self, out.combine()) {
             (Self::Words, Combine::Nothing) => words(lines, out),
             (Self::Words, _) => tally_words(lines, out),
-            (Self::Lines | Self::Pairs, Combine::Nothing) => {
+            (Self::ExactLines | Self::Lines | Self::Pairs, Combine::Nothing) => {
                 self.pairs(lines, source.key_fields, out)
             }
-            (Self::Lines | Self::Pairs, combine) => {
+            (Self::ExactLines | Self::Lines | Self::Pairs, combine) => {
                 self.tally_pairs(lines, source.key_fields, combine, out)
             }
             (Self::Tagged, _) => tagged_pairs(lines, source, out),
             (Self::Custom(function), _) => {
                 for range in lines.ranges() {
-                    let (at, line) = (range.start, &lines.text()[range]);
+                    let (at, line) = (range.start, without_return(&lines.text()[range]));
                     let offset = lines.offset + at as u64;
                     let record = Record { line, file: source.name, offset };
                     function(&record, &mut Emit { out }).map_err(|error| match error {
@@ -183,12 +183,20 @@ impl Map {
             for range in lines.ranges() {
                 let line = &lines.text()[range];
                 // `$` matches before a carriage return.
-                if regex.is_match(line.strip_suffix(b"\r").unwrap_or(line)) {
+                if regex.is_match(without_return(line)) {
                     out.line(&[line])?;
                 }
             }
         }
         Ok(())
+    }
+
+    fn pair<'l>(&self, line: &'l [u8], key_fields: u32) -> (&'l [u8], Option<&'l [u8]>) {
+        match self {
+            Self::ExactLines => (line, None),
+            Self::Lines => (without_return(line), None),
+            _ => split_pair(line, key_fields),
+        }
     }
 
     fn pairs(
@@ -198,11 +206,8 @@ impl Map {
         out: &mut Collector,
     ) -> Result<(), JobError> {
         let text = lines.text();
-        if let Self::Lines = self {
-            return lines.ranges().try_for_each(|range| out.push(&text[range], None));
-        }
         lines.ranges().try_for_each(|range| {
-            let (key, value) = split_pair(&text[range], key_fields);
+            let (key, value) = self.pair(&text[range], key_fields);
             out.push(key, value)
         })
     }
@@ -217,10 +222,7 @@ impl Map {
         let mut tally = out.tally(lines);
         for range in lines.ranges() {
             let line = &lines.text()[range.clone()];
-            let (key, value) = match self {
-                Self::Lines => (line, None),
-                _ => split_pair(line, key_fields),
-            };
+            let (key, value) = self.pair(line, key_fields);
             let add = match combine {
                 Combine::Sum => {
                     number(value).map_err(|cause| lines.bad_record(range.start, cause))?

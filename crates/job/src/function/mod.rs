@@ -19,6 +19,7 @@ pub(crate) use wasm::{Module, encode_pair};
 
 use crate::JobError;
 use crate::collector::Combine;
+use crate::input::without_return;
 
 /// The most keys that `top:N` keeps.
 const TOP_MAX: usize = 1_000_000;
@@ -30,6 +31,8 @@ pub(crate) enum Map {
     Words,
     /// Every line is a key.
     Lines,
+    /// As `Lines`, with a carriage return at its end, as `sort` keeps it.
+    ExactLines,
     /// A line is a key, a tab and a value.
     Pairs,
     /// As `Pairs`; the value starts with the number of the input.
@@ -100,7 +103,7 @@ impl Functions {
         let found = match (function, argument) {
             ("wordcount", None) => functions(Map::Words, Reduce::Count),
             ("index", None) => functions(Map::Words, Reduce::Files),
-            ("sort", None) => functions(Map::Lines, Reduce::Keys),
+            ("sort", None) => functions(Map::ExactLines, Reduce::Keys),
             ("sum", None) => functions(Map::Pairs, Reduce::Sum),
             ("count", None) => functions(Map::Pairs, Reduce::Count),
             ("distinct", None) => functions(Map::Pairs, Reduce::Distinct),
@@ -234,7 +237,7 @@ pub(crate) fn end_of_fields(line: &[u8], fields: u32) -> Option<usize> {
 
 /// Splits a line after its key. A carriage return before the newline belongs to neither part.
 pub(crate) fn split_pair(line: &[u8], key_fields: u32) -> (&[u8], Option<&[u8]>) {
-    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    let line = without_return(line);
     match end_of_fields(line, key_fields) {
         Some(tab) => (&line[..tab], Some(&line[tab + 1..])),
         None => (line, None),

@@ -1,5 +1,6 @@
 //! Reads a range of a file as blocks of whole lines.
 
+use std::borrow::Cow;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
@@ -32,6 +33,20 @@ impl<'a> Lines<'a> {
         &self.padded[..self.len]
     }
 
+    /// The text without the carriage returns that end lines.
+    pub(crate) fn without_returns(&self) -> Cow<'a, [u8]> {
+        let text = self.text();
+        if memchr::memchr(b'\r', text).is_none() {
+            return text.into();
+        }
+        let mut all = Vec::with_capacity(text.len() + 1);
+        for range in self.ranges() {
+            all.extend_from_slice(without_return(&text[range]));
+            all.push(b'\n');
+        }
+        all.into()
+    }
+
     /// The text, followed by [`PADDING`] arbitrary bytes.
     pub(crate) fn padded(&self) -> &'a [u8] {
         self.padded
@@ -54,6 +69,11 @@ impl<'a> Lines<'a> {
         let (file, offset) = (self.name.to_owned(), self.offset + at as u64);
         JobError::BadRecord { file, offset, cause: cause.into() }
     }
+}
+
+/// A line without the carriage return before its newline.
+pub(crate) fn without_return(line: &[u8]) -> &[u8] {
+    line.strip_suffix(b"\r").unwrap_or(line)
 }
 
 /// Reads the lines that start within a range of a file. The last of them may end after it: the

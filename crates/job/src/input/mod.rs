@@ -8,6 +8,6 @@ mod split;
 pub(crate) use content::Content;
 pub use files::{InputFile, expand};
 pub use lines::LINE_BYTES_MAX;
-pub(crate) use lines::{LineReader, Lines, PADDING};
+pub(crate) use lines::{LineReader, Lines, PADDING, without_return};
 pub(crate) use split::split_with;
 pub use split::{ShardRange, Split, SplitRange, SplitSize, split};
