@@ -2,7 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+use atoll_storage::disk::{is_system_entry, own_entries};
 
 use crate::JobError;
 
@@ -82,6 +85,7 @@ impl Output {
 }
 
 /// The folder for a running job's files. It is next to the output, so that a rename publishes them.
+/// An output that is a volume can't be replaced: the folder is then inside it.
 #[derive(Clone, Debug)]
 pub struct Staging {
     folder: PathBuf,
@@ -99,7 +103,9 @@ impl Staging {
             return Err(JobError::Refused(format!("the output {shown} is not a folder name")));
         };
         let folder = format!(".{}.job-{id}", name.to_string_lossy());
-        Ok(Self { folder: output.with_file_name(folder), output: output.to_owned() })
+        let folder =
+            if is_volume(output) { output.join(folder) } else { output.with_file_name(folder) };
+        Ok(Self { folder, output: output.to_owned() })
     }
 
     /// Uses a staging folder that a client created.
@@ -114,16 +120,30 @@ impl Staging {
         &self.folder
     }
 
-    /// Checks that the output does not exist, or is an empty folder.
+    /// Checks that the output does not exist, or is an empty folder or a new volume.
     ///
     /// # Errors
     /// [`JobError::Refused`] otherwise.
     pub fn check(&self) -> Result<(), JobError> {
-        match fs::read_dir(&self.output).map(|mut entries| entries.next().is_none()) {
-            Ok(true) => Ok(()),
-            Ok(false) => {
-                let shown = self.output.display();
-                Err(JobError::Refused(format!("{shown} is not empty")))
+        self.check_only(|_| false)
+    }
+
+    /// Checks that the output has nothing but the staging folder and allowed names.
+    fn check_only(&self, is_allowed: impl Fn(&str) -> bool) -> Result<(), JobError> {
+        match own_entries(&self.output) {
+            Ok(entries) => {
+                let others = entries.iter().filter(|entry| entry.path() != self.folder);
+                let names = others.map(|entry| entry.file_name().to_string_lossy().into_owned());
+                let (shown, last) =
+                    (self.output.display(), names.filter(|it| !is_allowed(it)).max());
+                match last {
+                    None => Ok(()),
+                    // A listing hides it.
+                    Some(name) if name.starts_with('.') => {
+                        Err(JobError::Refused(format!("{shown} is not empty: it has {name}")))
+                    }
+                    Some(_) => Err(JobError::Refused(format!("{shown} is not empty"))),
+                }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(JobError::io("read", &self.output)(error)),
@@ -139,16 +159,21 @@ impl Staging {
     }
 
     /// Moves finished parts to the output folder, which appears with all of them or not at all.
+    /// On a volume they appear one by one, and [`SUCCESS`] last.
     /// Idempotent: parts that were moved before stay. `success` becomes the content of [`SUCCESS`].
     ///
     /// # Errors
-    /// If the file system returns an error. The output is then unchanged.
+    /// If the file system returns an error. The output then has no [`SUCCESS`].
     pub fn publish(&self, parts: &[PathBuf], success: &str) -> Result<(), JobError> {
         let marker = self.output.join(SUCCESS);
         if fs::read(&marker).is_ok_and(|text| text == success.as_bytes()) {
             return self.remove();
         }
-        let complete = self.folder.join("final");
+        let is_inside = self.folder.parent() == Some(&self.output);
+        if is_inside {
+            self.check_only(|name| name.starts_with("part-"))?;
+        }
+        let complete = if is_inside { self.output.clone() } else { self.folder.join("final") };
         if !complete.is_dir() {
             fs::create_dir(&complete).map_err(JobError::io("create", &complete))?;
         }
@@ -159,13 +184,17 @@ impl Staging {
                 result => result.map_err(JobError::io("rename", part))?,
             }
         }
-        let marker = complete.join(SUCCESS);
+        let marker = if is_inside { &self.folder } else { &complete }.join(SUCCESS);
         let mut file = File::create(&marker).map_err(JobError::io("create", &marker))?;
         let written = file.write_all(success.as_bytes()).and_then(|()| file.sync_all());
         written.map_err(JobError::io("write", &marker))?;
         sync_folder(&complete)?;
-        fs::rename(&complete, &self.output).map_err(JobError::io("rename", &complete))?;
-        if let Some(parent) = self.output.parent() {
+        let (from, to) = match is_inside {
+            true => (marker, self.output.join(SUCCESS)),
+            false => (complete, self.output.clone()),
+        };
+        fs::rename(&from, &to).map_err(JobError::io("rename", &from))?;
+        if let Some(parent) = to.parent() {
             sync_folder(parent)?;
         }
         self.remove()
@@ -195,6 +224,14 @@ pub fn success(job: &str, skipped: &[String]) -> String {
 #[must_use]
 pub fn part_name(part: usize) -> String {
     format!("part-{part:05}")
+}
+
+/// Whether a folder is a mount point, or has entries like `lost+found`.
+fn is_volume(folder: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(folder) else { return false };
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    device(folder) != device(&folder.join(".."))
+        || entries.flatten().any(|entry| is_system_entry(&entry.file_name()))
 }
 
 fn sync_folder(path: &Path) -> Result<(), JobError> {

@@ -64,3 +64,18 @@ fn functions_get_lines_without_carriage_returns() {
     }
     assert_eq!(run(&dir, Job::new("sort").input("*")).unwrap(), "a\na\r\na\r\n", "as sort(1)");
 }
+
+#[test]
+fn a_new_volume_is_an_empty_output_folder() {
+    let dir = folder(&[("in", b"a\n"), ("out/lost+found/#12", b"x")]);
+    let job = Job::new("count").folder(dir.path()).input("in").output("out");
+    let (functions, options) = (job.functions().unwrap(), LocalOptions::default());
+    let run = || run_local(&job, &functions, &options, &Arc::default(), &mut Vec::new());
+    run().unwrap();
+    assert!(run().unwrap_err().to_string().ends_with("out is not empty"));
+    let entries = fs::read_dir(dir.path().join("out")).unwrap();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();
+    names.sort();
+    assert_eq!(names, ["_SUCCESS", "lost+found", "part-00000"]);
+    assert_eq!(fs::read(dir.path().join("out/part-00000")).unwrap(), b"a\t1\n");
+}

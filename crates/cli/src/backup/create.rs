@@ -77,7 +77,8 @@ pub(super) fn lock(folder: &Path) -> Result<File, Problem> {
     if let Err(fs::TryLockError::WouldBlock) = lock.try_lock() {
         return Err(refuse("is being written by another process"));
     }
-    let mut entries = fs::read_dir(folder).map_err(failed("read", folder))?.flatten();
+    let mut entries =
+        atoll_storage::disk::own_entries(folder).map_err(failed("read", folder))?.into_iter();
     if !folder.join(IN_PROGRESS).exists() && entries.any(|entry| entry.file_name() != TEMPORARY) {
         return Err(refuse("is not empty"));
     }

@@ -295,7 +295,8 @@ async fn leave(ctx: &NodeContext, folder: &DataFolder) {
 
 fn open(path: &Path, config: &NodeConfig, identity: Identity) -> Result<Opened, StartError> {
     let (engine_path, log_path) = (path.join("engine"), path.join("log"));
-    let has_files = |path: &Path| path.read_dir().is_ok_and(|mut files| files.next().is_some());
+    let has_files =
+        |path: &Path| atoll_storage::disk::own_entries(path).is_ok_and(|files| !files.is_empty());
     // A folder begins with format 1, which only a running node raises.
     let is_log_lost = identity.format > ClusterFormat::V1 && !has_files(&log_path);
     if is_log_lost && !has_files(&engine_path) {

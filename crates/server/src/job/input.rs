@@ -112,11 +112,17 @@ impl PreparedJob {
 
     fn check_staging(&self) -> Result<(), String> {
         let staging = Path::new(&self.record.staging);
-        // Published beside the staging folder, and nowhere else.
-        let output = self.output().filter(|output| output.parent() == staging.parent());
+        // Published beside or around the staging folder, and nowhere else.
+        let output = self.output().filter(|it| [it.parent(), Some(it)].contains(&staging.parent()));
         let output = output.ok_or("the output is not beside the staging folder")?;
         if staging.is_dir() {
-            return self.check_allowed(staging);
+            // The parent gets the output. It must be allowed too if the staging folder is a link.
+            let is_inside = staging.parent() == Some(&output);
+            return self.check_allowed(staging).and(if is_inside {
+                self.check_allowed(&output)
+            } else {
+                Ok(())
+            });
         }
         // A node may have died between publishing the output and recording that.
         let is_own = |text: String| text.lines().next() == Some(&self.marker());

@@ -17,12 +17,14 @@ pub mod mem;
 pub mod real;
 #[cfg(test)]
 mod tests;
+mod volume;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 pub use mem::MemDisk;
 pub use real::RealDisk;
+pub use volume::{is_system_entry, own_entries};
 
 /// How a file is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -77,8 +77,8 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), Problem> {
         return copied.map(drop).map_err(failed("copy", from));
     }
     fs::create_dir_all(to).map_err(failed("creation", to))?;
-    for entry in fs::read_dir(from).map_err(failed("read", from))? {
-        let name = entry.map_err(failed("read", from))?.file_name();
+    for entry in atoll_storage::disk::own_entries(from).map_err(failed("read", from))? {
+        let name = entry.file_name();
         copy_tree(&from.join(&name), &to.join(&name))?;
     }
     Ok(())
