@@ -79,3 +79,22 @@ fn a_new_volume_is_an_empty_output_folder() {
     assert_eq!(names, ["_SUCCESS", "lost+found", "part-00000"]);
     assert_eq!(fs::read(dir.path().join("out/part-00000")).unwrap(), b"a\t1\n");
 }
+
+#[test]
+fn wildcards_leave_out_markers() {
+    let dir = folder(&[
+        ("_out/part-0", b"a\n"),
+        ("_out/day/part-1", b"b\n"),
+        ("_out/_SUCCESS", b"job\n"),
+        ("_out/_temporary/part-2", b"c\n"),
+        ("_out/lost+found/#12", b"d\n"),
+    ]);
+    let read = |inputs: &[&str]| {
+        run(&dir, inputs.iter().fold(Job::new("sort"), |job, input| job.input(*input))).unwrap()
+    };
+    for input in ["_out", "_out/*", "_out/**", "_o*/**/part-?", "_out/{part-0,{day,night}/*}"] {
+        assert_eq!(read(&[input]), "a\nb\n", "{input}");
+    }
+    assert_eq!(read(&["_out/_SUCCESS", "_out/part-0"]), "a\n", "as a shell expands it");
+    assert_eq!(read(&["_out/_*"]), "c\njob\n");
+}

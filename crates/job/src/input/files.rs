@@ -5,13 +5,17 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use glob::MatchOptions;
+use atoll_storage::disk::is_system_entry;
+use glob::{MatchOptions, Pattern};
 
 use crate::JobError;
 use crate::job::KEYSPACE_INPUT;
+use crate::output::SUCCESS;
 
 /// Maximum input files of one job.
 const FILES_MAX: usize = 1_000_000;
+/// Maximum patterns that the braces of one input stand for.
+const ALTERNATIVES_MAX: usize = 10_000;
 
 /// An input file, as it was when the job was submitted.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,23 +56,31 @@ fn modified(metadata: &Metadata) -> i64 {
 }
 
 /// The files that `inputs` name, relative to `folder`, sorted by path within each input. An input
-/// is a file, a folder (all files below it, without those whose names start with `.` or `_`), or a
-/// pattern with `*`, `?`, `[...]` and `**`. An input has each file once, however many of its
-/// paths lead there. Keyspaces are left out.
+/// is a file, a folder (all files below it), or a pattern with `*`, `?`, `[...]`, `**` and `{a,b}`.
+/// Folders and wildcards leave out names that start with `.` or `_`, and `lost+found`. An input
+/// has each file once, however many of its paths lead there. Keyspaces are left out.
 ///
 /// # Errors
 /// [`JobError::Refused`] if an input names no file.
 pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobError> {
     let mut files = Vec::new();
     for (number, input) in (0..).zip(inputs) {
-        if input.starts_with(KEYSPACE_INPUT) {
+        // A shell expands `out/*` to the parts and the marker.
+        let is_marker = inputs.len() > 1 && Path::new(input).ends_with(SUCCESS);
+        if input.starts_with(KEYSPACE_INPUT) || is_marker {
             continue;
         }
         let (from, mut seen) = (files.len(), BTreeSet::new());
         if folder.join(input).exists() {
             add(folder, input, number, &mut seen, &mut files)?;
         } else {
-            for name in matches(folder, input)? {
+            let mut names = matches(folder, input)?;
+            if names.is_empty() {
+                for pattern in alternatives(input)?.iter().filter(|pattern| *pattern != input) {
+                    names.extend(matches(folder, pattern)?);
+                }
+            }
+            for name in names {
                 add(folder, &name, number, &mut seen, &mut files)?;
             }
         }
@@ -82,7 +94,7 @@ pub fn expand(folder: &Path, inputs: &[String]) -> Result<Vec<InputFile>, JobErr
 
 /// Paths that a pattern matches, relative to `folder` if the pattern is.
 fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
-    let base = glob::Pattern::escape(&text(folder)?);
+    let base = Pattern::escape(&text(folder)?);
     let mut whole = Path::new(&base).join(pattern);
     if whole.ends_with("**") {
         // It would match only the folders below. Their parent stands for all files.
@@ -93,14 +105,55 @@ fn matches(folder: &Path, pattern: &str) -> Result<Vec<String>, JobError> {
     let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::default() };
     let paths = glob::glob_with(&text(&whole)?, options)
         .map_err(|error| JobError::Refused(format!("input {pattern}: {error}")))?;
+    // A marker is read only if a part of the pattern spells out its first character.
+    let is_named = |name: &str| {
+        let mut parts = whole.iter().filter_map(|part| part.to_str());
+        parts.any(|part| {
+            part.chars().next() == name.chars().next()
+                && Pattern::new(part).is_ok_and(|part| part.matches(name))
+        })
+    };
+    let is_left_out = |path: &Path| {
+        let mut names = path.iter().filter_map(|name| name.to_str());
+        names.any(|name| is_marker(name) && !is_named(name))
+    };
     let mut names = Vec::new();
     for path in paths {
+        if is_left_out(path.as_deref().unwrap_or_else(|error| error.path())) {
+            continue;
+        }
         let path = path.map_err(|error| JobError::Refused(format!("input {pattern}: {error}")))?;
         let is_relative = Path::new(pattern).is_relative();
         let name = path.strip_prefix(folder).ok().filter(|_| is_relative).unwrap_or(&path);
         names.push(text(name)?);
     }
     Ok(names)
+}
+
+/// Whether a name is that of a file of Hadoop or the system, and not of data.
+fn is_marker(name: &str) -> bool {
+    name.starts_with('_') || is_system_entry(name.as_ref())
+}
+
+/// The patterns that one with `{a,b}` stands for.
+fn alternatives(input: &str) -> Result<Vec<String>, JobError> {
+    let (mut open, mut done, mut count) = (vec![input.to_owned()], Vec::new(), 0);
+    while let Some(pattern) = open.pop() {
+        let innermost = pattern.split_once('}').and_then(|(start, after)| {
+            start.rsplit_once('{').map(|(before, list)| (before, list, after))
+        });
+        let Some((before, list, after)) = innermost else {
+            done.push(pattern);
+            continue;
+        };
+        count += list.split(',').count();
+        if count > ALTERNATIVES_MAX {
+            let refused = format!("input {input} has over {ALTERNATIVES_MAX} alternatives");
+            return Err(JobError::Refused(refused));
+        }
+        open.extend(list.split(',').map(|one| format!("{before}{one}{after}")));
+    }
+    Ok(done)
 }
 
 fn add(
@@ -130,7 +183,7 @@ fn add(
     let names: Result<BTreeSet<_>, _> = entries.map(|it| it.map(|it| it.file_name())).collect();
     for below in names.map_err(JobError::io("read", &path))? {
         let below = text(Path::new(&below))?;
-        if !below.starts_with(['.', '_']) {
+        if !below.starts_with('.') && !is_marker(&below) {
             add(folder, &text(&Path::new(name).join(below))?, input, seen, files)?;
         }
     }
