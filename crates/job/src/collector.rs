@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use crate::JobError;
+use crate::decimal::Decimal;
 use crate::input::Lines;
 use crate::run::{RunSummary, RunWriter};
 use crate::sorter::Sorter;
@@ -29,11 +30,16 @@ pub(crate) struct Collector {
     runs: RunWriter,
     /// Reused for single keys.
     padded: Vec<u8>,
+    /// Whether each key of the table ends with the scale of its total. The table then has another
+    /// order than the keys, and is emptied into the sorter.
+    has_decimals: bool,
+    memory: usize,
+    seed: u64,
 }
 
 impl Collector {
     pub(crate) fn new(combine: Combine, memory: usize, seed: u64, runs: RunWriter) -> Self {
-        // Only `Files` uses both.
+        // Only `Files` uses both from the start.
         let memory = if combine == Combine::Files { memory / 2 } else { memory };
         Self {
             combine,
@@ -41,6 +47,9 @@ impl Collector {
             sorter: Sorter::new(memory),
             runs,
             padded: Vec::new(),
+            has_decimals: false,
+            memory,
+            seed,
         }
     }
 
@@ -61,16 +70,42 @@ impl Collector {
 
     /// Adds one pair, in any combine mode.
     pub(crate) fn pair(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), JobError> {
-        let number = match self.combine {
-            Combine::Nothing | Combine::Files => return self.push(key, value),
-            Combine::Count => 1,
-            Combine::Sum => number(value).map_err(JobError::Function)?,
-        };
+        match self.combine {
+            Combine::Nothing | Combine::Files => self.push(key, value),
+            Combine::Count => self.add_one(key, None, 1),
+            Combine::Sum => self.sum(key, number(value).map_err(JobError::Function)?),
+        }
+    }
+
+    /// The number as a total of the table, as long as all numbers were integers of 64 bits.
+    fn integer(&self, number: Decimal) -> Option<i64> {
+        number.units.try_into().ok().filter(|_| number.scale == 0 && !self.has_decimals)
+    }
+
+    fn sum(&mut self, key: &[u8], number: Decimal) -> Result<(), JobError> {
+        if let Some(integer) = self.integer(number) {
+            return self.add_one(key, None, integer);
+        }
+        if !self.has_decimals {
+            self.empty_table(&[])?;
+            let half = self.memory / 2;
+            (self.table, self.sorter) = (Table::new(half, self.seed), Sorter::new(half));
+            self.has_decimals = true;
+        }
+        match number.units.try_into() {
+            Ok(units) => self.add_one(key, Some(number.scale), units),
+            Err(_) => self.push(key, Some(&number.encode())),
+        }
+    }
+
+    fn add_one(&mut self, key: &[u8], scale: Option<u8>, number: i64) -> Result<(), JobError> {
         let mut padded = std::mem::take(&mut self.padded);
         padded.clear();
         padded.extend_from_slice(key);
-        padded.resize(key.len() + crate::input::PADDING, 0);
-        let addition = self.table.addition(&padded, 0..key.len(), number);
+        padded.extend(scale);
+        let len = padded.len();
+        padded.resize(len + crate::input::PADDING, 0);
+        let addition = self.table.addition(&padded, 0..len, number);
         self.add(&padded, &[addition], &[])?;
         self.padded = padded;
         Ok(())
@@ -89,6 +124,12 @@ impl Collector {
         let (sorter, runs) = (&mut self.sorter, &mut self.runs);
         if self.combine == Combine::Files {
             return self.table.drain(|key, _| sorter.push(key, Some(file), runs));
+        }
+        if self.has_decimals {
+            return self.table.drain(|key, units| {
+                let (&scale, key) = key.split_last().expect("the key ends with a scale");
+                sorter.push(key, Some(&Decimal { units: units.into(), scale }.encode()), runs)
+            });
         }
         if self.table.is_empty() {
             return Ok(());
@@ -127,6 +168,14 @@ impl Tally<'_, '_> {
         if self.len == BATCH { self.flush() } else { Ok(()) }
     }
 
+    pub(crate) fn sum(&mut self, key: Range<usize>, number: Decimal) -> Result<(), JobError> {
+        if let Some(integer) = self.owner.integer(number) {
+            return self.add(key, integer);
+        }
+        self.flush()?;
+        self.owner.sum(&self.padded[key], number)
+    }
+
     fn flush(&mut self) -> Result<(), JobError> {
         let len = std::mem::take(&mut self.len);
         self.owner.add(self.padded, &self.batch[..len], self.file.as_bytes())
@@ -137,13 +186,11 @@ impl Tally<'_, '_> {
     }
 }
 
-/// Parses a value as an integer, ignoring a trailing carriage return.
-pub(crate) fn number(value: Option<&[u8]>) -> Result<i64, String> {
-    let value = value.unwrap_or_default();
-    let digits = value.strip_suffix(b"\r").unwrap_or(value);
-    let number = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
-    number.ok_or_else(|| {
-        let shown = String::from_utf8_lossy(&value[..value.len().min(40)]);
-        format!("the value {shown:?} is not a 64-bit integer")
-    })
+/// Parses the value of a pair for `sum`.
+pub(crate) fn number(value: Option<&[u8]>) -> Result<Decimal, String> {
+    let value = value.ok_or("the line has no tab, and so no value")?;
+    match std::str::from_utf8(value).ok().and_then(|digits| digits.parse::<i64>().ok()) {
+        Some(integer) => Ok(Decimal { units: integer.into(), scale: 0 }),
+        None => Decimal::parse(value),
+    }
 }

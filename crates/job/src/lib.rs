@@ -20,6 +20,7 @@
 
 mod collector;
 mod cuts;
+mod decimal;
 mod error;
 mod function;
 mod input;

@@ -1,13 +1,14 @@
 //! The sequential reference implementation of jobs: all pairs in memory, sorted by key.
 //!
-//! It shares no code with the tasks but the opening of files and the running of programs, so that
-//! tests can compare the two.
+//! It shares no code with the tasks but the opening of files, arithmetic and
+//! the running of programs, so that tests can compare the two.
 
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
 use crate::JobError;
+use crate::decimal::Decimal;
 use crate::function::{Functions, Map, Program, Reduce, encode_pair};
 use crate::input::{Content, InputFile, Split};
 use crate::job::Job;
@@ -140,6 +141,9 @@ fn map_line(
         Some(Reduce::Files) => Some(file.name.as_bytes().to_vec()),
         _ => Some(one.to_vec()),
     };
+    if matches!(reduce, Some(Reduce::Sum | Reduce::Join)) && line.trim_ascii().is_empty() {
+        return;
+    }
     match map {
         Map::Words => {
             let is_space = |byte: &u8| *byte == 0x0b || byte.is_ascii_whitespace();
@@ -171,11 +175,10 @@ fn reduce_pairs(reduce: &Reduce, pairs: &[Pair], output: &mut Vec<u8>) -> Result
         };
         match reduce {
             Reduce::Sum => {
-                let mut total = 0_i128;
+                let mut total = Decimal::default();
                 for value in values() {
-                    let digits = String::from_utf8_lossy(value);
-                    let number = digits.parse::<i64>();
-                    total += i128::from(number.map_err(|e| JobError::Function(e.to_string()))?);
+                    let sum = total.checked_add(Decimal::parse(value).map_err(JobError::Function)?);
+                    total = sum.ok_or_else(|| JobError::Function("a sum is too large".into()))?;
                 }
                 line(&[key, total.to_string().as_bytes()]);
             }

@@ -139,7 +139,8 @@ fn errors_name_the_file_and_the_cause() {
     let error = |job: Job| run(&job.folder(dir.path()).input("in"), false).unwrap_err().to_string();
     assert_eq!(
         error(Job::new("sum")),
-        "m0 failed: bad record in in at byte 4: the value \"many\" is not a 64-bit integer"
+        "m0 failed: bad record in in at byte 4: the value \"many\" is not a number like \
+         12 or -1234.5"
     );
     let programs = Job::programs("echo broken >&2; exit 3", Some("sum"));
     assert_eq!(

@@ -20,7 +20,7 @@ fn folder(files: &[(&str, &[u8])]) -> TempDir {
 fn run(dir: &TempDir, job: Job) -> Result<String, String> {
     let job = job.folder(dir.path());
     let run = |plain| {
-        let size = if job.functions()?.runs_commands() { 1_000 } else { 2 };
+        let size = if job.functions()?.runs_commands() { 1 << 20 } else { 2 };
         let split = Some(SplitSize::Bytes(size));
         let (options, mut output) =
             (LocalOptions { slots: 1, memory: 1 << 16, split, plain }, vec![]);
@@ -97,4 +97,26 @@ fn wildcards_leave_out_markers() {
     }
     assert_eq!(read(&["_out/_SUCCESS", "_out/part-0"]), "a\n", "as a shell expands it");
     assert_eq!(read(&["_out/_*"]), "c\njob\n");
+}
+
+#[test]
+fn sum_adds_decimals_exactly() {
+    let dir = folder(&[
+        ("in", b"tea\t1\ntea\t0.10\n\ntea\t 0.21\r\nt\t-1e-3\ntea\t1200.0\n\t\nn\t7\n"),
+        ("wide", b"a\t1234.500000000000000001\na\t9223372036854775808\n"),
+        ("huge", b"a\t1e38\na\t0.1\n"),
+        ("comma", b"a\t1,5\n"),
+    ]);
+    let sum = |input| run(&dir, Job::new("sum").input(input));
+    assert_eq!(sum("in").unwrap(), "n\t7\nt\t-0.001\ntea\t1201.31\n");
+    assert_eq!(sum("wide").unwrap(), "a\t9223372036854777042.500000000000000001\n");
+    assert_fails(sum("huge"), "the sum of \"a\" has over 38 digits");
+    assert_fails(sum("comma"), "\"1,5\" has a comma");
+
+    // One task, whose table fills up before and after its first decimal.
+    let line =
+        |n: u32| format!("{}\t{}\n", n % 5_000, ["1", "1", "0.1", "0.25"][n as usize / 5_000]);
+    fs::write(dir.path().join("many"), (0..20_000).map(line).collect::<String>()).unwrap();
+    let output = run(&dir, Job::programs("cat", Some("sum")).input("many").whole_files()).unwrap();
+    assert_eq!(output.lines().filter(|line| line.ends_with("\t2.35")).count(), 5_000);
 }

@@ -223,13 +223,12 @@ impl Map {
         for range in lines.ranges() {
             let line = &lines.text()[range.clone()];
             let (key, value) = self.pair(line, key_fields);
-            let add = match combine {
-                Combine::Sum => {
-                    number(value).map_err(|cause| lines.bad_record(range.start, cause))?
-                }
-                _ => 1,
-            };
-            tally.add(range.start..range.start + key.len(), add)?;
+            let key = range.start..range.start + key.len();
+            if combine != Combine::Sum {
+                tally.add(key, 1)?;
+            } else if !line.trim_ascii().is_empty() {
+                tally.sum(key, number(value).map_err(|why| lines.bad_record(range.start, why))?)?;
+            }
         }
         tally.finish()
     }
@@ -252,7 +251,7 @@ fn tagged_pairs(
     out: &mut Collector,
 ) -> Result<(), JobError> {
     let mut tagged = Vec::new();
-    for range in lines.ranges() {
+    for range in lines.ranges().filter(|it| !lines.text()[it.clone()].trim_ascii().is_empty()) {
         let (key, value) = split_pair(&lines.text()[range], source.key_fields);
         tagged.clear();
         tagged.push(source.input as u8);

@@ -50,7 +50,7 @@ pub(crate) enum Map {
 /// The reduce function of a job.
 #[derive(Clone)]
 pub(crate) enum Reduce {
-    /// The sum of the values, which are integers.
+    /// The sum of the values, which are decimal numbers.
     Sum,
     /// The number of pairs.
     Count,

@@ -6,6 +6,7 @@ use std::io::Read;
 use std::path::Path;
 
 use crate::JobError;
+use crate::decimal::{DIGITS_MAX, Decimal};
 use crate::function::Reduce;
 use crate::merge::Merge;
 use crate::output::Output;
@@ -66,20 +67,24 @@ impl Reduce {
     }
 }
 
-/// Adds up the map tasks' totals for each key, in 128 bits so that the sum can't overflow.
+/// Adds up the map tasks' totals for each key.
 fn totals(
     pairs: &mut Merge<'_>,
-    mut each: impl FnMut(&[u8], i128) -> Result<(), JobError>,
+    mut each: impl FnMut(&[u8], Decimal) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
-    let mut current: Option<i128> = None;
+    let mut current: Option<Decimal> = None;
     let mut current_key = Vec::new();
     while let Some((key, value)) = pairs.next_pair()? {
-        let total = value.and_then(|value| value.try_into().ok()).map(i64::from_le_bytes);
-        let total = i128::from(total.ok_or_else(|| {
+        let total = value.and_then(Decimal::decode).ok_or_else(|| {
             JobError::Function("a map result holds no total where one is expected".into())
-        })?);
+        })?;
         match &mut current {
-            Some(sum) if current_key == key => *sum += total,
+            Some(sum) if current_key == key => {
+                *sum = sum.checked_add(total).ok_or_else(|| {
+                    let key = String::from_utf8_lossy(&key[..key.len().min(40)]);
+                    JobError::Function(format!("the sum of {key:?} has over {DIGITS_MAX} digits"))
+                })?;
+            }
             _ => {
                 if let Some(sum) = current {
                     each(&current_key, sum)?;
@@ -97,7 +102,7 @@ fn totals(
 fn top(size: usize, pairs: &mut Merge<'_>, out: &mut Output) -> Result<(), JobError> {
     // A min-heap by total.
     let mut kept: BinaryHeap<(Reverse<i128>, Vec<u8>)> = BinaryHeap::with_capacity(size.min(1024));
-    totals(pairs, |key, total| {
+    totals(pairs, |key, Decimal { units: total, .. }| {
         if kept.len() == size {
             // Keys arrive in order, so on a tie the earlier key stays.
             if kept.peek().is_some_and(|(Reverse(lowest), _)| *lowest >= total) {
