@@ -87,7 +87,8 @@ impl Jobs {
             false => Some(self.keyspace.client().snapshot(&keyspaces).await?),
         };
         let shards = snapshot.as_ref().map(|taken| shard_ranges(&job, taken)).unwrap_or_default();
-        let prepare = move || prepare(job, shards, slots, attempts_max);
+        let format = self.keyspace.client().catalog().format();
+        let prepare = move || prepare(job, shards, slots, attempts_max, format);
         let prepared = tokio::task::spawn_blocking(prepare).await;
         let Prepared { mut record, input } = prepared.map_err(panicked)??;
         let id = self.take_number().await?;
@@ -349,6 +350,7 @@ fn prepare(
     shards: Vec<ShardRange>,
     slots: u32,
     attempts_max: u32,
+    format: ClusterFormat,
 ) -> Result<Prepared, Failure> {
     let functions = job.functions().map_err(refused)?;
     job.folder =
@@ -368,6 +370,10 @@ fn prepare(
         let text = format!("job refused: {} map tasks, the limit is {TASKS_MAX}", splits.len());
         return Err(Failure::new(Code::InvalidArgument, text));
     }
+    // The nodes may read a file that this user can't. It must then stay unchanged.
+    let ranges =
+        splits.iter().flat_map(|split| &split.ranges).filter(|_| format >= ClusterFormat::V3);
+    let checksums = ranges.map(|range| range.file.checksum(&job.folder).unwrap_or(0)).collect();
     let files = std::mem::take(&mut job.files);
     let parts_max = if functions.needs_one_part() { 1 } else { 2 * slots };
     let record = JobRecord {
@@ -383,7 +389,7 @@ fn prepare(
         error: String::new(),
         job,
     };
-    Ok(Prepared { record, input: JobInput { splits, files } })
+    Ok(Prepared { record, input: JobInput { splits, files, checksums } })
 }
 
 fn text(path: &std::path::Path) -> Result<String, Failure> {

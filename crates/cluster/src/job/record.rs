@@ -11,6 +11,8 @@ use bytes::Bytes;
 pub const KEYSPACE: &str = "atoll.jobs";
 /// The version byte of every record.
 const VERSION: u8 = 1;
+/// The version byte of an input with checksums. Cluster format 3.
+const VERSION_WITH_CHECKSUMS: u8 = 2;
 
 /// The number of a job, from 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -360,6 +362,8 @@ pub struct JobInput {
     pub splits: Vec<Split>,
     /// Local files of the programs.
     pub files: Vec<(String, Bytes)>,
+    /// [`InputFile::checksum`] for each range of each split. Empty before cluster format 3.
+    pub checksums: Vec<u32>,
 }
 
 impl JobInput {
@@ -367,7 +371,15 @@ impl JobInput {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Writer::default();
-        out.u8(VERSION).varint(self.splits.len() as u64);
+        if self.checksums.is_empty() {
+            out.u8(VERSION);
+        } else {
+            out.u8(VERSION_WITH_CHECKSUMS).varint(self.checksums.len() as u64);
+            for checksum in &self.checksums {
+                out.varint((*checksum).into());
+            }
+        }
+        out.varint(self.splits.len() as u64);
         for split in &self.splits {
             out.varint(split.ranges.len() as u64);
             for SplitRange { file, bytes } in &split.ranges {
@@ -390,7 +402,13 @@ impl JobInput {
     /// # Errors
     /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut input = start(bytes)?;
+        let (mut input, checksums) = if bytes.first() == Some(&VERSION_WITH_CHECKSUMS) {
+            let mut input = Reader::new(bytes.slice(1..));
+            let checksums = list(&mut input, number)?;
+            (input, checksums)
+        } else {
+            (start(bytes)?, Vec::new())
+        };
         let range = |input: &mut Reader| {
             let file = InputFile {
                 name: text(input)?,
@@ -413,7 +431,7 @@ impl JobInput {
         let splits = list(&mut input, split)?;
         let files = list(&mut input, |input| Ok((text(input)?, input.bytes("content")?)))?;
         input.finish("job input")?;
-        Ok(Self { splits, files })
+        Ok(Self { splits, files, checksums })
     }
 }
 

@@ -136,7 +136,7 @@ fn records_keep_their_bytes() {
     let (keyspace, end) = ("k".into(), Some("z".into()));
     let shard = ShardRange { keyspace, input: 1, start: "s".into(), end, revision: 7 };
     let splits = vec![Split { ranges, shards: vec![shard] }];
-    let input = JobInput { splits, files: vec![("f".into(), "c".into())] };
+    let input = JobInput { splits, files: vec![("f".into(), "c".into())], checksums: Vec::new() };
     let bytes = input.encode();
     assert_eq!(
         &bytes[..],
@@ -147,4 +147,7 @@ fn records_keep_their_bytes() {
     for len in 0..bytes.len() {
         assert!(JobInput::decode(bytes.slice(..len)).is_err());
     }
+    let input = JobInput { checksums: vec![300], ..input };
+    assert_eq!(input.encode(), [b"\x02\x01\xac\x02", &bytes[1..]].concat());
+    assert_eq!(JobInput::decode(input.encode()).unwrap(), input);
 }

@@ -1,10 +1,11 @@
 //! Expands input paths and patterns to files.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
+use std::fs::{self, File, Metadata};
+use std::os::unix::fs::{FileExt as _, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use atoll_base::checksum::crc32c_append;
 use atoll_storage::disk::is_system_entry;
 use glob::{MatchOptions, Pattern};
 
@@ -14,6 +15,8 @@ use crate::output::SUCCESS;
 
 /// Maximum input files of one job.
 const FILES_MAX: usize = 1_000_000;
+/// Bytes at each end of a file that its checksum covers.
+const CHECKED_BYTES: u64 = 4 << 10;
 /// Maximum patterns that the braces of one input stand for.
 const ALTERNATIVES_MAX: usize = 10_000;
 
@@ -48,6 +51,25 @@ impl InputFile {
     pub fn is_here(&self, folder: &Path) -> bool {
         fs::metadata(folder.join(&self.name))
             .is_ok_and(|found| (found.len(), modified(&found)) == (self.len, self.modified))
+    }
+
+    /// A checksum of both ends of the recorded length. It tells a file that was appended to from
+    /// one that was replaced. `None` if they can't be read.
+    #[must_use]
+    pub fn checksum(&self, folder: &Path) -> Option<u32> {
+        let file = File::open(folder.join(&self.name)).ok()?;
+        let mut bytes = vec![0; self.len.min(CHECKED_BYTES) as usize];
+        [0, self.len.saturating_sub(CHECKED_BYTES)].into_iter().try_fold(0, |crc, offset| {
+            file.read_exact_at(&mut bytes, offset).ok()?;
+            Some(crc32c_append(crc, &bytes))
+        })
+    }
+
+    /// True if the file is longer than recorded, and still has the recorded `checksum`.
+    #[must_use]
+    pub fn has_grown(&self, folder: &Path, checksum: u32) -> bool {
+        fs::metadata(folder.join(&self.name)).is_ok_and(|found| found.len() > self.len)
+            && self.checksum(folder) == Some(checksum)
     }
 }
 
@@ -222,8 +244,12 @@ mod tests {
         assert_eq!(error, "job refused: input none* names no file");
         let file = &expand(folder, &["a.txt".to_owned()]).unwrap()[0];
         assert!(file.is_here(folder));
+        let checksum = file.checksum(folder).unwrap();
+        fs::write(folder.join("a.txt"), "a.txt and more").unwrap();
+        assert!(file.has_grown(folder, checksum));
         fs::write(folder.join("a.txt"), "longer than before").unwrap();
         assert!(!file.is_here(folder));
+        assert!(!file.has_grown(folder, checksum));
     }
 
     #[test]

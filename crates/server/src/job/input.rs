@@ -9,7 +9,7 @@ use atoll_client::{
 };
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, Task, plan};
-use atoll_job::{Functions, Job, SUCCESS, ShardRange, Split};
+use atoll_job::{Functions, Job, SUCCESS, ShardRange, Split, SplitRange};
 use bytes::BytesMut;
 
 use super::JobLimits;
@@ -19,6 +19,8 @@ pub(super) struct PreparedJob {
     pub(super) id: JobId,
     pub(super) record: JobRecord,
     pub(super) splits: Vec<Split>,
+    /// For each range of each split, or none.
+    checksums: Vec<u32>,
     pub(super) functions: Functions,
     pub(super) limits: JobLimits,
     /// Why this node cannot run one of the map tasks.
@@ -44,7 +46,7 @@ impl PreparedJob {
             };
             input.extend_from_slice(&page.value);
         }
-        let JobInput { splits, files } = match JobInput::decode(input.freeze()) {
+        let JobInput { splits, files, checksums } = match JobInput::decode(input.freeze()) {
             Ok(input) => input,
             Err(error) => return Ok(Err(error.to_string())),
         };
@@ -54,7 +56,17 @@ impl PreparedJob {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
             let (obstacle, fits) = (None, Vec::new());
-            let job = Self { id, record, splits, functions, limits, obstacle, fits, _snapshot };
+            let job = Self {
+                id,
+                record,
+                splits,
+                checksums,
+                functions,
+                limits,
+                obstacle,
+                fits,
+                _snapshot,
+            };
             job.checked(&catalog, node)
         };
         let prepared = tokio::task::spawn_blocking(prepare).await;
@@ -143,6 +155,24 @@ impl PreparedJob {
                 return Err(format!("it does not see {} with {bytes} bytes", path.display()));
             }
             self.check_allowed(&path)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the files of a map task are as they were submitted, or only appended to.
+    pub(super) fn check_unchanged(&self, map: u32) -> Result<(), String> {
+        let (folder, mut splits) = (&self.record.job.folder, self.splits.iter());
+        let before: usize = splits.by_ref().take(map as usize).map(|it| it.ranges.len()).sum();
+        let ranges = splits.next().into_iter().flat_map(|split| &split.ranges);
+        for (at, SplitRange { file, .. }) in (before..).zip(ranges) {
+            let checksum = self.checksums.get(at);
+            if !file.is_here(folder) && !checksum.is_some_and(|it| file.has_grown(folder, *it)) {
+                let hint = match checksum {
+                    Some(_) => "",
+                    None => "; files that grow need cluster format 3: run atoll cluster upgrade",
+                };
+                return Err(format!("{} was changed after the job was submitted{hint}", file.name));
+            }
         }
         Ok(())
     }

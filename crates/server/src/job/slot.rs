@@ -124,10 +124,7 @@ impl Slot {
             JobError::Refused(format!("the job has no input for map task {number}"))
         })?;
         job.check_files(number).map_err(JobError::Function)?;
-        if let Some(changed) = split.ranges.iter().find(|range| !range.file.is_here(folder)) {
-            let text = format!("{} was changed after the job was submitted", changed.file.name);
-            return Err(JobError::Function(text));
-        }
+        job.check_unchanged(number).map_err(JobError::Function)?;
         let open = |range: &ShardRange| -> Result<Box<dyn Read + Send>, JobError> {
             let local = local_shard(&self.client.catalog(), node, range).map(|shard| (node, shard));
             let (client, runtime) = (self.client.clone(), self.runtime.clone());
