@@ -8,6 +8,7 @@ use bytes::Bytes;
 use crate::JobError;
 use crate::function::{Functions, named_files};
 use crate::input::{Content, InputFile, Split, SplitSize, expand, split_with};
+use crate::options::{self, Options};
 
 /// The most parts that a job may have, and the most map tasks.
 pub const TASKS_MAX: usize = 10_000;
@@ -53,7 +54,8 @@ pub struct Job {
     pub key_fields: u32,
     /// Keys with this many equal leading fields go to the same part.
     pub part_fields: Option<u32>,
-    /// Local files that the programs need, by their relative names.
+    /// Local files that the programs need, by their relative names; and the entries of
+    /// [`Job::option`].
     pub files: Vec<(String, Bytes)>,
 }
 
@@ -141,6 +143,20 @@ impl Job {
         self
     }
 
+    /// Adds an option. Names and values are those of the flags of `atoll job run`: `env`; and
+    /// `clean-env` and `reduce-tab`, whose value is empty. [`Job::functions`] checks them.
+    #[must_use]
+    pub fn option(mut self, name: &str, value: &str) -> Self {
+        self.files.push((format!("{}{name}", options::PREFIX), value.to_owned().into()));
+        self
+    }
+
+    /// True if it has options, which need cluster format 3.
+    #[must_use]
+    pub fn has_options(&self) -> bool {
+        self.files.iter().any(|(name, _)| name.starts_with(options::PREFIX))
+    }
+
     /// Reads the local files that the programs' commands name, to ship them to other nodes.
     ///
     /// # Errors
@@ -148,7 +164,9 @@ impl Job {
     pub fn with_named_files(mut self) -> Result<Self, JobError> {
         if let Work::Programs { map, reduce } = &self.work {
             let commands = [Some(map.as_str()), reduce.as_deref(), self.combine.as_deref()];
-            self.files = named_files(&self.folder, commands.into_iter().flatten())?;
+            let named = named_files(&self.folder, commands.into_iter().flatten())?;
+            self.files.retain(|(name, _)| named.iter().all(|(new, _)| new != name));
+            self.files.extend(named);
         }
         Ok(self)
     }
@@ -165,13 +183,15 @@ impl Job {
             }
         };
         let functions = functions.with(self.key_fields, self.combine.as_deref(), &self.files)?;
+        let functions = functions.with_options(Options::of(&self.files)?);
         let (key, part) = (self.key_fields, self.part_fields.unwrap_or(self.key_fields));
         if !(1..=key).contains(&part) {
             let refused = format!("{part} part fields; allowed are 1 to {key}, the key fields");
             return Err(JobError::Refused(refused));
         }
         let is_below = |c: Component<'_>| matches!(c, Component::Normal(_) | Component::CurDir);
-        let mut names = self.files.iter().map(|(name, _)| name);
+        let names = self.files.iter().map(|(name, _)| name);
+        let mut names = names.filter(|name| !name.starts_with(options::PREFIX));
         if let Some(name) = names.find(|name| !Path::new(name).components().all(is_below)) {
             return Err(JobError::Refused(format!(
                 "the file {name} is not below the job's folder"

@@ -27,6 +27,7 @@ mod input;
 mod job;
 mod local;
 mod merge;
+mod options;
 mod output;
 mod plain;
 mod progress;

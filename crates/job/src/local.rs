@@ -13,6 +13,7 @@ use crate::cuts::{cuts, parts};
 use crate::function::Functions;
 use crate::input::{Split, SplitSize};
 use crate::job::{Job, TASKS_MAX};
+use crate::options::Options;
 use crate::output::{PartSummary, Staging, success};
 use crate::progress::Progress;
 use crate::run::RunSummary;
@@ -97,6 +98,7 @@ pub fn run_local(
     if job.output.is_some() {
         staging.check()?;
     }
+    let functions = &functions.clone().with_options(Options::of(&job.files)?);
     let files = job.input_files()?;
     // Remove the leftovers of a killed process with the same pid.
     staging.remove()?;

@@ -86,6 +86,7 @@ fn reduce_all(reduce: &Reduce, pairs: &[Pair], progress: &Progress) -> Result<Ve
         Reduce::Program(program) => {
             let line = |(key, value): &Pair| match value {
                 Some(value) => [&key[..], b"\t", &value[..], b"\n"].concat(),
+                None if program.options.always_tab => [&key[..], b"\t\n"].concat(),
                 None => [&key[..], b"\n"].concat(),
             };
             output = pipe(program, &pairs.iter().flat_map(line).collect::<Vec<u8>>(), progress)?;

@@ -120,3 +120,16 @@ fn sum_adds_decimals_exactly() {
     let output = run(&dir, Job::programs("cat", Some("sum")).input("many").whole_files()).unwrap();
     assert_eq!(output.lines().filter(|line| line.ends_with("\t2.35")).count(), 5_000);
 }
+
+#[test]
+fn options_set_the_environment_and_the_tab_of_commands() {
+    let dir = folder(&[("in", b"a\n")]);
+    let job = Job::programs("echo $A ${CARGO_PKG_NAME-none} ${PATH+path}", None).input("in");
+    assert_eq!(run(&dir, job.clone().option("env", "A=b=c")).unwrap(), "b=c atoll-job path\n");
+    assert_eq!(run(&dir, job.clone().option("clean-env", "")).unwrap(), "none path\n");
+    assert_fails(run(&dir, job.clone().option("env", "A")), "expected NAME=VALUE");
+    assert_fails(run(&dir, job.option("colour", "red")), "there is no option colour");
+    let job = Job::programs("cat", Some("cat")).input("in");
+    assert_eq!(run(&dir, job.clone()).unwrap(), "a\n");
+    assert_eq!(run(&dir, job.option("reduce-tab", "")).unwrap(), "a\t\n");
+}

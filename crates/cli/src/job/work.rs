@@ -27,6 +27,15 @@ pub(super) struct WorkArgs {
     /// Combiner: a command that reads the sorted pairs of one map task and prints fewer pairs
     #[arg(long, value_name = "COMMAND", requires = "reduce")]
     combine: Option<String>,
+    /// Variable for the commands; NAME alone passes its value here; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", requires = "map")]
+    env: Vec<String>,
+    /// Let commands inherit only PATH, HOME, LANG, LC_*, TZ and TMPDIR
+    #[arg(long, requires = "map")]
+    clean_env: bool,
+    /// Give reducer and combiner a tab also after a key without a value, as Hadoop does
+    #[arg(long, requires = "reduce")]
+    reduce_tab: bool,
     /// Number of tab-separated fields that make up the key
     #[arg(long, value_name = "N", default_value_t = 1)]
     key_fields: u32,
@@ -62,14 +71,29 @@ impl WorkArgs {
             (None, None) => return Err(Problem::usage("a job needs a name or --map")),
         };
         job = job.folder(folder);
+        job.combine = self.combine;
+        // A conflict with the name makes clap overlook that --map is required.
+        if self.name.is_some() && (!self.env.is_empty() || self.clean_env || self.reduce_tab) {
+            return Err(Problem::usage("--env, --clean-env and --reduce-tab need --map"));
+        }
         job.inputs = self.inputs;
         job.output = self.output;
         job.parts = self.parts;
         job.whole_files = self.whole;
         job.skip_bad = self.skip_bad;
-        job.combine = self.combine;
         job.key_fields = self.key_fields;
         job.part_fields = self.part_fields;
+        for variable in self.env {
+            let pair = match std::env::var(&variable) {
+                _ if variable.contains('=') => variable,
+                Ok(value) => format!("{variable}={value}"),
+                Err(error) => return Err(Problem::usage(format!("--env {variable}: {error}"))),
+            };
+            job = job.option("env", &pair);
+        }
+        for (name, is_on) in [("clean-env", self.clean_env), ("reduce-tab", self.reduce_tab)] {
+            job = if is_on { job.option(name, "") } else { job };
+        }
         let job = job.with_named_files().map_err(problem)?;
         if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
             note!("--parts has no effect without a reduce function: each map task writes a part");

@@ -353,6 +353,9 @@ fn prepare(
     format: ClusterFormat,
 ) -> Result<Prepared, Failure> {
     let functions = job.functions().map_err(refused)?;
+    if job.has_options() {
+        format.require(ClusterFormat::V3, "options of jobs")?;
+    }
     job.folder =
         std::path::absolute(&job.folder).or_else(|_| std::env::current_dir()).map_err(|error| {
             Failure::new(Code::InvalidArgument, format!("the job's folder: {error}"))

@@ -20,6 +20,7 @@ pub(crate) use wasm::{Module, encode_pair};
 use crate::JobError;
 use crate::collector::Combine;
 use crate::input::without_return;
+use crate::options::Options;
 
 /// The most keys that `top:N` keeps.
 const TOP_MAX: usize = 1_000_000;
@@ -133,8 +134,7 @@ impl Functions {
         reduce: Option<&str>,
         files: &[(String, Bytes)],
     ) -> Result<Self, JobError> {
-        let program =
-            |command: &str| Program { command: command.to_owned(), files: files.to_vec() };
+        let program = |command: &str| Program::new(command, files);
         let reduce = match reduce {
             None => None,
             Some("sum") => Some(Reduce::Sum),
@@ -178,8 +178,31 @@ impl Functions {
         {
             return Err(JobError::Refused("a combiner needs a reduce command or module".into()));
         }
-        let program = |command: &str| Program { command: command.into(), files: files.to_vec() };
+        let program = |command: &str| Program::new(command, files);
         Ok(Self { combiner: combiner.map(program), key_fields, ..self })
+    }
+
+    /// Applies the options of a job.
+    pub(crate) fn with_options(mut self, options: Options) -> Self {
+        for program in self.commands() {
+            let earlier = std::mem::replace(&mut program.options, options.commands.clone());
+            program.options.inherited.extend(earlier.inherited);
+        }
+        self
+    }
+
+    /// Lets commands inherit only these variables of this process. A final `*` stands for any end
+    /// of a name.
+    #[must_use]
+    pub fn inherit_only(mut self, variables: &[String]) -> Self {
+        self.commands().for_each(|program| program.options.inherited.push(variables.to_vec()));
+        self
+    }
+
+    fn commands(&mut self) -> impl Iterator<Item = &mut Program> {
+        let map = if let Map::Program(map) = &mut self.map { Some(map) } else { None };
+        let reduce = if let Some(Reduce::Program(it)) = &mut self.reduce { Some(it) } else { None };
+        [map, reduce, self.combiner.as_mut()].into_iter().flatten()
     }
 
     /// True if tasks start processes.

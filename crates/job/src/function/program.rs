@@ -4,6 +4,7 @@
 //! temporary folder that holds only the files shipped with the job. Standard error is the attempt's
 //! log, except for lines `reporter:counter:GROUP,NAME,N` and `reporter:status:TEXT`.
 
+use std::ffi::OsString;
 use std::fs;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -18,6 +19,7 @@ use rustix::process::{Pid, Signal};
 
 use crate::JobError;
 use crate::merge::Merge;
+use crate::options::{self, CommandOptions};
 use crate::progress::Progress;
 
 /// Maximum bytes of files shipped with a job; they are replicated with it.
@@ -33,12 +35,14 @@ const LOG_LINE_BYTES_MAX: u64 = 8 << 10;
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
     pub(crate) command: String,
-    pub(crate) files: Vec<(String, Bytes)>,
+    files: Vec<(String, Bytes)>,
+    pub(crate) options: CommandOptions,
 }
 
 /// The standard input of a running command.
 pub(crate) struct Feed<'p> {
     stdin: BufWriter<ChildStdin>,
+    always_tab: bool,
     progress: &'p Progress,
 }
 
@@ -65,7 +69,7 @@ impl Feed<'_> {
 
     fn pair(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<bool, JobError> {
         let mut is_open = self.write(key)?;
-        if let Some(value) = value {
+        if let Some(value) = value.or(self.always_tab.then_some(b"")) {
             is_open = self.write(b"\t")? && self.write(value)?;
         }
         Ok(self.write(b"\n")? && is_open)
@@ -93,6 +97,12 @@ impl Read for Printed<'_> {
 }
 
 impl Program {
+    pub(crate) fn new(command: &str, files: &[(String, Bytes)]) -> Self {
+        let files = files.iter().filter(|(name, _)| !name.starts_with(options::PREFIX));
+        let (files, options) = (files.cloned().collect(), CommandOptions::default());
+        Self { command: command.to_owned(), files, options }
+    }
+
     /// Runs the command. `input` feeds it in a thread of its own while `output` reads.
     pub(crate) fn run(
         &self,
@@ -108,7 +118,8 @@ impl Program {
         let (ended, is_ended) = mpsc::sync_channel::<()>(0);
         std::thread::scope(|scope| {
             let feeder = scope.spawn(move || -> Result<(), JobError> {
-                let mut feed = Feed { stdin: BufWriter::with_capacity(64 << 10, stdin), progress };
+                let stdin = BufWriter::with_capacity(64 << 10, stdin);
+                let mut feed = Feed { stdin, always_tab: self.options.always_tab, progress };
                 input(&mut feed)?;
                 // A command may exit without reading all of its input.
                 let _ = feed.stdin.flush();
@@ -139,10 +150,14 @@ impl Program {
     }
 
     fn start(&self, environment: &[(&str, String)], folder: &Path) -> Result<Child, JobError> {
+        let inherits = |(name, _): &(OsString, _)| self.options.inherits(&name.to_string_lossy());
         std::process::Command::new("sh")
             .arg("-c")
             .arg(&self.command)
             .current_dir(folder)
+            .env_clear()
+            .envs(std::env::vars_os().filter(inherits))
+            .envs(self.options.variables.iter().cloned())
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -61,6 +61,7 @@ pub(crate) struct NodeConfig {
     pub(crate) job_memory: usize,
     pub(crate) job_programs: bool,
     pub(crate) job_slots: usize,
+    pub(crate) job_variables: Vec<String>,
     /// Warnings about deprecated settings in use.
     pub(crate) deprecated: Vec<String>,
 }
@@ -595,6 +596,21 @@ pub(crate) const SETTINGS: &[Setting] = &[
         |c, v| {
             c.job_slots = value::number(v, 0, 1024)? as usize;
             Ok(())
+        },
+    ),
+    setting(
+        "job_variables",
+        Some("*"),
+        "names, separated by commas; a final * stands for any end",
+        "Environment variables of this node that commands of jobs inherit, for example \
+         `PATH,HOME,LC_*`.",
+        |c, v| {
+            let names = v.split(',').map(str::trim).filter(|name| !name.is_empty());
+            c.job_variables = names.map(str::to_owned).collect();
+            let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '_';
+            let mut names = c.job_variables.iter().map(|it| it.strip_suffix('*').unwrap_or(it));
+            let bad = names.find(|name| name.contains(is_other));
+            bad.map_or(Ok(()), |name| Err(format!("{name:?} is not the name of a variable")))
         },
     ),
     setting(

@@ -96,7 +96,7 @@ fn decode_job(wire: pb::JobRunRequest) -> Result<Job, Status> {
         (None, Some(map), reduce) => Job::programs(&map, reduce.as_deref()),
         _ => return Err(invalid("job refused: it needs either a name or map".to_owned())),
     };
-    Ok(Job {
+    let job = Job {
         inputs: wire.inputs,
         output: Some(wire.output),
         parts: number(wire.parts),
@@ -107,7 +107,8 @@ fn decode_job(wire: pb::JobRunRequest) -> Result<Job, Status> {
         part_fields: number(wire.part_fields),
         files: wire.files.into_iter().map(|file| (file.name, file.content)).collect(),
         ..job.folder("/")
-    })
+    };
+    Ok(wire.options.iter().fold(job, |job, option| job.option(&option.name, &option.value)))
 }
 
 fn encode_status((id, job): &(JobId, JobState)) -> pb::JobStatus {

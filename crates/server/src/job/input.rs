@@ -55,6 +55,7 @@ impl PreparedJob {
         let prepare = move || {
             let job = Job { files, ..record.job.clone() };
             let functions = job.functions().map_err(|error| error.to_string())?;
+            let functions = functions.inherit_only(&limits.variables);
             let (obstacle, fits) = (None, Vec::new());
             let job = Self {
                 id,

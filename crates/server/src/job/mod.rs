@@ -48,6 +48,8 @@ struct JobLimits {
     folders: Vec<PathBuf>,
     /// Whether jobs may run commands.
     allows_programs: bool,
+    /// The environment variables that commands inherit.
+    variables: Vec<String>,
 }
 
 /// Runs tasks until it is dropped.
@@ -58,6 +60,7 @@ pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Clien
         results: results_folder(&config.data),
         folders: config.job_folders,
         allows_programs: config.job_programs,
+        variables: config.job_variables,
     };
     let mut catalog = ctx.catalog.readiness();
     loop {
