@@ -1,14 +1,15 @@
 //! The specification of a job.
 
 use std::fmt;
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
 use bytes::Bytes;
 
 use crate::JobError;
-use crate::function::{Functions, named_files};
+use crate::function::Functions;
 use crate::input::{Content, InputFile, Split, SplitSize, expand, split_with};
 use crate::options::{self, Options};
+use crate::shipped::is_below;
 
 /// The most parts that a job may have, and the most map tasks.
 pub const TASKS_MAX: usize = 10_000;
@@ -157,20 +158,6 @@ impl Job {
         self.files.iter().any(|(name, _)| name.starts_with(options::PREFIX))
     }
 
-    /// Reads the local files that the programs' commands name, to ship them to other nodes.
-    ///
-    /// # Errors
-    /// I/O errors; [`JobError::Refused`] if the files are too large.
-    pub fn with_named_files(mut self) -> Result<Self, JobError> {
-        if let Work::Programs { map, reduce } = &self.work {
-            let commands = [Some(map.as_str()), reduce.as_deref(), self.combine.as_deref()];
-            let named = named_files(&self.folder, commands.into_iter().flatten())?;
-            self.files.retain(|(name, _)| named.iter().all(|(new, _)| new != name));
-            self.files.extend(named);
-        }
-        Ok(self)
-    }
-
     /// Checks the job and prepares its functions.
     ///
     /// # Errors
@@ -189,10 +176,9 @@ impl Job {
             let refused = format!("{part} part fields; allowed are 1 to {key}, the key fields");
             return Err(JobError::Refused(refused));
         }
-        let is_below = |c: Component<'_>| matches!(c, Component::Normal(_) | Component::CurDir);
         let names = self.files.iter().map(|(name, _)| name);
         let mut names = names.filter(|name| !name.starts_with(options::PREFIX));
-        if let Some(name) = names.find(|name| !Path::new(name).components().all(is_below)) {
+        if let Some(name) = names.find(|name| !is_below(name)) {
             return Err(JobError::Refused(format!(
                 "the file {name} is not below the job's folder"
             )));

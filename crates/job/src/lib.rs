@@ -32,6 +32,7 @@ mod output;
 mod plain;
 mod progress;
 mod run;
+mod shipped;
 mod sorter;
 mod table;
 mod task;

@@ -133,3 +133,21 @@ fn options_set_the_environment_and_the_tab_of_commands() {
     assert_eq!(run(&dir, job.clone()).unwrap(), "a\n");
     assert_eq!(run(&dir, job.option("reduce-tab", "")).unwrap(), "a\t\n");
 }
+
+#[test]
+fn commands_find_the_files_that_they_name_or_are_given() {
+    let dir = folder(&[
+        ("in", b"the\ncat\n"),
+        ("stop.txt", b"the\n"),
+        ("my words", b"dog\n"),
+        ("lib/__init__.py", b"module\n"),
+    ]);
+    let job = |map| Job::programs(map, None).folder(dir.path()).input("in");
+    let named = |map| run(&dir, job(map).with_named_files().unwrap()).unwrap();
+    assert_eq!(named("grep -v --file=stop.txt|sort"), "cat\n");
+    assert_eq!(named("cat 'my words' - <stop.txt"), "dog\nthe\n");
+    for path in ["lib", "lib/", dir.path().join("lib").to_str().unwrap()] {
+        assert_eq!(run(&dir, job("cat lib/*").with_file(path).unwrap()).unwrap(), "module\n");
+    }
+    assert!(job("cat").with_file("absent").unwrap_err().to_string().contains("absent"));
+}

@@ -27,6 +27,9 @@ pub(super) struct WorkArgs {
     /// Combiner: a command that reads the sorted pairs of one map task and prints fewer pairs
     #[arg(long, value_name = "COMMAND", requires = "reduce")]
     combine: Option<String>,
+    /// File or folder that the commands need and do not name, such as a module; may be repeated
+    #[arg(long = "file", value_name = "PATH", requires = "map")]
+    files: Vec<String>,
     /// Variable for the commands; NAME alone passes its value here; may be repeated
     #[arg(long, value_name = "NAME=VALUE", requires = "map")]
     env: Vec<String>,
@@ -73,8 +76,9 @@ impl WorkArgs {
         job = job.folder(folder);
         job.combine = self.combine;
         // A conflict with the name makes clap overlook that --map is required.
-        if self.name.is_some() && (!self.env.is_empty() || self.clean_env || self.reduce_tab) {
-            return Err(Problem::usage("--env, --clean-env and --reduce-tab need --map"));
+        let has_lists = !self.files.is_empty() || !self.env.is_empty();
+        if self.name.is_some() && (has_lists || self.clean_env || self.reduce_tab) {
+            return Err(Problem::usage("--file, --env, --clean-env and --reduce-tab need --map"));
         }
         job.inputs = self.inputs;
         job.output = self.output;
@@ -94,6 +98,8 @@ impl WorkArgs {
         for (name, is_on) in [("clean-env", self.clean_env), ("reduce-tab", self.reduce_tab)] {
             job = if is_on { job.option(name, "") } else { job };
         }
+        let job =
+            self.files.iter().try_fold(job, |job, path| job.with_file(path)).map_err(problem)?;
         let job = job.with_named_files().map_err(problem)?;
         if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
             note!("--parts has no effect without a reduce function: each map task writes a part");

@@ -14,7 +14,7 @@ use regex::bytes::Regex;
 
 pub use custom::{Emit, MapFunction, Record, ReduceFunction, Values};
 pub(crate) use map::Source;
-pub(crate) use program::{Program, named_files};
+pub(crate) use program::Program;
 pub(crate) use wasm::{Module, encode_pair};
 
 use crate::JobError;

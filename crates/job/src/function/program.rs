@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::{Component, Path};
+use std::path::Path;
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -22,8 +22,6 @@ use crate::merge::Merge;
 use crate::options::{self, CommandOptions};
 use crate::progress::Progress;
 
-/// Maximum bytes of files shipped with a job; they are replicated with it.
-const FILES_BYTES_MAX: u64 = 8 << 20;
 /// A command that neither reads nor writes for this long has failed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// How often a running command is checked for cancellation and inactivity.
@@ -256,31 +254,4 @@ fn read_log(stderr: impl Read, progress: &Progress) -> String {
             last = text.into_owned();
         }
     }
-}
-
-/// The local files that commands name by relative paths, with their content.
-pub(crate) fn named_files<'a>(
-    folder: &Path,
-    commands: impl Iterator<Item = &'a str>,
-) -> Result<Vec<(String, Bytes)>, JobError> {
-    let mut files: Vec<(String, Bytes)> = Vec::new();
-    let mut bytes = 0;
-    for word in commands.flat_map(str::split_ascii_whitespace) {
-        let name = word.trim_matches(['"', '\'', ';', '(', ')']);
-        let is_below = Path::new(name)
-            .components()
-            .all(|c| matches!(c, Component::Normal(_) | Component::CurDir));
-        let path = folder.join(name);
-        if name.is_empty() || !is_below || !path.is_file() || files.iter().any(|(n, _)| n == name) {
-            continue;
-        }
-        bytes += fs::metadata(&path).map_err(JobError::io("read", &path))?.len();
-        if bytes > FILES_BYTES_MAX {
-            let refused = format!("{name}: the programs' files have over {FILES_BYTES_MAX} bytes");
-            return Err(JobError::Refused(refused));
-        }
-        let content = fs::read(&path).map_err(JobError::io("read", &path))?;
-        files.push((name.to_owned(), Bytes::from(content)));
-    }
-    Ok(files)
 }
