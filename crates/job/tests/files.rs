@@ -151,3 +151,11 @@ fn commands_find_the_files_that_they_name_or_are_given() {
     }
     assert!(job("cat").with_file("absent").unwrap_err().to_string().contains("absent"));
 }
+
+#[test]
+fn a_background_process_is_awaited_only_while_it_has_the_output() {
+    let dir = folder(&[("in", b"a\n")]);
+    let job = |map| Job::programs(map, None).input("in");
+    assert_eq!(run(&dir, job("tail -f /dev/null >/dev/null & cat")).unwrap(), "a\n");
+    assert_eq!(run(&dir, job("echo late &")).unwrap(), "late\n");
+}

@@ -11,11 +11,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, ExitStatus, Stdio};
-use std::sync::mpsc;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
 use crate::JobError;
 use crate::merge::Merge;
@@ -24,6 +24,8 @@ use crate::progress::Progress;
 
 /// A command that neither reads nor writes for this long has failed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
+/// How long a background process may keep standard input or error open after the command ended.
+const BACKGROUND_MAX: Duration = Duration::from_secs(1);
 /// How often a running command is checked for cancellation and inactivity.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The longest line of a log.
@@ -113,7 +115,7 @@ impl Program {
         let mut child = self.start(environment, folder.path())?;
         let group = Pid::from_child(&child);
         let (stdin, stdout, stderr) = take_pipes(&mut child);
-        let (ended, is_ended) = mpsc::sync_channel::<()>(0);
+        let (ended, is_ended) = mpsc::sync_channel::<()>(1);
         std::thread::scope(|scope| {
             let feeder = scope.spawn(move || -> Result<(), JobError> {
                 let stdin = BufWriter::with_capacity(64 << 10, stdin);
@@ -128,6 +130,11 @@ impl Program {
             let written = output(Printed { stdout, progress, last: b'\n' });
             if written.is_err() {
                 kill(group);
+            }
+            // Its pid stays reserved, so that the group can still be killed.
+            let exited = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            if rustix::process::waitid(WaitId::Pid(group), exited).is_ok() {
+                let _ = ended.send(());
             }
             let fed = feeder.join().expect("feeding a command does not panic");
             if fed.is_err() {
@@ -209,10 +216,21 @@ fn kill(group: Pid) {
     let _ = rustix::process::kill_process_group(group, Signal::KILL);
 }
 
-/// Kills a command that is cancelled or idle. Returns whether it was idle.
+/// Kills a command that is cancelled or idle. Returns whether it was idle. `is_ended` gets a
+/// message when the command has exited and its output is complete, and is closed after the log.
 fn watch(group: Pid, is_ended: &mpsc::Receiver<()>, progress: &Progress) -> bool {
     let (mut activity, mut since) = (progress.activity(), Instant::now());
-    while is_ended.recv_timeout(WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+    loop {
+        match is_ended.recv_timeout(WATCH_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return false,
+            Ok(()) => {
+                if is_ended.recv_timeout(BACKGROUND_MAX) == Err(RecvTimeoutError::Timeout) {
+                    kill(group);
+                }
+                return false;
+            }
+        }
         if progress.check().is_err() {
             kill(group);
             return false;
@@ -224,7 +242,6 @@ fn watch(group: Pid, is_ended: &mpsc::Receiver<()>, progress: &Progress) -> bool
             return true;
         }
     }
-    false
 }
 
 /// Reads standard error to its end. Returns the last message.
