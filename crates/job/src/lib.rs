@@ -22,6 +22,7 @@ mod collector;
 mod cuts;
 mod decimal;
 mod error;
+mod escape;
 mod function;
 mod input;
 mod job;
@@ -40,6 +41,7 @@ mod words;
 
 pub use cuts::{cuts, parts};
 pub use error::JobError;
+pub use escape::{escape, unescape};
 pub use function::{BUILT_IN, Emit, Functions, MapFunction, Record, ReduceFunction, Values};
 pub use input::{
     InputFile, LINE_BYTES_MAX, ShardRange, Split, SplitRange, SplitSize, expand, split,

@@ -9,11 +9,10 @@ use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::path::Path;
 
 use atoll_client::{Client, Failure, KeyValue, KeyspaceSpec, LoadData, Revision};
-use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress};
+use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress, unescape};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use super::keyspace::unescape;
 use super::results::TaskResult;
 
 /// Bytes per `load`: a shard serves no other request while it applies one.

@@ -7,7 +7,7 @@ use atoll_client::{
     Client, Consistency, Failure, KeyEnd, KeyValue, Keys, NodeId, RangeQuery, Revision, ShardId,
 };
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_job::ShardRange;
+use atoll_job::{ShardRange, escape};
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
@@ -16,8 +16,6 @@ const PAGE_KEYS: u64 = 1_000;
 const PAGE_BYTES: u64 = 256 << 10;
 /// How long the local replica may take before the leader is asked.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bytes, and the letters that stand for them after a backslash.
-const ESCAPES: [(u8, u8); 4] = [(b'\t', b't'), (b'\n', b'n'), (b'\r', b'r'), (b'\\', b'\\')];
 
 /// Reads a range at its revision as text, from the thread of a slot.
 pub(super) struct ShardLines {
@@ -84,26 +82,4 @@ impl Read for ShardLines {
         }
         self.page.read(buffer)
     }
-}
-
-/// Appends bytes so that they hold no tab and no newline.
-fn escape(bytes: &[u8], text: &mut Vec<u8>) {
-    for byte in bytes {
-        match ESCAPES.iter().find(|(escaped, _)| escaped == byte) {
-            Some((_, letter)) => text.extend_from_slice(&[b'\\', *letter]),
-            None => text.push(*byte),
-        }
-    }
-}
-
-/// The inverse of `escape`. A backslash before any other byte stands for itself.
-pub(super) fn unescape(text: &[u8]) -> Bytes {
-    let (mut rest, mut bytes) = (text.iter().peekable(), Vec::with_capacity(text.len()));
-    while let Some(byte) = rest.next() {
-        let mut is_next =
-            |letter| *byte == b'\\' && rest.next_if(|next| **next == letter).is_some();
-        let escaped = ESCAPES.iter().find(|(_, letter)| is_next(*letter));
-        bytes.push(escaped.map_or(*byte, |(escaped, _)| *escaped));
-    }
-    bytes.into()
 }

@@ -1,0 +1,29 @@
+//! Keys and values of any bytes within a line `key TAB value`.
+
+use bytes::Bytes;
+
+/// Bytes, and the letters that stand for them after a backslash.
+const ESCAPES: [(u8, u8); 4] = [(b'\t', b't'), (b'\n', b'n'), (b'\r', b'r'), (b'\\', b'\\')];
+
+/// Appends bytes so that they hold no tab and no newline.
+pub fn escape(bytes: &[u8], text: &mut Vec<u8>) {
+    for byte in bytes {
+        match ESCAPES.iter().find(|(escaped, _)| escaped == byte) {
+            Some((_, letter)) => text.extend_from_slice(&[b'\\', *letter]),
+            None => text.push(*byte),
+        }
+    }
+}
+
+/// The inverse of [`escape`]. A backslash before any other byte stands for itself.
+#[must_use]
+pub fn unescape(text: &[u8]) -> Bytes {
+    let (mut rest, mut bytes) = (text.iter().peekable(), Vec::with_capacity(text.len()));
+    while let Some(byte) = rest.next() {
+        let mut is_next =
+            |letter| *byte == b'\\' && rest.next_if(|next| **next == letter).is_some();
+        let escaped = ESCAPES.iter().find(|(_, letter)| is_next(*letter));
+        bytes.push(escaped.map_or(*byte, |(escaped, _)| *escaped));
+    }
+    bytes.into()
+}
