@@ -144,8 +144,9 @@ impl Job {
         self
     }
 
-    /// Adds an option. Names and values are those of the flags of `atoll job run`: `env`; and
-    /// `clean-env` and `reduce-tab`, whose value is empty. [`Job::functions`] checks them.
+    /// Adds an option. Names and values are those of the flags of `atoll job run`: `key`,
+    /// `value`, `format`, `encoding`, `quotes`, `spaces`, `env`; and `clean-env` and `reduce-tab`,
+    /// whose value is empty. [`Job::functions`] checks them.
     #[must_use]
     pub fn option(mut self, name: &str, value: &str) -> Self {
         self.files.push((format!("{}{name}", options::PREFIX), value.to_owned().into()));
@@ -171,6 +172,11 @@ impl Job {
         };
         let functions = functions.with(self.key_fields, self.combine.as_deref(), &self.files)?;
         let functions = functions.with_options(Options::of(&self.files)?);
+        functions.input.check(self.inputs.len()).map_err(JobError::Refused)?;
+        let has_files = self.keyspace_inputs().count() < self.inputs.len();
+        if functions.input.has_records() && !has_files {
+            return Err(JobError::Refused("--key, --value and --format need input files".into()));
+        }
         let (key, part) = (self.key_fields, self.part_fields.unwrap_or(self.key_fields));
         if !(1..=key).contains(&part) {
             let refused = format!("{part} part fields; allowed are 1 to {key}, the key fields");
@@ -223,7 +229,10 @@ impl Job {
     /// Cuts the input files into splits. A file that has to be converted stays whole.
     #[must_use]
     pub fn splits(&self, files: &[InputFile], size: SplitSize) -> Vec<Split> {
-        split_with(files, size, |file| Content::is_whole(&self.folder, file))
+        let options = Options::of(&self.files).unwrap_or_default().input;
+        split_with(files, size, |file| {
+            options.has_records() || Content::is_whole(&self.folder, file, &options)
+        })
     }
 
     /// The output folder, if the output is one.

@@ -3,6 +3,10 @@
 //! An option is an entry of the job's files: `/NAME` and its value. So the fields of `Job` and its
 //! records stay as they are, and a build that does not know an option refuses the job.
 
+use std::path::Path;
+
+use atoll_text::Charset;
+use atoll_text::record::{FileFormat, Quotes, Spaces};
 use bytes::Bytes;
 
 use crate::JobError;
@@ -15,7 +19,22 @@ const BASIC_VARIABLES: [&str; 6] = ["PATH", "HOME", "LANG", "LC_*", "TZ", "TMPDI
 /// The parsed options of a job.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Options {
+    pub(crate) input: InputOptions,
     pub(crate) commands: CommandOptions,
+}
+
+/// How files are read.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct InputOptions {
+    pub(crate) charset: Charset,
+    pub(crate) format: Option<FileFormat>,
+    /// Names of fields: none, one for all inputs, or one for each.
+    pub(crate) keys: Vec<String>,
+    pub(crate) values: Vec<String>,
+    pub(crate) quotes: Option<Quotes>,
+    pub(crate) spaces: Option<Spaces>,
+    /// Whether the functions are of no use with keys alone.
+    pub(crate) needs_values: bool,
 }
 
 /// How commands run.
@@ -47,8 +66,22 @@ impl Options {
 
     /// False if there is no such option.
     fn set(&mut self, name: &str, value: &str) -> Result<bool, String> {
-        let commands = &mut self.commands;
+        let Self { input, commands } = self;
         match name {
+            "key" => input.keys.push(value.to_owned()),
+            "value" => input.values.push(value.to_owned()),
+            "encoding" => input.charset = value.parse()?,
+            "format" => {
+                let format = FileFormat::of(Path::new(&format!("input.{value}")));
+                input.format = Some(format.ok_or("expected jsonl, csv or tsv")?);
+            }
+            "quotes" => {
+                input.quotes = Some(either(value, [("csv", Quotes::Csv), ("text", Quotes::Text)])?)
+            }
+            "spaces" => {
+                input.spaces =
+                    Some(either(value, [("keep", Spaces::Keep), ("trim", Spaces::Trim)])?)
+            }
             "env" => {
                 let pair =
                     value.split_once('=').filter(|it| !it.0.is_empty() && !value.contains('\0'));
@@ -63,6 +96,32 @@ impl Options {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+}
+
+fn either<T: Copy>(value: &str, choices: [(&str, T); 2]) -> Result<T, String> {
+    let found = choices.iter().find(|(name, _)| *name == value).map(|(_, choice)| *choice);
+    found.ok_or_else(|| format!("expected {} or {}", choices[0].0, choices[1].0))
+}
+
+impl InputOptions {
+    /// True if files are read as records, not as lines.
+    pub(crate) fn has_records(&self) -> bool {
+        self.format.is_some() || !self.keys.is_empty() || !self.values.is_empty()
+    }
+
+    /// Checks the options against the job's number of inputs.
+    pub(crate) fn check(&self, inputs: usize) -> Result<(), String> {
+        if !self.has_records() && (self.quotes.is_some() || self.spaces.is_some()) {
+            return Err("--quotes and --spaces need --key, --value or --format".to_owned());
+        }
+        let counts = [("key", self.keys.len()), ("value", self.values.len())];
+        match counts.into_iter().find(|(_, count)| *count > 1 && *count != inputs) {
+            Some((name, count)) => Err(format!(
+                "--{name} is given {count} times for {inputs} inputs: give one, or one for each"
+            )),
+            None => Ok(()),
+        }
     }
 }
 

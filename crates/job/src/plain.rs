@@ -24,7 +24,7 @@ pub(crate) fn run(
     part: &Path,
     progress: &Progress,
 ) -> Result<PartSummary, JobError> {
-    let Functions { map, reduce, .. } = job.functions()?;
+    let Functions { map, reduce, input, .. } = job.functions()?;
     let mut files: Vec<_> =
         splits.iter().flat_map(|s| &s.ranges).map(|range| &range.file).collect();
     files.dedup();
@@ -33,7 +33,7 @@ pub(crate) fn run(
         progress.check()?;
         let path = job.folder.join(&file.name);
         let mut text = Vec::new();
-        let opened = Content::open(&job.folder, file)?.into_reader(file.len);
+        let opened = Content::open(&job.folder, file, &input)?.into_reader(file.len);
         let read = opened.and_then(|mut content| content.read_to_end(&mut text));
         read.map_err(JobError::io("read", &path))?;
         if !text.is_empty() && !text.ends_with(b"\n") {

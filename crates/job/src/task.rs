@@ -157,7 +157,7 @@ impl Attempt<'_> {
         folder: &Path,
         skipped: &Skipped,
     ) -> Result<LineReader<'_>, JobError> {
-        let reader = LineReader::open(folder, range, self.progress)?;
+        let reader = LineReader::open(folder, range, &self.functions.input, self.progress)?;
         Ok(reader.without(skipped.get(&range.file.name).cloned().unwrap_or_default()))
     }
 
@@ -186,7 +186,7 @@ impl Attempt<'_> {
         loop {
             let error = match run(&skipped) {
                 Err(error) if reasons.len() < self.skip_max as usize => error,
-                result => return result,
+                result => return result.map_err(|error| self.in_file(error, split, folder)),
             };
             let found = match &error {
                 JobError::BadRecord { file, offset, .. } => Some((file.clone(), *offset)),
@@ -195,12 +195,25 @@ impl Attempt<'_> {
             };
             let Some((file, offset)) = found else { return Err(error) };
             reasons.push(match &error {
-                JobError::BadRecord { .. } => error.to_string(),
+                JobError::BadRecord { .. } => self.in_file(error, split, folder).to_string(),
                 _ => format!("bad record in {file} at byte {offset}: {error}"),
             });
             skipped.entry(file).or_default().push(offset);
             self.progress.restart(reasons.clone());
         }
+    }
+
+    /// Gives a bad record of a table its position in the file, instead of that of its line.
+    fn in_file(&self, mut error: JobError, split: &Split, folder: &Path) -> JobError {
+        if let JobError::BadRecord { file, offset, cause } = &mut error
+            && let Some(range) = split.ranges.iter().find(|range| range.file.name == *file)
+            && let Ok(Content::Records(lines)) =
+                Content::open(folder, &range.file, &self.functions.input)
+            && let Some((start, line)) = lines.origin(*offset)
+        {
+            (*offset, *cause) = (start, format!("line {line}: {cause}"));
+        }
+        error
     }
 
     /// Bisects the input to find a line on which the map program fails; `None` if no single line is
@@ -219,7 +232,9 @@ impl Attempt<'_> {
                 result => result.map(|()| false),
             }
         };
-        for range in split.ranges.iter().filter(|range| !Content::is_whole(folder, &range.file)) {
+        let is_whole =
+            |range: &SplitRange| Content::is_whole(folder, &range.file, &self.functions.input);
+        for range in split.ranges.iter().filter(|range| !is_whole(range)) {
             let Range { mut start, mut end } = range.bytes;
             if !fails(range, start..end)? || fails(range, start..start)? {
                 continue;

@@ -159,3 +159,33 @@ fn a_background_process_is_awaited_only_while_it_has_the_output() {
     assert_eq!(run(&dir, job("tail -f /dev/null >/dev/null & cat")).unwrap(), "a\n");
     assert_eq!(run(&dir, job("echo late &")).unwrap(), "late\n");
 }
+
+#[test]
+fn tables_and_json_are_read_by_the_names_of_their_fields() {
+    let dir = folder(&[
+        ("sales/1.csv", b"\xef\xbb\xbfName;Note;Amount\r\nanna;\"two\r\nlines\";1.50\r\n;;2\r\n"),
+        ("sales/2", b"{\"amount\":0.25,\"name\":\"anna\",\"note\":\"\"}\n"),
+        ("sales/3.csv", b""),
+        ("towns.csv", b"who,town\nanna,K\xf6ln\n"),
+        ("bad.csv", b"key,other,value\na,x,1\na,y,many\n"),
+    ]);
+    let by_name = |name| Job::new(name).input("sales").option("key", "name");
+    assert_eq!(run(&dir, by_name("sum").option("value", "amount")).unwrap(), "\t2\nanna\t1.75\n");
+    assert_eq!(run(&dir, by_name("count")).unwrap(), "\t1\nanna\t2\n");
+    assert_fails(run(&dir, by_name("sum")), "there is no column \"value\"");
+    assert_fails(run(&dir, by_name("count").option("key", "x")), "2 times for 1 inputs");
+
+    let join = Job::new("join").input("towns.csv").input("sales/1.csv");
+    let join = join.option("key", "who").option("key", "name");
+    let join = join.option("value", "town").option("value", "note");
+    assert_fails(run(&dir, join.clone()), "--encoding windows-1252");
+    fs::write(dir.path().join("towns.csv"), "who,town\nanna,Köln\n").unwrap();
+    assert_eq!(run(&dir, join).unwrap(), "anna\tKöln\ttwo\\r\\nlines\n");
+
+    let bad = Job::new("sum").input("bad.csv").option("format", "csv");
+    assert_fails(run(&dir, bad.clone()), "in bad.csv at byte 22: line 3: the value \"many\"");
+    let (job, mut output) = (bad.folder(dir.path()).skip_bad(1), Vec::new());
+    let (functions, options) = (job.functions().unwrap(), LocalOptions::default());
+    run_local(&job, &functions, &options, &Arc::default(), &mut output).unwrap();
+    assert_eq!(output, b"a\t1\n");
+}

@@ -48,6 +48,8 @@ pub(super) struct WorkArgs {
     /// Input file, folder, glob pattern or keyspace:NAME; may be repeated
     #[arg(long = "input", value_name = "PATH", required = true, num_args = 1..)]
     inputs: Vec<String>,
+    #[command(flatten)]
+    records: RecordArgs,
     /// New or empty output folder, or keyspace:NAME for a new keyspace [default: standard output]
     #[arg(long, value_name = "PATH")]
     output: Option<String>,
@@ -63,6 +65,47 @@ pub(super) struct WorkArgs {
     skip_bad: u32,
 }
 
+/// How input files are read.
+#[derive(Args, Clone, Debug)]
+struct RecordArgs {
+    /// Read CSV, TSV or JSON, with the key in this column or field; once, or once for each input
+    #[arg(long, value_name = "NAME")]
+    key: Vec<String>,
+    /// Column or field with the value; once, or once for each input [default: value for sum and
+    /// join, otherwise none]
+    #[arg(long, value_name = "NAME")]
+    value: Vec<String>,
+    /// Read records in this format [default with --key or --value: detect]
+    #[arg(long, value_parser = ["jsonl", "json", "csv", "tsv"])]
+    format: Option<String>,
+    /// Character encoding, for example windows-1252; bytes disables decoding [default: detect UTF-8
+    /// or UTF-16]
+    #[arg(long, value_name = "NAME")]
+    encoding: Option<String>,
+    /// Handling of quotes in CSV and TSV values [default: detect]
+    #[arg(long, value_parser = ["csv", "text"])]
+    quotes: Option<String>,
+    /// Handling of spaces around CSV and TSV values [default: keep in values, reject in keys]
+    #[arg(long, value_parser = ["keep", "trim"])]
+    spaces: Option<String>,
+}
+
+impl RecordArgs {
+    fn add_to(&self, mut job: Job) -> Job {
+        for (name, values) in [
+            ("key", &self.key[..]),
+            ("value", &self.value[..]),
+            ("format", self.format.as_slice()),
+            ("encoding", self.encoding.as_slice()),
+            ("quotes", self.quotes.as_slice()),
+            ("spaces", self.spaces.as_slice()),
+        ] {
+            job = values.iter().fold(job, |job, value| job.option(name, value));
+        }
+        job
+    }
+}
+
 impl WorkArgs {
     /// The job, with paths relative to the current folder.
     pub(super) fn job(self) -> Result<Job, Problem> {
@@ -73,7 +116,7 @@ impl WorkArgs {
             (None, Some(map)) => Job::programs(map, self.reduce.as_deref()),
             (None, None) => return Err(Problem::usage("a job needs a name or --map")),
         };
-        job = job.folder(folder);
+        job = self.records.add_to(job.folder(folder));
         job.combine = self.combine;
         // A conflict with the name makes clap overlook that --map is required.
         let has_lists = !self.files.is_empty() || !self.env.is_empty();

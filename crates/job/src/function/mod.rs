@@ -20,7 +20,7 @@ pub(crate) use wasm::{Module, encode_pair};
 use crate::JobError;
 use crate::collector::Combine;
 use crate::input::without_return;
-use crate::options::Options;
+use crate::options::{InputOptions, Options};
 
 /// The most keys that `top:N` keeps.
 const TOP_MAX: usize = 1_000_000;
@@ -81,6 +81,7 @@ pub struct Functions {
     pub(crate) reduce: Option<Reduce>,
     pub(crate) combiner: Option<Program>,
     pub(crate) key_fields: u32,
+    pub(crate) input: InputOptions,
 }
 
 /// Built-in jobs, for messages and help.
@@ -88,7 +89,7 @@ pub const BUILT_IN: &str = "wordcount, index, grep:REGEX, sort, sum, count, dist
 
 impl Functions {
     fn new(map: Map, reduce: Option<Reduce>) -> Self {
-        Self { map, reduce, combiner: None, key_fields: 1 }
+        Self { map, reduce, combiner: None, key_fields: 1, input: InputOptions::default() }
     }
 
     /// The built-in job `name`, for example `wordcount` or `grep:ERROR`.
@@ -188,7 +189,9 @@ impl Functions {
             let earlier = std::mem::replace(&mut program.options, options.commands.clone());
             program.options.inherited.extend(earlier.inherited);
         }
-        self
+        let needs_values =
+            matches!((&self.map, &self.reduce), (Map::Tagged, _) | (Map::Pairs, Some(Reduce::Sum)));
+        Self { input: InputOptions { needs_values, ..options.input }, ..self }
     }
 
     /// Lets commands inherit only these variables of this process. A final `*` stands for any end

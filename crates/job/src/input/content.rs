@@ -4,10 +4,12 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _, SeekFrom};
 use std::path::Path;
 
-use atoll_text::{Charset, Text};
+use atoll_text::Text;
 
+use super::records::RecordLines;
 use super::{InputFile, LINE_BYTES_MAX};
 use crate::JobError;
+use crate::options::InputOptions;
 
 /// The text of an input file.
 pub(crate) enum Content {
@@ -15,24 +17,37 @@ pub(crate) enum Content {
     Plain(File, u64),
     /// Text that can only be read from its start, and so by one task.
     Converted(Box<dyn Read + Send>),
+    /// The same for records.
+    Records(Box<RecordLines>),
 }
 
 impl Content {
-    pub(crate) fn open(folder: &Path, input: &InputFile) -> Result<Self, JobError> {
+    pub(crate) fn open(
+        folder: &Path,
+        input: &InputFile,
+        options: &InputOptions,
+    ) -> Result<Self, JobError> {
         let path = folder.join(&input.name);
         let file = File::open(&path).map_err(JobError::io("open", &path))?;
-        Self::of(file, input).map_err(JobError::io("read", &path))
+        Self::of(file, input, options).map_err(JobError::io("read", &path))
     }
 
-    fn of(file: File, input: &InputFile) -> io::Result<Self> {
+    fn of(mut file: File, input: &InputFile, options: &InputOptions) -> io::Result<Self> {
         let len = file.metadata()?.len();
         if len < input.len {
             let why = format!("it had {} bytes when the job was submitted, now {len}", input.len);
             return Err(io::Error::other(why));
         }
-        let text = Text::new(file.try_clone()?.take(input.len), Charset::Detect)?;
+        let text = Text::new(file.try_clone()?.take(input.len), options.charset)?;
         if input.is_compressed() && !text.is_compressed() && input.len > 0 {
             return Err(io::Error::other("its name says that it is compressed, but it is not"));
+        }
+        // An empty file has no header.
+        if options.has_records() && input.len > 0 {
+            let end =
+                if text.start().is_some() { end_of_line(&file, input.len)? } else { input.len };
+            file.rewind()?;
+            return Ok(Self::Records(Box::new(RecordLines::new(file.take(end), input, options)?)));
         }
         Ok(match text.start() {
             Some(start) => Self::Plain(file, start),
@@ -41,14 +56,15 @@ impl Content {
     }
 
     /// Whether the file can't be cut into ranges. The task that reads it reports errors.
-    pub(crate) fn is_whole(folder: &Path, input: &InputFile) -> bool {
-        !matches!(Self::open(folder, input), Ok(Self::Plain(..)))
+    pub(crate) fn is_whole(folder: &Path, input: &InputFile, options: &InputOptions) -> bool {
+        !matches!(Self::open(folder, input, options), Ok(Self::Plain(..)))
     }
 
     /// All lines that start within the first `len` bytes of the file.
     pub(crate) fn into_reader(self, len: u64) -> io::Result<Box<dyn Read + Send>> {
         match self {
             Self::Converted(text) => Ok(text),
+            Self::Records(lines) => Ok(lines),
             Self::Plain(mut file, start) => {
                 let end = end_of_line(&file, len)?;
                 file.seek(SeekFrom::Start(start))?;

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::JobError;
 use crate::input::{Content, SplitRange};
+use crate::options::InputOptions;
 use crate::progress::Progress;
 
 /// Bytes read at a time.
@@ -100,12 +101,14 @@ impl<'p> LineReader<'p> {
     pub(crate) fn open(
         folder: &Path,
         SplitRange { file, bytes: range }: &SplitRange,
+        options: &InputOptions,
         progress: &'p Progress,
     ) -> Result<Self, JobError> {
         let (name, path) = (&file.name, &folder.join(&file.name));
-        let (mut file, start) = match Content::open(folder, file)? {
+        let (mut file, start) = match Content::open(folder, file, options)? {
             Content::Plain(file, start) => (file, start),
-            Content::Converted(text) => {
+            whole => {
+                let text = whole.into_reader(file.len).map_err(JobError::io("read", path))?;
                 // If the file was cut nevertheless, its first range has all lines.
                 let end = if range.contains(&0) { u64::MAX } else { 0 };
                 return Ok(Self::new(text, name, 0..end, progress));
@@ -258,7 +261,13 @@ mod tests {
 
     fn read(path: &Path, range: Range<u64>) -> Vec<u8> {
         let progress = Progress::default();
-        let mut reader = LineReader::open(Path::new("/"), &part(path, range), &progress).unwrap();
+        let mut reader = LineReader::open(
+            Path::new("/"),
+            &part(path, range),
+            &InputOptions::default(),
+            &progress,
+        )
+        .unwrap();
         let mut all = Vec::new();
         while let Some(lines) = reader.next().unwrap() {
             all.extend_from_slice(lines.text());
@@ -296,7 +305,13 @@ mod tests {
             (vec![0, 2, 4, 6], ""),
         ] {
             let progress = Progress::default();
-            let reader = LineReader::open(dir.path(), &part(&path, 0..7), &progress).unwrap();
+            let reader = LineReader::open(
+                dir.path(),
+                &part(&path, 0..7),
+                &InputOptions::default(),
+                &progress,
+            )
+            .unwrap();
             let (mut reader, mut all) = (reader.without(skipped), Vec::new());
             while let Some(lines) = reader.next().unwrap() {
                 all.extend_from_slice(lines.text());
@@ -317,8 +332,13 @@ mod tests {
 
         std::fs::write(&path, vec![b'x'; 2 * LINE_BYTES_MAX + 1]).unwrap();
         let progress = Progress::default();
-        let mut reader =
-            LineReader::open(dir.path(), &part(&path, 0..u64::MAX), &progress).unwrap();
+        let mut reader = LineReader::open(
+            dir.path(),
+            &part(&path, 0..u64::MAX),
+            &InputOptions::default(),
+            &progress,
+        )
+        .unwrap();
         let error = reader.next().map(|_| ()).unwrap_err().to_string();
         assert!(error.contains("at byte 0: the line is longer than 16777216 bytes"), "{error}");
     }

@@ -3,6 +3,7 @@
 mod content;
 mod files;
 mod lines;
+mod records;
 mod split;
 
 pub(crate) use content::Content;

@@ -190,6 +190,12 @@ impl RecordReader {
         Ok(Self { input, source, fields, notes })
     }
 
+    /// The position after the header or the last record.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.input.position()
+    }
+
     /// What the user should be told about how the input is read.
     #[must_use]
     pub fn notes(&self) -> &[String] {
