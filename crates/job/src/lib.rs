@@ -37,6 +37,7 @@ mod shipped;
 mod sorter;
 mod table;
 mod task;
+mod warnings;
 mod words;
 
 pub use cuts::{cuts, parts};

@@ -189,3 +189,25 @@ fn tables_and_json_are_read_by_the_names_of_their_fields() {
     run_local(&job, &functions, &options, &Arc::default(), &mut output).unwrap();
     assert_eq!(output, b"a\t1\n");
 }
+
+#[test]
+fn a_table_that_is_read_as_lines_gets_a_warning() {
+    let warnings = |job: Job, text: &str| {
+        let dir = folder(&[("in", text.as_bytes())]);
+        job.folder(dir.path()).input("in").warnings().concat()
+    };
+    for (text, cause) in [
+        ("anna,1\nbert,2\n", "in seems to be a table with the separator ,"),
+        ("anna;1,5\r\n", "separator ;"),
+        ("{\"a\":1}\n", "JSON"),
+        ("name\tamount\nanna\t1\n", "header"),
+        ("a\rb\r", "CR alone"),
+    ] {
+        assert!(warnings(Job::new("count"), text).contains(cause), "{text}");
+    }
+    for text in ["", "a,b\t1\nc,d\t2\n", "a\nb\nc, d\n", "anna\tRome\nbert\tOslo\n"] {
+        assert_eq!(warnings(Job::new("count"), text), "");
+    }
+    assert_eq!(warnings(Job::new("sort"), "a,1\n"), "");
+    assert_eq!(warnings(Job::new("count").option("key", "a"), "a,b\n1,2\n"), "");
+}

@@ -147,6 +147,7 @@ impl WorkArgs {
         if job.parts.is_some() && job.functions().is_ok_and(|functions| functions.is_map_only()) {
             note!("--parts has no effect without a reduce function: each map task writes a part");
         }
+        job.warnings().iter().for_each(|warning| note!("warning: {warning}"));
         Ok(job)
     }
 }

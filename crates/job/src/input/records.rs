@@ -40,6 +40,10 @@ impl RecordLines {
         Ok(Self { reader, has_values, line: Cursor::default() })
     }
 
+    pub(crate) fn notes(&self) -> &[String] {
+        self.reader.notes()
+    }
+
     /// Makes the line of the next record.
     fn advance(&mut self) -> io::Result<Option<Pair>> {
         let Some(pair) = self.reader.next_pair()? else { return Ok(None) };

@@ -1,0 +1,68 @@
+//! Notices input that is probably not read as its user expects.
+
+use std::io::Read as _;
+
+use crate::Job;
+use crate::decimal::Decimal;
+use crate::function::{Functions, Map};
+use crate::input::{Content, InputFile};
+
+/// Files of each input, and bytes and lines of each file, that are looked at.
+const FILES: usize = 4;
+const BYTES: u64 = 64 << 10;
+const LINES: usize = 20;
+
+impl Job {
+    /// What the user should know before the job runs, such as that a table will be read as plain
+    /// lines. Looks at the start of the first files of each input; running reports any errors.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let (Ok(functions), Ok(files)) = (self.functions(), self.input_files()) else {
+            return Vec::new();
+        };
+        let warning = |file: &InputFile| {
+            let content = Content::open(&self.folder, file, &functions.input).ok()?;
+            if let Content::Records(records) = &content {
+                return Some(format!("{}: {}", file.name, records.notes().first()?));
+            }
+            let mut start = Vec::new();
+            content.into_reader(file.len).ok()?.take(BYTES).read_to_end(&mut start).ok()?;
+            Some(format!("{} {}", file.name, about(&start, &functions)?))
+        };
+        let inputs = files.chunk_by(|a, b| a.input == b.input).take(FILES);
+        inputs.filter_map(|files| files.iter().take(FILES).find_map(warning)).collect()
+    }
+}
+
+fn about(start: &[u8], functions: &Functions) -> Option<String> {
+    if !start.contains(&b'\n') && start.trim_ascii().contains(&b'\r') {
+        return Some(
+            "ends its lines with CR alone, and is read as one line: use LF or CR LF".into(),
+        );
+    }
+    if !matches!(functions.map, Map::Pairs | Map::Tagged) {
+        return None;
+    }
+    let text = String::from_utf8_lossy(start);
+    let lines: Vec<&str> = text.lines().filter(|it| !it.trim().is_empty()).take(LINES).collect();
+    let remedy = "--key and --value name the columns or fields to read";
+    if text.contains('\t') {
+        let numbers = |line: &str| {
+            line.split('\t').filter(|it| Decimal::parse(it.as_bytes()).is_ok()).count()
+        };
+        let (first, rows) = lines.split_first()?;
+        let has_header =
+            numbers(first) == 0 && !rows.is_empty() && rows.iter().all(|row| numbers(row) > 0);
+        return has_header
+            .then(|| format!("seems to have a header, which is read as data: {remedy}"));
+    }
+    let in_most = |sign| 2 * lines.iter().filter(|line| line.contains(sign)).count() > lines.len();
+    let kind = match lines.first()?.trim_start() {
+        first if first.starts_with('{') || first.starts_with("[{") || first == "[" => "JSON".into(),
+        _ => format!(
+            "a table with the separator {}",
+            [';', '|', ','].into_iter().find(|it| in_most(*it))?
+        ),
+    };
+    Some(format!("seems to be {kind}; it has no tabs, so each whole line is a key: {remedy}"))
+}
