@@ -107,7 +107,7 @@ impl Contexts {
     pub(crate) fn read() -> Result<Self, Problem> {
         let Some(path) = path().filter(|path| path.exists()) else { return Ok(Self::default()) };
         let what = format!("reading {}", path.display());
-        let text = std::fs::read_to_string(&path).map_err(|error| Problem::local(&what, &error))?;
+        let text = atoll_text::read_file(&path).map_err(|error| Problem::local(&what, &error))?;
         toml::from_str(&text).map_err(|error| Problem::local(&what, &error))
     }
 

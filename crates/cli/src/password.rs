@@ -11,9 +11,8 @@ use super::exit::Problem;
 
 /// Returns the first line of a file.
 pub(crate) fn read(path: &Path) -> Result<Secret, Problem> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(4 * BYTES_MAX as u64).read_to_string(&mut text))
+    let text = std::fs::File::open(path)
+        .and_then(|file| atoll_text::read_to_string(file.take(4 * BYTES_MAX as u64)))
         .map_err(|error| Problem::local(format!("reading {}", path.display()), &error))?;
     Ok(Secret::new(text.lines().next().unwrap_or_default()))
 }
@@ -26,4 +25,18 @@ pub(crate) fn prompt(question: &str, flag: &str) -> Result<Secret, Problem> {
     let terminal = Term::stderr();
     let typed = terminal.write_str(question).and_then(|()| terminal.read_secure_line());
     typed.map(Secret::new).map_err(|error| Problem::local("reading the password", &error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_windows_hold_the_same_password() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for bytes in [&b"p w\nmore"[..], b"\xef\xbb\xbfp w\r\n", b"\xff\xfep\0 \0w\0\r\0\n\0"] {
+            std::fs::write(&file, bytes).unwrap();
+            assert!(read(file.path()).unwrap() == Secret::new("p w"));
+        }
+    }
 }

@@ -157,7 +157,7 @@ impl SimArgs {
         options.shell_bug = self.bug;
         if let Some(path) = &self.script {
             let shown = path.display();
-            let text = std::fs::read_to_string(path)
+            let text = atoll_text::read_file(path)
                 .map_err(|error| Problem::local(format!("reading {shown}"), &error))?;
             let script =
                 Script::read(&text).map_err(|error| Problem::usage(format!("{shown}, {error}")))?;

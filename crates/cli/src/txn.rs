@@ -1,7 +1,6 @@
 //! `txn`: a transaction written as text ([`super::txn_text`]) or as JSON. Both forms are
 //! described in `docs/cli.md`.
 
-use std::io::Read as _;
 use std::path::PathBuf;
 
 use atoll_client::{
@@ -174,16 +173,12 @@ impl TxnArgs {
 
     fn text(&self) -> Result<String, Problem> {
         match (&self.transaction, &self.file) {
-            (Some(text), _) => Ok(text.clone()),
-            (None, Some(path)) => std::fs::read_to_string(path)
+            (Some(text), _) => atoll_text::read_to_string(text.as_bytes())
+                .map_err(|e| Problem::local("read of the transaction", &e)),
+            (None, Some(path)) => atoll_text::read_file(path)
                 .map_err(|e| Problem::local(format!("read of {}", path.display()), &e)),
-            (None, None) => {
-                let mut text = String::new();
-                std::io::stdin()
-                    .read_to_string(&mut text)
-                    .map_err(|e| Problem::local("read of standard input", &e))?;
-                Ok(text)
-            }
+            (None, None) => atoll_text::read_to_string(std::io::stdin())
+                .map_err(|e| Problem::local("read of standard input", &e)),
         }
     }
 }

@@ -164,7 +164,7 @@ pub(crate) fn load_flags(flags: &ArgMatches) -> Result<NodeConfig, ConfigError> 
 
 fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
     let refuse = |why: String| ConfigError::File { path: path.to_owned(), why };
-    let text = std::fs::read_to_string(path).map_err(|e| refuse(e.to_string()))?;
+    let text = atoll_text::read_file(path).map_err(|e| refuse(e.to_string()))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| refuse(e.to_string()))?;
     let mut values = BTreeMap::new();
     for (name, value) in table {
