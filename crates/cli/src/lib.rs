@@ -25,6 +25,7 @@ mod expiry;
 mod export;
 mod guard;
 mod import;
+mod input_lines;
 mod job;
 mod keyspace;
 mod lease;

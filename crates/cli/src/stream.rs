@@ -1,7 +1,7 @@
 //! `stream`: manages, writes and reads durable streams. `stream consume` is in `consume.rs`.
 
 use std::ffi::OsString;
-use std::io::{BufRead as _, BufReader, Read as _};
+use std::io::Read as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
@@ -15,6 +15,7 @@ use time::format_description::well_known::Rfc3339;
 use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
+use super::input_lines::LineArgs;
 use super::message::{StreamName, print};
 use super::output::{Format, Printer, note, print_line, table};
 use super::text::{Encoding, TextArgs};
@@ -101,6 +102,8 @@ struct PublishArgs {
     /// Publish each line of standard input as a message
     #[arg(long, conflicts_with = "id")]
     lines: bool,
+    #[command(flatten)]
+    line_options: LineArgs,
     /// Deduplication id; a message with the same id within two minutes is not appended again
     #[arg(long)]
     id: Option<OsString>,
@@ -229,7 +232,8 @@ impl PublishArgs {
             delay_ms: self.delay.map_or(0, millis),
         };
         if self.lines {
-            return publish_lines(&stream, &template, self.at.data.format()).await;
+            return publish_lines(&stream, &template, &self.line_options, self.at.data.format())
+                .await;
         }
         let body = match &self.body {
             Some(body) => encoding.decode(body)?,
@@ -255,23 +259,23 @@ impl PublishArgs {
 async fn publish_lines(
     stream: &Stream,
     template: &NewMessage,
+    options: &LineArgs,
     format: Format,
 ) -> Result<Ended, Problem> {
     const LINES: usize = 500;
     const BYTES: u64 = 1 << 19;
     let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0_u64);
-    let mut input = BufReader::with_capacity(BYTES as usize, std::io::stdin().lock());
+    let mut input = options.open()?;
     loop {
-        let line = input.by_ref().split(b'\n').next().transpose();
-        let line = line.map_err(|e| Problem::local("read of standard input", &e))?;
+        let line = input.next_line()?;
         let is_last = line.is_none();
-        if let Some(line) = line {
+        if let Some(line) = line.filter(|line| input.keeps(line)) {
             let message = NewMessage { body: Bytes::from(line), ..template.clone() };
             bytes += message.cost();
             batch.push(message);
         }
         // The next read may block for any time, as after `tail -f`.
-        let is_drained = !input.buffer().contains(&b'\n');
+        let is_drained = !input.has_line_ready();
         if batch.len() >= LINES || bytes >= BYTES || (is_drained && !batch.is_empty()) {
             count += batch.len() as u64;
             bytes = 0;

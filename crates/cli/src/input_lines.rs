@@ -1,0 +1,53 @@
+//! The lines of standard input, for `stream publish --lines`.
+
+use atoll_text::{Charset, Lines};
+use clap::Args;
+
+use super::exit::Problem;
+use super::output::note;
+
+/// How lines are read.
+#[derive(Args)]
+pub(super) struct LineArgs {
+    /// With --lines: character encoding, for example windows-1252; bytes keeps all bytes but LF
+    /// [default: detect UTF-8 or UTF-16]
+    #[arg(long, value_name = "NAME", requires = "lines", conflicts_with_all = ["body", "id"])]
+    encoding: Option<Charset>,
+    /// With --lines: leave out blank lines
+    #[arg(long, requires = "lines", conflicts_with_all = ["body", "id"])]
+    skip_blank: bool,
+}
+
+/// Reads standard input.
+pub(super) struct InputLines {
+    lines: Lines<'static>,
+    skips_blank: bool,
+    has_warned: bool,
+}
+
+impl LineArgs {
+    pub(super) fn open(&self) -> Result<InputLines, Problem> {
+        let lines = Lines::new(std::io::stdin(), self.encoding.unwrap_or_default());
+        let lines = lines.map_err(|e| Problem::local("read of standard input", &e))?;
+        Ok(InputLines { lines, skips_blank: self.skip_blank, has_warned: false })
+    }
+}
+
+impl InputLines {
+    pub(super) fn next_line(&mut self) -> Result<Option<Vec<u8>>, Problem> {
+        self.lines.next_line().map_err(|e| Problem::local("read of standard input", &e))
+    }
+
+    /// Whether a line becomes a message.
+    pub(super) fn keeps(&mut self, line: &[u8]) -> bool {
+        let is_blank = line.trim_ascii().is_empty();
+        if is_blank && !self.skips_blank && !std::mem::replace(&mut self.has_warned, true) {
+            note!("blank lines become messages too: --skip-blank leaves them out");
+        }
+        !(is_blank && self.skips_blank)
+    }
+
+    pub(super) fn has_line_ready(&self) -> bool {
+        self.lines.has_line_ready()
+    }
+}
