@@ -9,6 +9,7 @@ use atoll_client::{
 };
 use clap::Args;
 use serde::Deserialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::connect::DataArgs;
@@ -41,7 +42,7 @@ pub struct TxnArgs {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Script {
-    #[serde(default)]
+    #[serde(default, alias = "if")]
     compare: Vec<Condition>,
     #[serde(default)]
     then: Vec<Step>,
@@ -49,19 +50,30 @@ struct Script {
     otherwise: Vec<Step>,
 }
 
-/// A key or a value: text, or `{"base64": "..."}`.
+/// A key or a value: text, a number or boolean as it is written, or `{"base64": "..."}`.
 #[derive(Deserialize)]
-#[serde(untagged)]
-enum Text {
-    Plain(String),
-    Encoded { base64: String },
+struct Text(Box<RawValue>);
+
+#[derive(Deserialize)]
+struct Encoded {
+    base64: String,
 }
 
 impl Text {
     fn bytes(self) -> Result<Bytes, Problem> {
-        match self {
-            Self::Plain(text) => Ok(Bytes::from(text)),
-            Self::Encoded { base64 } => Encoding::Base64.decode(&base64),
+        let json = self.0.get();
+        let refuse = |why: &dyn std::fmt::Display| {
+            Problem::usage(format!("invalid transaction: {json:.60} is no key or value: {why}"))
+        };
+        match json.as_bytes() {
+            [b'"', ..] => {
+                serde_json::from_str::<String>(json).map(Bytes::from).map_err(|e| refuse(&e))
+            }
+            [b'{' | b'[' | b'n', ..] => match serde_json::from_str::<Encoded>(json) {
+                Ok(encoded) if json.starts_with('{') => Encoding::Base64.decode(encoded.base64),
+                _ => Err(refuse(&r#"use a string, a number, true, false or {"base64": "..."}"#)),
+            },
+            written => Ok(Bytes::copy_from_slice(written)),
         }
     }
 }
@@ -83,9 +95,9 @@ struct Condition {
 #[derive(Deserialize, Default, Clone, Copy)]
 enum Op {
     #[default]
-    #[serde(rename = "=")]
+    #[serde(rename = "=", alias = "==")]
     Equal,
-    #[serde(rename = "!=")]
+    #[serde(rename = "!=", alias = "<>")]
     NotEqual,
     #[serde(rename = "<")]
     Less,
@@ -96,8 +108,17 @@ enum Op {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "lowercase")]
 enum Step {
-    Put { key: Text, value: Text, keyspace: Option<String> },
-    Publish { stream: Text, message: Text, keyspace: Option<String> },
+    Put {
+        key: Text,
+        value: Text,
+        keyspace: Option<String>,
+    },
+    Publish {
+        stream: Text,
+        message: Text,
+        keyspace: Option<String>,
+    },
+    #[serde(alias = "del")]
     Delete(Range),
     Get(Range),
 }

@@ -70,8 +70,9 @@ pub(super) fn build(text: &str, home: &Keyspace) -> Result<Txn, Problem> {
             |why: String| Problem::usage(format!("line {number} of the transaction: {why}"));
         let words = words(line).map_err(refuse)?;
         let [first, rest @ ..] = &words[..] else { continue };
-        let heading = match (&first[..], rest) {
-            (b"compare", []) => Some(Part::Compare),
+        let first = &Bytes::from(first.to_ascii_lowercase());
+        let heading = match (first.strip_suffix(b":").unwrap_or(first), rest) {
+            (b"compare" | b"if", []) => Some(Part::Compare),
             (b"then", []) => Some(Part::Then),
             (b"else", []) => Some(Part::Else),
             _ => None,
@@ -124,8 +125,8 @@ fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
         (b"missing", [key]) => Ok(about(key, Relation::Equal, CompareTarget::Version(0))),
         (b"value" | b"version" | b"create_revision" | b"mod_revision", [key, sign, than]) => {
             let relation = match &sign[..] {
-                b"=" => Relation::Equal,
-                b"!=" => Relation::NotEqual,
+                b"=" | b"==" => Relation::Equal,
+                b"!=" | b"<>" => Relation::NotEqual,
                 b"<" => Relation::Less,
                 b">" => Relation::Greater,
                 _ => return Err(format!("{:?} is not one of =, !=, <, >", show(sign))),
@@ -160,7 +161,7 @@ fn step(kind: &Bytes, rest: &[Bytes], txn: Txn) -> Result<Txn, String> {
         }
         (b"put", [key, value]) => Ok(txn.put(key.clone(), value.clone())),
         (b"get", of) => Ok(txn.range(keys(of)?)),
-        (b"delete", of) => {
+        (b"delete" | b"del", of) => {
             check_delete(of)?;
             Ok(txn.delete(keys(of)?))
         }
@@ -185,8 +186,10 @@ pub(super) fn check_delete(range: &[Bytes]) -> Result<(), String> {
 fn keys(words: &[Bytes]) -> Result<Keys, String> {
     match words {
         [key] => Ok(Keys::one(key.clone())),
-        [prefix, key] if prefix == "prefix" => Ok(Keys::prefix(key.clone())),
-        [from, first, to, end] if from == "from" && to == "to" => {
+        [prefix, key] if prefix.eq_ignore_ascii_case(b"prefix") => Ok(Keys::prefix(key.clone())),
+        [from, first, to, end]
+            if from.eq_ignore_ascii_case(b"from") && to.eq_ignore_ascii_case(b"to") =>
+        {
             Ok(Keys::between(first.clone(), end.clone()))
         }
         _ => Err("get and delete take KEY, prefix KEY, or from KEY to KEY".to_owned()),
@@ -205,7 +208,13 @@ fn words(line: &str) -> Result<Vec<Bytes>, String> {
                 rest.next();
                 words.push(quoted(&mut rest)?);
             }
-            Some(_) => {
+            Some(&first) => {
+                if is_other_quote(first) && is_closed(&rest.clone().skip(1).collect::<String>()) {
+                    return Err(format!(
+                        "{first} does not quote a word: use \"word\", or \"{first}word{first}\" \
+                         if it is part of the word"
+                    ));
+                }
                 let mut word = String::new();
                 while let Some(c) = rest.next_if(|c| !c.is_whitespace() && *c != '"') {
                     word.push(c);
@@ -217,6 +226,17 @@ fn words(line: &str) -> Result<Vec<Bytes>, String> {
             }
         }
     }
+}
+
+/// Whether such a quote follows before any comment or double quote.
+fn is_closed(rest: &str) -> bool {
+    let code = rest.split(" #").next().and_then(|code| code.split('"').next());
+    code.is_some_and(|code| code.contains(is_other_quote))
+}
+
+/// Quotes of shells and word processors.
+fn is_other_quote(c: char) -> bool {
+    "'`‘’‚“”„«»".contains(c)
 }
 
 fn quoted(rest: &mut impl Iterator<Item = char>) -> Result<Bytes, String> {
@@ -268,6 +288,14 @@ mod tests {
         for bad in [r#"put "a"#, r#"put a"b""#, r#"put "\q""#, r#"put "\x4""#] {
             assert!(split(bad).is_err(), "{bad} was accepted");
         }
+    }
+
+    #[test]
+    fn other_quotes_are_refused() {
+        for line in ["missing 'job'", "missing “job”", "put a „b c“", "put a ‘b’ # c"] {
+            assert!(split(line).unwrap_err().contains("does not quote a word"), "{line}");
+        }
+        assert_eq!(split(r#"it's "'a'" '90s # it's"#).unwrap(), [&b"it's"[..], b"'a'", b"'90s"]);
     }
 
     #[test]
