@@ -115,7 +115,9 @@ fn gather(
     let mut config = NodeConfig::default();
     let given = |name: &str| {
         let flag = || flags.get_one::<String>(name).map(|v| (v.clone(), Source::Flag));
-        let variable = || environment(&variable(name)).map(|v| (v, Source::Variable));
+        // A file of variables from Windows leaves a carriage return.
+        let trimmed = |value: String| (value.trim_end_matches('\r').to_owned(), Source::Variable);
+        let variable = || environment(&variable(name)).map(trimmed);
         let file = || file.get(name).map(|v| (v.clone(), Source::File(path.to_owned())));
         flag().or_else(variable).or_else(file)
     };
@@ -167,22 +169,37 @@ fn read_file(path: &Path) -> Result<BTreeMap<String, String>, ConfigError> {
     let text = atoll_text::read_file(path).map_err(|e| refuse(e.to_string()))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| refuse(e.to_string()))?;
     let mut values = BTreeMap::new();
-    for (name, value) in table {
+    for (written, value) in table {
+        let name = written.to_ascii_lowercase().replace('-', "_");
         if !SETTINGS.iter().map(|s| s.name).chain(deprecated::names()).any(|known| known == name) {
-            return Err(refuse(format!("there is no setting {name:?}")));
+            let hint = if value.is_table() { "; the file has no sections" } else { "" };
+            return Err(refuse(format!("there is no setting {written:?}{hint}")));
         }
-        let value = match value {
-            toml::Value::String(text) => text,
-            toml::Value::Integer(n) => n.to_string(),
-            toml::Value::Boolean(b) => b.to_string(),
-            other => {
-                let kind = other.type_str();
-                return Err(refuse(format!("{name} is a {kind}, not a string, number or boolean")));
+        let is_list = SETTINGS.iter().any(|s| s.name == name && s.allowed.contains("by commas"));
+        let text = match value {
+            toml::Value::Array(items) if is_list => {
+                items.into_iter().map(text_of).collect::<Result<Vec<_>, _>>().map(|it| it.join(","))
             }
+            value => text_of(value),
         };
-        values.insert(name, value);
+        let text = text.map_err(|kind| {
+            refuse(format!("{name} takes no {kind}: use a string, number or boolean"))
+        })?;
+        if values.insert(name.clone(), text).is_some() {
+            return Err(refuse(format!("{name} is given twice")));
+        }
     }
     Ok(values)
+}
+
+/// Fails with the name of the value's type.
+fn text_of(value: toml::Value) -> Result<String, &'static str> {
+    match value {
+        toml::Value::String(text) => Ok(text),
+        toml::Value::Integer(n) => Ok(n.to_string()),
+        toml::Value::Boolean(b) => Ok(b.to_string()),
+        other => Err(other.type_str()),
+    }
 }
 
 /// Checks constraints between settings and fills in derived values.

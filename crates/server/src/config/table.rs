@@ -312,13 +312,12 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "error, warn, info, debug, trace, or a filter such as atoll_node=debug,info",
         "Log level or filter.",
         |c, v| {
-            v.parse::<tracing_subscriber::filter::Targets>().map_err(|e| e.to_string())?;
-            v.clone_into(&mut c.log_level);
+            c.log_level = value::log_filter(v)?;
             Ok(())
         },
     ),
     setting("log_format", Some("text"), "text or json", "Log output format.", |c, v| {
-        c.log_format = match v {
+        c.log_format = match v.trim().to_ascii_lowercase().as_str() {
             "text" => LogFormat::Text,
             "json" => LogFormat::Json,
             _ => return Err("it is neither text nor json".to_owned()),
@@ -562,7 +561,8 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Folders that MapReduce jobs may read and write on this node. If empty, it runs only jobs \
          over keyspaces.",
         |c, v| {
-            c.job_folders = v.split(',').filter(|v| !v.is_empty()).map(PathBuf::from).collect();
+            c.job_folders =
+                v.split(',').map(str::trim).filter(|v| !v.is_empty()).map(PathBuf::from).collect();
             let relative = c.job_folders.iter().find(|folder| folder.is_relative());
             relative.map_or(Ok(()), |folder| Err(format!("{} is relative", folder.display())))
         },

@@ -101,6 +101,37 @@ fn old_names_work_with_a_warning_and_removed_settings_are_ignored() {
 }
 
 #[test]
+fn usual_spellings_are_accepted_or_refused_with_the_cause() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load = |text: &str| {
+        let wide = format!("\u{feff}{text}").replace('\n', "\r\n");
+        std::fs::write(&file, wide.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>())
+            .unwrap();
+        let args = [&NEEDED[..], &["--config", file.path().to_str().unwrap()]].concat();
+        load_with(&args, &[("ATOLL_ZONE", "a\r")])
+    };
+    let config = load(
+        "Log-Level = 'WARNING, mio, atoll_node = Debug'\njob_folders = ['/a', '/b']\n\
+         job_programs = 'Yes'\nlisten = 7000\nlog_format = 'JSON'",
+    );
+    let config = config.unwrap();
+    assert_eq!((&*config.log_level, &*config.zone), ("warn,mio,atoll_node=debug", "a"));
+    assert_eq!(config.job_folders, [Path::new("/a"), Path::new("/b")]);
+    assert_eq!((config.job_programs, &*config.listen), (true, "127.0.0.1:7000"));
+    assert_eq!(config.log_format, LogFormat::Json);
+    for (text, cause) in [
+        ("log_level = 'verbose'", "\"verbose\" names no level"),
+        ("listen = 'http://localhost:1'", "an address has no http://"),
+        ("zone = ['a']", "zone takes no array"),
+        ("[node]\nzone = 'a'", "the file has no sections"),
+        ("job_slots = 1\njob-slots = 2", "job_slots is given twice"),
+    ] {
+        let error = load(text).unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
+
+#[test]
 fn a_bootstrap_list_is_the_same_in_any_order() {
     let a: Bootstrap = "2=b:7400/7401, 1=a:7400/7401/7402,3=[::1]:1/2".parse().unwrap();
     let b: Bootstrap = "1=a:7400/7401/7402,3=[::1]:1/2,2=b:7400/7401".parse().unwrap();
@@ -125,7 +156,8 @@ fn documentation_matches_the_table() {
          (`ATOLL_PEER_LISTEN`), its key in `atoll.toml` or the file named by `--config` or\n\
          `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \
          times as\n\
-         `200ms`, `10s`, `5m`.\n\n\
+         `200ms`, `10s`, `5m`; `1.5Gi`, `1m30s` and `5 minutes` work too. In the file, a\n\
+         list may be an array, and a key may be spelled like its flag.\n\n\
          | setting | default | allowed | description |\n|---|---|---|---|\n",
     );
     for s in SETTINGS {
