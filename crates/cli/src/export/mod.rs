@@ -13,7 +13,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Map, Value};
 
-use self::source::{Record, Source, WithTimes};
+use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
 use super::connect::DataArgs;
 use super::data::RangeArgs;
@@ -90,7 +90,7 @@ impl ExportArgs {
                 );
             }
             if binary > 0 {
-                note!("{binary} of them are not UTF-8: import them with --encoding bytes");
+                note!("{binary} of them are not UTF-8: their rows have the atoll_type bytes");
             }
         }
         Ok(Ended::Success)
@@ -147,7 +147,7 @@ impl ExportArgs {
     /// Writes one file. Returns the number of keys and the number of rows that are not UTF-8.
     async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<(u64, u64), Problem> {
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
-        let is_plain = format != FileFormat::Jsonl && source.is_plain().await?;
+        let is_plain = format != FileFormat::Jsonl && source.is_plain(self.text.encoding()).await?;
         let target = Target::open(file)?;
         let is_temporary = target.is_temporary();
         let encoding = self.text.encoding();
@@ -205,9 +205,12 @@ impl Sink {
             let (key, value) = (encoding.show(key), encoding.show(value));
             return self.write_row([key.as_bytes(), value.as_bytes()], attributes(*kind));
         }
-        let is_text = |bytes: &[u8]| std::str::from_utf8(bytes).is_ok();
-        self.binary += u64::from(!is_text(key) || !is_text(value));
-        self.write_row([key, value], attributes(*kind))
+        let [time, mut kind] = attributes(*kind);
+        if !is_text([key, value]) {
+            self.binary += 1;
+            kind = format!("{kind} {}", Kind::BYTES).trim_start().to_owned();
+        }
+        self.write_row([key, value], [time, kind])
     }
 
     fn write_row(&mut self, [key, value]: [&[u8]; 2], [time, kind]: [String; 2]) -> io::Result<()> {

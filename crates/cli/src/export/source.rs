@@ -3,6 +3,8 @@
 use atoll_client::{Bytes, Failure, Keys, Keyspace, Listing, Scan, SnapshotKeyspace};
 use atoll_text::record::Kind;
 
+use crate::text::Encoding;
+
 /// A key, a value, and what they are.
 pub(super) type Record = (Bytes, Bytes, Kind);
 
@@ -12,8 +14,8 @@ pub(super) type WithTimes = fn(Scan) -> Scan;
 /// Values, then counters, then the elements of sets.
 pub(super) struct Source {
     values: Scan,
-    /// The same keys at the same moment, without values; `None` in a leaderless keyspace.
-    keys: Option<Scan>,
+    /// The same keys at the same moment; `None` in a leaderless keyspace.
+    again: Option<Scan>,
     collections: Option<(Listing<i128>, Listing<Bytes>)>,
     /// Keys on leases that were returned without a time.
     pub(super) leased: u64,
@@ -22,24 +24,27 @@ pub(super) struct Source {
 impl Source {
     pub(super) fn strict(keyspace: &SnapshotKeyspace, keys: &Keys, with_times: WithTimes) -> Self {
         let scan = || with_times(keyspace.scan(keys.clone()));
-        Self { values: scan(), keys: Some(scan().keys_only()), collections: None, leased: 0 }
+        Self { values: scan(), again: Some(scan()), collections: None, leased: 0 }
     }
 
     pub(super) fn leaderless(keyspace: &Keyspace, keys: &Keys) -> Self {
         let collections = Some((keyspace.counters(keys.clone()), keyspace.sets(keys.clone())));
         Self {
             values: keyspace.scan(keys.clone()).with_expiry(),
-            keys: None,
+            again: None,
             collections,
             leased: 0,
         }
     }
 
-    /// Whether all records are known to be plain values. Reads all keys if they are.
-    pub(super) async fn is_plain(&mut self) -> Result<bool, Failure> {
-        let Some(mut keys) = self.keys.take() else { return Ok(false) };
-        while let Some(kv) = keys.next().await? {
-            if keys.expires_at(&kv.key).is_some() {
+    /// Whether all records are known to be plain values that need no mark as bytes in `encoding`.
+    /// Reads all records if they are.
+    pub(super) async fn is_plain(&mut self, encoding: Encoding) -> Result<bool, Failure> {
+        let Some(scan) = self.again.take() else { return Ok(false) };
+        let is_raw = encoding == Encoding::Plain;
+        let mut scan = if is_raw { scan } else { scan.keys_only() };
+        while let Some(kv) = scan.next().await? {
+            if scan.expires_at(&kv.key).is_some() || is_raw && !is_text([&kv.key, &kv.value]) {
                 return Ok(false);
             }
         }
@@ -63,4 +68,9 @@ impl Source {
         let record = |(key, element)| (key, element, Kind::Element);
         Ok(sets.next_page().await?.map(|page| page.into_iter().map(record).collect()))
     }
+}
+
+/// Whether a key and its value are UTF-8.
+pub(super) fn is_text(pair: [&[u8]; 2]) -> bool {
+    pair.iter().all(|bytes| std::str::from_utf8(bytes).is_ok())
 }

@@ -24,10 +24,15 @@ impl Kind {
     /// The names of the fields.
     pub const FIELDS: [&str; 2] = ["atoll_expires_at", "atoll_type"];
 
+    /// Ends the type of a row whose key or value is not text, so that it needs no encoding.
+    pub const BYTES: &str = "bytes";
+
     /// Parses the texts of the fields.
     pub(super) fn parse(texts: [&[u8]; 2]) -> Result<Self, String> {
         let [time_field, type_field] = Self::FIELDS;
-        match texts.map(<[u8]>::trim_ascii) {
+        let [time, kind] = texts.map(<[u8]>::trim_ascii);
+        let kind = kind.strip_suffix(Self::BYTES.as_bytes()).unwrap_or(kind);
+        match [time, kind.trim_ascii()] {
             [b"", b""] => Ok(Self::Value),
             [b"", b"counter"] => Ok(Self::Counter),
             [b"", b"set"] => Ok(Self::Element),
@@ -40,7 +45,7 @@ impl Kind {
             },
             [_, b"counter" | b"set"] => Err(format!("counters and sets take no {time_field}")),
             [_, other] => Err(format!(
-                "{type_field} is \"{}\", not counter, set or empty",
+                "{type_field} is \"{}\", not counter, set, bytes or empty",
                 other.escape_ascii()
             )),
         }

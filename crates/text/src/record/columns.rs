@@ -196,8 +196,17 @@ impl Columns {
             Some(column) => self.value_of(&row, column, input, fields, "value")?,
             None => self.whole(&row, input)?,
         };
-        let texts = self.kind.map(|column| column.and_then(|it| row.get(it)).unwrap_or_default().0);
-        Ok(Some((key, value, Kind::parse(texts).map_err(|why| input.refuse(why))?)))
+        let kind = Kind::parse(self.attributes(&row)).map_err(|why| input.refuse(why))?;
+        Ok(Some((key, value, kind)))
+    }
+
+    fn attributes<'r>(&self, row: &'r Row) -> [&'r [u8]; 2] {
+        self.kind.map(|column| column.and_then(|it| row.get(it)).unwrap_or_default().0)
+    }
+
+    fn check_text(&self, row: &Row, text: &[u8], input: &TextInput) -> Result<(), TextError> {
+        let is_bytes = self.attributes(row)[1].trim_ascii().ends_with(Kind::BYTES.as_bytes());
+        if is_bytes { Ok(()) } else { input.check_text(text) }
     }
 
     fn value_of(
@@ -213,7 +222,7 @@ impl Columns {
             let text = String::from_utf8_lossy(text.trim_ascii());
             return decode(&text).map_err(|why| input.refuse(why));
         }
-        input.check_text(text)?;
+        self.check_text(row, text, input)?;
         let trimmed = text.trim_ascii();
         let has_spaces = trimmed.len() < text.len() && !is_quoted;
         match fields.spaces {
@@ -232,7 +241,7 @@ impl Columns {
     fn whole(&self, row: &Row, input: &TextInput) -> Result<Bytes, TextError> {
         let mut object = Map::new();
         for (name, (value, _)) in self.names.iter().zip(row.values()) {
-            input.check_text(value)?;
+            self.check_text(row, value, input)?;
             // Spreadsheets may write an empty, unnamed last column.
             if !name.is_empty() || !value.is_empty() {
                 match std::str::from_utf8(value) {
