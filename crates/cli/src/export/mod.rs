@@ -39,6 +39,10 @@ pub struct ExportArgs {
     /// File format [default: from the file extension, otherwise jsonl]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
+    /// In CSV and TSV, put ' before text that a spreadsheet would take for a formula; import keeps
+    /// the '
+    #[arg(long, conflicts_with_all = ["hex", "base64"])]
+    escape_formulas: bool,
     /// Let keys on leases expire when their lease would end without renewal
     #[arg(long)]
     lease_times: bool,
@@ -57,9 +61,18 @@ struct Sink {
     encoding: Encoding,
     /// Whether a table has only the columns `key` and `value`.
     is_plain: bool,
+    escapes_formulas: bool,
+    counts: Counts,
+}
+
+/// What one file has.
+#[derive(Clone, Copy, Default)]
+struct Counts {
     count: u64,
     /// Rows whose key or value is not UTF-8.
     binary: u64,
+    /// Keys and values that a spreadsheet would evaluate.
+    formulas: u64,
 }
 
 impl ExportArgs {
@@ -74,7 +87,8 @@ impl ExportArgs {
         let sources = self.sources(&client, &names, &keys).await?;
         let is_one = files.len() == 1;
         for ((keyspace, file), mut source) in files.into_iter().zip(sources) {
-            let (count, binary) = self.write(&mut source, file.as_deref()).await?;
+            let Counts { count, binary, formulas } =
+                self.write(&mut source, file.as_deref()).await?;
             match is_one {
                 true => note!("{count} keys exported"),
                 false => note!("{count} keys of keyspace {keyspace} exported"),
@@ -87,6 +101,14 @@ impl ExportArgs {
                 note!(
                     "{} of them are on leases and won't expire after an import: use --lease-times",
                     source.leased
+                );
+            }
+            if formulas > 0 && self.escape_formulas {
+                note!("{formulas} cells that looked like formulas now begin with '");
+            } else if formulas > 0 {
+                note!(
+                    "warning: a spreadsheet would run {formulas} cells as formulas: use \
+                     --escape-formulas for a file that is opened in one"
                 );
             }
             if binary > 0 {
@@ -144,14 +166,18 @@ impl ExportArgs {
         Ok(names.iter().map(file).collect())
     }
 
-    /// Writes one file. Returns the number of keys and the number of rows that are not UTF-8.
-    async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<(u64, u64), Problem> {
+    /// Writes one file.
+    async fn write(&self, source: &mut Source, file: Option<&Path>) -> Result<Counts, Problem> {
         let format = self.format.or(file.and_then(FileFormat::of)).unwrap_or(FileFormat::Jsonl);
+        if self.escape_formulas && format == FileFormat::Jsonl {
+            return Err(Problem::usage("--escape-formulas needs the format csv or tsv"));
+        }
         let is_plain = format != FileFormat::Jsonl && source.is_plain(self.text.encoding()).await?;
         let target = Target::open(file)?;
         let is_temporary = target.is_temporary();
         let encoding = self.text.encoding();
-        let mut sink = Sink { target, format, encoding, is_plain, count: 0, binary: 0 };
+        let (escapes_formulas, counts) = (self.escape_formulas, Counts::default());
+        let mut sink = Sink { target, format, encoding, is_plain, escapes_formulas, counts };
         if is_temporary {
             tokio::select! {
                 written = sink.write_all(source) => written?,
@@ -163,9 +189,9 @@ impl ExportArgs {
             // No signal handler, so that a signal ends the process even during a blocked write.
             sink.write_all(source).await?;
         }
-        let Sink { target, count, binary, .. } = sink;
+        let Sink { target, counts, .. } = sink;
         target.finish()?;
-        Ok((count, binary))
+        Ok(counts)
     }
 }
 
@@ -183,8 +209,8 @@ impl Sink {
             for record in &page {
                 self.write(record).map_err(|e| self.target.failed(&e))?;
             }
-            self.count += page.len() as u64;
-            bar.set_position(self.count);
+            self.counts.count += page.len() as u64;
+            bar.set_position(self.counts.count);
         }
         bar.finish_and_clear();
         Ok(())
@@ -207,10 +233,19 @@ impl Sink {
         }
         let [time, mut kind] = attributes(*kind);
         if !is_text([key, value]) {
-            self.binary += 1;
+            self.counts.binary += 1;
             kind = format!("{kind} {}", Kind::BYTES).trim_start().to_owned();
         }
-        self.write_row([key, value], [time, kind])
+        let [key, value] = [key, value].map(|cell| {
+            let is_formula = is_formula(cell);
+            self.counts.formulas += u64::from(is_formula);
+            if is_formula && self.escapes_formulas {
+                [b"'", &cell[..]].concat().into()
+            } else {
+                cell.clone()
+            }
+        });
+        self.write_row([&key, &value], [time, kind])
     }
 
     fn write_row(&mut self, [key, value]: [&[u8]; 2], [time, kind]: [String; 2]) -> io::Result<()> {
@@ -218,6 +253,18 @@ impl Sink {
             return write_row(&mut self.target, self.format, [key, value]);
         }
         write_row(&mut self.target, self.format, [key, value, time.as_bytes(), kind.as_bytes()])
+    }
+}
+
+/// Whether a spreadsheet would evaluate a cell. A number with a sign is only a number.
+fn is_formula(cell: &[u8]) -> bool {
+    match cell.trim_ascii_start() {
+        [b'+' | b'-', rest @ ..] => {
+            let text = String::from_utf8_lossy(rest).replace(',', ".");
+            !text.is_empty() && !text.parse::<f64>().is_ok_and(f64::is_finite)
+        }
+        [b'=' | b'@', ..] => true,
+        _ => false,
     }
 }
 
