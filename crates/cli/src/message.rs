@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::connect::DataArgs;
 use super::exit::Problem;
-use super::output::{Format, Printer};
+use super::output::{Format, Printer, stdout_is_terminal};
 use super::text::{Encoding, TextArgs};
 
 /// Selects a stream.
@@ -33,7 +33,8 @@ impl StreamName {
     }
 }
 
-/// Prints one message: only the body in table format, all fields in JSON.
+/// Prints one message: only the body in table format, all fields in JSON. A terminal gets
+/// control characters escaped.
 pub(super) fn print(
     printer: &mut Printer,
     message: &Message,
@@ -42,7 +43,7 @@ pub(super) fn print(
 ) -> Result<(), Problem> {
     if format == Format::Table {
         return match encoding {
-            Encoding::Plain => {
+            Encoding::Plain if !stdout_is_terminal() => {
                 printer.bytes(&message.body)?;
                 printer.bytes(b"\n")
             }

@@ -1,6 +1,7 @@
 //! Command output as tables or JSON: data on standard output, messages on standard error.
 
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
+use std::sync::LazyLock;
 
 use atoll_client::KeyValue;
 use clap::ValueEnum;
@@ -44,7 +45,26 @@ pub fn write_shown(text: std::fmt::Arguments<'_>) {
 
 /// Implementation of [`note!`].
 pub fn write_note(text: std::fmt::Arguments<'_>) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let text = text.to_string();
+    let _ =
+        writeln!(io::stderr(), "{}", if io::stderr().is_terminal() { inert(&text) } else { text });
+}
+
+/// Text of others for standard output: on a terminal, control characters are escaped.
+pub(crate) fn printable(text: &str) -> String {
+    if stdout_is_terminal() { inert(text) } else { text.to_owned() }
+}
+
+/// Escapes the control characters other than newline and tab.
+fn inert(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c.is_control() && !matches!(c, '\n' | '\t') {
+            true => shown += &atoll_text::escaped(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            false => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// Creates a table with the common style.
@@ -74,7 +94,8 @@ pub(crate) fn cell(value: &[u8], encoding: Encoding) -> (String, bool) {
 }
 
 pub(crate) fn stdout_is_terminal() -> bool {
-    io::stdout().is_terminal()
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+    *IS_TERMINAL
 }
 
 /// Standard output, buffered.
@@ -130,6 +151,11 @@ pub(crate) fn id_json(id: u64) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn escape_sequences_are_shown_and_lines_kept() {
+        assert_eq!(inert("ü\x1b[2J\r\u{9b}\ta\n"), "ü\\x1b[2J\\r\\xc2\\x9b\ta\n");
+    }
 
     #[test]
     fn long_values_are_truncated_and_show_their_size() {

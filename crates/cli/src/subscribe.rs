@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, print_line};
+use super::output::{Format, note, print_line, printable};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll sub`.
@@ -65,7 +65,7 @@ fn show(message: &SubjectMessage, format: Format, encoding: Encoding) -> String 
         true => String::new(),
         false => format!("  (reply to {})", message.reply),
     };
-    format!("{}  {}{headers}{reply}", message.subject, encoding.show(&message.payload))
+    printable(&format!("{}  {}{headers}{reply}", message.subject, encoding.show(&message.payload)))
 }
 
 /// Escapes control characters, which a terminal would interpret.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, Printer, note, print_line, table};
+use crate::output::{Format, Printer, note, print_line, printable, table};
 
 use super::run::{Progress, wait_reason};
 
@@ -68,7 +68,7 @@ impl StatusArgs {
                 note!("waiting: {why}");
             }
             for (name, total) in job.counters() {
-                print_line(format_args!("{name}\t{total}"))?;
+                print_line(format_args!("{}\t{total}", printable(&name)))?;
             }
             if !job.record.error.is_empty() {
                 note!("{}", job.record.error);
@@ -98,17 +98,17 @@ impl LogsArgs {
             return printer.flush().map(|()| Ended::Success);
         }
         for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_selected(*task)) {
-            let (node, error) = (fail.node, &fail.error);
+            let (node, error) = (fail.node, printable(&fail.error));
             printer.line(format_args!("{task}, failure {} on node {node}: {error}", number + 1))?;
-            printer.bytes(fail.log.as_bytes())?;
+            printer.bytes(printable(&fail.log).as_bytes())?;
         }
         for (task, (done, _)) in job.done.iter().filter(|(task, _)| is_selected(**task)) {
             for record in &done.skipped {
-                printer.line(format_args!("{task} skipped a {record}"))?;
+                printer.line(format_args!("{task} skipped a {}", printable(record)))?;
             }
             if !done.log.is_empty() {
                 printer.line(format_args!("{task} on node {}:", done.node))?;
-                printer.bytes(done.log.as_bytes())?;
+                printer.bytes(printable(&done.log).as_bytes())?;
             }
         }
         printer.flush()?;
@@ -140,12 +140,12 @@ fn show(jobs: &[(JobId, JobState)], format: Format) -> Result<(), Problem> {
         nodes.dedup();
         rows.add_row([
             id.to_string(),
-            job.record.job.to_string(),
+            printable(&job.record.job.to_string()),
             job.record.phase.to_string(),
             format!("{}/{}", maps.0, maps.1),
             format!("{}/{}", reduces.0, reduces.1),
             nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(" "),
-            job.record.job.output.clone().unwrap_or_default(),
+            printable(job.record.job.output.as_deref().unwrap_or_default()),
         ]);
     }
     print_line(rows)
