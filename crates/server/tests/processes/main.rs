@@ -54,6 +54,7 @@ mod split;
 mod start;
 mod streams;
 mod subjects;
+mod text_files;
 mod tls;
 mod torture;
 mod tours;

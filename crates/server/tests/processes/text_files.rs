@@ -1,0 +1,120 @@
+//! Users' files and text through the commands, on one node.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use atoll_client::{Job, Keys, Task};
+
+use crate::harness::{Cluster, Turn, command, done, not_checked};
+use crate::jobs::{after_gate, open_gate, reaches};
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Runs a command with this standard input, and returns its standard output.
+fn piped(cluster: &Cluster, args: &[&str], input: &[u8]) -> String {
+    let path = cluster.folder().join("input");
+    fs::write(&path, input).expect("a file");
+    let mut command = command(cluster.folder());
+    command.args(args).arg(format!("--endpoints={}", cluster.endpoints()));
+    let ended = command.stdin(File::open(path).expect("the file")).output().expect("it runs");
+    assert!(ended.status.success(), "{args:?}: {}", String::from_utf8_lossy(&ended.stderr));
+    String::from_utf8(ended.stdout).expect("text")
+}
+
+/// As PowerShell writes it.
+fn wide(text: &str) -> Vec<u8> {
+    let text = format!("\u{feff}{text}").replace('\n', "\r\n");
+    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_and_lines_are_read_as_windows_writes_them() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    piped(&cluster, &["txn"], br#"{"then": [{"put": {"key": "a", "value": 1.50}}]}"#);
+    let text = wide("If:\n  value a == 1.50\nTHEN\n  Get a\n");
+    assert_eq!(piped(&cluster, &["txn"], &text), "a = 1.50\n");
+
+    done(&cluster, &["stream", "create", "s"]).await;
+    let publish = ["stream", "publish", "s", "--lines"];
+    piped(&cluster, &publish, &wide("ä\n\n"));
+    piped(&cluster, &[&publish[..], &["--skip-blank"]].concat(), b"\r\nb\r\n \r\n");
+    piped(&cluster, &[&publish[..], &["--encoding=bytes"]].concat(), b"\x1b[31m\r\n");
+    assert_eq!(piped(&cluster, &["stream", "read", "s"], b""), "ä\n\nb\n\x1b[31m\r\n");
+
+    let binary = env!("CARGO_BIN_EXE_atoll");
+    let read = format!("'{binary}' stream read s --endpoints={}", cluster.endpoints());
+    let mut script = Command::new("script");
+    match script.args(["-qec", &read, "/dev/null"]).stdin(Stdio::null()).output() {
+        Ok(ended) if cfg!(target_os = "linux") => {
+            let shown = String::from_utf8_lossy(&ended.stdout);
+            assert!(shown.contains("\\x1b[31m\\r") && !shown.contains('\x1b'), "{shown:?}");
+        }
+        _ => not_checked("output on a terminal needs script of util-linux"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exports_are_imported_without_flags_and_formulas_are_reported() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let keyspace = cluster.client(TIMEOUT).await.keyspace("default");
+    let pairs: [(&str, &[u8]); 3] = [("a", b"=1+1"), ("b", b"-1.5"), ("c", b"\0\xff\r")];
+    for (key, value) in pairs {
+        keyspace.put(key, value).await.expect("a put");
+    }
+    for format in ["jsonl", "csv", "tsv"] {
+        let said = done(&cluster, &["export", "saved", "--format", format]).await;
+        assert_eq!(said.contains("run 1 cells as formulas"), format != "jsonl", "{said}");
+        keyspace
+            .delete_range(Keys::from("a"), atoll_client::Previous::Drop)
+            .await
+            .expect("it works");
+        done(&cluster, &["import", "saved"]).await;
+        for (key, value) in pairs {
+            assert_eq!(keyspace.get(key).await.expect("a get").expect("a key").value, value);
+        }
+    }
+    let args = ["export", "--format=csv", "--escape-formulas", "--from=a", "--to=c"];
+    assert_eq!(piped(&cluster, &args, b""), "key,value\na,'=1+1\nb,-1.5\n");
+
+    fs::create_dir_all(cluster.folder().join("volume/lost+found")).expect("a folder");
+    done(&cluster, &["backup", "create", "volume"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_on_nodes_read_tables_and_logs_that_grow() {
+    let _turn = Turn::among_others();
+    let settings = ["--job-slots=1", "--job-programs", "--job-folders=/", "--job-variables=PATH"];
+    let cluster = Cluster::start(1, &settings).await;
+    let client = cluster.client(TIMEOUT).await;
+    let path = |name: &str| cluster.folder().join(name);
+    fs::write(path("sales.csv"), wide("who;sum\nanna;0.10\nanna;0.2\n")).expect("a file");
+    fs::create_dir_all(path("volume/lost+found")).expect("a folder");
+    let sum = ["job", "run", "sum", "--input=sales.csv", "--key=who", "--value=sum"];
+    done(&cluster, &[&sum[..], &["--output=volume"]].concat()).await;
+    assert_eq!(fs::read(path("volume/part-00000")).expect("a part"), b"anna\t0.30\n");
+    let echo =
+        ["job", "run", "--map=echo $A ${CARGO_PKG_NAME-none}", "--env=A=1", "--input=sales.csv"];
+    assert_eq!(piped(&cluster, &echo, b""), "1 none\n");
+
+    // The only slot is taken while the logs change.
+    let submit = async |map: &str, name: &str| {
+        fs::write(path(name), "first\n").expect("a file");
+        let job = Job::programs(map, None).folder(cluster.folder()).input(name);
+        client.jobs().run_with(job.output(format!("{name}.out")), 1).await.expect("a job")
+    };
+    let gated = submit(&after_gate(&cluster, "slot"), "other").await;
+    reaches(&client, gated.id(), "runs", |job| job.claims.contains_key(&(Task::Map(0), 0))).await;
+    let (grown, rotated) = (submit("cat", "grown").await, submit("cat", "rotated").await);
+    let mut log = File::options().append(true).open(path("grown")).expect("the log");
+    log.write_all(b"second\n").expect("a line");
+    fs::write(path("rotated"), "another, longer log\n").expect("a file");
+    open_gate(&cluster, "slot");
+    grown.done().await.expect("the job runs");
+    assert_eq!(fs::read(path("grown.out/part-00000")).expect("a part"), b"first\n");
+    let failure = rotated.done().await.expect_err("the job fails");
+    assert!(failure.message.contains("rotated was changed after"), "{failure}");
+}
