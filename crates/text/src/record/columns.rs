@@ -101,14 +101,16 @@ impl Columns {
                 }
             }
         }
-        input.back_to(0);
-        let dialect = Dialect { separator: usual, quotes: Some(Quotes::Text), skips_spaces: false };
         let mut first = Row::default();
-        while first.filled() == 0 {
-            match read_row(input, dialect)? {
-                Some(row) => first = row,
-                None => return Err(TextError::invalid("the input is empty: it has no header")),
+        for separator in separators {
+            input.back_to(0);
+            let row = read_header(input, separator)?.unwrap_or_default();
+            if row.ends.len() > first.ends.len() {
+                first = row;
             }
+        }
+        if first.ends.is_empty() {
+            return Err(TextError::invalid("the input is empty: it has no header"));
         }
         let known: Vec<_> = first.values().map(|(name, _)| String::from_utf8_lossy(name)).collect();
         let mut missing = [Some(&fields.key), fields.value.as_ref()].into_iter().flatten();

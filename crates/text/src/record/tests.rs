@@ -106,6 +106,7 @@ fn tables_of_spreadsheets_are_read() {
     }
     refused(b"", CSV, &["empty"]);
     refused(b"id,value\n1,2\n", CSV, &["no column \"key\"", "id, value", "--key"]);
+    refused(b"key;n\n1;2\n", CSV, &["no column \"value\"", "key, n"]);
     refused(b"from,May\nkey,value\na,1\n", CSV, &["line 2", "header"]);
     refused(b"key,value\na,1,5\n", CSV, &["line 2", "row: 3, in the header: 2"]);
     refused(b"key,value\na,1\nb\n", CSV, &["line 3", "row: 1, in the header: 2"]);
