@@ -28,7 +28,10 @@ impl Decimal {
         let Some(exponent) = exponent.parse::<i32>().ok().filter(|_| is_number) else {
             let is_grouped = text.contains(',') && text.ends_with(|c: char| c.is_ascii_digit());
             return Err(refuse(match is_grouped {
-                true => "has a comma, which may mark decimals or thousands: write it like 1234.5",
+                true => {
+                    "has a comma, which may mark decimals or thousands: write it like 1234.5, or \
+                         read a table with --decimal comma or --decimal point"
+                }
                 false => "is not a number like 12 or -1234.5",
             }));
         };

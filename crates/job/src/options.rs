@@ -33,6 +33,8 @@ pub(crate) struct InputOptions {
     pub(crate) values: Vec<String>,
     pub(crate) quotes: Option<Quotes>,
     pub(crate) spaces: Option<Spaces>,
+    /// The sign before the decimals of values, and the one between their thousands.
+    pub(crate) decimal: Option<[u8; 2]>,
     /// Whether the functions are of no use with keys alone.
     pub(crate) needs_values: bool,
 }
@@ -70,6 +72,9 @@ impl Options {
         match name {
             "key" => input.keys.push(value.to_owned()),
             "value" => input.values.push(value.to_owned()),
+            "decimal" => {
+                input.decimal = Some(either(value, [("point", *b".,"), ("comma", *b",.")])?)
+            }
             "encoding" => input.charset = value.parse()?,
             "format" => {
                 let format = FileFormat::of(Path::new(&format!("input.{value}")));
@@ -112,8 +117,12 @@ impl InputOptions {
 
     /// Checks the options against the job's number of inputs.
     pub(crate) fn check(&self, inputs: usize) -> Result<(), String> {
-        if !self.has_records() && (self.quotes.is_some() || self.spaces.is_some()) {
-            return Err("--quotes and --spaces need --key, --value or --format".to_owned());
+        let is_for_records =
+            self.quotes.is_some() || self.spaces.is_some() || self.decimal.is_some();
+        if is_for_records && !self.has_records() {
+            return Err(
+                "--quotes, --spaces and --decimal need --key, --value or --format".to_owned()
+            );
         }
         let counts = [("key", self.keys.len()), ("value", self.values.len())];
         match counts.into_iter().find(|(_, count)| *count > 1 && *count != inputs) {

@@ -211,3 +211,15 @@ fn a_table_that_is_read_as_lines_gets_a_warning() {
     assert_eq!(warnings(Job::new("sort"), "a,1\n"), "");
     assert_eq!(warnings(Job::new("count").option("key", "a"), "a,b\n1,2\n"), "");
 }
+
+#[test]
+fn the_decimal_sign_of_a_table_is_an_option() {
+    let dir =
+        folder(&[("de", b"key;value\na;1.234,5\na;-0,25\n"), ("en", b"key;value\na;1,234\n")]);
+    let sum = |input, sign| {
+        run(&dir, Job::new("sum").input(input).option("key", "key").option("decimal", sign))
+    };
+    assert_eq!(sum("de", "comma").unwrap(), "a\t1234.25\n");
+    assert_eq!(sum("en", "point").unwrap(), "a\t1234\n");
+    assert_fails(sum("de", "point"), "\"1.234,5\" has a comma");
+}

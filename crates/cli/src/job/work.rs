@@ -88,6 +88,9 @@ struct RecordArgs {
     /// Handling of spaces around CSV and TSV values [default: keep in values, reject in keys]
     #[arg(long, value_parser = ["keep", "trim"])]
     spaces: Option<String>,
+    /// Sign before the decimals of values; the other one may separate thousands
+    #[arg(long, value_parser = ["point", "comma"])]
+    decimal: Option<String>,
 }
 
 impl RecordArgs {
@@ -99,6 +102,7 @@ impl RecordArgs {
             ("encoding", self.encoding.as_slice()),
             ("quotes", self.quotes.as_slice()),
             ("spaces", self.spaces.as_slice()),
+            ("decimal", self.decimal.as_slice()),
         ] {
             job = values.iter().fold(job, |job, value| job.option(name, value));
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use atoll_text::record::{Fields, FileFormat, Pair, RecordReader};
 
 use super::InputFile;
+use crate::decimal::Decimal;
 use crate::escape;
 use crate::options::InputOptions;
 
@@ -13,6 +14,7 @@ use crate::options::InputOptions;
 pub(crate) struct RecordLines {
     reader: RecordReader,
     has_values: bool,
+    decimal: Option<[u8; 2]>,
     line: Cursor<Vec<u8>>,
 }
 
@@ -37,7 +39,7 @@ impl RecordLines {
         };
         let format = options.format.or_else(|| FileFormat::of(Path::new(&file.name)));
         let reader = RecordReader::of_stream(source, (format, options.charset), fields)?;
-        Ok(Self { reader, has_values, line: Cursor::default() })
+        Ok(Self { reader, has_values, decimal: options.decimal, line: Cursor::default() })
     }
 
     pub(crate) fn notes(&self) -> &[String] {
@@ -53,7 +55,8 @@ impl RecordLines {
         escape(&pair.key, line);
         if self.has_values {
             line.push(b'\t');
-            escape(&pair.value, line);
+            let number = self.decimal.and_then(|signs| plain_number(&pair.value, signs));
+            escape(number.as_deref().unwrap_or(&pair.value), line);
         }
         line.push(b'\n');
         Ok(Some(pair))
@@ -80,4 +83,17 @@ impl Read for RecordLines {
         }
         self.line.read(buffer)
     }
+}
+
+/// Rewrites a number like `-1.234,5` as `-1234.5`. `None` if it is no number with these signs.
+fn plain_number(value: &[u8], [decimal, thousands]: [u8; 2]) -> Option<Vec<u8>> {
+    let mut parts = value.trim_ascii().splitn(2, |byte| *byte == decimal);
+    let groups: Vec<&[u8]> = parts.next()?.split(|byte| *byte == thousands).collect();
+    let mut number = groups.concat();
+    if let Some(fraction) = parts.next() {
+        number.push(b'.');
+        number.extend_from_slice(fraction);
+    }
+    let is_grouped = groups[1..].iter().all(|group| group.len() == 3);
+    (is_grouped && Decimal::parse(&number).is_ok()).then_some(number)
 }
