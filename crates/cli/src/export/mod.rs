@@ -189,6 +189,10 @@ impl ExportArgs {
             // No signal handler, so that a signal ends the process even during a blocked write.
             sink.write_all(source).await?;
         }
+        if format != FileFormat::Jsonl && encoding != Encoding::Plain {
+            let flag = if encoding == Encoding::Hex { "--hex" } else { "--base64" };
+            note!("a table does not record its encoding: import it with {flag}");
+        }
         let Sink { target, counts, .. } = sink;
         target.finish()?;
         Ok(counts)
