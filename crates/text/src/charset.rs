@@ -57,14 +57,16 @@ pub(crate) fn decoded(
     if UTF_32_MARKS.iter().any(|mark| head.starts_with(mark)) {
         return Err(invalid_data("the input is UTF-32: save it as UTF-8 or UTF-16"));
     }
+    // Fields that are separated by zeros look like UTF-16, except for their newlines.
+    let fits = |newline: &[u8]| !head.contains(&b'\n') || head.chunks(2).any(|it| it == newline);
     let (encoding, mark) = match (charset, Encoding::for_bom(&head)) {
         (Charset::Named(named), Some((marked, len))) if marked == named => (named, len),
         (Charset::Named(named), _) => (named, 0),
         (_, Some(marked)) => marked,
         // Most text starts with ASCII, so in UTF-16 every second byte is zero.
         _ => match head[..] {
-            [1..=255, 0, 1..=255, 0, ..] => (UTF_16LE, 0),
-            [0, 1..=255, 0, 1..=255, ..] => (UTF_16BE, 0),
+            [1..=255, 0, 1..=255, 0, ..] if fits(b"\n\0") => (UTF_16LE, 0),
+            [0, 1..=255, 0, 1..=255, ..] if fits(b"\0\n") => (UTF_16BE, 0),
             _ => (UTF_8, 0),
         },
     };

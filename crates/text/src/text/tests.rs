@@ -55,6 +55,7 @@ fn marks_encodings_and_line_ends_give_the_same_text() {
     assert_eq!(lines(b"\xef\xbb\xbfa\r\n\xff", Charset::Bytes), [&b"\xef\xbb\xbfa\r"[..], b"\xff"]);
     assert_eq!(lines(b"a\rb\n\xff", Charset::Detect), [&b"a\rb"[..], b"\xff"]);
     assert_eq!(lines(b"\x80", "windows-1252".parse().unwrap()), ["€".as_bytes()]);
+    assert_eq!(read_to_string(&b"a\0b\0c\0\n"[..]).unwrap(), "a\0b\0c\0\n");
     assert_eq!(read_to_string(&b"BZh9"[..]).unwrap(), "BZh9");
 }
 
