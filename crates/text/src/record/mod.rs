@@ -143,7 +143,10 @@ impl RecordReader {
         fields: Fields,
         from: Position,
     ) -> Result<Self, TextError> {
-        let mut this = Self::new(TextInput::open(file, charset)?, format.into(), fields)?;
+        let mut input = TextInput::open(file, charset)?;
+        // An empty file is an export of no keys. An empty stream may mean that its writer failed.
+        let format = format.into().or(input.peek()?.is_none().then_some(FileFormat::Jsonl));
+        let mut this = Self::new(input, format, fields)?;
         if from != Position::START {
             this.input.go_to(from)?;
         }

@@ -256,4 +256,7 @@ fn format_is_detected_from_the_content() {
         assert_eq!(read(text), pairs(&[("a", "\\\"1")]), "{text}");
     }
     assert!(read("").unwrap_err().contains("empty"));
+    let (file, format) = (tempfile::tempfile().unwrap(), (None, Charset::Detect));
+    let reader = RecordReader::open(file, format, fields(None), Position::START);
+    assert_eq!(read_all(reader.unwrap()), pairs(&[]));
 }
