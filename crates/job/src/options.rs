@@ -115,6 +115,11 @@ impl InputOptions {
         self.format.is_some() || !self.keys.is_empty() || !self.values.is_empty()
     }
 
+    /// True if the functions get the bytes of files, unless these are named `.gz` or `.zst`.
+    pub(crate) fn is_raw(&self) -> bool {
+        self.charset == Charset::Bytes && !self.has_records()
+    }
+
     /// Checks the options against the job's number of inputs.
     pub(crate) fn check(&self, inputs: usize) -> Result<(), String> {
         let is_for_records =

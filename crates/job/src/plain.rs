@@ -39,7 +39,7 @@ pub(crate) fn run(
         if !text.is_empty() && !text.ends_with(b"\n") {
             text.push(b'\n');
         }
-        if matches!(map, Map::Lines | Map::Program(_) | Map::Wasm(_)) {
+        if matches!((&map, input.is_raw()), (Map::Lines, _) | (Map::Program(_), false)) {
             let is_kept = |at: &usize| !text[*at..].starts_with(b"\r\n");
             text = (0..text.len()).filter(is_kept).map(|at| text[at]).collect();
         }

@@ -308,7 +308,8 @@ impl Attempt<'_> {
 
     fn source_named<'r>(&'r self, name: &'r str, input: u32) -> Source<'r> {
         let (environment, key_fields) = (self.environment(), self.functions.key_fields);
-        Source { name, input, environment, key_fields, progress: self.progress }
+        let is_raw = self.functions.input.is_raw();
+        Source { name, input, environment, key_fields, is_raw, progress: self.progress }
     }
 
     /// The environment variables for programs, named as in Hadoop Streaming.

@@ -223,3 +223,11 @@ fn the_decimal_sign_of_a_table_is_an_option() {
     assert_eq!(sum("en", "point").unwrap(), "a\t1234\n");
     assert_fails(sum("de", "point"), "\"1.234,5\" has a comma");
 }
+
+#[test]
+fn a_command_can_get_the_bytes_of_a_file() {
+    let dir = folder(&[("in.zip", b"PK\x03\x04\r\n")]);
+    let job = Job::programs("cat", None).input("in.zip");
+    assert_fails(run(&dir, job.clone()), "--encoding bytes");
+    assert_eq!(run(&dir, job.option("encoding", "bytes")).unwrap(), "PK\x03\x04\r\n");
+}

@@ -78,8 +78,8 @@ struct RecordArgs {
     /// Read records in this format [default with --key or --value: detect]
     #[arg(long, value_parser = ["jsonl", "json", "csv", "tsv"])]
     format: Option<String>,
-    /// Character encoding, for example windows-1252; bytes disables decoding [default: detect UTF-8
-    /// or UTF-16]
+    /// Character encoding, for example windows-1252; bytes reads files unchanged, unless they are
+    /// named .gz or .zst [default: detect UTF-8 or UTF-16]
     #[arg(long, value_name = "NAME")]
     encoding: Option<String>,
     /// Handling of quotes in CSV and TSV values [default: detect]

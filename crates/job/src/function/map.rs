@@ -21,6 +21,8 @@ pub(crate) struct Source<'a> {
     /// Environment variables that describe the task to programs.
     pub(crate) environment: Vec<(&'static str, String)>,
     pub(crate) key_fields: u32,
+    /// Whether commands get carriage returns too.
+    pub(crate) is_raw: bool,
     pub(crate) progress: &'a Progress,
 }
 
@@ -34,7 +36,7 @@ impl Source<'_> {
     ) -> Result<(), JobError> {
         let feed = |feed: &mut Feed<'_>| {
             while let Some(lines) = reader.next()? {
-                let text = &lines.without_returns();
+                let text = &if self.is_raw { lines.text().into() } else { lines.without_returns() };
                 if !feed.write(text)? || !text.ends_with(b"\n") && !feed.write(b"\n")? {
                     break;
                 }
@@ -126,7 +128,7 @@ impl Map {
             (Self::Tagged, _) => tagged_pairs(lines, source, out),
             (Self::Custom(function), _) => {
                 for range in lines.ranges() {
-                    let (at, line) = (range.start, without_return(&lines.text()[range]));
+                    let (at, line) = (range.start, &lines.text()[range]);
                     let offset = lines.offset + at as u64;
                     let record = Record { line, file: source.name, offset };
                     function(&record, &mut Emit { out }).map_err(|error| match error {

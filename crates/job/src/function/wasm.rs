@@ -45,8 +45,7 @@ impl Module {
     ) -> Result<(), JobError> {
         self.run(progress, sink, |call| {
             while let Some(lines) = reader.next()? {
-                let block = lines.without_returns();
-                let mut text = &block[..];
+                let mut text = lines.text();
                 while !text.is_empty() {
                     let from = CALL_BYTES.min(text.len()) - 1;
                     let Some(at) = memchr::memchr(b'\n', &text[from..]) else {

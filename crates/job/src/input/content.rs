@@ -38,7 +38,18 @@ impl Content {
             let why = format!("it had {} bytes when the job was submitted, now {len}", input.len);
             return Err(io::Error::other(why));
         }
-        let text = Text::new(file.try_clone()?.take(input.len), options.charset)?;
+        if options.is_raw() && !input.is_always_decompressed() {
+            return Ok(Self::Plain(file, 0));
+        }
+        let text = Text::new(file.try_clone()?.take(input.len), options.charset);
+        let text = text.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData
+                if !options.has_records() && !input.is_always_decompressed() =>
+            {
+                io::Error::other(format!("{error}; --encoding bytes reads it unchanged"))
+            }
+            _ => error,
+        })?;
         if input.is_compressed() && !text.is_compressed() && input.len > 0 {
             return Err(io::Error::other("its name says that it is compressed, but it is not"));
         }

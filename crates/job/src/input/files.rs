@@ -46,6 +46,11 @@ impl InputFile {
         ["gz", "zst", "bz2", "xz"].iter().any(|known| known.eq_ignore_ascii_case(extension))
     }
 
+    /// True if it is decompressed whatever the options of the job and the build of the node.
+    pub(crate) fn is_always_decompressed(&self) -> bool {
+        self.name.ends_with(".gz") || self.name.ends_with(".zst")
+    }
+
     /// True if this host has the file with the recorded length and modification time.
     #[must_use]
     pub fn is_here(&self, folder: &Path) -> bool {
