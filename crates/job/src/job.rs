@@ -235,6 +235,15 @@ impl Job {
         })
     }
 
+    /// The first file whose content must be converted although its name does not end with `.gz` or
+    /// `.zst`. Builds before cluster format 3 would read it as plain text.
+    #[must_use]
+    pub fn converted_by_content<'f>(&self, files: &'f [InputFile]) -> Option<&'f InputFile> {
+        let options = Options::of(&self.files).unwrap_or_default().input;
+        let mut others = files.iter().filter(|file| !file.is_always_decompressed());
+        others.find(|file| Content::is_whole(&self.folder, file, &options))
+    }
+
     /// The output folder, if the output is one.
     #[must_use]
     pub fn output_path(&self) -> Option<PathBuf> {

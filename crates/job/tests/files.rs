@@ -50,6 +50,9 @@ fn compression_and_encoding_are_recognized_by_content() {
         ("book.xlsx", b"PK\x03\x04...."),
     ]);
     assert_eq!(run(&dir, Job::new("count").input("in")).unwrap(), "a\t4\nb\t4\n");
+    let job = Job::new("count").folder(dir.path()).input("in/[m-z]*");
+    let files = job.input_files().unwrap();
+    assert_eq!(job.converted_by_content(&files).unwrap().name, "in/rotated.1");
     assert_fails(
         run(&dir, Job::new("count").input("*.xlsx")),
         "book.xlsx failed: the input is a zip",

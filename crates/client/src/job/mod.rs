@@ -364,6 +364,12 @@ fn prepare(
         Staging::new(&output, "0").and_then(|staging| staging.check()).map_err(refused)?;
     }
     let files = job.input_files().map_err(refused)?;
+    if format < ClusterFormat::V3
+        && let Some(file) = job.converted_by_content(&files)
+    {
+        let what = format!("compressed or UTF-16 files such as {}", file.name);
+        format.require(ClusterFormat::V3, &what)?;
+    }
     let mut splits = job.splits(&files, job.split_size(slots));
     let shards = shards.into_iter().map(|shard| Split { shards: vec![shard], ..Split::default() });
     splits.extend(shards);

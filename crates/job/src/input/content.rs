@@ -68,7 +68,7 @@ impl Content {
 
     /// Whether the file can't be cut into ranges. The task that reads it reports errors.
     pub(crate) fn is_whole(folder: &Path, input: &InputFile, options: &InputOptions) -> bool {
-        !matches!(Self::open(folder, input, options), Ok(Self::Plain(..)))
+        matches!(Self::open(folder, input, options), Ok(Self::Converted(_) | Self::Records(_)))
     }
 
     /// All lines that start within the first `len` bytes of the file.
