@@ -157,8 +157,9 @@ impl Attempt<'_> {
         folder: &Path,
         skipped: &Skipped,
     ) -> Result<LineReader<'_>, JobError> {
-        let reader = LineReader::open(folder, range, &self.functions.input, self.progress)?;
-        Ok(reader.without(skipped.get(&range.file.name).cloned().unwrap_or_default()))
+        let skipped = skipped.get(&range.file.name).cloned().unwrap_or_default();
+        let how = (&self.functions.input, &skipped[..]);
+        Ok(LineReader::open(folder, range, how, self.progress)?.without(skipped))
     }
 
     fn open_keyspace<'r>(
@@ -211,7 +212,10 @@ impl Attempt<'_> {
                 Content::open(folder, &range.file, &self.functions.input)
             && let Some((start, line)) = lines.origin(*offset)
         {
-            (*offset, *cause) = (start, format!("line {line}: {cause}"));
+            *offset = start;
+            if let Some(line) = line {
+                *cause = format!("line {line}: {cause}");
+            }
         }
         error
     }

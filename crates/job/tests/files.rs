@@ -168,9 +168,10 @@ fn tables_and_json_are_read_by_the_names_of_their_fields() {
     let dir = folder(&[
         ("sales/1.csv", b"\xef\xbb\xbfName;Note;Amount\r\nanna;\"two\r\nlines\";1.50\r\n;;2\r\n"),
         ("sales/2", b"{\"amount\":0.25,\"name\":\"anna\",\"note\":\"\"}\n"),
-        ("sales/3.csv", b""),
+        ("sales/3.csv", b"\xef\xbb\xbf\r\n"),
+        ("sales/4.csv.gz", b"\x1f\x8b\x08\0\0\0\0\0\0\x03\x03\0\0\0\0\0\0\0\0\0"),
         ("towns.csv", b"who,town\nanna,K\xf6ln\n"),
-        ("bad.csv", b"key,other,value\na,x,1\na,y,many\n"),
+        ("bad.csv", b"key,other,value\na,x,1\na,y,many\na,1,2,3\na,z,2\n"),
     ]);
     let by_name = |name| Job::new(name).input("sales").option("key", "name");
     assert_eq!(run(&dir, by_name("sum").option("value", "amount")).unwrap(), "\t2\nanna\t1.75\n");
@@ -186,11 +187,12 @@ fn tables_and_json_are_read_by_the_names_of_their_fields() {
     assert_eq!(run(&dir, join).unwrap(), "anna\tKöln\ttwo\\r\\nlines\n");
 
     let bad = Job::new("sum").input("bad.csv").option("format", "csv");
-    assert_fails(run(&dir, bad.clone()), "in bad.csv at byte 22: line 3: the value \"many\"");
-    let (job, mut output) = (bad.folder(dir.path()).skip_bad(1), Vec::new());
+    assert_fails(run(&dir, bad.clone()), "in bad.csv at byte 31: line 4: values in the row: 4");
+    assert_fails(run(&dir, bad.clone().skip_bad(1)), "at byte 22: line 3: the value \"many\"");
+    let (job, mut output) = (bad.folder(dir.path()).skip_bad(2), Vec::new());
     let (functions, options) = (job.functions().unwrap(), LocalOptions::default());
     run_local(&job, &functions, &options, &Arc::default(), &mut output).unwrap();
-    assert_eq!(output, b"a\t1\n");
+    assert_eq!(output, b"a\t3\n");
 }
 
 #[test]
@@ -225,6 +227,10 @@ fn the_decimal_sign_of_a_table_is_an_option() {
     assert_eq!(sum("de", "comma").unwrap(), "a\t1234.25\n");
     assert_eq!(sum("en", "point").unwrap(), "a\t1234\n");
     assert_fails(sum("de", "point"), "\"1.234,5\" has a comma");
+    for value in ["0.125", "1234.567", "12.34"] {
+        fs::write(dir.path().join("de"), format!("key;value\na;{value}\n")).unwrap();
+        assert_fails(sum("de", "comma"), "does not fit --decimal");
+    }
 }
 
 #[test]

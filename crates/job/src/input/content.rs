@@ -53,10 +53,18 @@ impl Content {
         if input.is_compressed() && !text.is_compressed() && input.len > 0 {
             return Err(io::Error::other("its name says that it is compressed, but it is not"));
         }
-        // An empty file has no header.
-        if options.has_records() && input.len > 0 {
-            let end =
-                if text.start().is_some() { end_of_line(&file, input.len)? } else { input.len };
+        if options.has_records() {
+            let is_plain = text.start().is_some();
+            // An empty file has no header.
+            let mut bytes = BufReader::new(text).bytes();
+            if bytes
+                .find(|it| !it.as_ref().is_ok_and(u8::is_ascii_whitespace))
+                .transpose()?
+                .is_none()
+            {
+                return Ok(Self::Converted(Box::new(io::empty())));
+            }
+            let end = if is_plain { end_of_line(&file, input.len)? } else { input.len };
             file.rewind()?;
             return Ok(Self::Records(Box::new(RecordLines::new(file.take(end), input, options)?)));
         }

@@ -97,17 +97,21 @@ pub(crate) struct LineReader<'p> {
 }
 
 impl<'p> LineReader<'p> {
-    /// Opens a file whose name is relative to `folder`.
+    /// Opens a file whose name is relative to `folder`. Records at the offsets `skipped` may be
+    /// malformed.
     pub(crate) fn open(
         folder: &Path,
         SplitRange { file, bytes: range }: &SplitRange,
-        options: &InputOptions,
+        (options, skipped): (&InputOptions, &[u64]),
         progress: &'p Progress,
     ) -> Result<Self, JobError> {
         let (name, path) = (&file.name, &folder.join(&file.name));
         let (mut file, start) = match Content::open(folder, file, options)? {
             Content::Plain(file, start) => (file, start),
-            whole => {
+            mut whole => {
+                if let Content::Records(records) = &mut whole {
+                    records.allow(skipped);
+                }
                 let text = whole.into_reader(file.len).map_err(JobError::io("read", path))?;
                 // If the file was cut nevertheless, its first range has all lines.
                 let end = if range.contains(&0) { u64::MAX } else { 0 };
@@ -226,7 +230,10 @@ impl<'p> LineReader<'p> {
                     self.progress.add(read);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(JobError::io("read", Path::new(&self.name))(error)),
+                Err(error) => {
+                    let unreadable = JobError::io("read", Path::new(&self.name));
+                    return Err(error.downcast().unwrap_or_else(unreadable));
+                }
             }
         }
         Ok(())
@@ -264,7 +271,7 @@ mod tests {
         let mut reader = LineReader::open(
             Path::new("/"),
             &part(path, range),
-            &InputOptions::default(),
+            (&InputOptions::default(), &[]),
             &progress,
         )
         .unwrap();
@@ -308,7 +315,7 @@ mod tests {
             let reader = LineReader::open(
                 dir.path(),
                 &part(&path, 0..7),
-                &InputOptions::default(),
+                (&InputOptions::default(), &[]),
                 &progress,
             )
             .unwrap();
@@ -335,7 +342,7 @@ mod tests {
         let mut reader = LineReader::open(
             dir.path(),
             &part(&path, 0..u64::MAX),
-            &InputOptions::default(),
+            (&InputOptions::default(), &[]),
             &progress,
         )
         .unwrap();

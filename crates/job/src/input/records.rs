@@ -7,15 +7,19 @@ use atoll_text::record::{Fields, FileFormat, Pair, RecordReader};
 
 use super::InputFile;
 use crate::decimal::Decimal;
-use crate::escape;
 use crate::options::InputOptions;
+use crate::{JobError, escape};
 
 /// The records of one file.
 pub(crate) struct RecordLines {
     reader: RecordReader,
+    name: String,
     has_values: bool,
     decimal: Option<[u8; 2]>,
     line: Cursor<Vec<u8>>,
+    /// Where `line` starts among all lines.
+    offset: u64,
+    allowed: Vec<u64>,
 }
 
 impl RecordLines {
@@ -39,47 +43,86 @@ impl RecordLines {
         };
         let format = options.format.or_else(|| FileFormat::of(Path::new(&file.name)));
         let reader = RecordReader::of_stream(source, (format, options.charset), fields)?;
-        Ok(Self { reader, has_values, decimal: options.decimal, line: Cursor::default() })
+        Ok(Self {
+            reader,
+            name: file.name.clone(),
+            has_values,
+            decimal: options.decimal,
+            line: Cursor::default(),
+            offset: 0,
+            allowed: Vec::new(),
+        })
     }
 
     pub(crate) fn notes(&self) -> &[String] {
         self.reader.notes()
     }
 
-    /// Makes the line of the next record.
-    fn advance(&mut self) -> io::Result<Option<Pair>> {
-        let Some(pair) = self.reader.next_pair()? else { return Ok(None) };
+    /// Lets the malformed records at these offsets pass, as empty lines.
+    pub(super) fn allow(&mut self, offsets: &[u64]) {
+        self.allowed = offsets.to_vec();
+    }
+
+    /// Makes the line of the next record, which is empty for a malformed one. Returns the record's
+    /// line number, or why it is malformed.
+    fn advance(&mut self) -> io::Result<Option<Result<u64, String>>> {
+        let pair = match self.reader.next_pair() {
+            Ok(None) => return Ok(None),
+            Ok(Some(pair)) => self.with_plain_number(pair),
+            Err(error) if self.reader.can_continue() => Err(error.to_string()),
+            Err(error) => return Err(error.into()),
+        };
+        self.offset += self.line.get_ref().len() as u64;
         self.line.set_position(0);
         let line = self.line.get_mut();
         line.clear();
-        escape(&pair.key, line);
-        if self.has_values {
-            line.push(b'\t');
-            let number = self.decimal.and_then(|signs| plain_number(&pair.value, signs));
-            escape(number.as_deref().unwrap_or(&pair.value), line);
+        if let Ok(pair) = &pair {
+            escape(&pair.key, line);
+            if self.has_values {
+                line.push(b'\t');
+                escape(&pair.value, line);
+            }
         }
         line.push(b'\n');
-        Ok(Some(pair))
+        Ok(Some(pair.map(|pair| pair.line)))
     }
 
-    /// For the line at `offset`, where its record starts in the file: offset and line number.
-    pub(crate) fn origin(mut self, offset: u64) -> Option<(u64, u64)> {
-        let (mut at, mut start) = (0, self.reader.position().offset);
+    fn with_plain_number(&self, pair: Pair) -> Result<Pair, String> {
+        let Some(signs) = self.decimal.filter(|_| self.has_values) else { return Ok(pair) };
+        match plain_number(&pair.value, signs) {
+            Some(number) => Ok(Pair { value: number.into(), ..pair }),
+            // A function would read it by another rule.
+            None if Decimal::parse(&pair.value).is_ok() => Err(format!(
+                "line {}: the value \"{}\" does not fit --decimal",
+                pair.line,
+                pair.value.escape_ascii()
+            )),
+            None => Ok(pair),
+        }
+    }
+
+    /// For the line at `offset`, where its record starts in the file: the offset and, unless the
+    /// record is malformed, the line number.
+    pub(crate) fn origin(mut self, offset: u64) -> Option<(u64, Option<u64>)> {
         loop {
-            let pair = self.advance().ok()??;
-            at += self.line.get_ref().len() as u64;
-            if at > offset {
-                return Some((start, pair.line));
+            let start = self.reader.position().offset;
+            let line = self.advance().ok()??.ok();
+            if self.offset >= offset {
+                return Some((start, line));
             }
-            start = pair.end.offset;
         }
     }
 }
 
 impl Read for RecordLines {
+    /// A malformed record is an error that holds a [`JobError::BadRecord`].
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.line.position() == self.line.get_ref().len() as u64 {
-            self.advance()?;
+        if self.line.position() == self.line.get_ref().len() as u64
+            && let Some(Err(cause)) = self.advance()?
+            && !self.allowed.contains(&self.offset)
+        {
+            let (file, offset) = (self.name.clone(), self.offset);
+            return Err(io::Error::other(JobError::BadRecord { file, offset, cause }));
         }
         self.line.read(buffer)
     }
@@ -94,6 +137,10 @@ fn plain_number(value: &[u8], [decimal, thousands]: [u8; 2]) -> Option<Vec<u8>> 
         number.push(b'.');
         number.extend_from_slice(fraction);
     }
-    let is_grouped = groups[1..].iter().all(|group| group.len() == 3);
+    let first: Vec<u8> = groups[0].iter().copied().filter(u8::is_ascii_digit).collect();
+    let is_grouped = groups.len() == 1
+        || matches!(first[..], [b'1'..=b'9', ..])
+            && first.len() <= 3
+            && groups[1..].iter().all(|group| group.len() == 3);
     (is_grouped && Decimal::parse(&number).is_ok()).then_some(number)
 }

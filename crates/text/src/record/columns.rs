@@ -181,6 +181,7 @@ impl Columns {
                 Some(row) => break row,
             }
         };
+        input.is_record_read = true;
         let (has, wanted) = (row.ends.len(), self.names.len());
         let is_more = row.values().skip(wanted).any(|(value, _)| !value.trim_ascii().is_empty());
         let needed = self.key.max(self.value.unwrap_or(0));

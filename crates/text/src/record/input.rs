@@ -39,6 +39,8 @@ pub(super) struct TextInput {
     /// Start of the current record in the whole input.
     begins: Position,
     is_eof: bool,
+    /// Whether the cursor is at the end of the current record.
+    pub(super) is_record_read: bool,
 }
 
 impl TextInput {
@@ -58,6 +60,7 @@ impl TextInput {
             next: 0,
             begins: Position::START,
             is_eof: false,
+            is_record_read: false,
         }
     }
 
@@ -81,6 +84,7 @@ impl TextInput {
     pub(super) fn begin(&mut self) {
         self.begins = self.position();
         self.record = self.next;
+        self.is_record_read = false;
     }
 
     /// The consumed part of the current record.

@@ -199,6 +199,12 @@ impl RecordReader {
         self.input.position()
     }
 
+    /// After an error: whether the end of the bad record is known, so that the next can be read.
+    #[must_use]
+    pub fn can_continue(&self) -> bool {
+        self.input.is_record_read
+    }
+
     /// What the user should be told about how the input is read.
     #[must_use]
     pub fn notes(&self) -> &[String] {
@@ -211,6 +217,7 @@ impl RecordReader {
     /// If reading fails or the record is malformed.
     pub fn next_pair(&mut self) -> Result<Option<Pair>, TextError> {
         let Self { input, source, fields, .. } = self;
+        input.is_record_read = false;
         let found = match source {
             Source::Objects(objects) => objects.next(input, fields)?,
             Source::Columns(columns) => columns.next(input, fields)?,

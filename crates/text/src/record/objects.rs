@@ -65,6 +65,7 @@ impl Objects {
             }
         }
         read_object(input)?;
+        input.is_record_read = true;
         let text = input.record();
         input.check_text(text)?;
         let members: Members<'_> =
