@@ -54,7 +54,7 @@ impl FileFormat {
         let mut format = match input.peek()? {
             None => {
                 return Err(TextError::invalid(
-                    "the input is empty: name its format with --format",
+                    "the input is empty: use --format jsonl, csv or tsv",
                 ));
             }
             Some(b'{' | b'[') => Self::Jsonl,
