@@ -165,7 +165,7 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         if certificate_path.exists() || key_path.exists() {
             let read = |path: &Path| {
-                fs::read_to_string(path).map_err(|error| {
+                atoll_text::read_file(path).map_err(|error| {
                     let what = format!("reading {}", path.display());
                     Problem::local(&what, &error)
                 })

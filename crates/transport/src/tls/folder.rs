@@ -1,10 +1,13 @@
 //! One folder of certificates, read again when its files change.
 
 use std::fmt::Display;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use atoll_text::{Charset, Text};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring};
@@ -216,7 +219,11 @@ fn provider() -> CryptoProvider {
 
 /// Returns at least one item. The parser's error is left out: it may quote a line of a key.
 fn read_pem<T: PemObject>(folder: &Path, name: &str, what: &str) -> Result<Vec<T>, TlsError> {
-    let text = std::fs::read(folder.join(name)).map_err(|error| refused(folder, name, &error))?;
+    // Not as a string: comments between the items may have any encoding.
+    let mut text = Vec::new();
+    File::open(folder.join(name))
+        .and_then(|file| Text::new(file, Charset::Detect)?.read_to_end(&mut text))
+        .map_err(|error| refused(folder, name, &error))?;
     let items = parse_pem(&text);
     if items.is_empty() {
         return Err(refused(folder, name, &format!("it holds no {what} in PEM format")));
@@ -226,7 +233,6 @@ fn read_pem<T: PemObject>(folder: &Path, name: &str, what: &str) -> Result<Vec<T
 
 /// Returns no items if the text is malformed.
 pub(super) fn parse_pem<T: PemObject>(text: &[u8]) -> Vec<T> {
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     T::pem_slice_iter(text).collect::<Result<_, _>>().unwrap_or_default()
 }
 
