@@ -12,9 +12,38 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::call::{Inner, Where, unexpected};
+use crate::keyspace::Keyspace;
 
 /// Maximum number of attached keys returned, the same as for one shard.
 const KEYS_MAX: usize = 10_000;
+
+impl Keyspace {
+    /// For the access control of nodes: sends [`RequestBody::LeaseOutside`] to the copies of a
+    /// lease, from the shard of `key` on, until `decide` has a result.
+    ///
+    /// # Errors
+    /// As [`Keyspace::lease_status`].
+    #[doc(hidden)]
+    pub async fn search_lease<T>(
+        &self,
+        (key, id): (Bytes, LeaseId),
+        ranges: &[KeyRange],
+        decide: impl Fn(&LeaseStatus) -> Option<T>,
+    ) -> Result<Option<T>, Failure> {
+        let (home, deadline) = (self.part_key(&key).await?, self.deadline());
+        let mut walk = LeaseWalk::new(key, vec![id]);
+        let request = |_| RequestBody::LeaseOutside { id, ranges: ranges.to_vec() };
+        while let Some(response) = self.inner().visit(&home, &mut walk, request, deadline).await? {
+            let ResponseBody::Lease(copy) = response else {
+                return Err(unexpected("a lease's status", &response));
+            };
+            if let Some(result) = decide(&copy) {
+                return Ok(Some(result));
+            }
+        }
+        Ok(None)
+    }
+}
 
 impl Inner {
     /// Renews all copies of these leases. A lease has ended if one of its copies has.
@@ -172,7 +201,9 @@ impl Inner {
             let Some((key, leases)) = next else { return Ok(None) };
             let (at, body) = (PartKey { keyspace: home.keyspace, key }, request(leases));
             let dest = match body {
-                RequestBody::KeepAlive { .. } => Where::Part(&at),
+                RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
+                    Where::Part(&at)
+                }
                 _ => Where::Owner(&at),
             };
             let route = self.locate(dest, deadline).await?;

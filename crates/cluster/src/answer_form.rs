@@ -52,6 +52,7 @@ impl LeaderlessOp {
             | RequestBody::WatchCredit { .. } => Err("watches"),
             RequestBody::KeepAlive { .. }
             | RequestBody::Lease { .. }
+            | RequestBody::LeaseOutside { .. }
             | RequestBody::Leases { .. } => Err("leases"),
             RequestBody::Revision { .. } | RequestBody::KeepHistory { .. } => Err("revisions"),
             RequestBody::Report | RequestBody::Scrub(_) => Err("reports"),

@@ -90,6 +90,14 @@ pub enum RequestBody {
         /// Whether to return its keys.
         keys: Include,
     },
+    /// As `Lease`, for access control: the response's keys are a key, lock or stream of the lease
+    /// that is in none of the ranges, if there is one. Older builds list the lease's keys instead.
+    LeaseOutside {
+        /// The lease id.
+        id: LeaseId,
+        /// What a user may access.
+        ranges: Vec<KeyRange>,
+    },
     /// The shard's leases, in the order of their ids.
     Leases {
         /// The page starts after this id.

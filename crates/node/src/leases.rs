@@ -24,7 +24,7 @@ use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, ResponseBody};
 use atoll_state_machine::refusal::LEASE_NOT_FOUND;
 use atoll_state_machine::{
-    BatchWriter, Command, DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op,
+    BatchWriter, Command, DeliveryId, DeliveryState, Effect, KeyRange, Lease, LeaseOp, LockOp, Op,
     StateMachine, StreamEffect, StreamOp,
 };
 use bytes::Bytes;
@@ -109,6 +109,7 @@ struct Timer {
 pub(crate) enum CoordinationQuery {
     KeepAlive(Vec<LeaseId>),
     Lease { id: LeaseId, keys: Include },
+    LeaseOutside { id: LeaseId, ranges: Vec<KeyRange> },
     Leases { after: Option<LeaseId>, limit: usize },
     Lock(Bytes),
     Locks { from: Bytes, limit: u32 },
@@ -376,6 +377,12 @@ impl Leases {
             }
             CoordinationQuery::Lease { id, keys } => {
                 let status = self.lease_status(id, keys, state_machine, turn)?;
+                with_extent(ResponseBody::Lease(status), &[id], state_machine)
+            }
+            CoordinationQuery::LeaseOutside { id, ranges } => {
+                let mut status = self.lease_status(id, Include::No, state_machine, turn)?;
+                let engine = turn.engine.as_ref();
+                status.keys.extend(state_machine.lease_name_outside(engine, id, &ranges)?);
                 with_extent(ResponseBody::Lease(status), &[id], state_machine)
             }
             CoordinationQuery::Leases { after, limit } => {

@@ -96,6 +96,9 @@ impl Replica {
             RequestBody::Lease { id, keys } => {
                 self.question(caller, CoordinationQuery::Lease { id, keys })
             }
+            RequestBody::LeaseOutside { id, ranges } => {
+                self.question(caller, CoordinationQuery::LeaseOutside { id, ranges })
+            }
             RequestBody::Leases { after, limit } => {
                 self.question(caller, CoordinationQuery::Leases { after, limit });
             }

@@ -91,7 +91,9 @@ impl Replica {
             | RequestBody::Leases { .. }
             | RequestBody::Locks { .. }
             | RequestBody::Stream(StreamQuery::List) => self.held.range.end != *described,
-            RequestBody::KeepAlive { .. } => !self.held.range.includes(&self.descriptor.range()),
+            RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
+                !self.held.range.includes(&self.descriptor.range())
+            }
             _ => false,
         };
         if is_misrouted {

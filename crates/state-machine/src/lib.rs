@@ -37,6 +37,7 @@ mod intent;
 mod keys;
 mod kv;
 mod lease;
+mod lease_names;
 mod lease_op;
 mod limits;
 mod load;

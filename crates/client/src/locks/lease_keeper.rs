@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_base::ShardId;
+use atoll_base::{Code, Failure, ShardId};
 use atoll_state_machine::LeaseOp;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -98,7 +98,7 @@ impl LeaseKeeper {
         let mut calls = JoinSet::new();
         loop {
             for (Batch { shard, .. }, renewals) in self.take_due(&inner) {
-                calls.spawn(renew(Arc::clone(&inner), shard, renewals));
+                calls.spawn(renew_permitted(Arc::clone(&inner), shard, renewals));
             }
             let next = self.lock().renewals.iter().map(|renewal| renewal.due).min();
             let sleep = async {
@@ -158,22 +158,29 @@ impl LeaseKeeper {
     }
 }
 
-/// Sends one keepalive for leases of one shard.
-async fn renew(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease>>) {
+/// Renews leases of one shard. A keepalive is refused if the user may not renew one of its leases;
+/// halving the batch then keeps the others alive.
+async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease>>) {
+    let mut batches = vec![&renewals[..]];
+    while let Some(batch) = batches.pop() {
+        let Err(failure) = renew(&inner, batch).await else { continue };
+        // The next round retries. Lease states follow from the elapsed time.
+        tracing::debug!(%shard, %failure, "keepalive failed");
+        if failure.code == Code::PermissionDenied && batch.len() > 1 {
+            batches.extend(batch.chunks(batch.len().div_ceil(2)));
+        }
+    }
+}
+
+/// Sends one keepalive.
+async fn renew(inner: &Inner, renewals: &[Arc<TrackedLease>]) -> Result<(), Failure> {
     let leases = renewals.iter().map(|tracked_lease| tracked_lease.lease).collect();
     let interval =
         renewals.iter().map(|tracked_lease| tracked_lease.interval()).min().unwrap_or_default();
     let deadline = Instant::now() + interval;
     let sent = Moment::now();
-    let Some(first) = renewals.first() else { return };
-    let kept = match inner.keep_alive(&first.home, leases, deadline).await {
-        Ok(kept) => kept,
-        Err(failure) => {
-            // The next round retries. Lease states follow from the elapsed time.
-            tracing::debug!(%shard, %failure, "keepalive failed");
-            return;
-        }
-    };
+    let Some(first) = renewals.first() else { return Ok(()) };
+    let kept = inner.keep_alive(&first.home, leases, deadline).await?;
     for (tracked_lease, kept) in renewals.iter().zip(kept) {
         debug_assert_eq!(tracked_lease.lease, kept.id, "leases are returned in request order");
         match kept.ttl {
@@ -181,6 +188,7 @@ async fn renew(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease
             None => tracked_lease.lose(),
         }
     }
+    Ok(())
 }
 
 /// Revokes a lease in the background.

@@ -2,7 +2,6 @@
 
 use std::fmt;
 
-use atoll_base::LeaseId;
 use atoll_state_machine::{
     Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
     TxnStep, stream_home,
@@ -10,7 +9,7 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use super::rights::is_internal;
-use super::{Action, Level, Rights};
+use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
 use crate::{Catalog, Include, LeaderlessRequest, RequestBody, StreamQuery};
 
 /// How much of a key a refusal shows.
@@ -30,18 +29,10 @@ pub enum Denied {
         /// To which keys, as text.
         keys: String,
     },
-    /// A permission on the whole keyspace. One on all keys of this lease suffices too: the gateway
-    /// reads them and checks again.
-    Lease {
-        /// What the request does.
-        action: Action,
-        /// In which keyspace.
-        keyspace: String,
-        /// A key of the lease's shard, where the request names no shard.
-        key: Bytes,
-        /// The lease.
-        id: LeaseId,
-    },
+    /// Any permission in this keyspace.
+    Keyspace(String),
+    /// A permission on the whole keyspace, or on all that depends on some leases.
+    Lease(LeaseCheck),
 }
 
 /// Checks requests of one caller to one keyspace. Each method fails with what the caller lacks.
@@ -57,7 +48,9 @@ impl Check<'_> {
     /// Checks a request. `catalog` names the keyspaces of guards.
     pub fn request(self, body: &RequestBody, catalog: &Catalog) -> Result<(), Denied> {
         match body {
-            RequestBody::Command(command) => self.op(&command.op, catalog),
+            RequestBody::Command(command) => {
+                self.op(&command.op, catalog).and_then(|()| self.attachments(&command.op))
+            }
             RequestBody::Get { key, .. }
             | RequestBody::Lock { lock: key }
             | RequestBody::Observe { lock: key } => self.key(Action::Read, key),
@@ -66,10 +59,15 @@ impl Check<'_> {
             }
             RequestBody::Watch(watch) => self.keys(Action::Read, &watch.start, &watch.end),
             RequestBody::Check { compares } => self.compares(compares),
-            RequestBody::Lease { id, keys: Include::Yes } => self.lease(Action::Read, b"", *id),
-            RequestBody::Lease { keys: Include::No, .. }
-            | RequestBody::Leases { .. }
-            | RequestBody::KeepAlive { .. } => self.user(),
+            RequestBody::Lease { id, keys: Include::Yes } => {
+                self.lease(LeaseUse::Show, &Bytes::new(), *id)
+            }
+            RequestBody::Lease { keys: Include::No, .. } | RequestBody::Leases { .. } => {
+                self.member()
+            }
+            RequestBody::KeepAlive { leases } => {
+                self.leases(LeaseUse::RenewCopy, leases.iter().map(|id| (Bytes::new(), *id)))
+            }
             RequestBody::Stream(query) => self.stream_query(query),
             RequestBody::Leaderless(request) => self.leaderless(request),
             RequestBody::Locks { .. }
@@ -101,8 +99,8 @@ impl Check<'_> {
                 | IntentOp::Outcome { key, .. }
                 | IntentOp::Forget { key, .. },
             ) => self.part_key(key),
-            Op::Lease(LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. }) => self.user(),
-            Op::Lease(LeaseOp::Revoke { id }) => self.lease(Action::Write, b"", *id),
+            Op::Lease(LeaseOp::Grant { .. } | LeaseOp::GrantCopy { .. }) => self.member(),
+            Op::Lease(LeaseOp::Revoke { id }) => self.lease(LeaseUse::Revoke, &Bytes::new(), *id),
             Op::Compact { .. } => self.all_keys(Action::Write),
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
             Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
@@ -146,7 +144,7 @@ impl Check<'_> {
         }
     }
 
-    /// Checks a transaction, with both branches.
+    /// Checks the keys of a transaction, in both branches. See also [`Self::attachments`].
     pub fn txn(self, txn: &TxnOp) -> Result<(), Denied> {
         self.compares(&txn.compares)?;
         txn.then.iter().chain(&txn.otherwise).try_for_each(|step| match step {
@@ -162,7 +160,7 @@ impl Check<'_> {
         compares.iter().try_for_each(|compare| self.keys(Action::Read, &compare.key, &compare.end))
     }
 
-    /// Checks a put.
+    /// Checks the key of a put. See also [`Self::attachments`].
     pub fn put(self, put: &PutOp) -> Result<(), Denied> {
         self.key(if put.prev_kv { Action::ReadWrite } else { Action::Write }, &put.key)
     }
@@ -178,17 +176,20 @@ impl Check<'_> {
         self.key(action, &stream_home(name))
     }
 
-    /// Checks an action on the keys of a lease in the shard of `key`.
-    pub fn lease(self, action: Action, key: &[u8], id: LeaseId) -> Result<(), Denied> {
+    /// Checks a request that needs any permission in the keyspace.
+    pub fn member(self) -> Result<(), Denied> {
         self.user()?;
-        self.all_keys(action).map_err(|denied| {
-            // A lease without keys may hold locks, which a mere reader must not release.
-            if action != Action::Read && !self.rights.writes_in(self.keyspace) {
-                return denied;
-            }
-            let (keyspace, key) = (self.keyspace.to_owned(), Bytes::copy_from_slice(key));
-            Denied::Lease { action, keyspace, key, id }
-        })
+        let found = self.some_key(Action::Read).or_else(|_| self.some_key(Action::Write));
+        found.map_err(|_| Denied::Keyspace(self.keyspace.to_owned()))
+    }
+
+    /// Checks a request that needs `Read` or `Write` on any key of the keyspace.
+    pub fn some_key(self, action: Action) -> Result<(), Denied> {
+        self.user()?;
+        if self.root().is_ok() || !self.rights.ranges(action, self.keyspace).is_empty() {
+            return Ok(());
+        }
+        Err(Denied::Keys { action, keyspace: self.keyspace.to_owned(), keys: "any key".into() })
     }
 
     /// Checks an action on one key.
@@ -238,9 +239,13 @@ impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (action, keyspace, keys) = match self {
             Self::Root => return f.write_str("does not have the role root"),
-            Self::Keys { action, keyspace, keys } => (action, keyspace, keys.clone()),
-            Self::Lease { action, keyspace, id, .. } => {
-                (action, keyspace, format!("the keys of lease {id}"))
+            Self::Keyspace(keyspace) => {
+                return write!(f, "has no permission in keyspace {}", shown(keyspace.as_bytes()));
+            }
+            Self::Keys { action, keyspace, keys } => (*action, keyspace, keys.clone()),
+            Self::Lease(LeaseCheck { usage, keyspace, leases }) => {
+                let id = leases.first().map(|(_, id)| *id).unwrap_or_default();
+                (usage.action(), keyspace, format!("the keys, locks or streams of lease {id}"))
             }
         };
         let (action, keyspace) = (action.name(), shown(keyspace.as_bytes()));

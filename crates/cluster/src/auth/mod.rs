@@ -13,6 +13,7 @@
 
 mod change;
 mod check;
+mod lease;
 mod record;
 mod rights;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use bytes::Bytes;
 
 pub use self::change::{AuthChange, refusal};
 pub use self::check::{Check, Denied};
+pub use self::lease::{LeaseAt, LeaseCheck, LeaseUse};
 pub use self::record::{Action, AuthMode, Password, Permission, RoleRecord, Secret, UserRecord};
 pub use self::rights::{Level, Rights};
 

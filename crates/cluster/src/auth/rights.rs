@@ -96,9 +96,11 @@ impl Rights {
             })
     }
 
-    /// Returns whether a permission allows writing any key of a keyspace.
-    pub(super) fn writes_in(&self, keyspace: &str) -> bool {
-        self.keyspaces.get(keyspace).is_some_and(|ranges| !ranges.write.is_empty())
+    /// Returns the keys that permissions allow to read, for `Action::Read`, or else to write.
+    #[must_use]
+    pub fn ranges(&self, action: Action, keyspace: &str) -> &[KeyRange] {
+        let Some(Ranges { read, write }) = self.keyspaces.get(keyspace) else { return &[] };
+        if action == Action::Read { read } else { write }
     }
 }
 

@@ -136,10 +136,10 @@ fn write_permission_reveals_no_value() {
     assert_eq!(denied.to_string(), "has no read permission for \"a1\" in keyspace k");
 }
 
-fn allows(permission: Permission, op: &Op) -> bool {
+fn check(permission: Permission, op: &Op) -> Result<(), Denied> {
     let body = crate::RequestBody::Command(Command::anonymous(op.clone()));
     let check = Check { rights: &Rights::merge(&[permission]), keyspace: "k" };
-    check.request(&body, &crate::Catalog::new()).is_ok()
+    check.request(&body, &crate::Catalog::new())
 }
 
 #[test]
@@ -155,10 +155,23 @@ fn every_transaction_step_needs_a_permission_on_its_key() {
     ];
     for op in steps.map(Op::Intent) {
         for action in Action::ALL {
-            assert!(allows(permission(action, "a"), &op), "{op:?}");
-            assert!(!allows(permission(action, "b"), &op), "{op:?}");
+            assert!(check(permission(action, "a"), &op).is_ok(), "{op:?}");
+            assert!(check(permission(action, "b"), &op).is_err(), "{op:?}");
         }
     }
+}
+
+#[test]
+fn leases_are_checked_after_all_keys_of_a_transaction() {
+    let put = |key: &'static str| {
+        TxnStep::Put(PutOp { key: key.into(), lease: Some(LeaseId(1)), ..PutOp::default() })
+    };
+    let check = |second| {
+        let txn = TxnOp { compares: vec![], then: vec![put("a1")], otherwise: vec![put(second)] };
+        check(permission(Action::Write, "a"), &Op::Txn(txn))
+    };
+    assert!(matches!(check("a2"), Err(Denied::Lease(rest)) if rest.leases.len() == 2));
+    assert!(matches!(check("b"), Err(Denied::Keys { .. })));
 }
 
 #[test]
@@ -169,6 +182,9 @@ fn joining_a_consumer_needs_read_and_write() {
     let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
     let op = Op::Stream(StreamOp::Join(join));
     for action in Action::ALL {
-        assert_eq!(allows(permission(action, "a"), &op), action == Action::ReadWrite);
+        // Only the check of the worker's lease remains.
+        let remains = matches!(check(permission(action, "a"), &op), Err(Denied::Lease(_)));
+        assert_eq!(remains, action == Action::ReadWrite);
+        assert_eq!(check(permission(action, ""), &op).is_ok(), action == Action::ReadWrite);
     }
 }

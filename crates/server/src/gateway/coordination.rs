@@ -79,13 +79,15 @@ async fn keep(
         let name = std::mem::take(&mut wire.keyspace);
         let keyspace = keyspace_of(&client, &Request::new(()), &name);
         let key = key_of(std::mem::take(&mut wire.key));
-        let allowed = login.check_user_in("/atoll.v1.Coordination/KeepAlive", keyspace.name());
-        let answer = match allowed.and_then(|()| decode_keep_alive(wire)) {
-            Ok(leases) => keyspace.keep_alive(&key, leases).await,
-            Err(failure) => Err(failure),
+        let answer = async {
+            let (call, leases) = ("/atoll.v1.Coordination/KeepAlive", decode_keep_alive(wire)?);
+            login.check_renewal(call, (keyspace.name(), &key), &leases).await?;
+            keyspace.keep_alive(&key, leases).await
         };
-        let answer =
-            answer.map(|kept: Vec<KeepAliveResponse>| encode_kept_alive(kept)).map_err(refused);
+        let answer = answer
+            .await
+            .map(|kept: Vec<KeepAliveResponse>| encode_kept_alive(kept))
+            .map_err(refused);
         let is_over = answer.is_err();
         if sender.send(answer).await.is_err() || is_over {
             return;
@@ -149,6 +151,10 @@ impl coordination_server::Coordination for Coordination {
     ) -> Result<Response<pb::LeaseShowResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
+        if wire.outside.is_some() {
+            let text = "request refused: the field outside is for the sessions of nodes";
+            return Err(refused(Failure::new(Code::InvalidArgument, text)));
+        }
         let keys = if wire.keys { Include::Yes } else { Include::No };
         let status = keyspace.lease_status(&key_of(wire.key), LeaseId(wire.lease), keys).await;
         Ok(Response::new(encode_lease_status(status.map_err(refused)?)))

@@ -10,6 +10,8 @@
 //! A session ends when the client disconnects, or, after the client closed its side or the node
 //! stops, when its calls in flight are answered. Its watches end with it.
 
+mod deferred;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,7 +21,6 @@ use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, Happened, ShardId};
 use atoll_client::Client;
-use atoll_cluster::auth::Denied;
 use atoll_cluster::{
     CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse,
 };
@@ -38,6 +39,7 @@ use tokio_stream::Stream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
+use self::deferred::Deferred;
 use super::access::grpc::login_of;
 use super::access::{Login, SessionAccess, Verdict};
 use super::in_flight::{InFlight, InFlightGuard};
@@ -163,6 +165,7 @@ async fn read_requests(
 ) {
     let mut user_changes = login.changes();
     let mut access = SessionAccess::new(login);
+    let mut deferred = Deferred::new(session.clone(), refusals.clone());
     loop {
         let frame = tokio::select! {
             Ok(()) = user_changes.changed() => Ok(Some(ClientFrame::default())),
@@ -184,12 +187,9 @@ async fn read_requests(
             Call::decode(call).map(|call| (call, bytes))
         });
         let Ok(calls) = calls.collect::<Result<Vec<_>, _>>() else { break };
-        let Taken { refused, to_forward, about_leases } = session.take(calls, &access);
-        for call in about_leases {
-            tokio::spawn(check_lease(session.clone(), access.clone(), call, refusals.clone()));
-        }
-        for request in to_forward {
-            tokio::spawn(forward(session.clone(), request, refusals.clone()));
+        let Taken { refused, to_defer } = session.take(calls, &access);
+        for (request, verdict) in to_defer {
+            deferred.start(&access, request, verdict);
         }
         if !refused.is_empty() && refusals.send(Batch::now(refused)).await.is_err() {
             return;
@@ -219,26 +219,10 @@ async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Se
     let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
 }
 
-/// Submits a request if its caller has the permission for all keys of its lease.
-async fn check_lease(
-    session: Arc<Session>,
-    access: SessionAccess,
-    (request, denied): (ShardRequest, Denied),
-    refusals: mpsc::Sender<Batch>,
-) {
-    let (origin, id) = (request.origin, request.id);
-    let checked = access.check_lease(request.shard, denied).await;
-    if let Err(failure) = checked.and_then(|()| session.ctx.submit(vec![request])) {
-        let refusal = ShardResponse { origin, id, body: Err(failure) };
-        let _ = refusals.send(Batch::now(vec![refusal])).await;
-    }
-}
-
 /// The requests of a frame that were not submitted to a lane.
 struct Taken {
     refused: Vec<ShardResponse>,
-    to_forward: Vec<ShardRequest>,
-    about_leases: Vec<(ShardRequest, Denied)>,
+    to_defer: Vec<(ShardRequest, Verdict)>,
 }
 
 impl Session {
@@ -246,8 +230,7 @@ impl Session {
     /// forwarded, or need a lease check.
     fn take(&self, calls: Vec<(Call, usize)>, access: &SessionAccess) -> Taken {
         let mut refused = Vec::new();
-        let mut to_forward = Vec::new();
-        let mut about_leases = Vec::new();
+        let mut to_defer = Vec::new();
         let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
         let now = self.ctx.now();
         let mut requests = Vec::with_capacity(calls.len());
@@ -264,11 +247,10 @@ impl Session {
                 Ok((request, verdict))
             });
             match admitted {
-                Ok((request, Verdict::DependsOnLease(denied))) => {
-                    about_leases.push((request, denied))
+                Ok((request, Verdict::Allowed)) if !self.must_forward(&request) => {
+                    requests.push(request)
                 }
-                Ok((request, _)) if self.must_forward(&request) => to_forward.push(request),
-                Ok((request, _)) => requests.push(request),
+                Ok(deferred) => to_defer.push(deferred),
                 Err(failure) => {
                     // Sending the rejection decrements the count, like any response.
                     self.in_flight.fetch_add(1, Ordering::SeqCst);
@@ -277,13 +259,13 @@ impl Session {
             }
         }
         if requests.is_empty() {
-            return Taken { refused, to_forward, about_leases };
+            return Taken { refused, to_defer };
         }
         let ids: Vec<u64> = requests.iter().map(|r| r.id).collect();
         if let Err(failure) = self.ctx.submit(requests) {
             refused.extend(ids.into_iter().map(|id| refuse(id, failure.clone())));
         }
-        Taken { refused, to_forward, about_leases }
+        Taken { refused, to_defer }
     }
 
     /// A catalog read on a node without its replica, or an old client's request for a lease.

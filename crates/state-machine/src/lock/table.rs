@@ -93,6 +93,11 @@ impl LockTable {
         self.locks.get(name).is_some_and(|lock| lock.holder_with(token).is_some())
     }
 
+    /// The first lock at or after `from` that a session holds or waits for.
+    pub(crate) fn first_of_session(&self, session: LeaseId, from: Bytes) -> Option<Bytes> {
+        self.by_session.get(&session)?.range(from..).next().cloned()
+    }
+
     /// The session that holds a lock with this token.
     pub(crate) fn session_of(&self, name: &[u8], token: Token) -> Option<LeaseId> {
         Some(self.locks.get(name)?.holder_with(token)?.1.session)

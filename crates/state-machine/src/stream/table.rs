@@ -64,6 +64,11 @@ pub(super) fn full(text: String) -> Stop {
 }
 
 impl StreamTable {
+    /// The streams that the workers of a lease consume.
+    pub(crate) fn of_lease(&self, lease: LeaseId) -> impl Iterator<Item = &Bytes> {
+        self.by_lease.get(&lease).into_iter().flatten().map(|(stream, ..)| stream)
+    }
+
     /// The stream, unless it is being deleted.
     pub(super) fn live(&self, name: &[u8]) -> Result<&StreamState, Failure> {
         let found = self.streams.get(name).filter(|stream| !stream.is_deleted);

@@ -9,6 +9,7 @@ use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, Respon
 use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, Reply};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
+use pb::lease_show_request::{Outside, Range};
 use pb::response::Body as WireResponse;
 
 use super::id::encode_id;
@@ -47,9 +48,17 @@ pub fn decode_keep_alive(wire: pb::KeepAliveRequest) -> Result<Vec<LeaseId>, Fai
     wire.leases.into_iter().map(|id| named(id, "keep-alive refused: lease")).collect()
 }
 
-pub(super) fn decode_show(wire: &pb::LeaseShowRequest) -> Result<RequestBody, Failure> {
-    let keys = if wire.keys { Include::Yes } else { Include::No };
-    Ok(RequestBody::Lease { id: named(wire.lease, "lease")?, keys })
+pub(super) fn decode_show(wire: pb::LeaseShowRequest) -> Result<RequestBody, Failure> {
+    let id = named(wire.lease, "lease")?;
+    if let Some(Outside { ranges }) = wire.outside {
+        let range =
+            |Range { start, end }| KeyRange { start, end: Some(end).filter(|end| !end.is_empty()) };
+        return Ok(RequestBody::LeaseOutside {
+            id,
+            ranges: ranges.into_iter().map(range).collect(),
+        });
+    }
+    Ok(RequestBody::Lease { id, keys: if wire.keys { Include::Yes } else { Include::No } })
 }
 
 pub(super) fn decode_list(wire: &pb::LeaseListRequest) -> RequestBody {
@@ -99,6 +108,13 @@ pub(super) fn encode_keep_alive(leases: Vec<LeaseId>) -> CallBody {
 pub(super) fn encode_show(id: LeaseId, keys: Include) -> CallBody {
     let keys = keys == Include::Yes;
     CallBody::LeaseShow(pb::LeaseShowRequest { lease: id.0, keys, ..Default::default() })
+}
+
+/// `keys` is for older builds, which skip `outside`.
+pub(super) fn encode_outside(LeaseId(lease): LeaseId, ranges: Vec<KeyRange>) -> CallBody {
+    let range = |KeyRange { start, end }| Range { start, end: end.unwrap_or_default() };
+    let outside = Some(Outside { ranges: ranges.into_iter().map(range).collect() });
+    CallBody::LeaseShow(pb::LeaseShowRequest { lease, keys: true, outside, ..Default::default() })
 }
 
 pub(super) fn encode_list(after: Option<LeaseId>, limit: usize) -> CallBody {

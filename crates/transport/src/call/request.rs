@@ -13,7 +13,7 @@ use super::id::{command_id, encode_id};
 use super::leaderless::{decode_request, encode_request};
 use super::lease::{
     decode_grant_copy, decode_keep_alive, decode_lease_grant, decode_lease_revoke, decode_list,
-    decode_show, encode_keep_alive, encode_lease_op, encode_list, encode_show,
+    decode_show, encode_keep_alive, encode_lease_op, encode_list, encode_outside, encode_show,
 };
 use super::lock::{
     decode_acquire, decode_cancel, decode_lock, decode_observe, decode_proclaim, decode_release,
@@ -100,7 +100,7 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::LeaseCopy(copy) => command(copy.id, Op::Lease(decode_grant_copy(copy))),
         Body::LeaseRevoke(revoke) => command(revoke.id, Op::Lease(decode_lease_revoke(&revoke)?)),
         Body::KeepAlive(alive) => RequestBody::KeepAlive { leases: decode_keep_alive(alive)? },
-        Body::LeaseShow(show) => decode_show(&show)?,
+        Body::LeaseShow(show) => decode_show(show)?,
         Body::LeaseList(list) => decode_list(&list),
         Body::Acquire(mut acquire) => {
             command(acquire.id.take(), Op::Lock(LockOp::Acquire(decode_acquire(acquire)?)))
@@ -242,6 +242,7 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         }
         RequestBody::KeepAlive { leases } => encode_keep_alive(leases),
         RequestBody::Lease { id, keys } => encode_show(id, keys),
+        RequestBody::LeaseOutside { id, ranges } => encode_outside(id, ranges),
         RequestBody::Leases { after, limit } => encode_list(after, limit),
         RequestBody::Lock { lock } => encode_lock(lock),
         RequestBody::Locks { from, limit } => Body::LockList(pb::LockListRequest { from, limit }),

@@ -159,6 +159,8 @@ fn coordination() -> Vec<RequestBody> {
         command(Op::Lease(LeaseOp::Revoke { id: LeaseId(9) })),
         RequestBody::KeepAlive { leases: vec![LeaseId(9), LeaseId(2)] },
         RequestBody::Lease { id: LeaseId(9), keys: Include::Yes },
+        RequestBody::LeaseOutside { id: LeaseId(9), ranges: vec![] },
+        RequestBody::LeaseOutside { id: LeaseId(9), ranges: vec![KeyRange::ALL] },
         RequestBody::Leases { after: Some(LeaseId(2)), limit: 10 },
         RequestBody::Leases { after: None, limit: usize::MAX },
         acquire(Mode::Exclusive, Wait::No),

@@ -127,12 +127,7 @@ impl Checked {
             rule(&Call { etcd: Check { rights, keyspace }, message, catalog })
         };
         let caller = login.identify(path).map_err(refused)?;
-        let checked = match caller.check(rule) {
-            Ok(()) => Ok(()),
-            Err(denied) => {
-                Box::pin(login.check_lease_keys(&caller, None, denied)).await.map_err(refused)?
-            }
-        };
+        let checked = login.complete(&caller, caller.check(rule)).await.map_err(refused)?;
         login.decide(&caller, path, checked, rule).map_err(refused)
     }
 

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{Code, Failure};
 use atoll_client::password;
-use atoll_cluster::Include;
 use atoll_cluster::auth::{Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, refusal};
 use atoll_cluster::catalog::StreamName;
 use atoll_state_machine::KeyEnd;
@@ -221,11 +220,6 @@ impl Login {
         self.check(call, |_| Ok(()))
     }
 
-    /// Checks a call that any user may make, except in Atoll's own keyspaces.
-    pub(crate) fn check_user_in(&self, call: &str, keyspace: &str) -> Result<(), Failure> {
-        self.check(call, |rights| Check { rights, keyspace }.user())
-    }
-
     /// Checks a call that needs the role `root`.
     pub(crate) fn check_root(&self, call: &str) -> Result<(), Failure> {
         self.check(call, |rights| Check { rights, keyspace: "" }.root())
@@ -363,37 +357,6 @@ impl Login {
         let reason = text.trim_start_matches("call refused: ");
         self.access().audit.refusal(&self.entry(caller.user.as_deref(), call), outcome, reason);
         if is_served { Ok(()) } else { Err(Failure::new(code, text)) }
-    }
-
-    /// Lifts a denial about a lease if the caller has the permission on each of its keys.
-    pub(super) async fn check_lease_keys(
-        &self,
-        caller: &Caller,
-        shard: Option<ShardId>,
-        denied: Denied,
-    ) -> Result<Result<(), Denied>, Failure> {
-        let Denied::Lease { action, keyspace, key, id } = &denied else { return Ok(Err(denied)) };
-        let Access { ctx, client, .. } = self.access();
-        let key = match shard {
-            Some(id) => ctx.catalog.with(|c| Some(c.shard(id)?.record.descriptor.start.clone())),
-            None => Some(key.clone()),
-        };
-        let Some(key) = key else { return Ok(Err(denied)) };
-        let allows = |key: &[u8]| caller.rights.allows(*action, keyspace, key, &KeyEnd::Single);
-        match client.keyspace(keyspace).lease_status(&key, *id, Include::Yes).await {
-            Ok(lease)
-                if lease.attached == lease.keys.len() as u64
-                    && lease.keys.iter().all(|key| allows(key)) =>
-            {
-                Ok(Ok(()))
-            }
-            Ok(_) => Ok(Err(denied)),
-            // A retry, or the next copy of a lease that spans shards.
-            Err(failure) if failure.code == Code::NotFound && *action == Action::Write => {
-                Ok(Ok(()))
-            }
-            Err(failure) => Err(failure),
-        }
     }
 
     fn entry<'a>(&'a self, user: Option<&'a str>, call: &'a str) -> Entry<'a> {

@@ -20,6 +20,7 @@ mod confirm;
 mod floor;
 pub(super) mod grpc;
 pub(super) mod http;
+mod leases;
 mod login;
 mod rules;
 mod session;

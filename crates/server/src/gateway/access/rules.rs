@@ -3,8 +3,9 @@
 use atoll_base::{KeyspaceId, LeaseId};
 use atoll_client::TxnTicket;
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
-use atoll_cluster::auth::{Check, Denied, Level, Rights};
-use atoll_state_machine::KeyEnd;
+use atoll_cluster::auth::LeaseUse::{Attach, Revoke, Show};
+use atoll_cluster::auth::{Check, Denied, LeaseAt, Level, Rights};
+use atoll_state_machine::{KeyEnd, Op, PutOp};
 use atoll_transport::call::{decode_delete, decode_leaderless, decode_put, decode_txn, range_end};
 use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb as lock};
 use atoll_wire::v1 as pb;
@@ -55,6 +56,7 @@ pub(super) struct Call<'a> {
 
 pub(super) const ROOT: Need = Need::Caller(|call| call.etcd.root());
 const USER: Need = Need::Caller(|call| call.etcd.user());
+const MEMBER: Need = Need::Caller(|call| call.etcd.member());
 
 /// A check of the decoded message. Only `root` gets the service's error for a malformed one.
 macro_rules! message {
@@ -147,7 +149,7 @@ fn kv(method: &str) -> Option<Rule> {
             call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
         })),
         "Put" => Unary(message!(|call, m: pb::PutRequest| {
-            call.guarded(&m.keyspace, &m.guards)?.put(&decode_put(m.clone()))
+            put(call.guarded(&m.keyspace, &m.guards)?, decode_put(m.clone()))
         })),
         "Delete" => Unary(message!(|call, m: pb::DeleteRequest| {
             call.guarded(&m.keyspace, &m.guards)?.delete(&decode_delete(m.clone()))
@@ -155,7 +157,9 @@ fn kv(method: &str) -> Option<Rule> {
         "Txn" => Unary(message!(|call, m: pb::TxnRequest| {
             let check = call.guarded(&m.keyspace, &m.guards)?;
             let txn = decode_txn(pb::TxnRequest { guards: Vec::new(), id: None, ..m.clone() });
-            txn.map_or(check.root(), |txn| check.txn(&txn))
+            txn.map_or(check.root(), |txn| {
+                check.txn(&txn).and_then(|()| check.attachments(&Op::Txn(txn)))
+            })
         })),
         _ => return None,
     })
@@ -164,20 +168,25 @@ fn kv(method: &str) -> Option<Rule> {
 fn coordination(method: &str) -> Option<Rule> {
     Some(match method {
         "GrantLease" => {
-            Unary(message!(|call, m: pb::LeaseGrantRequest| call.keyspace(&m.keyspace).user()))
+            Unary(message!(|call, m: pb::LeaseGrantRequest| call.keyspace(&m.keyspace).member()))
         }
         "ListLeases" => {
-            Unary(message!(|call, m: pb::LeaseListRequest| call.keyspace(&m.keyspace).user()))
+            Unary(message!(|call, m: pb::LeaseListRequest| call.keyspace(&m.keyspace).member()))
         }
+        // The service checks each request.
         "KeepAlive" => Stream(USER),
         "RevokeLease" => Unary(message!(|call, m: pb::LeaseRevokeRequest| {
-            call.keyspace(&m.keyspace).lease(Write, &m.key, LeaseId(m.lease))
+            call.keyspace(&m.keyspace).lease(Revoke, &m.key, LeaseId(m.lease))
         })),
         "ShowLease" => Unary(message!(|call, m: pb::LeaseShowRequest| {
             let check = call.keyspace(&m.keyspace);
-            if m.keys { check.lease(Read, &m.key, LeaseId(m.lease)) } else { check.user() }
+            if m.keys { check.lease(Show, &m.key, LeaseId(m.lease)) } else { check.member() }
         })),
-        "Acquire" => Unary(field!(pb::AcquireRequest, Write, lock)),
+        "Acquire" => Unary(message!(|call, m: pb::AcquireRequest| {
+            let check = call.keyspace(&m.keyspace);
+            check.key(Write, &m.lock)?;
+            check.lease(Attach, &m.lock, LeaseId(m.session))
+        })),
         "Release" => Unary(field!(pb::ReleaseRequest, Write, lock)),
         "CancelAcquire" => Unary(field!(pb::CancelAcquireRequest, Write, lock)),
         "SetSemaphore" => Unary(field!(pb::SetSemaphoreRequest, Write, lock)),
@@ -215,11 +224,15 @@ fn streams(method: &str) -> Option<Rule> {
 fn etcd_kv(method: &str) -> Option<Need> {
     Some(match method {
         "Range" => message!(|call, m: etcd::RangeRequest| call.etcd_read(&m.key, m.range_end)),
-        "Put" => message!(|call, m: etcd::PutRequest| call.etcd.put(&translate::put(m))),
+        "Put" => message!(|call, m: etcd::PutRequest| put(call.etcd, translate::put(m))),
         "DeleteRange" => {
             message!(|call, m: etcd::DeleteRangeRequest| call.etcd.delete(&translate::delete(m)))
         }
-        "Txn" => message!(|call, m: etcd::TxnRequest| call.etcd_txn(m)),
+        "Txn" => message!(|call, m: etcd::TxnRequest| {
+            let mut leases = Vec::new();
+            call.etcd_txn(m, &mut leases)?;
+            if leases.is_empty() { Ok(()) } else { call.etcd.leases(Attach, leases) }
+        }),
         "Compact" => Need::Caller(|call| call.etcd.all_keys(Write)),
         _ => return None,
     })
@@ -227,13 +240,18 @@ fn etcd_kv(method: &str) -> Option<Need> {
 
 fn etcd_lease(method: &str) -> Option<Rule> {
     Some(match method {
-        "LeaseGrant" | "LeaseLeases" => Unary(USER),
-        "LeaseKeepAlive" => Stream(USER),
+        "LeaseGrant" | "LeaseLeases" => Unary(MEMBER),
+        // The service checks each request.
+        "LeaseKeepAlive" => Stream(MEMBER),
         "LeaseRevoke" => Unary(message!(|call, m: etcd::LeaseRevokeRequest| {
-            call.etcd.lease(Write, b"", LeaseId(m.id as u64))
+            call.etcd.lease(Revoke, &Bytes::new(), LeaseId(m.id as u64))
         })),
         "LeaseTimeToLive" => Unary(message!(|call, m: etcd::LeaseTimeToLiveRequest| {
-            if m.keys { call.etcd.lease(Read, b"", LeaseId(m.id as u64)) } else { call.etcd.user() }
+            if m.keys {
+                call.etcd.lease(Show, &Bytes::new(), LeaseId(m.id as u64))
+            } else {
+                call.etcd.member()
+            }
         })),
         _ => return None,
     })
@@ -242,13 +260,15 @@ fn etcd_lease(method: &str) -> Option<Rule> {
 fn etcd_concurrency(method: &str) -> Option<Rule> {
     let leader = message!(|call, m: election::LeaderRequest| call.etcd_queue(Read, &m.name));
     Some(match method {
-        "Lock" => Unary(message!(|call, m: lock::LockRequest| call.etcd_queue(Write, &m.name))),
+        "Lock" => Unary(message!(|call, m: lock::LockRequest| call.etcd_enqueue(&m.name, m.lease))),
         "Unlock" => Unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))),
-        "Campaign" => {
-            Unary(message!(|call, m: election::CampaignRequest| call.etcd_queue(Write, &m.name)))
-        }
+        "Campaign" => Unary(message!(
+            |call, m: election::CampaignRequest| call.etcd_enqueue(&m.name, m.lease)
+        )),
         "Proclaim" => Unary(message!(|call, m: election::ProclaimRequest| {
-            call.etcd.key(Write, &m.leader.unwrap_or_default().key)
+            let leader = m.leader.unwrap_or_default();
+            call.etcd.key(Write, &leader.key)?;
+            call.etcd.lease(Attach, &leader.key, LeaseId(leader.lease as u64))
         })),
         "Resign" => Unary(message!(|call, m: election::ResignRequest| {
             call.etcd.key(Write, &m.leader.unwrap_or_default().key)
@@ -295,6 +315,11 @@ pub(super) fn manages_users(rights: &Rights) -> Result<(), Denied> {
     if rights.level() >= Level::Root { Ok(()) } else { Err(Denied::Root) }
 }
 
+fn put(check: Check<'_>, put: PutOp) -> Result<(), Denied> {
+    check.put(&put)?;
+    check.attachments(&Op::Put(put))
+}
+
 impl Call<'_> {
     fn keyspace<'a>(&'a self, name: &'a str) -> Check<'a> {
         Check { rights: self.etcd.rights, keyspace: if name.is_empty() { "default" } else { name } }
@@ -334,16 +359,25 @@ impl Call<'_> {
         self.etcd.keys(action, &prefix, &KeyEnd::of_prefix(&prefix))
     }
 
-    /// The decoder limits the depth.
-    fn etcd_txn(&self, txn: etcd::TxnRequest) -> Result<(), Denied> {
+    fn etcd_enqueue(&self, name: &Bytes, lease: i64) -> Result<(), Denied> {
+        self.etcd_queue(Write, name)?;
+        self.etcd.lease(Attach, name, LeaseId(lease as u64))
+    }
+
+    /// Checks the keys, and collects the leases of puts. The decoder limits the depth.
+    fn etcd_txn(&self, txn: etcd::TxnRequest, leases: &mut Vec<LeaseAt>) -> Result<(), Denied> {
         use etcd::request_op::Request;
         txn.compare.into_iter().try_for_each(|c| self.etcd_read(&c.key, c.range_end))?;
         let mut steps = txn.success.into_iter().chain(txn.failure).filter_map(|op| op.request);
         steps.try_for_each(|step| match step {
             Request::RequestRange(range) => self.etcd_read(&range.key, range.range_end),
-            Request::RequestPut(put) => self.etcd.put(&translate::put(put)),
+            Request::RequestPut(put) => {
+                let put = translate::put(put);
+                leases.extend(put.lease.map(|lease| (put.key.clone(), lease)));
+                self.etcd.put(&put)
+            }
             Request::RequestDeleteRange(delete) => self.etcd.delete(&translate::delete(delete)),
-            Request::RequestTxn(inner) => self.etcd_txn(inner),
+            Request::RequestTxn(inner) => self.etcd_txn(inner, leases),
         })
     }
 }

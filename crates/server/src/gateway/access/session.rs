@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, ShardId};
-use atoll_cluster::auth::{self, AuthMode, Check, Denied, Rights};
+use atoll_cluster::auth::{self, AuthMode, Check, Denied, LeaseCheck, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest};
 use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ pub(in crate::gateway) struct SessionAccess {
 pub(in crate::gateway) enum Verdict {
     Allowed,
     /// `SessionAccess::check_lease` decides.
-    DependsOnLease(Denied),
+    DependsOnLease(LeaseCheck),
 }
 
 impl SessionAccess {
@@ -71,8 +71,13 @@ impl SessionAccess {
                 let text = format!("shard {} is not in the catalog of this node", request.shard);
                 return Err(Failure::new(Code::StaleEpoch, text));
             };
-            if let Err(denied @ Denied::Lease { .. }) = checked {
-                return Ok(Verdict::DependsOnLease(denied));
+            if let Err(Denied::Lease(mut rest)) = checked {
+                let start =
+                    |it: &Catalog| Some(it.shard(request.shard)?.record.descriptor.start.clone());
+                let start = view.with(start).unwrap_or_default();
+                let without_key = rest.leases.iter_mut().filter(|(key, _)| key.is_empty());
+                without_key.for_each(|(key, _)| key.clone_from(&start));
+                return Ok(Verdict::DependsOnLease(rest));
             }
             self.login.decide(caller, CALL, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
         }
@@ -86,11 +91,11 @@ impl SessionAccess {
 
     pub(in crate::gateway) async fn check_lease(
         &self,
-        shard: ShardId,
-        denied: Denied,
+        request: &ShardRequest,
+        rest: LeaseCheck,
     ) -> Result<(), Failure> {
         let caller = self.caller.as_ref().map_err(Failure::clone)?;
-        let checked = self.login.check_lease_keys(caller, Some(shard), denied).await?;
+        let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
         self.login.decide(caller, CALL, checked, |_| Ok(()))
     }
 

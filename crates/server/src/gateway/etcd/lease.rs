@@ -8,6 +8,7 @@ use atoll_cluster::{Include, RequestBody, ResponseBody};
 use atoll_state_machine::{LeaseOp, LeaseReply, Op, Reply};
 use atoll_transport::stub::etcdserverpb::lease_server;
 use atoll_wire::etcd::etcdserverpb as pb;
+use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,6 +16,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::refusal::{self, refused, unexpected};
 use super::{Call, Etcd, translate};
+use crate::gateway::access::Login;
+use crate::gateway::access::grpc::login_of;
 
 /// Maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -34,8 +37,15 @@ impl Call {
         Some(self.store.header(self.store.newest()))
     }
 
-    async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+    async fn keep_alive(
+        &self,
+        login: &Login,
+        id: i64,
+    ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let leases = vec![LeaseId(id as u64)];
+        let (call, at) =
+            ("/etcdserverpb.Lease/LeaseKeepAlive", (self.keyspace.name(), &Bytes::new()));
+        login.check_renewal(call, at, &leases).await.map_err(|failure| refused(&failure))?;
         match self.keyspace.ask(RequestBody::KeepAlive { leases }).await {
             Ok(ResponseBody::KeptAlive(kept)) => {
                 let ttl = kept.first().and_then(|kept| kept.ttl);
@@ -112,11 +122,11 @@ impl lease_server::Lease for Etcd {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let call = self.open(&request).await?;
-        let mut asked = request.into_inner();
+        let (login, mut asked) = (login_of(&request)?, request.into_inner());
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         tokio::spawn(async move {
             while let Ok(Some(pb::LeaseKeepAliveRequest { id })) = asked.message().await {
-                let answer = call.keep_alive(id).await;
+                let answer = call.keep_alive(&login, id).await;
                 let is_over = answer.is_err();
                 if sender.send(answer).await.is_err() || is_over {
                     return;

@@ -16,15 +16,13 @@ use crate::harness::{Turn, http_get, within};
 
 /// The methods whose empty request is not refused to a user without a role.
 const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKeyspaces \
-    Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/GrantLease \
-    Coordination/KeepAlive Coordination/ListLeases Coordination/ShowLease KV/Txn Kv/Txn \
-    Lease/LeaseGrant Lease/LeaseKeepAlive Lease/LeaseLeases Lease/LeaseTimeToLive \
+    Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/KeepAlive KV/Txn Kv/Txn \
     Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome";
 
 /// A connection and a token.
 #[derive(Clone)]
 pub(super) struct Caller {
-    channel: Channel,
+    pub(super) channel: Channel,
     pub(super) token: String,
 }
 
@@ -44,7 +42,7 @@ impl Caller {
         Ok(Self { token: auth.authenticate(request).await?.into_inner().token, ..self })
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if !self.token.is_empty() {
             let bearer = format!("Bearer {}", self.token).parse().expect("ASCII");

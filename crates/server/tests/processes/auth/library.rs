@@ -1,14 +1,9 @@
 //! The client library, and nodes as each other's clients.
 
-use atoll_client::{Code, Failure, Include, Keys, KeyspaceSpec, PutOp, ShardId};
+use atoll_client::{Include, Keys, KeyspaceSpec, PutOp, ShardId};
 
 use super::*;
 use crate::harness::{Load, Turn, http_get, within};
-
-#[track_caller]
-fn assert_denied<T>(result: Result<T, Failure>) {
-    assert_eq!(result.err().map(|failure| failure.code), Some(Code::PermissionDenied));
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_is_held_to_its_permissions() {

@@ -3,13 +3,15 @@
 mod bulk;
 mod cli;
 mod grpc;
+mod leases;
 mod library;
 pub(crate) mod nats;
 
 use std::time::Duration;
 
 use atoll_client::{
-    Action, AuthChange, AuthMode, Client, KeyEnd, Options, Permission, Secret, password,
+    Action, AuthChange, AuthMode, Client, Code, Failure, KeyEnd, Options, Permission, Secret,
+    password,
 };
 
 use crate::harness::{Cluster, eventually};
@@ -51,6 +53,23 @@ async fn log_in(cluster: &Cluster, user: &str) -> Client {
     let builder = Client::builder().addresses(cluster.endpoints().split(','));
     let builder = builder.options(Options { timeout: LONG, ..Options::default() });
     builder.login(user, Secret::new(PASSWORD)).connect().await.expect("a login")
+}
+
+/// Gives the user `guest` a role with this permission.
+async fn grant_guest(root: &Client, permission: Permission) {
+    let (user, role) = ("guest".to_owned(), "guest".to_owned());
+    if !root.auth().await.expect("the roles").roles.contains_key(&role) {
+        root.change_auth(&AuthChange::AddRole { role: role.clone() }).await.expect("a role");
+        root.change_auth(&AuthChange::GrantRole { user, role: role.clone() })
+            .await
+            .expect("a user");
+    }
+    root.change_auth(&AuthChange::Grant { role, permission }).await.expect("a permission");
+}
+
+#[track_caller]
+fn assert_denied<T>(result: Result<T, Failure>) {
+    assert_eq!(result.err().map(|failure| failure.code), Some(Code::PermissionDenied));
 }
 
 pub(crate) fn revoke_shared(keyspace: &str) -> AuthChange {

@@ -1,0 +1,112 @@
+//! Who may use a lease.
+//!
+//! A lease has no owner. Using it needs a permission on all that depends on it: its keys, its
+//! locks, and the streams that its workers consume. Only the shard knows these, so for a caller
+//! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
+//! completes. That result must come last: a check that it cuts short is never made.
+
+use atoll_base::LeaseId;
+use atoll_state_machine::{IntentOp, LockOp, Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home};
+use bytes::Bytes;
+
+use super::{Action, Check, Denied, Level};
+
+/// A key of the shard that a lease is used in, or an empty one if the request has none, and its id.
+pub type LeaseAt = (Bytes, LeaseId);
+
+/// What a request does with a lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LeaseUse {
+    /// Lists its keys.
+    Show,
+    /// Renews all of its copies.
+    Renew,
+    /// Renews its copy in one shard.
+    RenewCopy,
+    /// Makes a key, a lock request or a worker depend on it.
+    Attach,
+    /// Ends it.
+    Revoke,
+}
+
+/// The rest of a check: the request is allowed if the caller may access all names of these leases.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeaseCheck {
+    /// What the request does.
+    pub usage: LeaseUse,
+    /// In which keyspace.
+    pub keyspace: String,
+    /// At least one lease.
+    pub leases: Vec<LeaseAt>,
+}
+
+impl LeaseUse {
+    /// Returns the permission that it needs on the names of the lease.
+    #[must_use]
+    pub fn action(self) -> Action {
+        if self == Self::Show { Action::Read } else { Action::Write }
+    }
+}
+
+impl Check<'_> {
+    /// Checks a use of leases.
+    pub fn leases(
+        self,
+        usage: LeaseUse,
+        leases: impl IntoIterator<Item = LeaseAt>,
+    ) -> Result<(), Denied> {
+        if usage == LeaseUse::Revoke { self.some_key(Action::Write) } else { self.member() }?;
+        if self.rights.level() > Level::User || self.all_keys(usage.action()).is_ok() {
+            return Ok(());
+        }
+        // Id 0 stands for no lease.
+        match Vec::from_iter(leases.into_iter().filter(|(_, id)| id.0 != 0)) {
+            leases if leases.is_empty() => Ok(()),
+            leases => {
+                Err(Denied::Lease(LeaseCheck { usage, keyspace: self.keyspace.into(), leases }))
+            }
+        }
+    }
+
+    /// Checks a use of one lease in the shard of `key`.
+    pub fn lease(self, usage: LeaseUse, key: &Bytes, id: LeaseId) -> Result<(), Denied> {
+        self.leases(usage, [(key.clone(), id)])
+    }
+
+    /// Checks the leases that a command attaches something to.
+    pub fn attachments(self, op: &Op) -> Result<(), Denied> {
+        let mut leases = Vec::new();
+        attached_by(op, &mut leases);
+        if leases.is_empty() { Ok(()) } else { self.leases(LeaseUse::Attach, leases) }
+    }
+}
+
+fn attached_by(op: &Op, leases: &mut Vec<LeaseAt>) {
+    match op {
+        Op::Put(put) | Op::ExpiringPut(put, _) => leases.extend(of_put(put)),
+        Op::Txn(part)
+        | Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
+            of_txn(part, leases);
+        }
+        Op::Guarded(guarded) => attached_by(&guarded.op, leases),
+        Op::Lock(LockOp::Acquire(op)) => leases.push((op.claim.lock.clone(), op.claim.session)),
+        // It must not overtake its request, which may still wait for this check.
+        Op::Lock(LockOp::Cancel(claim)) => leases.push((claim.lock.clone(), claim.session)),
+        Op::Stream(StreamOp::Join(op)) => leases.push((stream_home(&op.stream), op.worker.lease)),
+        _ => {}
+    }
+}
+
+fn of_txn(txn: &TxnOp, leases: &mut Vec<LeaseAt>) {
+    for step in txn.then.iter().chain(&txn.otherwise) {
+        match step {
+            TxnStep::Put(put) => leases.extend(of_put(put)),
+            TxnStep::Txn(inner) => of_txn(inner, leases),
+            TxnStep::Delete(_) | TxnStep::Range(_) | TxnStep::Stream(_) => {}
+        }
+    }
+}
+
+fn of_put(put: &PutOp) -> Option<LeaseAt> {
+    put.lease.map(|lease| (put.key.clone(), lease))
+}

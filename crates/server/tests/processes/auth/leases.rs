@@ -1,0 +1,150 @@
+//! A lease can be used only with a permission on all that depends on it.
+
+use atoll_client::{
+    AcquireOp, Bytes, Include, LeaseId, LockRequestId, Mode, PutOp, StreamOptions, Wait,
+};
+use atoll_transport::stub::{etcdserverpb as etcd_stub, v1 as stub, v3electionpb, v3lockpb};
+use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb as lock};
+use atoll_wire::v1 as pb;
+
+use super::grpc::Caller;
+use super::*;
+use crate::harness::Turn;
+
+/// Returns a client of `root`, after giving `guest` the prefix `z/`.
+async fn two_teams(cluster: &Cluster) -> Client {
+    let root = enable(cluster).await;
+    for keyspace in ["default", "etcd"] {
+        let (start, end, action) = ("z/".into(), KeyEnd::of_prefix(b"z/"), Action::ReadWrite);
+        grant_guest(&root, Permission { keyspace: keyspace.into(), start, end, action }).await;
+    }
+    root
+}
+
+fn put(key: impl Into<Bytes>, lease: LeaseId) -> PutOp {
+    PutOp { key: key.into(), lease: Some(lease), ..PutOp::default() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_with_keys_locks_or_workers_of_another_team_are_refused() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = two_teams(&cluster).await;
+    let [app, guest] = [log_in(&cluster, "app").await, log_in(&cluster, "guest").await];
+    let (own, other) = (app.keyspace("default"), guest.keyspace("default"));
+    root.create_keyspace(&atoll_client::KeyspaceSpec::new("private")).await.unwrap();
+    assert_denied(guest.keyspace("private").leases().grant(LONG).await);
+    assert_denied(guest.keyspace("private").leases().list().await);
+
+    let lease = own.leases().grant(LONG).await.unwrap();
+    own.put_with(put("app/key", lease.id())).await.unwrap();
+    let _held = own.lock("app/lock").ttl(LONG * 2).acquire().await.unwrap();
+    own.stream("app/jobs").create(StreamOptions::default()).await.unwrap();
+    let _worker = own.stream("app/jobs").consumer("c").start().await.unwrap();
+    // The teams' names are then in different shards, and each lease has a copy in both.
+    root.split("default", "m").await.unwrap();
+    let ids = other.leases().list().await.unwrap();
+    assert_eq!(ids.len(), 3);
+    for id in ids {
+        assert_denied(other.leases().revoke(id).await);
+        assert_denied(other.leases().renew(id).await);
+        assert_denied(other.leases().status(id, Include::Yes).await);
+        assert_denied(other.put_with(put("z/key", id)).await);
+        let claim = LockRequestId { lock: "z/lock".into(), session: id, request: 1 };
+        let op = AcquireOp { claim, mode: Mode::Exclusive, wait: Wait::No, value: Bytes::new() };
+        assert_denied(other.claim(&op, LONG).await);
+        assert!(own.leases().renew(id).await.unwrap().is_some());
+    }
+    assert_eq!(own.leases().revoke(lease.id()).await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_of_another_team_are_refused_over_grpc_and_etcd() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = two_teams(&cluster).await;
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let mut leases = etcd_stub::lease_client::LeaseClient::new(app.channel.clone());
+    leases.lease_grant(app.request(etcd::LeaseGrantRequest { ttl: 600, id: 7 })).await.unwrap();
+    root.keyspace("default").leases().grant_only(Some(LeaseId(7)), LONG * 10).await.unwrap();
+    for keyspace in ["default", "etcd"] {
+        root.keyspace(keyspace).put_with(put("app/key", LeaseId(7))).await.unwrap();
+    }
+    let guest = Caller::log_in(&cluster.client_address(1), "guest").await;
+    let denied = Some(tonic::Code::PermissionDenied);
+    assert_eq!(use_lease_7(&guest, "z/".into()).await, [denied; 11]);
+    assert_eq!(use_lease_7(&app, "app/".into()).await, [None; 11]);
+}
+
+/// Returns the error of each call that uses a lease. The names begin with `prefix`.
+async fn use_lease_7(caller: &Caller, prefix: String) -> Vec<Option<tonic::Code>> {
+    let mut codes = Vec::new();
+    macro_rules! call {
+        ($client:ty, $method:ident, $message:expr) => {
+            <$client>::new(caller.channel.clone()).$method(caller.request($message)).await
+        };
+    }
+    macro_rules! unary {
+        ($($call:tt)*) => { codes.push(call!($($call)*).err().map(|status| status.code())) };
+    }
+    type Kv = stub::kv_client::KvClient<tonic::transport::Channel>;
+    type Locks = stub::coordination_client::CoordinationClient<tonic::transport::Channel>;
+    type EtcdKv = etcd_stub::kv_client::KvClient<tonic::transport::Channel>;
+    type Leases = etcd_stub::lease_client::LeaseClient<tonic::transport::Channel>;
+    let name = |name: &str| Bytes::from(format!("{prefix}{name}"));
+
+    unary!(Kv, put, pb::PutRequest { key: name("k"), lease: 7, ..Default::default() });
+    let acquire =
+        pb::AcquireRequest { lock: name("l"), session: 7, request: 1, ..Default::default() };
+    unary!(Locks, acquire, acquire);
+    let put = etcd::PutRequest { key: name("k"), lease: 7, ..Default::default() };
+    unary!(EtcdKv, put, put.clone());
+    let step = etcd::RequestOp { request: Some(etcd::request_op::Request::RequestPut(put)) };
+    unary!(EtcdKv, txn, etcd::TxnRequest { success: vec![step], ..Default::default() });
+    unary!(
+        v3lockpb::lock_client::LockClient<_>,
+        lock,
+        lock::LockRequest { name: name("l"), lease: 7 }
+    );
+    let campaign = election::CampaignRequest { name: name("e"), lease: 7, value: Bytes::new() };
+    unary!(v3electionpb::election_client::ElectionClient<_>, campaign, campaign);
+    unary!(Leases, lease_time_to_live, etcd::LeaseTimeToLiveRequest { id: 7, keys: true });
+
+    let renewal =
+        tokio_stream::once(pb::KeepAliveRequest { leases: vec![7], ..Default::default() });
+    let mut responses = call!(Locks, keep_alive, renewal).expect("a stream").into_inner();
+    codes.push(responses.message().await.err().map(|status| status.code()));
+    let renewal = tokio_stream::once(etcd::LeaseKeepAliveRequest { id: 7 });
+    let mut responses = call!(Leases, lease_keep_alive, renewal).expect("a stream").into_inner();
+    codes.push(responses.message().await.err().map(|status| status.code()));
+
+    unary!(Locks, revoke_lease, pb::LeaseRevokeRequest { lease: 7, ..Default::default() });
+    unary!(Leases, lease_revoke, etcd::LeaseRevokeRequest { id: 7 });
+    codes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_that_its_user_may_no_longer_renew_ends_alone() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = two_teams(&cluster).await;
+    root.change_auth(&AuthChange::GrantRole { user: "app".into(), role: "guest".into() })
+        .await
+        .unwrap();
+    let app = log_in(&cluster, "app").await;
+    let (leases, ttl) = (app.keyspace("default").leases(), Duration::from_secs(4));
+    // Granted together, they share their keepalives.
+    let (kept, lost) = tokio::try_join!(leases.grant(ttl), leases.grant(ttl)).unwrap();
+    // The foreign key lies between two ranges of the user.
+    let keys =
+        [("app/1", &lost), ("other", &lost), ("z/1", &lost), ("app/2", &kept), ("z/2", &kept)];
+    for (key, lease) in keys {
+        root.keyspace("default").put_with(put(key, lease.id())).await.unwrap();
+    }
+    eventually("the lease expires", LONG, async || match leases.list().await.unwrap() {
+        ids if ids.contains(&lost.id()) => Err(format!("{ids:?}")),
+        _ => Ok(()),
+    })
+    .await;
+    assert!(leases.renew(kept.id()).await.unwrap().is_some());
+}
