@@ -15,6 +15,7 @@ const TEXT_BYTES_MAX: usize = 128;
 
 pub(super) struct Audit {
     refused: Counter,
+    unchecked: Counter,
     /// Refusals in the current second, which begins with the first one.
     recent: AtomicU64,
     second_began: Notify,
@@ -32,12 +33,25 @@ impl Audit {
         let refused = Counter::default();
         let help = "Failed logins and calls without permission, observed ones too";
         registry.register("auth_refused", help, refused.clone());
-        Self { refused, recent: AtomicU64::new(0), second_began: Notify::new() }
+        let unchecked = Counter::default();
+        let help = "NATS connections closed because their login could not be checked in time";
+        registry.register("auth_unchecked", help, unchecked.clone());
+        Self { refused, unchecked, recent: AtomicU64::new(0), second_began: Notify::new() }
     }
 
     /// Records a call without permission; `outcome` is `refused` or `observed`.
     pub(super) fn refusal(&self, entry: &Entry<'_>, outcome: &str, reason: &str) {
         self.refused.inc();
+        self.log(entry, outcome, reason);
+    }
+
+    /// Records a login that is neither accepted nor refused.
+    pub(super) fn unchecked(&self, entry: &Entry<'_>, reason: &str) {
+        self.unchecked.inc();
+        self.log(entry, "not checked", reason);
+    }
+
+    fn log(&self, entry: &Entry<'_>, outcome: &str, reason: &str) {
         let before = self.recent.fetch_add(1, Relaxed);
         if before == 0 {
             self.second_began.notify_one();

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_client::password;
-use atoll_cluster::auth::{Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, refusal};
+use atoll_cluster::auth::{
+    Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord, refusal,
+};
 use atoll_cluster::catalog::StreamName;
 use atoll_state_machine::KeyEnd;
 use atoll_transport::TlsIdentity;
@@ -23,6 +25,7 @@ static OBSERVED: Rights = Rights::of_level(Level::Observed);
 const LOG_IN: &str = "call refused: log in (--user) or give a certificate (--tls-dir)";
 /// How long a call waits for a starting node to learn the users.
 const START_TIMEOUT: Duration = Duration::from_secs(7);
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// The remote end of a connection.
 pub(crate) struct Remote {
@@ -203,9 +206,11 @@ impl Login {
         };
         let record = auth.users.get(user);
         let stored = record.map(|user| user.password.clone()).unwrap_or_default();
-        let stamp = stored.stamp;
+        let (stamp, name, verified) =
+            (stored.stamp, user.to_owned(), self.access().verified.clone());
         if given.expose().len() <= password::BYTES_MAX
-            && self.access().hash(move || password::verify(&given, &stored)).await?
+            && (verified.contains(user, &given, &stored)
+                || self.access().hash(move || verified.verify(&name, &given, &stored)).await?)
         {
             return Ok(Token::new(user, stamp).sign(key));
         }
@@ -213,6 +218,40 @@ impl Login {
         let entry = self.entry(record.map(|_| user), "login");
         self.access().audit.refusal(&entry, "refused", refusal::LOGIN_FAILED);
         Err(Failure::new(Code::Unauthenticated, refusal::LOGIN_FAILED))
+    }
+
+    /// As [`Self::authenticate`], but waits instead of failing with `Overloaded`: NATS has no error
+    /// on which clients try again. The caller limits the time.
+    pub(crate) async fn authenticate_in_turn(
+        &self,
+        user: &str,
+        given: Secret,
+    ) -> Result<Secret, Failure> {
+        let access = self.access();
+        let is_known = |it: &UserRecord| access.verified.contains(user, &given, &it.password);
+        let _turn = match access.auth()?.users.get(user).is_some_and(is_known) {
+            true => None,
+            false => Some(access.nats_hashes.acquire().await),
+        };
+        loop {
+            match self.authenticate(user, given.clone()).await {
+                Err(failure) if failure.code == Code::Overloaded => {
+                    tokio::time::sleep(OVERLOAD_PAUSE).await;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Returns whether a failed login proves that the credentials are wrong. It does not if the node
+    /// is busy, or its users may be outdated.
+    pub(crate) fn is_wrong(&self, failure: &Failure) -> bool {
+        failure.code == Code::Unauthenticated && self.stage() == Stage::Confirmed
+    }
+
+    /// Logs a login that could not be checked.
+    pub(crate) fn audit_unchecked(&self, failure: &Failure) {
+        self.access().audit.unchecked(&self.entry(None, "login"), &failure.message);
     }
 
     /// Checks a call that any user may make.

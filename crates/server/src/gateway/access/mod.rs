@@ -25,6 +25,7 @@ mod login;
 mod rules;
 mod session;
 mod token;
+mod verified;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,12 +41,15 @@ pub(super) use self::confirm::Stage;
 use self::floor::Floor;
 pub(crate) use self::login::{Login, Remote};
 pub(super) use self::session::{SessionAccess, Verdict};
+use self::verified::Verified;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 
 /// Limits on concurrent and queued password hashes.
 const HASHES_RUNNING_MAX: usize = 2;
 const HASHES_WAITING_MAX: usize = 64;
+/// How many of them may belong to NATS logins, which wait for their turn and so could take all.
+const NATS_HASHES_MAX: usize = 8;
 
 /// The access control state of one node.
 pub(crate) struct Access {
@@ -63,6 +67,8 @@ pub(crate) struct Access {
     merged: Mutex<MergedRights>,
     hashes_admitted: Semaphore,
     hashes_running: Arc<Semaphore>,
+    nats_hashes: Semaphore,
+    verified: Arc<Verified>,
     audit: Audit,
 }
 
@@ -93,6 +99,8 @@ impl Access {
             merged: Mutex::default(),
             hashes_admitted: Semaphore::new(HASHES_RUNNING_MAX + HASHES_WAITING_MAX),
             hashes_running: Arc::new(Semaphore::new(HASHES_RUNNING_MAX)),
+            nats_hashes: Semaphore::new(NATS_HASHES_MAX),
+            verified: Arc::new(Verified::new()),
             audit: Audit::new(registry),
         })
     }

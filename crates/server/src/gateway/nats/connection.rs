@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
+use atoll_base::Failure;
 use atoll_cluster::subjects::{MESSAGE_BYTES_MAX, Message, Pattern};
 use atoll_transport::SharedStream;
 use atoll_transport::outbox::{Appended, Outbox};
@@ -45,6 +46,11 @@ pub(super) enum Ended {
     NoRespondersWithoutHeaders,
     #[error("Authorization Violation")]
     Unauthorized,
+    #[error("Authentication Timeout")]
+    NoLogin,
+    /// Not reported: clients give up after an authorization error, and most after any other.
+    #[error("the login could not be checked: {0}")]
+    Unchecked(Failure),
     #[error("Stale Connection")]
     Stale,
     #[error("the client reads too slowly")]
@@ -56,7 +62,7 @@ pub(super) enum Ended {
 impl Ended {
     /// Whether the reason is sent as `-ERR`. Clients match these texts.
     fn is_reported(&self) -> bool {
-        !matches!(self, Self::TooSlow | Self::Broken(_))
+        !matches!(self, Self::Unchecked(_) | Self::TooSlow | Self::Broken(_))
     }
 }
 
@@ -194,7 +200,7 @@ impl Reader {
             tokio::select! {
                 biased;
                 Ok(()) = user_changes.changed(), if self.is_admitted => self.admit()?,
-                () = &mut login_deadline, if !self.is_admitted => self.admit()?,
+                () = &mut login_deadline, if !self.is_admitted => self.admit().map_err(|_| Ended::NoLogin)?,
                 () = async { tokio::time::sleep(RequestBudget::ARRIVAL_TIMEOUT).await },
                     if reservation.is_some() => return Err(Ended::Stale),
                 ready = self.stream.readable() => ready?,
@@ -223,8 +229,8 @@ impl Reader {
         let Some((text, line_bytes)) = line(bytes)? else { return Ok(None) };
         let operation = parse(text)?;
         if let Operation::Connect(options) = operation {
-            self.login =
-                handshake::log_in(&self.login, options).await.map_err(|_| Ended::Unauthorized)?;
+            let login = handshake::log_in(&self.login, options).await;
+            self.login = login.map_err(|failure| self.not_admitted(failure))?;
             self.is_admitted = false;
         }
         if !self.is_admitted {
@@ -257,9 +263,17 @@ impl Reader {
 
     /// Checks that the client is a user: any user may use all subjects.
     fn admit(&mut self) -> Result<(), Ended> {
-        self.login.check_user("nats").map_err(|_| Ended::Unauthorized)?;
+        self.login.check_user("nats").map_err(|failure| self.not_admitted(failure))?;
         self.is_admitted = true;
         Ok(())
+    }
+
+    fn not_admitted(&self, failure: Failure) -> Ended {
+        if self.login.is_wrong(&failure) {
+            return Ended::Unauthorized;
+        }
+        self.login.audit_unchecked(&failure);
+        Ended::Unchecked(failure)
     }
 
     fn send(&mut self, line: &str) {

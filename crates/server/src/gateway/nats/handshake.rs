@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use atoll_base::Failure;
+use atoll_base::{Code, Failure};
 use atoll_cluster::auth::{AuthMode, Secret};
 use atoll_cluster::subjects::MESSAGE_BYTES_MAX;
 use atoll_transport::{SharedStream, Tls};
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
+use super::HANDSHAKE_TIMEOUT;
 use crate::gateway::access::{Access, Login, Remote, Stage};
 
 /// The version of nats-server whose protocol this is.
@@ -64,7 +65,8 @@ impl Handshake {
         let (stream, identity) = SharedStream::from_client(stream, self.tls.as_ref()).await?;
         let login = Remote::new(self.access.clone(), remote, identity).login(&HeaderMap::new());
         login.node_started().await;
-        login.await_stage(Stage::Unconfirmed).await.map_err(io::Error::other)?;
+        let started = login.await_stage(Stage::Unconfirmed).await;
+        started.inspect_err(|failure| login.audit_unchecked(failure)).map_err(io::Error::other)?;
         Ok((stream, login))
     }
 }
@@ -76,7 +78,11 @@ pub(super) async fn log_in(login: &Login, options: &[u8]) -> Result<Login, Failu
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
     let token = match (given(user), given(auth_token)) {
         (Some(user), _) if login.mode() != AuthMode::Off => {
-            login.authenticate(&user, Secret::new(pass.unwrap_or_default())).await?
+            let token = login.authenticate_in_turn(&user, Secret::new(pass.unwrap_or_default()));
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, token).await.map_err(|_| {
+                let text = format!("the login waited {HANDSHAKE_TIMEOUT:?} behind other logins");
+                Failure::new(Code::Overloaded, text)
+            })??
         }
         (_, Some(token)) => Secret::new(token),
         (_, None) => return Ok(login.clone()),

@@ -55,3 +55,34 @@ async fn nats_port_requires_a_password_or_token() {
         assert_eq!(exchange(&mut stream, ""), VIOLATION);
     }
 }
+
+/// Starts one node with users, and returns it with its NATS address and a client of `root`.
+pub(super) async fn start(ports: &mut Ports) -> (Cluster, String, Client) {
+    let address = format!("127.0.0.1:{}", ports.reserve());
+    let cluster = Cluster::start(1, &[&format!("--nats-listen={address}")]).await;
+    let root = enable(&cluster).await;
+    (cluster, address, root)
+}
+
+pub(super) fn login_line(user: &str) -> String {
+    format!("CONNECT {{\"user\":\"{user}\",\"pass\":\"{PASSWORD}\",\"verbose\":false}}\r\n")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nats_clients_log_in_together_after_a_restart() {
+    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let (mut cluster, address, _) = start(&mut ports).await;
+    cluster.kill_node(1);
+    cluster.start_node(1);
+    cluster.ready().await;
+    // Far more than the logins that may wait, and within the usual limit of 1,024 open files.
+    let mut clients: Vec<_> = (0..500).map(|_| connect(&address).0).collect();
+    for (client, user) in clients.iter_mut().zip(["app", "guest"].iter().cycle()) {
+        client.write_all(login_line(user).as_bytes()).unwrap();
+    }
+    for client in &mut clients {
+        assert_eq!(exchange(client, "PING\r\n"), "PONG");
+    }
+    let wrong = login_line("app").replace(PASSWORD, "wrong");
+    assert_eq!(exchange(&mut connect(&address).0, &wrong), VIOLATION);
+}
