@@ -9,6 +9,8 @@ use tonic::transport::{Endpoint, Server};
 pub const MESSAGE_BYTES_MAX: &str = "atoll-message-bytes-max";
 /// The header with which a client declares that it follows its keys through splits and merges.
 pub const FOLLOWS_SPLITS: &str = "atoll-follows-splits";
+/// The header with which a client of `atoll.v1.Subjects` declares that it reads `denied` frames.
+pub const READS_DENIED: &str = "atoll-reads-denied";
 
 /// Size limits and timeouts of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,7 +2,8 @@
 
 use std::ffi::OsString;
 
-use atoll_client::{Action, AuthChange, Bytes, KeyEnd, Permission, ROOT};
+use atoll_client::{Action, AuthChange, Bytes, ClusterFormat, KeyEnd, Permission, ROOT};
+use atoll_cluster::subjects::Pattern;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
@@ -10,7 +11,7 @@ use super::{apply, report};
 use crate::connect::{ConnectArgs, DataArgs};
 use crate::data::RangeArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::{Format, print_line, table};
+use crate::output::{Format, note, print_line, table};
 use crate::text::{Encoding, TextArgs};
 
 /// `atoll role`.
@@ -28,7 +29,7 @@ enum RoleCommand {
     Grant {
         /// Name of the role
         role: String,
-        /// read, write or readwrite
+        /// read, write or readwrite; for subjects, read is subscribing and write is publishing
         #[arg(value_parser = parse_action)]
         action: Action,
         #[command(flatten)]
@@ -60,7 +61,7 @@ struct RoleName {
     connect: ConnectArgs,
 }
 
-/// The keys of a permission.
+/// The keys or subjects of a permission.
 #[derive(Args)]
 struct ScopeArgs {
     /// Key, lock name or stream name
@@ -69,6 +70,9 @@ struct ScopeArgs {
     /// All keys of the keyspace
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     all: bool,
+    /// Subjects instead of keys; they are then closed to users without a permission on them
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["key", "all", "prefix", "from", "to"])]
+    subjects: Option<String>,
     #[command(flatten)]
     range: RangeArgs,
     #[command(flatten)]
@@ -85,23 +89,36 @@ impl RoleArgs {
             }
             RoleCommand::Delete(RoleName { role, connect }) => {
                 let done = format!("role {role} deleted");
-                apply(&connect, done, AuthChange::DeleteRole { role }).await
+                remove(&connect, &done, AuthChange::DeleteRole { role }).await
             }
             RoleCommand::Grant { role, action, scope } => {
-                let ((start, end), DataArgs { connect, keyspace }) = (scope.keys()?, scope.data);
+                let (permission, connect) = (scope.permission(action)?, scope.data.connect);
                 let client = connect.client().await?;
-                if !client.auth().await?.roles.contains_key(&role) {
+                let before = client.auth().await?;
+                if permission.subjects().is_some() {
+                    client
+                        .catalog()
+                        .format()
+                        .require(ClusterFormat::V3, "permissions on subjects")?;
+                }
+                if !before.roles.contains_key(&role) {
                     client.change_auth(&AuthChange::AddRole { role: role.clone() }).await?;
                 }
                 let done = format!("permission granted to {role}");
-                let permission = Permission { keyspace, start, end, action };
-                let response = client.change_auth(&AuthChange::Grant { role, permission }).await?;
+                let grant = AuthChange::Grant { role, permission: permission.clone() };
+                let response = client.change_auth(&grant).await?;
+                if let Some(text) = permission.subjects()
+                    && let Ok(pattern) = Pattern::new(text)
+                    && !before.subject_patterns().iter().any(|it| it.covers(&pattern))
+                {
+                    note!("the subjects {text:?} are now closed to users without a permission");
+                }
                 report(&done, &response, connect.output)
             }
             RoleCommand::Revoke { role, scope } => {
-                let ((start, end), DataArgs { connect, keyspace }) = (scope.keys()?, scope.data);
                 let done = format!("permission revoked from {role}");
-                apply(&connect, done, AuthChange::Revoke { role, keyspace, start, end }).await
+                let revoke = AuthChange::revoke(role, scope.permission(Action::Read)?);
+                remove(&scope.data.connect, &done, revoke).await
             }
             RoleCommand::List { text, connect } => {
                 list(&connect, text.encoding()).await.map(|()| Ended::Success)
@@ -110,7 +127,39 @@ impl RoleArgs {
     }
 }
 
+/// Applies a change that removes permissions, and warns if that opens subjects.
+async fn remove(connect: &ConnectArgs, done: &str, change: AuthChange) -> Result<Ended, Problem> {
+    let client = connect.client().await?;
+    let before = client.auth().await?.subject_patterns();
+    let response = client.change_auth(&change).await?;
+    // The caller may have lost its right to read the roles.
+    if !before.is_empty()
+        && let Ok(after) = client.auth().await.map(|it| it.subject_patterns())
+    {
+        for pattern in before.iter().filter(|old| !after.iter().any(|it| it.covers(old))) {
+            note!(
+                "warning: no role names the subjects {pattern:?} any more: they are open to all \
+                 users, except those that feed a stream or match another permission"
+            );
+        }
+    }
+    report(done, &response, connect.output)
+}
+
 impl ScopeArgs {
+    fn permission(&self, action: Action) -> Result<Permission, Problem> {
+        if let Some(pattern) = &self.subjects {
+            let keyspace = &self.data.keyspace;
+            if keyspace != "default" && std::env::var("ATOLL_KEYSPACE").as_ref() != Ok(keyspace) {
+                return Err(Problem::usage("subjects belong to no keyspace: omit --keyspace"));
+            }
+            Pattern::new(pattern).map_err(|error| Problem::usage(error.to_string()))?;
+            return Ok(Permission::for_subjects(pattern, action));
+        }
+        let (start, end) = self.keys()?;
+        Ok(Permission { keyspace: self.data.keyspace.clone(), start, end, action })
+    }
+
     fn keys(&self) -> Result<(Bytes, KeyEnd), Problem> {
         if let Some(key) = &self.key {
             return Ok((self.text.encoding().decode(key)?, KeyEnd::Single));
@@ -141,7 +190,12 @@ async fn list(connect: &ConnectArgs, encoding: Encoding) -> Result<(), Problem> 
         if name == ROOT || role.permissions.is_empty() {
             rows.add_row([name.as_str(), if name == ROOT { "all" } else { "none" }, "", ""]);
         }
-        for Permission { keyspace, start, end, action } in &role.permissions {
+        for permission @ Permission { keyspace, start, end, action } in &role.permissions {
+            if let Some(pattern) = permission.subjects() {
+                let pattern = Encoding::Plain.show(pattern.as_bytes());
+                rows.add_row([name.as_str(), action.name(), "", &format!("--subjects {pattern}")]);
+                continue;
+            }
             let first = encoding.show(start);
             let keys = match end {
                 KeyEnd::Single => first,
@@ -160,6 +214,10 @@ fn to_json(permission: &Permission, encoding: Encoding) -> Value {
     let Permission { keyspace, start, end, action } = permission;
     let mut object = Map::new();
     object.insert("action".into(), action.name().into());
+    if let Some(pattern) = permission.subjects() {
+        object.insert("subjects".into(), pattern.into());
+        return object.into();
+    }
     object.insert("keyspace".into(), keyspace.as_str().into());
     encoding.put_json(&mut object, if *end == KeyEnd::Single { "key" } else { "from" }, start);
     if let KeyEnd::Until(end) = end {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, Retry};
+use atoll_transport::limits::READS_DENIED;
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;
 use atoll_wire::v1 as pb;
@@ -55,6 +56,8 @@ struct State {
     requests: BTreeMap<String, Waiting<SubjectMessage>>,
     flushes: BTreeMap<u64, Waiting<()>>,
     has_inbox: bool,
+    /// The first message that was refused since the last [`SubjectConnection::take_denial`].
+    denial: Option<Failure>,
 }
 
 struct Subscribed {
@@ -197,6 +200,10 @@ impl SubjectConnection {
         }
     }
 
+    pub(super) fn take_denial(&self) -> Option<Failure> {
+        self.lock().denial.take()
+    }
+
     pub(super) fn remove(&self, subscription: u64) {
         self.lock().subscriptions.remove(&subscription);
         let frame = Frame::Unsubscribe(request::Unsubscribe { subscription });
@@ -295,6 +302,16 @@ impl Shared {
                     let _ = waiting.send(Err(Failure::new(Code::NotFound, text)));
                 }
             }
+            ResponseFrame::Denied(response::Denied { subscription, reply, reason }) => {
+                let failure = Failure::new(Code::PermissionDenied, reason);
+                if let Some(ended) = state.subscriptions.remove(&subscription) {
+                    ended.mailbox.end(failure);
+                } else if let Some(waiting) = state.requests.remove(&reply) {
+                    let _ = waiting.send(Err(failure));
+                } else if subscription == 0 && !reply.starts_with(&self.inbox) {
+                    state.denial.get_or_insert(failure);
+                }
+            }
         }
     }
 
@@ -360,7 +377,9 @@ impl ConnectionTask {
             (SubjectsClient::new(channel.clone()), self.inner.links.credentials());
         let call = credentials.call(&channel, |token| async {
             let (frames, receiver) = mpsc::channel(FRAMES_QUEUED);
-            let opened = client.clone().open(token.request(ReceiverStream::new(receiver))).await?;
+            let mut request = token.request(ReceiverStream::new(receiver));
+            request.metadata_mut().insert(READS_DENIED, 1_u16.into());
+            let opened = client.clone().open(request).await?;
             Ok((frames, opened.into_inner()))
         });
         let (frames, responses) = call.await?;

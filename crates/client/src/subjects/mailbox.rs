@@ -57,6 +57,11 @@ impl Mailbox {
         self.changed.notify_one();
     }
 
+    /// Why the subscription has ended, if it has.
+    pub(super) fn failure(&self) -> Option<Failure> {
+        self.lock().failure.clone()
+    }
+
     pub(super) async fn next(&self) -> Result<Received, Failure> {
         loop {
             if let Some(next) = self.take() {

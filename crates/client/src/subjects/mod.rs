@@ -117,9 +117,11 @@ impl Client {
     /// second until its subscriptions are active on all nodes. Cancel safe: yes.
     ///
     /// # Errors
-    /// The connection error if no node is reachable in time; `Indeterminate` after a disconnect.
+    /// The connection error if no node is reachable in time; `Indeterminate` after a disconnect;
+    /// `PermissionDenied` if a message since the last flush was dropped for a missing permission.
     pub async fn flush(&self) -> Result<(), Failure> {
-        self.subjects().flush(self.default_deadline()).await
+        self.subjects().flush(self.default_deadline()).await?;
+        self.subjects().take_denial().map_or(Ok(()), Err)
     }
 }
 
@@ -230,7 +232,8 @@ impl SubscribeBuilder {
     /// Subscribes. On return, the subscription is active on all reachable nodes.
     ///
     /// # Errors
-    /// `InvalidArgument` for an invalid pattern, and the connection error if no node is reachable.
+    /// `InvalidArgument` for an invalid pattern, `PermissionDenied` for protected subjects, and the
+    /// connection error if no node is reachable.
     pub async fn start(self) -> Result<Subscription, Failure> {
         let Self { client, pattern, queue } = self;
         Pattern::new(&pattern)
@@ -241,7 +244,8 @@ impl SubscribeBuilder {
         let subscription = Subscription { client, number, mailbox };
         let deadline = subscription.client.default_deadline();
         subscription.client.subjects().subscribe(number, deadline).await?;
-        Ok(subscription)
+        let denial = subscription.mailbox.failure().filter(|it| it.code == Code::PermissionDenied);
+        denial.map_or(Ok(subscription), Err)
     }
 }
 

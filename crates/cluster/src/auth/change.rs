@@ -219,7 +219,10 @@ fn grant(auth: &Auth, role: &str, permission: &Permission) -> Result<Vec<TxnStep
     if is_internal(keyspace) {
         return Err(invalid(&format!("keyspace {keyspace} is reserved for the role root")));
     }
-    validate_name(keyspace)?;
+    match permission.subjects() {
+        Some(pattern) => auth.check_subjects(pattern)?,
+        None => validate_name(keyspace)?,
+    }
     if matches!(end, KeyEnd::Until(end) if end <= start) {
         return Err(invalid("the range is empty"));
     }

@@ -33,6 +33,13 @@ pub enum Denied {
     Keyspace(String),
     /// A permission on the whole keyspace, or on all that depends on some leases.
     Lease(LeaseCheck),
+    /// A permission on a protected subject, or on a stream that it feeds.
+    Subject {
+        /// `Read` to subscribe, `Write` to publish.
+        action: Action,
+        /// The subject, or a pattern.
+        subject: String,
+    },
 }
 
 /// Checks requests of one caller to one keyspace. Each method fails with what the caller lacks.
@@ -241,6 +248,9 @@ impl fmt::Display for Denied {
             Self::Root => return f.write_str("does not have the role root"),
             Self::Keyspace(keyspace) => {
                 return write!(f, "has no permission in keyspace {}", shown(keyspace.as_bytes()));
+            }
+            Self::Subject { action, subject } => {
+                return write!(f, "has no {} permission for subject {subject:?}", action.name());
             }
             Self::Keys { action, keyspace, keys } => (*action, keyspace, keys.clone()),
             Self::Lease(LeaseCheck { usage, keyspace, leases }) => {

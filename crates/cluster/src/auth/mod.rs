@@ -16,6 +16,7 @@ mod check;
 mod lease;
 mod record;
 mod rights;
+mod subjects;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ pub use self::check::{Check, Denied};
 pub use self::lease::{LeaseAt, LeaseCheck, LeaseUse};
 pub use self::record::{Action, AuthMode, Password, Permission, RoleRecord, Secret, UserRecord};
 pub use self::rights::{Level, Rights};
+pub use self::subjects::{ProtectedSubjects, Protection, SubjectUse};
 
 /// The name of the role that may do everything, and of the user that always has it.
 pub const ROOT: &str = "root";

@@ -39,7 +39,7 @@ pub enum Action {
 /// An action that is allowed on a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Permission {
-    /// The keyspace's name. It need not exist.
+    /// The keyspace's name. It need not exist. See also [`Permission::subjects`].
     pub keyspace: String,
     /// The first key.
     pub start: Bytes,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use atoll_state_machine::{KeyEnd, KeyRange};
 
 use super::{Action, MODE_KEY, PREFIX_END, Permission};
+use crate::subjects::Pattern;
 
 /// The keyspace of the catalog.
 const SYSTEM: &str = "system";
@@ -27,6 +28,7 @@ pub enum Level {
 pub struct Rights {
     level: Level,
     keyspaces: BTreeMap<String, Ranges>,
+    subjects: Vec<(Pattern, Action)>,
 }
 
 /// Sorted ranges that neither overlap nor touch.
@@ -40,13 +42,18 @@ impl Rights {
     /// Returns the rights of a level, without permissions.
     #[must_use]
     pub const fn of_level(level: Level) -> Self {
-        Self { level, keyspaces: BTreeMap::new() }
+        Self { level, keyspaces: BTreeMap::new(), subjects: Vec::new() }
     }
 
     /// Returns the rights of a user with these permissions.
     pub fn merge<'a>(permissions: impl IntoIterator<Item = &'a Permission>) -> Self {
         let mut keyspaces: BTreeMap<String, Ranges> = BTreeMap::new();
+        let mut subjects = Vec::new();
         for permission in permissions.into_iter().filter(|p| !is_internal(&p.keyspace)) {
+            if permission.subjects().is_some() {
+                subjects.extend(permission.pattern().map(|it| (it, permission.action)));
+                continue;
+            }
             let ranges = keyspaces.entry(permission.keyspace.clone()).or_default();
             if permission.action != Action::Write {
                 ranges.read.push(range_of(permission));
@@ -59,7 +66,7 @@ impl Rights {
             coalesce(&mut ranges.read);
             coalesce(&mut ranges.write);
         }
-        Self { level: Level::User, keyspaces }
+        Self { level: Level::User, keyspaces, subjects }
     }
 
     /// Returns the level.
@@ -94,6 +101,13 @@ impl Rights {
                 (action == Action::Write || covers(&ranges.read, start, end))
                     && (action == Action::Read || covers(&ranges.write, start, end))
             })
+    }
+
+    /// Returns the patterns of the subjects on which permissions allow `action`.
+    pub(super) fn subjects(&self, action: Action) -> impl Iterator<Item = &Pattern> {
+        let allowing =
+            self.subjects.iter().filter(move |(_, it)| [action, Action::ReadWrite].contains(it));
+        allowing.map(|(pattern, _)| pattern)
     }
 
     /// Returns the keys that permissions allow to read, for `Action::Read`, or else to write.

@@ -33,6 +33,9 @@ impl Change {
             Self::Rename(names) => rename_keyspaces(catalog, names)?,
             Self::Users(change) => {
                 catalog.format().require(ClusterFormat::V2, "users")?;
+                if change.grants_subjects() {
+                    catalog.format().require(ClusterFormat::V3, "permissions on subjects")?;
+                }
                 return change.plan(catalog.auth()).map(|(txn, remaining)| (txn, remaining > 0));
             }
         };

@@ -65,6 +65,29 @@ impl Pattern {
         }
         subject.next().is_none()
     }
+
+    /// The pattern of the subjects that both match, if there are any.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let (mut left, mut right, mut both) = (self.0.split('.'), other.0.split('.'), Vec::new());
+        loop {
+            match (left.next(), right.next()) {
+                (None, None) => break,
+                (None, _) | (_, None) => return None,
+                (Some(">"), Some(token)) => break both.extend([token].into_iter().chain(right)),
+                (Some(token), Some(">")) => break both.extend([token].into_iter().chain(left)),
+                (Some("*"), Some(token)) | (Some(token), Some("*")) => both.push(token),
+                (Some(a), Some(b)) => both.push((a == b).then_some(a)?),
+            }
+        }
+        Some(Self(both.join(".").into()))
+    }
+
+    /// Whether it matches every subject that `other` matches.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        self.intersection(other).as_ref() == Some(other)
+    }
 }
 
 impl fmt::Debug for Pattern {

@@ -130,7 +130,7 @@ impl NodeContext {
     /// Applies a catalog fetched from other nodes.
     pub(crate) fn adopt(&self, catalog: Catalog) {
         self.catalog.adopt(catalog, &self.links, &self.lanes);
-        self.catalog.with(|catalog| self.subjects.set_feeds(catalog.stream_subjects()));
+        self.catalog.with(|catalog| self.subjects.on_catalog(catalog));
     }
 
     /// Registers a caller.
@@ -155,7 +155,7 @@ impl NodeContext {
     /// Applies catalog events of the local replica.
     pub(super) fn on_catalog(&self, events: Vec<Event>) {
         self.catalog.on_events(events, &self.links, &self.lanes);
-        self.catalog.with(|catalog| self.subjects.set_feeds(catalog.stream_subjects()));
+        self.catalog.with(|catalog| self.subjects.on_catalog(catalog));
     }
 
     /// Records that `lane` released these keyspaces. Their data is deleted once all lanes have.

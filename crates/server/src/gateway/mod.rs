@@ -168,6 +168,11 @@ impl Collector for NodeCollector {
         let subjects = &ctx.subjects.counters;
         let subjects = [
             ("subjects_published", "Messages published by clients", &subjects.published),
+            (
+                "subjects_refused",
+                "Messages with an invalid or forbidden subject",
+                &subjects.refused,
+            ),
             ("subjects_delivered", "Deliveries to subscriptions here", &subjects.delivered),
             ("subjects_lost", "Deliveries that slow subscribers missed", &subjects.lost),
             ("subjects_stored", "Messages stored in streams", &subjects.stored),

@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use atoll_base::{Code, Failure};
+use atoll_cluster::auth::{ProtectedSubjects, Protection};
 use atoll_cluster::subjects::{
     Backlog, Headers, MESSAGE_BYTES_MAX, Message, Pattern, Received, check_subject,
 };
+use atoll_transport::limits::READS_DENIED;
 use atoll_transport::outbox::{Appended, Buffered, Fill, Held};
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::subjects_server;
@@ -47,14 +49,18 @@ impl subjects_server::Subjects for SubjectsService {
         &self,
         request: Request<Streaming<pb::SubjectsRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        let subscriber = Arc::new(GrpcSubscriber::new(self.ctx.subjects.buffered().clone()));
+        let (login, all) = (login_of(&request)?, self.ctx.subjects.buffered().clone());
+        let subscriber =
+            Arc::new(GrpcSubscriber { login: login.clone(), all, state: Mutex::default() });
         let reader = Reader {
-            login: login_of(&request)?,
+            login,
+            protected: self.ctx.subjects.protected(),
             ctx: self.ctx.clone(),
             connection: SubjectConnection::new(self.ctx.subjects.clone()),
             subscriber: subscriber.clone(),
             subscriptions: std::collections::BTreeMap::new(),
             has_new: false,
+            reads_denied: request.metadata().contains_key(READS_DENIED),
         };
         let reader = tokio::spawn(reader.run(request.into_inner(), self.stop.clone()));
         Ok(Response::new(Responses { subscriber, reader: reader.abort_handle() }))
@@ -63,6 +69,7 @@ impl subjects_server::Subjects for SubjectsService {
 
 /// The send queue of one stream.
 struct GrpcSubscriber {
+    login: Login,
     all: Arc<Buffered>,
     state: Mutex<State>,
 }
@@ -78,22 +85,18 @@ struct State {
 }
 
 impl GrpcSubscriber {
-    fn new(all: Arc<Buffered>) -> Self {
-        Self { all, state: Mutex::default() }
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a response to a frame.
     fn answer(&self, answer: Answer) -> Result<(), Failure> {
-        let mut state = self.lock();
-        if !self.all.fits(state.backlog.bytes(), FRAME_BYTES) {
+        let (mut state, bytes) = (self.lock(), FRAME_BYTES + answer.encoded_len());
+        if !self.all.fits(state.backlog.bytes(), bytes) {
             let text = "too many responses wait: the client does not read them";
             return Err(Failure::new(Code::Overloaded, text));
         }
-        state.backlog.push(STREAM, FRAME_BYTES, answer);
+        state.backlog.push(STREAM, bytes, answer);
         state.wake();
         Ok(())
     }
@@ -164,6 +167,10 @@ impl Subscriber for GrpcSubscriber {
         }
     }
 
+    fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool {
+        self.login.may_receive(protection, pattern)
+    }
+
     fn flush(&self) -> Fill {
         let mut state = self.lock();
         state.is_flush_due = false;
@@ -206,12 +213,14 @@ impl Drop for Responses {
 /// Executes the frames of one stream.
 struct Reader {
     login: Login,
+    protected: watch::Receiver<Arc<ProtectedSubjects>>,
     ctx: Arc<NodeContext>,
     connection: SubjectConnection,
     subscriber: Arc<GrpcSubscriber>,
     subscriptions: std::collections::BTreeMap<u64, Arc<Subscription>>,
     /// Subscriptions were added that peers may not know yet.
     has_new: bool,
+    reads_denied: bool,
 }
 
 impl Reader {
@@ -235,13 +244,22 @@ impl Reader {
         requests: &mut Streaming<pb::SubjectsRequest>,
     ) -> Result<(), Status> {
         loop {
+            if self.protected.has_changed().unwrap_or(false) {
+                self.recheck().map_err(|failure| to_status(&failure))?;
+            }
             let next = poll_fn(|cx| Poll::Ready(Pin::new(&mut *requests).poll_next(cx))).await;
             let next = match next {
                 Poll::Ready(next) => next.transpose()?,
                 Poll::Pending => {
                     // No more input is ready: flush the batch.
                     self.connection.end_batch().await;
-                    requests.message().await?
+                    tokio::select! {
+                        next = requests.message() => next?,
+                        Ok(()) = self.protected.changed() => {
+                            self.protected.mark_changed();
+                            continue;
+                        }
+                    }
                 }
             };
             let Some(request) = next else { return Ok(()) };
@@ -291,12 +309,36 @@ impl Reader {
             let text = format!("message has {} bytes, limit {MESSAGE_BYTES_MAX}", message.size());
             return Err(Failure::new(Code::TooLarge, text));
         }
-        if self.connection.publish(&message, |stream| self.login.check_feed(stream)) == 0
-            && !reply.is_empty()
-        {
-            let (reply, subject) = (request.reply.clone(), request.subject.clone());
-            let refusal = response::NoResponders { reply, subject };
-            return self.subscriber.answer(Answer::NoResponders(refusal));
+        match self.connection.publish(&message, |usage| self.login.check_publish(usage)) {
+            Ok(0) if !reply.is_empty() => {
+                let (reply, subject) = (request.reply.clone(), request.subject.clone());
+                self.subscriber
+                    .answer(Answer::NoResponders(response::NoResponders { reply, subject }))
+            }
+            Ok(_) => Ok(()),
+            Err(failure) => self.deny(STREAM, reply, failure),
+        }
+    }
+
+    /// Reports a missing permission. Other failures end the stream, as does this one for a client
+    /// that would skip the frame, unless a missing or failed response tells it.
+    fn deny(&self, subscription: u64, reply: &str, failure: Failure) -> Result<(), Failure> {
+        if failure.code != Code::PermissionDenied || (!self.reads_denied && reply.is_empty()) {
+            return Err(failure);
+        }
+        let (reply, reason) = (reply.to_owned(), failure.message);
+        self.subscriber.answer(Answer::Denied(response::Denied { subscription, reply, reason }))
+    }
+
+    /// Ends the subscriptions that are no longer allowed.
+    fn recheck(&mut self) -> Result<(), Failure> {
+        let protected = self.protected.borrow_and_update().clone();
+        let refused = |(number, it): (&u64, &Arc<Subscription>)| {
+            Some((*number, self.login.recheck(&protected, it)?))
+        };
+        for (number, failure) in Vec::from_iter(self.subscriptions.iter().filter_map(refused)) {
+            self.connection.unsubscribe(self.subscriptions.remove(&number).map(|it| it.id()));
+            self.deny(number, "", failure)?;
         }
         Ok(())
     }
@@ -317,6 +359,10 @@ impl Reader {
         let pattern = Pattern::new(&request.pattern)
             .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
         let queue = Some(&*request.queue).filter(|queue| !queue.is_empty());
+        let protected = self.protected.borrow().clone();
+        if let Err(failure) = self.login.check_subscribe(&protected, &pattern, queue) {
+            return self.deny(number, "", failure);
+        }
         let subscriber = self.subscriber.clone();
         let subscription =
             self.connection.subscribe(pattern, queue, subscriber, &number.to_string());

@@ -260,6 +260,9 @@ async fn broken_or_slow_nats_client_is_isolated() {
     a.say("SUB a..b 1").await;
     assert_eq!(a.next().await.as_deref(), Some("-ERR 'Invalid Subject'"));
     a.say("PUB a..b 0\r\n\r\nSUB large.end 2").await;
+    let refusal =
+        r#"-ERR 'Permissions Violation for Publish to "a..b": subject "a..b" has an empty token'"#;
+    assert_eq!(a.next().await.as_deref(), Some(refusal));
     a.flush().await;
 
     let mut slow = Nats::connect(&nodes.addresses[0]).await;

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::time::Duration;
 
-use atoll_base::{Failure, NodeId, Rng};
-use atoll_cluster::catalog::StreamName;
+use atoll_base::{Code, Failure, NodeId, Rng};
+use atoll_cluster::auth::{ProtectedSubjects, Protection, SubjectUse};
 use atoll_cluster::subjects::{
-    Deliver, Matches, Message, Pattern, SubscriptionId, Taken, check_subject,
+    Deliver, Interest, Matches, Message, Pattern, SubjectError, SubscriptionId, Taken,
+    check_subject,
 };
 use atoll_transport::outbox::{Appended, Fill, Outbox};
 use atoll_wire::peer_v1::SubjectsFrame;
@@ -30,6 +31,8 @@ pub(crate) struct SubjectConnection {
     subjects: Arc<Subjects>,
     rng: Rng,
     found: Found,
+    /// As of `Outgoing::peers_version`.
+    protected: Arc<ProtectedSubjects>,
     outgoing: Outgoing,
     published: u64,
 }
@@ -51,6 +54,7 @@ struct Place {
 struct Targets {
     live: Matches<Arc<Subscription>>,
     feeds: Vec<Arc<Feed>>,
+    protection: Option<Protection>,
 }
 
 /// The recipients of the current batch.
@@ -73,7 +77,14 @@ impl SubjectConnection {
     pub(crate) fn new(subjects: Arc<Subjects>) -> Self {
         let found = Found { hasher: RandomState::default(), places: Vec::new() };
         let rng = Rng::new(found.hasher.hash_one(0));
-        Self { subjects, rng, found, outgoing: Outgoing::default(), published: 0 }
+        Self {
+            subjects,
+            rng,
+            found,
+            protected: Arc::default(),
+            outgoing: Outgoing::default(),
+            published: 0,
+        }
     }
 
     /// From now on `subscriber` gets no messages of this connection.
@@ -89,7 +100,8 @@ impl SubjectConnection {
         subscriber: Arc<dyn Subscriber>,
         name: &str,
     ) -> Arc<Subscription> {
-        let make = |id| Arc::new(Subscription::new(id, subscriber, name));
+        let interest = Interest { pattern: pattern.clone(), queue: queue.map(Into::into) };
+        let make = |id| Arc::new(Subscription::new(id, subscriber, name, interest));
         let due = &mut self.outgoing.peers_due;
         self.subjects.subscribe(pattern, queue, make, due)
     }
@@ -99,27 +111,60 @@ impl SubjectConnection {
         self.subjects.unsubscribe(ids, &mut self.outgoing.peers_due);
     }
 
-    /// Publishes a message. Returns how many subscriptions, peers and streams accept it: zero for
-    /// an invalid subject. Call [`Self::end_batch`] soon. `may_store` checks the publisher's
-    /// permission for a stream.
+    /// Publishes a message. Returns how many subscriptions, peers and streams accept it, or why it
+    /// is dropped: its subject is invalid, or `check` refuses. Call [`Self::end_batch`] soon.
     pub(crate) fn publish(
         &mut self,
         message: &Message<'_>,
-        may_store: impl Fn(&StreamName) -> Result<(), Failure>,
-    ) -> usize {
+        check: impl Fn(SubjectUse<'_>) -> Result<(), Failure>,
+    ) -> Result<usize, Failure> {
         self.published += 1;
-        let Some(matches) = self.matches(message.subject) else { return 0 };
-        let sending = &mut Sending { message, to: &mut self.outgoing };
-        let count = matches.live.publish(&mut self.rng, sending);
+        let matches = self.admit(message, &check).inspect_err(|_| {
+            self.subjects.counters.refused.fetch_add(1, Relaxed);
+        })?;
+        let count =
+            matches.live.publish(&mut self.rng, &mut self.outgoing.sending(message, &matches));
         self.unsubscribe_ended();
         for feed in &matches.feeds {
-            match may_store(&feed.name).and_then(|()| feed.push(message)) {
+            let checked = check(SubjectUse::Store(message.subject, &feed.name));
+            match checked.and_then(|()| feed.push(message)) {
                 Ok(true) => self.outgoing.full_feed = Some(feed.clone()),
                 Ok(false) => {}
                 Err(failure) => self.report_stored(feed, message.reply, Err(&failure)),
             }
         }
-        count + matches.feeds.len()
+        Ok(count + matches.feeds.len())
+    }
+
+    /// Counts a message that can't be passed to [`Self::publish`], and returns its failure.
+    pub(crate) fn refuse(&mut self, reason: &str) -> Failure {
+        self.published += 1;
+        self.subjects.counters.refused.fetch_add(1, Relaxed);
+        Failure::new(Code::InvalidArgument, reason)
+    }
+
+    /// Returns the recipients of a message that may be published.
+    fn admit(
+        &mut self,
+        message: &Message<'_>,
+        check: impl Fn(SubjectUse<'_>) -> Result<(), Failure>,
+    ) -> Result<Arc<Targets>, Failure> {
+        let invalid = |error: SubjectError| Failure::new(Code::InvalidArgument, error.to_string());
+        let matches = self.matches(message.subject).map_err(invalid)?;
+        if !message.reply.is_empty()
+            && let Some(reply) = self.protected.of(message.reply)
+        {
+            check(SubjectUse::Publish(&reply))?;
+        }
+        if let Some(protection) = &matches.protection
+            && let Err(failure) = check(SubjectUse::Publish(protection))
+        {
+            for feed in &matches.feeds {
+                self.report_stored(feed, message.reply, Err(&failure));
+            }
+            return Err(failure);
+        }
+        Ok(matches)
     }
 
     /// Whether [`Self::end_batch`] is due before the next message: a stream's queue is full.
@@ -138,26 +183,26 @@ impl SubjectConnection {
         let Counters { stored, store_failures, .. } = &self.subjects.counters;
         let counter = if result.is_ok() { stored } else { store_failures };
         counter.fetch_add(1, Relaxed);
-        let Some(matches) = self.matches(reply) else { return };
+        let Ok(matches) = self.matches(reply) else { return };
         let json = feed.acknowledgement(result);
         let message =
             &Message { subject: reply, reply: "", headers: b"", payload: json.as_bytes() };
-        matches.live.publish(&mut self.rng, &mut Sending { message, to: &mut self.outgoing });
+        matches.live.publish(&mut self.rng, &mut self.outgoing.sending(message, &matches));
         self.unsubscribe_ended();
     }
 
     /// Delivers a peer's message to local subscriptions.
     pub(super) fn deliver_from_peer(&mut self, message: &Message<'_>, queues: &[String]) {
-        let Some(matches) = self.matches(message.subject) else { return };
+        let Ok(matches) = self.matches(message.subject) else { return };
         let queues = queues.iter().map(String::as_str);
-        let sending = &mut Sending { message, to: &mut self.outgoing };
+        let sending = &mut self.outgoing.sending(message, &matches);
         matches.live.deliver_from_peer(queues, &mut self.rng, sending);
         self.unsubscribe_ended();
     }
 
     /// Delivers a message only to a matching subscription of `subscriber`.
     pub(crate) fn respond(&mut self, subscriber: &Arc<dyn Subscriber>, message: &Message<'_>) {
-        let Some(matches) = self.matches(message.subject) else { return };
+        let Ok(matches) = self.matches(message.subject) else { return };
         let mut own =
             matches.live.subscriptions().filter(|subscription| subscription.is_of(subscriber));
         if let Some(subscription) = own.next() {
@@ -180,12 +225,13 @@ impl SubjectConnection {
         let version = self.subjects.version.load(Acquire);
         if self.outgoing.peers_version != Some(version) {
             self.outgoing.peers = self.subjects.peers();
+            self.protected = self.subjects.protected.borrow().clone();
             self.outgoing.peers_version = Some(version);
         }
         version
     }
 
-    fn matches(&mut self, subject: &str) -> Option<Arc<Targets>> {
+    fn matches(&mut self, subject: &str) -> Result<Arc<Targets>, SubjectError> {
         let version = self.refresh_peers();
         if self.found.places.is_empty() {
             self.found.places.resize_with(MATCH_CACHE_SIZE, || None);
@@ -196,13 +242,15 @@ impl SubjectConnection {
             && known.version == version
             && *known.subject == *subject
         {
-            return Some(known.targets.clone());
+            return Ok(known.targets.clone());
         }
-        check_subject(subject).ok()?;
+        check_subject(subject)?;
         let live = self.subjects.read().matches(subject);
-        let targets = Arc::new(Targets { live, feeds: self.subjects.feeds.matching(subject) });
+        let (feeds, protection) =
+            (self.subjects.feeds.matching(subject), self.protected.of(subject));
+        let targets = Arc::new(Targets { live, feeds, protection });
         *place = Some(Place { version, subject: subject.into(), targets: targets.clone() });
-        Some(targets)
+        Ok(targets)
     }
 
     fn unsubscribe_ended(&mut self) {
@@ -261,6 +309,10 @@ impl Drop for SubjectConnection {
 }
 
 impl Outgoing {
+    fn sending<'a>(&'a mut self, message: &'a Message<'a>, targets: &'a Targets) -> Sending<'a> {
+        Sending { message, protection: targets.protection.as_ref(), to: self }
+    }
+
     fn outbox(&self, peer: NodeId) -> Option<Arc<Outbox>> {
         self.peers.iter().find(|(node, _)| *node == peer).map(|(_, outbox)| outbox.clone())
     }
@@ -286,13 +338,20 @@ impl Outgoing {
 /// A message being delivered to all that match.
 struct Sending<'a> {
     message: &'a Message<'a>,
+    protection: Option<&'a Protection>,
     to: &'a mut Outgoing,
 }
 
 impl Deliver<Arc<Subscription>> for Sending<'_> {
     fn to_subscription(&mut self, subscription: &Arc<Subscription>) -> Taken {
         let is_muted = self.to.muted.as_ref().is_some_and(|muted| subscription.is_of(muted));
-        if is_muted { Taken::No } else { self.to.deliver(subscription, self.message) }
+        let may_receive =
+            |it| subscription.subscriber().may_receive(it, &subscription.interest.pattern);
+        if is_muted || !self.protection.is_none_or(may_receive) {
+            Taken::No
+        } else {
+            self.to.deliver(subscription, self.message)
+        }
     }
 
     fn lost(&mut self, subscription: &Arc<Subscription>) {

@@ -91,7 +91,7 @@ impl Feeds {
 
 impl Subjects {
     /// Follows the catalog. A stream that keeps any subjects keeps its queue, and so its order.
-    pub(crate) fn set_feeds(&self, source: &StreamSubjects) {
+    pub(super) fn set_feeds(&self, source: &StreamSubjects) {
         let mut table = lock(&self.feeds.table);
         if table.source == *source {
             return;

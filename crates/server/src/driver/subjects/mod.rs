@@ -21,11 +21,13 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use atoll_base::NodeId;
+use atoll_cluster::Catalog;
+use atoll_cluster::auth::ProtectedSubjects;
 use atoll_cluster::subjects::{Gap, Interest, InterestChange, Pattern, SubscriptionId, Table};
 use atoll_transport::outbox::{Appended, Buffered, Outbox};
 use atoll_wire::peer_v1::{self as pb, SubjectsFrame};
 use atoll_wire::subjects::write_frame;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 pub(crate) use self::connection::SubjectConnection;
@@ -48,6 +50,8 @@ pub(crate) struct Subjects {
     /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
+    /// Replaced after each change of users and of the subjects of streams.
+    protected: watch::Sender<Arc<ProtectedSubjects>>,
     pub(crate) counters: Counters,
 }
 
@@ -56,6 +60,8 @@ pub(crate) struct Subjects {
 pub(crate) struct Counters {
     /// Published by clients of this node.
     pub(crate) published: AtomicU64,
+    /// Those among them without a valid subject or without permission.
+    pub(crate) refused: AtomicU64,
     /// Deliveries to subscriptions of this node.
     pub(crate) delivered: AtomicU64,
     /// Deliveries that a slow subscriber missed.
@@ -78,6 +84,21 @@ impl Subjects {
     /// Makes publishers look up matches again. Call it before the lock is released.
     fn changed(&self) {
         self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Follows the catalog.
+    pub(crate) fn on_catalog(&self, catalog: &Catalog) {
+        let (auth, streams) = (catalog.auth(), catalog.stream_subjects());
+        if !self.protected.borrow().is_from(auth, streams) {
+            self.protected.send_replace(Arc::new(ProtectedSubjects::new(auth, streams)));
+            self.changed();
+        }
+        self.set_feeds(streams);
+    }
+
+    /// Which subjects are protected. After a change, subscriptions must be checked again.
+    pub(crate) fn protected(&self) -> watch::Receiver<Arc<ProtectedSubjects>> {
+        self.protected.subscribe()
     }
 
     /// The buffers of all peers.

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use atoll_cluster::subjects::{Message, SubscriptionId};
+use atoll_cluster::auth::Protection;
+use atoll_cluster::subjects::{Interest, Message, Pattern, SubscriptionId};
 use atoll_transport::outbox::{Appended, Fill};
 
 /// A connection of a client that subscribes. Called from the tasks of publishers: must not block.
 pub(crate) trait Subscriber: Send + Sync + 'static {
     /// Puts a message for the subscription `name` into the connection's buffer.
     fn deliver(&self, name: &str, message: &Message<'_>) -> Appended;
+    /// Whether its subscription to `pattern` may get the messages of a protected subject.
+    fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool;
     /// Writes the buffer.
     fn flush(&self) -> Fill;
     /// Reports lost messages: `count` dropped at a full buffer, or an unknown number after a peer
@@ -22,6 +25,7 @@ pub(crate) struct Subscription {
     id: SubscriptionId,
     subscriber: Arc<dyn Subscriber>,
     name: Box<str>,
+    pub(crate) interest: Interest,
     delivered: AtomicU64,
     /// The subscription ends after this many messages.
     messages_max: AtomicU64,
@@ -38,11 +42,17 @@ pub(super) enum Delivered {
 }
 
 impl Subscription {
-    pub(super) fn new(id: SubscriptionId, subscriber: Arc<dyn Subscriber>, name: &str) -> Self {
+    pub(super) fn new(
+        id: SubscriptionId,
+        subscriber: Arc<dyn Subscriber>,
+        name: &str,
+        interest: Interest,
+    ) -> Self {
         Self {
             id,
             subscriber,
             name: name.into(),
+            interest,
             delivered: AtomicU64::new(0),
             messages_max: AtomicU64::new(u64::MAX),
         }

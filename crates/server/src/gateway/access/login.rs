@@ -9,7 +9,6 @@ use atoll_client::password;
 use atoll_cluster::auth::{
     Action, Auth, AuthMode, Check, Denied, Level, Rights, Secret, UserRecord, refusal,
 };
-use atoll_cluster::catalog::StreamName;
 use atoll_state_machine::KeyEnd;
 use atoll_transport::TlsIdentity;
 use atoll_transport::link::NODE_CLAIM;
@@ -276,20 +275,12 @@ impl Login {
         self.check(call, |rights| Check { rights, keyspace }.keys(action, start, end))
     }
 
-    /// Checks a message to a subject that feeds a stream.
-    pub(crate) fn check_feed(&self, (keyspace, stream): &StreamName) -> Result<(), Failure> {
-        if self.stage() < Stage::Confirmed {
-            return Err(self.access().unconfirmed());
-        }
-        self.check("publish", |rights| Check { rights, keyspace }.stream(Action::Write, stream))
-    }
-
     /// Checks a call that reads or changes users.
     pub(crate) fn check_users(&self, call: &str) -> Result<(), Failure> {
         self.check(call, super::rules::manages_users)
     }
 
-    fn check(
+    pub(super) fn check(
         &self,
         call: &str,
         rule: impl Fn(&Rights) -> Result<(), Denied>,

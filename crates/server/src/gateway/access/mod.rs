@@ -24,6 +24,7 @@ mod leases;
 mod login;
 mod rules;
 mod session;
+mod subjects;
 mod token;
 mod verified;
 

@@ -1,12 +1,15 @@
 //! Encodes and buffers messages for a NATS subscriber.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use atoll_cluster::subjects::Message;
+use atoll_cluster::auth::Protection;
+use atoll_cluster::subjects::{Message, Pattern};
 use atoll_transport::outbox::{Appended, Fill, Outbox};
 use tokio::sync::Notify;
 
 use crate::driver::Subscriber;
+use crate::gateway::access::Login;
 
 /// The buffer of a client's connection.
 pub(super) struct NatsClient {
@@ -15,6 +18,14 @@ pub(super) struct NatsClient {
     pub(super) has_headers: AtomicBool,
     /// Notified when the client reads too slowly.
     pub(super) is_too_slow: Notify,
+    /// The credentials of the last CONNECT.
+    pub(super) login: Mutex<Login>,
+}
+
+impl NatsClient {
+    pub(super) fn login(&self) -> MutexGuard<'_, Login> {
+        self.login.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Subscriber for NatsClient {
@@ -28,6 +39,10 @@ impl Subscriber for NatsClient {
             self.is_too_slow.notify_one();
         }
         appended
+    }
+
+    fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool {
+        self.login().may_receive(protection, pattern)
     }
 
     fn flush(&self) -> Fill {

@@ -1,13 +1,14 @@
 //! One connection of a NATS client.
 
 use std::collections::HashMap;
-use std::io;
 use std::str::from_utf8;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
-use atoll_base::Failure;
+use atoll_base::{Code, Failure};
+use atoll_cluster::auth::ProtectedSubjects;
 use atoll_cluster::subjects::{MESSAGE_BYTES_MAX, Message, Pattern};
 use atoll_transport::SharedStream;
 use atoll_transport::outbox::{Appended, Outbox};
@@ -33,6 +34,8 @@ const PINGS_MAX: u32 = 2;
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
+/// How much of a subject or a reason an error shows. Clients limit the length of a line.
+const TEXT_CHARS_MAX: usize = 200;
 /// Bounds of the read buffer, which grows while reads fill it.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -95,6 +98,7 @@ pub(super) struct Connection {
 struct Reader {
     budget: Arc<RequestBudget>,
     login: Login,
+    protected: watch::Receiver<Arc<ProtectedSubjects>>,
     /// The login was checked.
     is_admitted: bool,
     stream: Arc<SharedStream>,
@@ -118,11 +122,17 @@ impl Connection {
         let outbox = Outbox::new(subjects.buffered().clone());
         outbox.connected(stream.clone(), Vec::new());
         let has_headers = AtomicBool::new(false);
-        let client = Arc::new(NatsClient { outbox, has_headers, is_too_slow: Notify::new() });
+        let client = Arc::new(NatsClient {
+            outbox,
+            has_headers,
+            is_too_slow: Notify::new(),
+            login: Mutex::new(login.clone()),
+        });
         let pings = Arc::new(AtomicU32::new(0));
         let reader = Reader {
             budget: ctx.request_budget.clone(),
             login,
+            protected: subjects.protected(),
             is_admitted: false,
             stream: stream.clone(),
             connection: SubjectConnection::new(subjects.clone()),
@@ -200,6 +210,10 @@ impl Reader {
             tokio::select! {
                 biased;
                 Ok(()) = user_changes.changed(), if self.is_admitted => self.admit()?,
+                Ok(()) = self.protected.changed() => {
+                    self.recheck();
+                    self.connection.end_batch().await;
+                }
                 () = &mut login_deadline, if !self.is_admitted => self.admit().map_err(|_| Ended::NoLogin)?,
                 () = async { tokio::time::sleep(RequestBudget::ARRIVAL_TIMEOUT).await },
                     if reservation.is_some() => return Err(Ended::Stale),
@@ -231,6 +245,8 @@ impl Reader {
         if let Operation::Connect(options) = operation {
             let login = handshake::log_in(&self.login, options).await;
             self.login = login.map_err(|failure| self.not_admitted(failure))?;
+            *self.client.login() = self.login.clone();
+            self.protected.mark_changed();
             self.is_admitted = false;
         }
         if !self.is_admitted {
@@ -249,7 +265,6 @@ impl Reader {
                 }
                 let (headers, payload) = body[..size].split_at(headers);
                 self.publish(subject, reply, headers, payload);
-                self.done();
                 return Ok(Some(line_bytes + size + 2));
             }
             Operation::Subscribe { pattern, queue, name } => self.subscribe(pattern, queue, name),
@@ -261,7 +276,7 @@ impl Reader {
         Ok(Some(line_bytes))
     }
 
-    /// Checks that the client is a user: any user may use all subjects.
+    /// Checks that the client is a user.
     fn admit(&mut self) -> Result<(), Ended> {
         self.login.check_user("nats").map_err(|failure| self.not_admitted(failure))?;
         self.is_admitted = true;
@@ -303,15 +318,59 @@ impl Reader {
     }
 
     fn publish(&mut self, subject: &[u8], reply: &[u8], headers: &[u8], payload: &[u8]) {
-        // Invalid UTF-8 is no subject: there can be no subscription to it.
-        let (subject, reply) = (from_utf8(subject).unwrap_or(""), from_utf8(reply).unwrap_or(""));
-        let message = Message { subject, reply, headers, payload };
-        let count = self.connection.publish(&message, |stream| self.login.check_feed(stream));
-        if count == 0 && !reply.is_empty() && self.options.no_responders {
+        let published = match (from_utf8(subject), from_utf8(reply)) {
+            (Ok(subject), Ok(reply)) => {
+                let message = Message { subject, reply, headers, payload };
+                self.connection.publish(&message, |usage| self.login.check_publish(usage))
+            }
+            _ => Err(self.connection.refuse("the subject or the reply subject is not UTF-8")),
+        };
+        let has_no_responders = match published {
+            Ok(count) => {
+                self.done();
+                count == 0
+            }
+            Err(failure) => {
+                self.deny(format_args!("Publish to {}", quoted(subject)), &failure);
+                failure.code == Code::InvalidArgument
+            }
+        };
+        if has_no_responders && !reply.is_empty() && self.options.no_responders {
+            let (subject, reply) =
+                (from_utf8(subject).unwrap_or(""), from_utf8(reply).unwrap_or(""));
             let headers = format!("NATS/1.0 503\r\nNats-Subject: {subject}\r\n\r\n");
             let headers = headers.as_bytes();
             let refusal = Message { subject: reply, reply: "", headers, payload: b"" };
             self.connection.respond(&self.subscriber, &refusal);
+        }
+    }
+
+    /// Reports a refused operation, in the only error after which clients keep their connection.
+    fn deny(&mut self, operation: fmt::Arguments<'_>, failure: &Failure) {
+        let mut text = format!("Permissions Violation for {operation}");
+        if failure.code != Code::PermissionDenied {
+            text += &format!(": {:.TEXT_CHARS_MAX$}", failure.message);
+        }
+        self.send(&format!("-ERR '{text}'\r\n"));
+    }
+
+    fn deny_subscription(&mut self, pattern: &Pattern, queue: Option<&str>, failure: &Failure) {
+        let pattern = quoted(pattern.as_str().as_bytes());
+        let queue = queue.map(|it| format!(" using queue {}", quoted(it.as_bytes())));
+        self.deny(format_args!("Subscription to {pattern}{}", queue.unwrap_or_default()), failure);
+    }
+
+    /// Ends the subscriptions that are no longer allowed.
+    fn recheck(&mut self) {
+        let protected = self.protected.borrow_and_update().clone();
+        let mut refused = Vec::new();
+        self.subscriptions.retain(|_, it| {
+            let failure = if it.has_ended() { None } else { self.login.recheck(&protected, it) };
+            failure.map(|failure| refused.push((it.clone(), failure))).is_none()
+        });
+        for (it, failure) in refused {
+            self.connection.unsubscribe([it.id()]);
+            self.deny_subscription(&it.interest.pattern, it.interest.queue.as_deref(), &failure);
         }
     }
 
@@ -325,6 +384,10 @@ impl Reader {
         }
         let pattern = from_utf8(pattern).ok().and_then(|text| Pattern::new(text).ok());
         let Some(pattern) = pattern else { return self.send("-ERR 'Invalid Subject'\r\n") };
+        let protected = self.protected.borrow().clone();
+        if let Err(failure) = self.login.check_subscribe(&protected, &pattern, queue) {
+            return self.deny_subscription(&pattern, queue, &failure);
+        }
         let subscriber = self.subscriber.clone();
         let subscription = self.connection.subscribe(pattern, queue, subscriber, name);
         self.subscriptions.insert(name.into(), subscription);
@@ -358,6 +421,10 @@ impl Reader {
         }
         self.send("PONG\r\n");
     }
+}
+
+fn quoted(text: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(text).chars().take(TEXT_CHARS_MAX).collect::<String>())
 }
 
 impl Drop for Reader {

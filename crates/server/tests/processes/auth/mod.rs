@@ -6,6 +6,7 @@ mod grpc;
 mod leases;
 mod library;
 pub(crate) mod nats;
+mod subjects;
 
 use std::time::Duration;
 

@@ -1,0 +1,323 @@
+//! Permissions on subjects.
+//!
+//! A subject is open to all users until it is protected: it matches the pattern of a permission of
+//! any role, or it feeds a stream. Then subscribing needs `read` and publishing `write`, on such a
+//! pattern or on such a stream.
+//!
+//! Responses go to inboxes, `_INBOX.<random>...`. Once a role has a permission on subjects, they
+//! are hidden from subscriptions that don't name them. Only a pattern that names an inbox protects
+//! it further, so requests work under `>` too.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use atoll_base::{Code, Failure};
+use atoll_state_machine::KeyEnd;
+use bytes::Bytes;
+
+use super::{Action, Auth, AuthChange, AuthMode, Check, Denied, Level, Permission, Rights};
+use crate::catalog::{StreamName, StreamSubjects};
+use crate::subjects::Pattern;
+
+/// Stands for the keyspace in a permission on subjects. It is no valid name, so older builds keep
+/// such a permission, which grants nothing there.
+const SUBJECTS: &str = ":subjects";
+/// Distinct patterns of all roles. A subject that is new to a connection is matched against each.
+const PATTERNS_MAX: usize = 1024;
+
+/// The protected subjects of one state of the catalog.
+#[derive(Default)]
+pub struct ProtectedSubjects {
+    /// The inputs, to notice a change.
+    source: (Arc<Auth>, StreamSubjects),
+    /// With the stream that it feeds, unless it is from a permission. Empty while users are off.
+    patterns: Vec<(Pattern, Option<StreamName>)>,
+}
+
+/// What protects one subject.
+pub struct Protection {
+    subject: String,
+    streams: Vec<StreamName>,
+    /// It is an inbox that no protecting pattern names.
+    is_open_inbox: bool,
+}
+
+/// What a publisher does with a protected subject.
+#[derive(Clone, Copy)]
+pub enum SubjectUse<'a> {
+    /// Sends a message to its subscribers, or names it as the reply subject so that others do.
+    Publish(&'a Protection),
+    /// Has a message to this subject stored in a stream that it feeds.
+    Store(&'a str, &'a StreamName),
+}
+
+impl Permission {
+    /// Returns a permission on the subjects that match a pattern: `Read` allows subscribing, and
+    /// `Write` publishing. Granting it closes these subjects to users without such a permission.
+    /// Needs cluster format 3.
+    #[must_use]
+    pub fn for_subjects(pattern: &str, action: Action) -> Self {
+        let start = Bytes::copy_from_slice(pattern.as_bytes());
+        Self { keyspace: SUBJECTS.to_owned(), start, end: KeyEnd::Single, action }
+    }
+
+    /// Returns the pattern of a permission on subjects, and `None` for one on keys.
+    #[must_use]
+    pub fn subjects(&self) -> Option<&str> {
+        (self.keyspace == SUBJECTS).then(|| str::from_utf8(&self.start).unwrap_or_default())
+    }
+
+    pub(super) fn pattern(&self) -> Option<Pattern> {
+        Pattern::new(self.subjects()?).ok()
+    }
+}
+
+impl AuthChange {
+    /// Returns whether it adds a permission on subjects, which older nodes would not enforce.
+    pub(crate) fn grants_subjects(&self) -> bool {
+        match self {
+            Self::Grant { permission, .. } => permission.subjects().is_some(),
+            Self::Import { records } => {
+                let mut new = Auth::default();
+                records.iter().for_each(|(key, value)| new.apply(key, Some(value), new.revision));
+                !new.subject_patterns().is_empty()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the change that removes a role's permission, whatever its action is.
+    #[must_use]
+    pub fn revoke(role: impl Into<String>, permission: Permission) -> Self {
+        let Permission { keyspace, start, end, .. } = permission;
+        Self::Revoke { role: role.into(), keyspace, start, end }
+    }
+}
+
+impl Auth {
+    /// Returns the patterns of all permissions on subjects.
+    #[must_use]
+    pub fn subject_patterns(&self) -> BTreeSet<Pattern> {
+        self.roles
+            .values()
+            .flat_map(|role| &role.permissions)
+            .filter_map(Permission::pattern)
+            .collect()
+    }
+
+    /// Checks the pattern of a new permission.
+    pub(super) fn check_subjects(&self, pattern: &str) -> Result<(), Failure> {
+        let pattern = Pattern::new(pattern)
+            .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
+        let all = self.subject_patterns();
+        if all.len() >= PATTERNS_MAX && !all.contains(&pattern) {
+            let text = format!("roles have {} subject patterns, limit {PATTERNS_MAX}", all.len());
+            return Err(Failure::new(Code::PreconditionFailed, text));
+        }
+        Ok(())
+    }
+}
+
+impl ProtectedSubjects {
+    /// Collects the patterns of roles and streams.
+    #[must_use]
+    pub fn new(auth: &Arc<Auth>, streams: &StreamSubjects) -> Self {
+        let mut patterns = Vec::new();
+        if auth.mode != AuthMode::Off {
+            patterns.extend(auth.subject_patterns().into_iter().map(|it| (it, None)));
+            for (stream, all) in streams.iter() {
+                patterns.extend(all.iter().map(|it| (it.clone(), Some(stream.clone()))));
+            }
+        }
+        Self { source: (auth.clone(), streams.clone()), patterns }
+    }
+
+    /// Returns whether it was made from these.
+    #[must_use]
+    pub fn is_from(&self, auth: &Arc<Auth>, streams: &StreamSubjects) -> bool {
+        Arc::ptr_eq(&self.source.0, auth) && self.source.1 == *streams
+    }
+
+    /// Returns whether all subjects are open.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.patterns.is_empty()
+    }
+
+    /// Returns what protects a subject; `None` if it is open.
+    #[must_use]
+    pub fn of(&self, subject: &str) -> Option<Protection> {
+        let found: Vec<_> = self.patterns.iter().filter(|(it, _)| it.matches(subject)).collect();
+        let is_hidden = names_inbox(subject) && self.patterns.iter().any(|(_, it)| it.is_none());
+        (is_hidden || !found.is_empty()).then(|| Protection {
+            subject: subject.to_owned(),
+            streams: found.iter().filter_map(|(_, stream)| stream.clone()).collect(),
+            is_open_inbox: names_inbox(subject)
+                && !found.iter().any(|(it, _)| names_inbox(it.as_str())),
+        })
+    }
+
+    /// Checks a subscription. Each message is checked again ([`Protection::check_delivery`]), so a
+    /// plain one is refused only if it could get nothing. A member of a queue must be allowed to get
+    /// every message: other nodes choose it without knowing its rights.
+    ///
+    /// # Errors
+    /// What the caller lacks.
+    pub fn check_subscription(
+        &self,
+        rights: &Rights,
+        pattern: &Pattern,
+        queue: Option<&str>,
+    ) -> Result<(), Denied> {
+        if rights.level() > Level::User {
+            return Ok(());
+        }
+        let is_inbox = names_inbox(pattern.as_str());
+        let (mut protected, mut allowed) =
+            (Vec::new(), Vec::from_iter(rights.subjects(Action::Read)));
+        for (other, stream) in &self.patterns {
+            if stream.as_ref().is_some_and(|it| check_stream(rights, Action::Read, it).is_ok()) {
+                allowed.push(other);
+            } else if !is_inbox || names_inbox(other.as_str()) {
+                protected.extend(pattern.intersection(other));
+            }
+        }
+        let refused = protected.iter().find(|part| match queue {
+            Some(_) => !allowed.iter().any(|it| it.covers(part)),
+            None => *part == pattern && allowed.iter().all(|it| it.intersection(part).is_none()),
+        });
+        refused.map_or(Ok(()), |part| Err(denied(Action::Read, part.as_str())))
+    }
+}
+
+impl Protection {
+    /// Checks the delivery of a message to a subscription with this pattern.
+    ///
+    /// # Errors
+    /// What the subscriber lacks.
+    pub fn check_delivery(&self, rights: &Rights, pattern: &Pattern) -> Result<(), Denied> {
+        if self.is_open_inbox && names_inbox(pattern.as_str()) {
+            return Ok(());
+        }
+        self.check(rights, Action::Read)
+    }
+
+    fn check(&self, rights: &Rights, action: Action) -> Result<(), Denied> {
+        let has_stream = |stream| check_stream(rights, action, stream).is_ok();
+        if has_subject(rights, action, &self.subject) || self.streams.iter().any(has_stream) {
+            return Ok(());
+        }
+        Err(denied(action, &self.subject))
+    }
+}
+
+impl SubjectUse<'_> {
+    /// Checks it.
+    ///
+    /// # Errors
+    /// What the publisher lacks.
+    pub fn check(self, rights: &Rights) -> Result<(), Denied> {
+        match self {
+            Self::Publish(it) if it.is_open_inbox => Ok(()),
+            Self::Publish(it) => it.check(rights, Action::Write),
+            Self::Store(subject, _) if has_subject(rights, Action::Write, subject) => Ok(()),
+            Self::Store(_, stream) => check_stream(rights, Action::Write, stream),
+        }
+    }
+}
+
+fn has_subject(rights: &Rights, action: Action, subject: &str) -> bool {
+    rights.level() > Level::User || rights.subjects(action).any(|it| it.matches(subject))
+}
+
+fn check_stream(
+    rights: &Rights,
+    action: Action,
+    (keyspace, name): &StreamName,
+) -> Result<(), Denied> {
+    Check { rights, keyspace }.stream(action, name)
+}
+
+/// Whether a subject is an inbox, or a pattern is for one inbox only.
+fn names_inbox(text: &str) -> bool {
+    let name = text.strip_prefix("_INBOX.").and_then(|rest| rest.split('.').next());
+    name.is_some_and(|name| !matches!(name, "*" | ">"))
+}
+
+fn denied(action: Action, subject: &str) -> Denied {
+    Denied::Subject { action, subject: subject.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pattern(text: &str) -> Pattern {
+        Pattern::new(text).unwrap()
+    }
+
+    fn protected(patterns: &[&str]) -> ProtectedSubjects {
+        let patterns = patterns.iter().map(|it| (pattern(it), None)).collect();
+        ProtectedSubjects { patterns, ..ProtectedSubjects::default() }
+    }
+
+    #[test]
+    fn intersection_matches_the_subjects_that_both_patterns_match() {
+        let texts = |tokens: &[&str], lengths| {
+            let longer = |all: &Vec<String>| {
+                let add =
+                    |it: &String| tokens.iter().map(|t| format!("{it}.{t}")).collect::<Vec<_>>();
+                Some(all.iter().flat_map(add).collect())
+            };
+            let first = tokens.iter().map(|it| (*it).to_owned()).collect();
+            std::iter::successors(Some(first), longer).take(lengths).flatten().collect::<Vec<_>>()
+        };
+        let (subjects, patterns) = (texts(&["a", "b", "c"], 4), texts(&["a", "b", "*", ">"], 3));
+        let patterns: Vec<_> = patterns.iter().filter_map(|it| Pattern::new(it).ok()).collect();
+        for (a, b) in patterns.iter().flat_map(|a| patterns.iter().map(move |b| (a, b))) {
+            let both = a.intersection(b);
+            for subject in &subjects {
+                let matches = both.as_ref().is_some_and(|it| it.matches(subject));
+                assert_eq!(matches, a.matches(subject) && b.matches(subject), "{a} {b} {subject}");
+            }
+            let is_covered = subjects.iter().all(|it| a.matches(it) || !b.matches(it));
+            assert_eq!(a.covers(b), is_covered, "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn queue_member_must_be_allowed_all_its_subjects() {
+        let all = protected(&["pay.>", "pay.eu.*"]);
+        let rights = Rights::merge(&[Permission::for_subjects("pay.eu.*", Action::Read)]);
+        for (text, plain, queue) in [
+            ("news.>", true, true),
+            ("pay.eu.*", true, true),
+            ("*.eu.1", true, true),
+            (">", true, false),
+            ("pay.>", true, false),
+            ("pay.us.*", false, false),
+        ] {
+            let allows = |queue| all.check_subscription(&rights, &pattern(text), queue).is_ok();
+            assert_eq!((allows(None), allows(Some("q"))), (plain, queue), "{text}");
+        }
+    }
+
+    #[test]
+    fn inbox_is_hidden_from_wildcards_and_closed_only_by_its_name() {
+        let (all, rights) = (protected(&[">", "_INBOX.own.>"]), Rights::merge(&[]));
+        for (subject, inbox, is_open) in
+            [("_INBOX.r.1", "_INBOX.r.*", true), ("_INBOX.own.1", "_INBOX.own.*", false)]
+        {
+            let it = all.of(subject).unwrap();
+            let results = [
+                SubjectUse::Publish(&it).check(&rights),
+                all.check_subscription(&rights, &pattern(inbox), None),
+                it.check_delivery(&rights, &pattern(inbox)),
+            ];
+            assert_eq!(results.map(|it| it.is_ok()), [is_open; 3], "{subject}");
+            assert!(it.check_delivery(&rights, &pattern("_INBOX.>")).is_err());
+        }
+        let hidden = protected(&["pay.>"]).of("_INBOX.r.1").unwrap();
+        assert!(hidden.check_delivery(&rights, &pattern(">")).is_err());
+    }
+}

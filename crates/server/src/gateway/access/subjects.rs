@@ -1,0 +1,51 @@
+//! The checks of publish-subscribe, for gRPC and NATS alike.
+
+use atoll_base::{Code, Failure};
+use atoll_cluster::auth::{AuthMode, ProtectedSubjects, Protection, SubjectUse};
+use atoll_cluster::subjects::Pattern;
+
+use super::{Login, Stage};
+use crate::driver::Subscription;
+
+impl Login {
+    /// Checks a step of publishing a message.
+    pub(crate) fn check_publish(&self, usage: SubjectUse<'_>) -> Result<(), Failure> {
+        if matches!(usage, SubjectUse::Store(..)) && self.stage() < Stage::Confirmed {
+            return Err(self.access().unconfirmed());
+        }
+        self.check("publish", |rights| usage.check(rights))
+    }
+
+    /// Checks a new subscription.
+    pub(crate) fn check_subscribe(
+        &self,
+        protected: &ProtectedSubjects,
+        pattern: &Pattern,
+        queue: Option<&str>,
+    ) -> Result<(), Failure> {
+        if protected.is_empty() {
+            return Ok(());
+        }
+        self.check("subscribe", |rights| protected.check_subscription(rights, pattern, queue))
+    }
+
+    /// Returns why a subscription must end after a change of rights. An invalid login is no reason:
+    /// it ends the connection, and the client may log in again.
+    pub(crate) fn recheck(
+        &self,
+        protected: &ProtectedSubjects,
+        subscription: &Subscription,
+    ) -> Option<Failure> {
+        let interest = &subscription.interest;
+        let checked = self.check_subscribe(protected, &interest.pattern, interest.queue.as_deref());
+        checked.err().filter(|failure| failure.code == Code::PermissionDenied)
+    }
+
+    /// Returns whether a subscription to `pattern` may get a message. Logs nothing: a pattern may
+    /// match subjects that its user is not meant to see.
+    pub(crate) fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool {
+        self.caller().is_ok_and(|it| {
+            it.mode != AuthMode::On || protection.check_delivery(&it.rights, pattern).is_ok()
+        })
+    }
+}
