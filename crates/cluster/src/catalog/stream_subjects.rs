@@ -37,7 +37,8 @@ impl StreamSubjects {
     /// The step that replaces a stream's patterns; `None` if it has these already.
     ///
     /// # Errors
-    /// `TooLarge` when all streams together would have too many.
+    /// `TooLarge` when all streams together would have too many; `InvalidArgument` for any
+    /// Unicode whitespace, with which older nodes and libraries could not read the catalog.
     pub fn plan(
         &self,
         name: &StreamName,
@@ -53,6 +54,10 @@ impl StreamSubjects {
                 end: KeyEnd::Single,
                 prev_kv: false,
             })));
+        }
+        if let Some(it) = patterns.iter().find(|it| it.as_str().contains(char::is_whitespace)) {
+            let text = format!("pattern {it:?} has whitespace in it; for a stream, use `*` there");
+            return Err(Failure::new(Code::InvalidArgument, text));
         }
         let total = self.0.values().map(Vec::len).sum::<usize>() - old.len() + patterns.len();
         if total > PATTERNS_MAX {
@@ -124,6 +129,8 @@ mod tests {
         assert_eq!(all.of(&name), patterns);
         let many = vec![patterns[0].clone(); PATTERNS_MAX + 1];
         assert_eq!(all.plan(&name, &many).unwrap_err().code, Code::TooLarge);
+        let spaced = [Pattern::new("New\u{a0}York").unwrap()];
+        assert_eq!(all.plan(&name, &spaced).unwrap_err().code, Code::InvalidArgument);
         assert!(all.plan_drop("shop").is_some() && all.plan_drop("sho").is_none());
         all.delete(&put.key);
         assert_eq!(all, StreamSubjects::default());

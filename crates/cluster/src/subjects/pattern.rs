@@ -12,7 +12,7 @@ pub enum SubjectError {
     /// Nothing between two dots, before the first or after the last one.
     #[error("subject {0:?} has an empty token")]
     EmptyToken(String),
-    /// Whitespace and NUL would break the line protocol.
+    /// ASCII whitespace and NUL would break the line protocol.
     #[error("subject {0:?} has whitespace or a NUL character in it")]
     Whitespace(String),
     /// A message goes to one subject, not to a pattern.
@@ -119,7 +119,7 @@ fn check_tokens(text: &str) -> Result<(), SubjectError> {
     if text.len() > SUBJECT_BYTES_MAX {
         return Err(SubjectError::TooLong(text.len()));
     }
-    if text.chars().any(|c| c.is_whitespace() || c == '\0') {
+    if text.chars().any(|c| c.is_ascii_whitespace() || c == '\0') {
         return Err(SubjectError::Whitespace(text.to_owned()));
     }
     if text.split('.').any(str::is_empty) {

@@ -1,4 +1,4 @@
-//! Logins on the NATS port.
+//! Logins and errors on the NATS port.
 
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -85,4 +85,25 @@ async fn nats_clients_log_in_together_after_a_restart() {
     }
     let wrong = login_line("app").replace(PASSWORD, "wrong");
     assert_eq!(exchange(&mut connect(&address).0, &wrong), VIOLATION);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nats_message_is_delivered_or_reported_and_counted() {
+    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let (cluster, address, _) = start(&mut ports).await;
+    let (mut client, _) = connect(&address);
+    let spaced = login_line("guest") + "SUB a\u{3000}b.* 1\r\nPUB a\u{3000}b.c\u{a0}d 0\r\n\r\n";
+    assert_eq!(exchange(&mut client, &spaced), "MSG a\u{3000}b.c\u{a0}d 1 0");
+    assert_eq!(exchange(&mut client, ""), "");
+    for (subject, cause) in [(&b"\xff"[..], "not UTF-8"), (&[b'a'; 2000], "2000 bytes, limit 1024")]
+    {
+        client.write_all(&[b"PUB ", subject, b" 0\r\n\r\n"].concat()).unwrap();
+        let error = exchange(&mut client, "");
+        assert!(
+            error.starts_with("-ERR 'Permissions Violation") && error.contains(cause),
+            "{error}"
+        );
+    }
+    let metrics = crate::harness::http_get(&cluster.http_address(1), "/metrics").unwrap().1;
+    assert!(metrics.contains("atoll_subjects_refused_total 2\n"));
 }
