@@ -293,8 +293,10 @@ impl Reader {
 
     fn send(&mut self, line: &str) {
         let append = |buffer: &mut Vec<u8>| buffer.extend_from_slice(line.as_bytes());
-        if self.client.outbox.append_always(append) == Appended::First {
-            self.connection.flush_due(&self.subscriber);
+        match self.client.outbox.append(line.len(), append) {
+            Appended::First => self.connection.flush_due(&self.subscriber),
+            Appended::Full => self.client.is_too_slow.notify_one(),
+            Appended::Behind | Appended::Closed => {}
         }
     }
 

@@ -107,3 +107,14 @@ async fn nats_message_is_delivered_or_reported_and_counted() {
     let metrics = crate::harness::http_get(&cluster.http_address(1), "/metrics").unwrap().1;
     assert!(metrics.contains("atoll_subjects_refused_total 2\n"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nats_client_that_reads_no_responses_is_disconnected() {
+    let (_turn, mut ports) = (Turn::among_others(), Ports::new());
+    let (_cluster, address, _) = start(&mut ports).await;
+    let (mut client, _) = connect(&address);
+    client.write_all(login_line("guest").as_bytes()).unwrap();
+    // Each of these gets a longer response, so 100 MB of them overflow all buffers.
+    let messages = format!("PUB {}. 0\r\n\r\n", "a".repeat(190)).repeat(5000);
+    assert!((0..100).any(|_| client.write_all(messages.as_bytes()).is_err()));
+}
