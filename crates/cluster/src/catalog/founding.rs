@@ -84,6 +84,30 @@ impl NodeRecord {
         w.varint(format.0);
         Self { unknown: founding.write(w, &rest), ..self }
     }
+
+    /// The address for NATS clients, which follows the founding id; empty if the node has none.
+    #[must_use]
+    pub fn nats_address(&self) -> String {
+        self.after_founding().map(|(address, _)| address).unwrap_or_default()
+    }
+
+    /// The same record with this address, if it has a founding id, and so format 3.
+    #[must_use]
+    pub fn with_nats_address(self, address: &str) -> Self {
+        let Some((_, rest)) = self.after_founding().filter(|(old, _)| old != address) else {
+            return self;
+        };
+        let mut w = Writer::default();
+        w.varint(self.format().0).u64_fixed(self.founding().0).bytes(address.as_bytes()).raw(&rest);
+        Self { unknown: w.finish().into(), ..self }
+    }
+
+    fn after_founding(&self) -> Option<(String, Bytes)> {
+        let mut r = Reader::new(self.later_fields().1);
+        r.u64_fixed("founding id").ok().filter(|_| self.founding().is_id())?;
+        let address = r.bytes("NATS address").unwrap_or_default();
+        Some((String::from_utf8_lossy(&address).into_owned(), r.rest()))
+    }
 }
 
 impl Catalog {
@@ -135,6 +159,9 @@ mod tests {
         }
         assert_eq!(catalog.cluster().unwrap().unknown[..], [2, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(catalog.node(NodeId(3)).unwrap().unknown[..], [3, 2, 1, 0, 0, 0, 0, 0, 0]);
+        let with_nats = |node| catalog.node(NodeId(node)).unwrap().clone().with_nats_address("h:1");
+        assert_eq!(with_nats(3).with_founding(id).unknown, b"\x03\x02\x01\0\0\0\0\0\0\x03h:1"[..]);
+        assert_eq!([2, 3].map(|node| with_nats(node).nats_address()), ["", "h:1"]);
         let admitted = |it| [1, 2, 3, 4].map(|node| catalog.admits(NodeId(node), it));
         assert_eq!(admitted(id), [true; 4]);
         assert_eq!(admitted(Founding(9)), [false; 4]);

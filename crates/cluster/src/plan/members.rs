@@ -195,7 +195,9 @@ pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>,
         if new.format() != record.format() {
             new = new.with_format(record.format());
         }
-        new = new.with_founding(record.founding());
+        if record.founding().is_id() {
+            new = new.with_founding(record.founding()).with_nats_address(&record.nats_address());
+        }
         if new == at.record {
             return Ok(None);
         }

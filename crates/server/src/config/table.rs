@@ -19,6 +19,7 @@ pub(crate) struct NodeConfig {
     pub(crate) peer_listen: String,
     pub(crate) http_listen: String,
     pub(crate) nats_listen: String,
+    pub(crate) nats_advertise: String,
     pub(crate) bootstrap: Bootstrap,
     pub(crate) join: Vec<String>,
     pub(crate) zone: String,
@@ -193,6 +194,18 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Address to listen on for NATS clients. Disabled if empty.",
         |c, v| {
             c.nats_listen = if v.is_empty() { String::new() } else { value::address(v)? };
+            Ok(())
+        },
+    ),
+    setting(
+        "nats_advertise",
+        Some(""),
+        "host:port, or none",
+        "Address of this node that NATS clients are told for reconnecting. If empty, nats_listen, \
+         with the host from bootstrap in place of 0.0.0.0. Behind a load balancer, use none.",
+        |c, v| {
+            c.nats_advertise =
+                if matches!(v, "" | "none") { v.to_owned() } else { value::address(v)? };
             Ok(())
         },
     ),

@@ -50,6 +50,8 @@ pub(crate) struct CatalogView {
     readiness: watch::Sender<Readiness>,
     /// Users and roles; `None` until the catalog is known.
     pub(crate) auth: watch::Sender<Option<Arc<Auth>>>,
+    /// The nodes that have an address for NATS clients.
+    pub(crate) nats_addresses: watch::Sender<Vec<(NodeId, String)>>,
 }
 
 #[derive(Default)]
@@ -85,6 +87,7 @@ impl CatalogView {
             state: Mutex::default(),
             readiness: watch::Sender::new(readiness),
             auth: watch::Sender::new(None),
+            nats_addresses: watch::Sender::default(),
         }
     }
 
@@ -169,10 +172,7 @@ impl CatalogView {
             .collect();
         let is_bootstrapped = state.catalog.cluster().is_some();
         let format = state.catalog.format();
-        let auth = is_bootstrapped.then(|| state.catalog.auth().clone());
-        if *self.auth.borrow() != auth {
-            self.auth.send_replace(auth);
-        }
+        self.notify_gateways(&state.catalog);
         let is_listed = state.catalog.node(self.node).is_some();
         state.was_listed |= is_listed;
         let is_removed = is_bootstrapped && state.was_listed && !is_listed;
@@ -217,6 +217,16 @@ impl CatalogView {
             r.format = format;
             r.is_removed = is_removed;
         });
+    }
+
+    fn notify_gateways(&self, catalog: &Catalog) {
+        let auth = catalog.cluster().map(|_| catalog.auth().clone());
+        if *self.auth.borrow() != auth {
+            self.auth.send_replace(auth);
+        }
+        let addresses = catalog.reachable_nodes().map(|node| (node.id, node.nats_address()));
+        let addresses = addresses.filter(|(_, address)| !address.is_empty()).collect();
+        self.nats_addresses.send_if_modified(|known| std::mem::replace(known, addresses) != *known);
     }
 
     /// Records that `lane` released these keyspaces. Returns those that all `lanes` have released.

@@ -27,7 +27,6 @@ use super::etcd::fast_path::FastPath;
 use super::in_flight::InFlight;
 use super::in_process_endpoint::InProcessEndpoint;
 use super::kv::Kv;
-use super::register_node::announce;
 use super::session::Sessions;
 use super::streams::Streams;
 use super::subjects::SubjectsService;
@@ -77,7 +76,6 @@ pub(super) fn serve(
     };
     tasks.spawn("access control", access.clone().run());
     tasks.spawn("the task for old clients", old_clients.clone().run());
-    tasks.spawn("node registration", announce(config.clone(), ctx.clone(), client.clone()));
     let etcd = Etcd::new(&config, ctx.clone(), client.clone(), stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
     let kv = Kv { client: client.clone(), old_clients, flight: flight.clone(), stop: stop.clone() };

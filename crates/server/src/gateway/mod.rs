@@ -80,6 +80,11 @@ impl Gateways {
         if let Some(tls) = &config.tls {
             certificates::start_reloading(tls.clone(), &mut registry, tasks);
         }
+        let bound = nats.as_ref().and_then(|listener| listener.local_addr().ok());
+        let advertised = bound.map(|bound| nats::advertised(config, bound)).unwrap_or_default();
+        let announce =
+            register_node::announce(config.clone(), advertised, ctx.clone(), own.clone());
+        tasks.spawn("node registration", announce);
         let access = access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         let monitoring =
             http::routes(ctx.clone(), registry).merge(caught_up::routes(ctx, own.clone()));

@@ -22,20 +22,25 @@ const PAUSE: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// Registers this node once its folder names a cluster (FOUND-2), and again when an upgrade adds
-/// the founding id.
-pub(super) async fn announce(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
+/// the founding id. `nats` is its address for NATS clients, or empty.
+pub(super) async fn announce(
+    config: NodeConfig,
+    nats: String,
+    ctx: Arc<NodeContext>,
+    client: Client,
+) {
     let mut founding = Founding::PENDING;
     while !founding.is_id() {
         founding = ctx.founding_after(founding).await;
-        register(&config, &ctx, &client).await;
+        register(&config, &nats, &ctx, &client).await;
     }
 }
 
 /// Waits for the catalog and corrects this node's record, if that is needed.
-async fn register(config: &NodeConfig, ctx: &Arc<NodeContext>, client: &Client) {
+async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, client: &Client) {
     let Some(member) = config.bootstrap.member(config.node_id) else { return };
     if config.is_joining() {
-        return join(config.node_id, member, ctx, client).await;
+        return join(config.node_id, member, nats, ctx, client).await;
     }
     let mut readiness = ctx.catalog.readiness();
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
@@ -44,10 +49,10 @@ async fn register(config: &NodeConfig, ctx: &Arc<NodeContext>, client: &Client) 
     while !ctx.is_stopping() {
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
-        if is_current(&known, member) && known.founding() == ctx.founding() {
+        if is_current(&known, member, nats) && known.founding() == ctx.founding() {
             return;
         }
-        match correct(ctx, client, known, member).await {
+        match correct(ctx, client, known, member, nats).await {
             Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
             Ok(true) => {
                 let at = &member.client;
@@ -63,7 +68,7 @@ async fn register(config: &NodeConfig, ctx: &Arc<NodeContext>, client: &Client) 
 }
 
 /// Writes a joining node's record, or updates it after a restart with other addresses.
-async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
+async fn join(id: NodeId, member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
     let record = NodeRecord {
         id,
         incarnation: Incarnation(1),
@@ -73,7 +78,8 @@ async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
         unknown: Bytes::new(),
     }
     .with_format(ClusterFormat::NEWEST)
-    .with_founding(ctx.founding());
+    .with_founding(ctx.founding())
+    .with_nats_address(nats);
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
@@ -88,11 +94,12 @@ async fn join(id: NodeId, member: &Member, ctx: &NodeContext, client: &Client) {
     }
 }
 
-fn is_current(known: &NodeRecord, member: &Member) -> bool {
+fn is_current(known: &NodeRecord, member: &Member, nats: &str) -> bool {
     known.incarnation > Incarnation::ZERO
         && known.client_address == member.client
         && known.peer_address == member.peer
         && known.http_address == member.http
+        && (known.nats_address() == nats || !known.founding().is_id())
         && known.format() == ClusterFormat::NEWEST
 }
 
@@ -102,6 +109,7 @@ async fn correct(
     client: &Client,
     known: NodeRecord,
     member: &Member,
+    nats: &str,
 ) -> Result<bool, Failure> {
     let key = RecordKey::Node(known.id).to_bytes();
     let before = Record::Node(known.clone()).encode();
@@ -112,8 +120,8 @@ async fn correct(
         http_address: member.http.clone(),
         ..known
     };
-    let after =
-        Record::Node(after.with_format(ClusterFormat::NEWEST).with_founding(ctx.founding()));
+    let after = after.with_format(ClusterFormat::NEWEST).with_founding(ctx.founding());
+    let after = Record::Node(after.with_nats_address(nats));
     let unchanged = when::value_is(key.clone(), before);
     if !ctx.catalog.readiness().borrow().leads_system {
         let system = client.keyspace("system").with_timeout(PAUSE);

@@ -236,6 +236,29 @@ async fn nats_clients_of_different_nodes_talk_with_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nats_client_learns_the_nodes_and_that_its_own_stops() {
+    let (_turn, mut ports) = (Turn::among_others(), crate::harness::Ports::new());
+    let addresses = [(); 2].map(|()| format!("127.0.0.1:{}", ports.reserve()));
+    let mut cluster = crate::harness::Cluster::prepare(2, &[]);
+    cluster.set_variables(1, vec![("ATOLL_NATS_LISTEN".into(), addresses[0].clone())]);
+    cluster.start_all();
+    cluster.ready().await;
+    let mut client = Nats::connect(&addresses[0]).await;
+    client.say("CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING").await;
+    assert_eq!(client.line().await, "PONG");
+    let mut next_info = async || -> serde_json::Value {
+        serde_json::from_str(client.line().await.strip_prefix("INFO ").unwrap()).unwrap()
+    };
+    cluster.kill_node(2);
+    cluster.set_variables(2, vec![("ATOLL_NATS_LISTEN".into(), addresses[1].clone())]);
+    cluster.start_node(2);
+    while next_info().await["connect_urls"] != serde_json::json!(addresses) {}
+    cluster.send(1, Signal::Terminate);
+    let last = next_info().await;
+    assert_eq!((&last["ldm"], &last["connect_urls"]), (&true.into(), &addresses[1..].into()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broken_or_slow_nats_client_is_isolated() {
     let _turn = Turn::among_others();
     let nodes = Nodes::start().await;

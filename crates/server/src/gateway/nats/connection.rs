@@ -20,6 +20,7 @@ use tokio::task::yield_now;
 use tokio::time::{interval_at, timeout};
 
 use super::client::NatsClient;
+use super::info::Info;
 use super::parser::{Operation, ProtocolError, line, parse};
 use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{
@@ -77,11 +78,13 @@ struct Options {
     echo: bool,
     headers: bool,
     no_responders: bool,
+    /// From 1 on, the client takes an INFO at any time.
+    protocol: i64,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { verbose: true, echo: true, headers: false, no_responders: false }
+        Self { verbose: true, echo: true, headers: false, no_responders: false, protocol: 0 }
     }
 }
 
@@ -112,11 +115,19 @@ struct Reader {
     remaining: usize,
     /// Subscriptions were added that peers may not know yet.
     has_new: bool,
+    info: Info,
+    /// The client takes further INFO lines. Before its first PONG, they would fail its handshake.
+    takes_info: bool,
     pings: Arc<AtomicU32>,
 }
 
 impl Connection {
-    pub(super) fn new(ctx: &Arc<NodeContext>, stream: SharedStream, login: Login) -> Self {
+    pub(super) fn new(
+        ctx: &Arc<NodeContext>,
+        stream: SharedStream,
+        login: Login,
+        info: Info,
+    ) -> Self {
         let stream = Arc::new(stream);
         let subjects = ctx.subjects.clone();
         let outbox = Outbox::new(subjects.buffered().clone());
@@ -143,6 +154,8 @@ impl Connection {
             subscriptions: HashMap::new(),
             remaining: 0,
             has_new: false,
+            info,
+            takes_info: false,
             pings: pings.clone(),
         };
         Self { stream, client, pings, reader }
@@ -156,7 +169,13 @@ impl Connection {
             error = client.outbox.carry() => Err(error.into()),
             () = client.is_too_slow.notified() => Err(Ended::TooSlow),
             () = ping(&client, &pings) => Err(Ended::Stale),
-            () = crate::gateway::stopped(stop) => Ok(()),
+            () = crate::gateway::stopped(stop) => {
+                if reader.takes_info {
+                    let line = reader.info.last_line();
+                    reader.send(&line);
+                }
+                Ok(())
+            }
         };
         // Ends the subscriptions and flushes what the client published.
         drop(reader);
@@ -210,6 +229,11 @@ impl Reader {
             tokio::select! {
                 biased;
                 Ok(()) = user_changes.changed(), if self.is_admitted => self.admit()?,
+                Ok(()) = self.info.addresses.changed(), if self.takes_info => {
+                    let line = self.info.line();
+                    self.send(&line);
+                    self.connection.end_batch().await;
+                }
                 Ok(()) = self.protected.changed() => {
                     self.recheck();
                     self.connection.end_batch().await;
@@ -422,6 +446,7 @@ impl Reader {
             self.subjects.confirmed(self.subjects.last_change()).await;
         }
         self.send("PONG\r\n");
+        self.takes_info = self.options.protocol >= 1;
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use super::HANDSHAKE_TIMEOUT;
+use super::info::Info;
 use crate::gateway::access::{Access, Login, Remote, Stage};
 
 /// The version of nats-server whose protocol this is.
@@ -37,7 +38,7 @@ impl Handshake {
         &self,
         mut stream: TcpStream,
         number: u64,
-    ) -> io::Result<(SharedStream, Login)> {
+    ) -> io::Result<(SharedStream, Login, Info)> {
         // Without it, small messages wait for the acknowledgement of earlier ones.
         stream.set_nodelay(true)?;
         let (local, remote) = (stream.local_addr()?, stream.peer_addr().ok());
@@ -61,13 +62,14 @@ impl Handshake {
         if let Some(tls) = &self.tls {
             info[if tls.allows_plain() { "tls_available" } else { "tls_required" }] = true.into();
         }
-        stream.write_all(format!("INFO {info}\r\n").as_bytes()).await?;
+        let mut info = Info::new(info, ctx, local);
+        stream.write_all(info.line().as_bytes()).await?;
         let (stream, identity) = SharedStream::from_client(stream, self.tls.as_ref()).await?;
         let login = Remote::new(self.access.clone(), remote, identity).login(&HeaderMap::new());
         login.node_started().await;
         let started = login.await_stage(Stage::Unconfirmed).await;
         started.inspect_err(|failure| login.audit_unchecked(failure)).map_err(io::Error::other)?;
-        Ok((stream, login))
+        Ok((stream, login, info))
     }
 }
 

@@ -10,6 +10,7 @@
 mod client;
 mod connection;
 mod handshake;
+mod info;
 mod parser;
 
 use std::io::Write;
@@ -23,6 +24,7 @@ use tokio::task::JoinSet;
 
 use self::connection::Connection;
 pub(super) use self::handshake::Handshake;
+pub(super) use self::info::advertised;
 
 /// How long a client may take for TLS, and then for its login.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,8 +67,8 @@ pub(super) async fn serve(
             let _place = place;
             let started = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake.run(stream, number));
             let ended = match started.await.map_err(std::io::Error::from).flatten() {
-                Ok((stream, login)) => {
-                    Connection::new(&handshake.access.ctx, stream, login).run(stop).await
+                Ok((stream, login, info)) => {
+                    Connection::new(&handshake.access.ctx, stream, login, info).run(stop).await
                 }
                 Err(error) => Err(error.into()),
             };
