@@ -111,6 +111,10 @@ impl Check<'_> {
             Op::Compact { .. } => self.all_keys(Action::Write),
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
             Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
+            Op::Stream(StreamOp::Delete { stream }) => self.delete_stream(stream, catalog),
+            Op::Stream(StreamOp::DeleteConsumer { stream, .. }) => {
+                self.stream(Action::ReadWrite, stream)
+            }
             Op::Stream(op) => self.stream(Action::Write, op.stream()),
             Op::Guarded(guarded) => {
                 self.guards(&guarded.guards, catalog)?;
@@ -181,6 +185,13 @@ impl Check<'_> {
     /// Checks an action on a stream. Its dead letters have the same permissions.
     pub fn stream(self, action: Action, name: &Bytes) -> Result<(), Denied> {
         self.key(action, &stream_home(name))
+    }
+
+    /// Checks the deletion of a stream. It removes the stream's subjects, which only `root` may do.
+    pub fn delete_stream(self, name: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
+        self.stream(Action::ReadWrite, name)?;
+        let subjects = catalog.stream_subjects().of(&(self.keyspace.to_owned(), name.clone()));
+        if subjects.is_empty() { Ok(()) } else { self.root() }
     }
 
     /// Checks a request that needs any permission in the keyspace.

@@ -204,9 +204,12 @@ fn streams(method: &str) -> Option<Rule> {
             let check = call.keyspace(&m.keyspace);
             if m.subjects.is_empty() { check.stream(Write, &m.stream) } else { check.root() }
         })),
-        "Delete" => Unary(field!(pb::StreamDeleteRequest, Write, stream)),
+        "Delete" => Unary(message!(|call, m: pb::StreamDeleteRequest| {
+            call.catalog
+                .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))
+        })),
         "Publish" => Unary(field!(pb::StreamPublishRequest, Write, stream)),
-        "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, Write, stream)),
+        "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
         "Info" => Unary(field!(pb::StreamInfoRequest, Read, stream)),
         "Read" => Stream(field!(pb::StreamReadRequest, Read, stream)),
         "List" => Unary(message!(|call, m: pb::StreamListRequest| {

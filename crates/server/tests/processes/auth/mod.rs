@@ -7,6 +7,7 @@ mod leases;
 mod library;
 pub(crate) mod nats;
 mod subjects;
+mod teams;
 
 use std::time::Duration;
 

@@ -1,0 +1,32 @@
+//! What a team may do with its own prefix, and what it may not do to others.
+
+use atoll_client::StreamOptions;
+use atoll_transport::stub::v1::streams_client::StreamsClient;
+use atoll_wire::v1 as pb;
+
+use super::grpc::Caller;
+use super::*;
+use crate::harness::Turn;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    let (keyspace, start) = ("default".into(), "app/plain".into());
+    grant_guest(&root, Permission { keyspace, start, end: KeyEnd::Single, action: Action::Write })
+        .await;
+    root.stream("app/plain").create(StreamOptions::default()).await.unwrap();
+    root.stream("app/fed").create_with_subjects(StreamOptions::default(), &["fed"]).await.unwrap();
+    for (user, stream) in [("guest", "app/plain"), ("app", "app/fed")] {
+        assert_denied(log_in(&cluster, user).await.stream(stream).delete().await);
+        let caller = Caller::log_in(&cluster.client_address(1), user).await;
+        let delete = pb::StreamDeleteRequest { stream: stream.into(), ..Default::default() };
+        let deleted =
+            StreamsClient::new(caller.channel.clone()).delete(caller.request(delete)).await;
+        assert_eq!(deleted.unwrap_err().code(), tonic::Code::PermissionDenied);
+    }
+    assert_denied(log_in(&cluster, "guest").await.stream("app/plain").delete_consumer("c").await);
+    log_in(&cluster, "app").await.stream("app/plain").delete().await.unwrap();
+    root.stream("app/fed").delete().await.unwrap();
+}
