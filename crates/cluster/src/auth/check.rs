@@ -77,9 +77,11 @@ impl Check<'_> {
             }
             RequestBody::Stream(query) => self.stream_query(query),
             RequestBody::Leaderless(request) => self.leaderless(request),
-            RequestBody::Locks { .. }
-            | RequestBody::KeepHistory { .. }
-            | RequestBody::DelayWrites { .. } => self.all_keys(Action::Read),
+            RequestBody::Locks { .. } => self.all_keys(Action::Read),
+            // The steps of a snapshot. They reveal no keys, and the shard limits their duration.
+            RequestBody::KeepHistory { .. } | RequestBody::DelayWrites { .. } => {
+                self.some_key(Action::Read)
+            }
             RequestBody::CancelWatch { .. }
             | RequestBody::WatchCredit { .. }
             | RequestBody::Status
@@ -142,7 +144,8 @@ impl Check<'_> {
     fn stream_query(self, query: &StreamQuery) -> Result<(), Denied> {
         match query.stream() {
             Some(stream) => self.stream(Action::Read, stream),
-            None => self.all_keys(Action::Read),
+            // The gateway filters the list.
+            None => self.some_key(Action::Read),
         }
     }
 

@@ -237,10 +237,19 @@ impl Caller {
         body: atoll_cluster::RequestBody,
         timeout: std::time::Duration,
     ) -> ShardResponse {
+        self.call_at((shard, atoll_base::Epoch::ZERO), body, timeout).await
+    }
+
+    /// As [`Self::call`], for a shard that must be at this epoch, unless that is zero.
+    pub(crate) async fn call_at(
+        &mut self,
+        (shard, epoch): (ShardId, atoll_base::Epoch),
+        body: atoll_cluster::RequestBody,
+        timeout: std::time::Duration,
+    ) -> ShardResponse {
         let (origin, id) = (self.attached.origin, self.next);
         self.next += 1;
         let deadline = self.ctx.now().after(timeout);
-        let epoch = atoll_base::Epoch(0);
         let request = ShardRequest { origin, id, shard, epoch, deadline, body };
         let failed = |failure| ShardResponse { origin, id, body: Err(failure) };
         if let Err(failure) = self.ctx.submit(vec![request]) {

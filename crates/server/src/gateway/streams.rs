@@ -24,6 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
+use super::access::grpc::login_of;
 use super::kv::keyspace_of;
 
 /// Buffered responses per call.
@@ -123,7 +124,8 @@ impl streams_server::Streams for Streams {
         request: Request<pb::StreamListRequest>,
     ) -> Result<Response<pb::StreamListResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let streams = keyspace.streams().await.map_err(refused)?;
+        let mut streams = keyspace.streams().await.map_err(refused)?;
+        login_of(&request)?.retain_readable(keyspace.name(), &mut streams).map_err(refused)?;
         Ok(Response::new(pb::StreamListResponse { streams }))
     }
 

@@ -13,6 +13,7 @@ use atoll_state_machine::KeyEnd;
 use atoll_transport::TlsIdentity;
 use atoll_transport::link::NODE_CLAIM;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::audit::{Audit, Entry};
@@ -273,6 +274,20 @@ impl Login {
         end: &KeyEnd,
     ) -> Result<(), Failure> {
         self.check(call, |rights| Check { rights, keyspace }.keys(action, start, end))
+    }
+
+    /// Removes from a list of streams those that the caller may not read.
+    pub(crate) fn retain_readable(
+        &self,
+        keyspace: &str,
+        streams: &mut Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        let caller = self.caller()?;
+        if caller.mode == AuthMode::On {
+            let check = Check { rights: &caller.rights, keyspace };
+            streams.retain(|name| check.stream(Action::Read, name).is_ok());
+        }
+        Ok(())
     }
 
     /// Checks a call that reads or changes users.

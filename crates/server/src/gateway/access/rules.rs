@@ -212,8 +212,9 @@ fn streams(method: &str) -> Option<Rule> {
         "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
         "Info" => Unary(field!(pb::StreamInfoRequest, Read, stream)),
         "Read" => Stream(field!(pb::StreamReadRequest, Read, stream)),
+        // The service filters the list.
         "List" => Unary(message!(|call, m: pb::StreamListRequest| {
-            call.keyspace(&m.keyspace).all_keys(Read)
+            call.keyspace(&m.keyspace).some_key(Read)
         })),
         // Later messages only settle deliveries of this call.
         "Consume" => Stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, ShardId};
-use atoll_cluster::auth::{self, AuthMode, Check, Denied, LeaseCheck, Rights};
-use atoll_cluster::{Catalog, RequestBody, ShardRequest};
+use atoll_cluster::auth::{self, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
 use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
 use bytes::Bytes;
 
@@ -31,6 +31,8 @@ pub(in crate::gateway) enum Verdict {
     Allowed,
     /// `SessionAccess::check_lease` decides.
     DependsOnLease(LeaseCheck),
+    /// Allowed, but `SessionAccess::retain_readable` must filter the list of this keyspace's streams.
+    ListsStreams(String),
 }
 
 impl SessionAccess {
@@ -80,6 +82,12 @@ impl SessionAccess {
                 return Ok(Verdict::DependsOnLease(rest));
             }
             self.login.decide(caller, CALL, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
+            if matches!(request.body, RequestBody::Stream(StreamQuery::List))
+                && caller.rights.level() == Level::User
+            {
+                let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
+                return Ok(Verdict::ListsStreams(keyspace.unwrap_or_default()));
+            }
         }
         if request.shard == ShardId::SYSTEM
             && let RequestBody::Command(Command { op, .. }) = &request.body
@@ -99,6 +107,14 @@ impl SessionAccess {
         self.login.decide(caller, CALL, checked, |_| Ok(()))
     }
 
+    pub(in crate::gateway) fn retain_readable(
+        &self,
+        keyspace: &str,
+        streams: &mut Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        self.login.retain_readable(keyspace, streams)
+    }
+
     /// Logs the records of users that a command on the catalog writes.
     fn audit(&self, op: &Op) {
         let steps = match op {
@@ -116,13 +132,17 @@ impl SessionAccess {
 
 /// Returns `None` for a denial that may be due to an unknown shard.
 fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<Result<(), Denied>> {
-    let keyspace = match request.shard {
-        ShardId::SYSTEM => Some("system"),
-        id => catalog.shard(id).and_then(|at| catalog.keyspace_name(at.record.descriptor.keyspace)),
-    };
+    let keyspace = keyspace_of(request, catalog);
     // An unknown keyspace is treated as one of Atoll's own.
     let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
     Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
+}
+
+fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {
+    match request.shard {
+        ShardId::SYSTEM => Some("system"),
+        id => catalog.shard(id).and_then(|at| catalog.keyspace_name(at.record.descriptor.keyspace)),
+    }
 }
 
 fn skip_to(first: &'static [u8], body: &mut RequestBody) {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use atoll_base::ShardId;
 use atoll_cluster::auth::{LeaseCheck, LeaseUse};
-use atoll_cluster::{ShardRequest, ShardResponse};
+use atoll_cluster::{ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{Session, forward};
-use crate::driver::Batch;
+use crate::driver::{Batch, Caller};
 use crate::gateway::access::{SessionAccess, Verdict};
 
 /// Starts the tasks of such requests.
@@ -36,6 +36,9 @@ impl Deferred {
         let (session, answers) = (self.session.clone(), self.answers.clone());
         match verdict {
             Verdict::Allowed => drop(tokio::spawn(forward(session, request, answers))),
+            Verdict::ListsStreams(keyspace) => {
+                tokio::spawn(list_streams(session, access.clone(), (request, keyspace), answers));
+            }
             Verdict::DependsOnLease(rest) => {
                 let (shard, is_ordered) = (request.shard, rest.usage == LeaseUse::Attach);
                 let previous = if is_ordered { self.last.remove(&shard) } else { None };
@@ -70,4 +73,23 @@ async fn check_lease(
         let refusal = ShardResponse { origin, id, body: Err(failure) };
         let _ = answers.send(Batch::now(vec![refusal])).await;
     }
+}
+
+/// Responds with those streams of a shard that the caller may read.
+async fn list_streams(
+    session: Arc<Session>,
+    access: SessionAccess,
+    (request, keyspace): (ShardRequest, String),
+    answers: mpsc::Sender<Batch>,
+) {
+    let ShardRequest { origin, id, shard, epoch, deadline, body } = request;
+    let left = deadline.since(session.ctx.now());
+    let listed = Caller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await;
+    let body = listed.body.and_then(|mut body| {
+        if let ResponseBody::Stream(StreamQueryResponse::Names(names)) = &mut body {
+            access.retain_readable(&keyspace, names)?;
+        }
+        Ok(body)
+    });
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
 }

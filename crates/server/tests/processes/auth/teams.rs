@@ -8,6 +8,34 @@ use super::grpc::Caller;
 use super::*;
 use crate::harness::Turn;
 
+/// Runs a command line as a user whose password is in the file `pw`.
+async fn run(cluster: &Cluster, user: &str, line: &str, code: i32, text: &str) {
+    std::fs::write(cluster.folder().join("pw"), PASSWORD).expect("a file");
+    expect(cluster, &format!("{line} --user={user} --password-file=pw --timeout=60"), code, text)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn team_exports_its_prefix_and_lists_its_streams() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let root = enable(&cluster).await;
+    root.split("default", "app/m").await.unwrap();
+    for name in ["a", "app/a", "app/z", "other"] {
+        root.keyspace("default").put(name, "v").await.unwrap();
+        root.stream(name).create(StreamOptions::default()).await.unwrap();
+    }
+    run(&cluster, "app", "export --prefix app/", 0, "app/z").await;
+    run(&cluster, "app", "export", 3, "no read permission").await;
+    let listed = log_in(&cluster, "app").await.keyspace("default").streams().await.unwrap();
+    assert_eq!(listed, ["app/a", "app/z"]);
+    let app = Caller::log_in(&cluster.client_address(1), "app").await;
+    let list = app.request(pb::StreamListRequest::default());
+    let over_grpc = StreamsClient::new(app.channel.clone()).list(list).await.unwrap();
+    assert_eq!(over_grpc.into_inner().streams, listed);
+    assert_denied(log_in(&cluster, "guest").await.keyspace("default").streams().await);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
     let _turn = Turn::among_others();
