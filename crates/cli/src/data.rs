@@ -288,12 +288,18 @@ impl RangeArgs {
         self.prefix.is_some() || self.from.is_some() || self.to.is_some()
     }
 
-    /// Rejects empty bounds, so that an unset shell variable cannot widen the range.
-    fn check_for_delete(&self) -> Result<(), Problem> {
+    /// The flag of an empty bound, with which an unset shell variable would widen the range.
+    pub(crate) fn empty_bound(&self) -> Option<&'static str> {
         let ends = [("--prefix", &self.prefix), ("--from", &self.from), ("--to", &self.to)];
-        match ends.into_iter().find(|(_, given)| given.as_ref().is_some_and(|g| g.is_empty())) {
+        let empty =
+            ends.into_iter().find(|(_, given)| given.as_ref().is_some_and(|g| g.is_empty()));
+        empty.map(|(flag, _)| flag)
+    }
+
+    fn check_for_delete(&self) -> Result<(), Problem> {
+        match self.empty_bound() {
             None => Ok(()),
-            Some((flag, _)) => Err(Problem::usage(format!(
+            Some(flag) => Err(Problem::usage(format!(
                 "{flag} is empty; nothing was deleted: omit it, or use --all to delete every key"
             ))),
         }

@@ -92,6 +92,11 @@ impl RoleArgs {
                 remove(&connect, &done, AuthChange::DeleteRole { role }).await
             }
             RoleCommand::Grant { role, action, scope } => {
+                if let Some(flag) = scope.range.empty_bound() {
+                    return Err(Problem::usage(format!(
+                        "{flag} is empty; nothing was granted: omit it, or use --all for every key"
+                    )));
+                }
                 let (permission, connect) = (scope.permission(action)?, scope.data.connect);
                 let client = connect.client().await?;
                 let before = client.auth().await?;
@@ -112,6 +117,13 @@ impl RoleArgs {
                     && !before.subject_patterns().iter().any(|it| it.covers(&pattern))
                 {
                     note!("the subjects {text:?} are now closed to users without a permission");
+                }
+                let keyspace = &permission.keyspace;
+                if permission.subjects().is_none() && client.catalog().keyspace(keyspace).is_none()
+                {
+                    note!(
+                        "warning: keyspace {keyspace} does not exist; the permission applies once it does"
+                    );
                 }
                 report(&done, &response, connect.output)
             }

@@ -23,6 +23,8 @@ async fn users_are_observed_then_enforced_then_recovered() {
         ("auth enable", 2, "--new-password-file"),
         ("auth enable --new-password-file=empty", 2, "0 bytes"),
         ("role grant app read --prefix=", 2, "--all"),
+        ("role grant app read --from= --to=m", 2, "--from is empty"),
+        ("role grant app read --all -k typo", 0, "keyspace typo does not exist"),
         ("role grant app write --all -k system", 2, "reserved"),
         ("role grant app readwrite --prefix app/", 0, "granted"),
         ("user add app --role nope --no-password", 1, "role name not found: nope"),
