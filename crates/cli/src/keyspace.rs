@@ -1,13 +1,15 @@
 //! `keyspace`.
 
 use atoll_client::{
-    Client, ClusterFormat, KeyspaceInfo, KeyspaceSpec, NodeId, Protocol, ShardId, ShardOptions,
+    Client, ClusterFormat, Code, KeyspaceInfo, KeyspaceSpec, NodeId, Protocol, ShardId,
+    ShardOptions,
 };
 use atoll_cluster::balance::SPREAD_KEYS_MIN;
 use atoll_cluster::plan::{SHARDS_MAX, can_split};
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 
+use super::auth::keyspace::{note_roles, revoke_all};
 use super::confirm::{confirm, has_terminal};
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
@@ -70,6 +72,9 @@ enum KeyspaceCommand {
         /// Skip the confirmation prompt; required without a terminal
         #[arg(long)]
         yes: bool,
+        /// Also revoke all permissions in it; otherwise they apply to the next keyspace of this name
+        #[arg(long)]
+        revoke: bool,
     },
     /// Recover a primary-backup shard from a stale replica after losing all in-sync replicas
     Recover(RecoverArgs),
@@ -184,7 +189,7 @@ impl KeyspaceArgs {
                 }
                 print(&client.describe_keyspace(&name).await?, &client, connect.output)?;
             }
-            KeyspaceCommand::Drop { connect, name, yes } => {
+            KeyspaceCommand::Drop { connect, name, yes, revoke } => {
                 if !yes && !has_terminal() {
                     let text =
                         format!("keyspace drop deletes all data of {name}: use --yes to confirm");
@@ -194,7 +199,13 @@ impl KeyspaceArgs {
                 if !yes {
                     confirm(&format!("Drop keyspace {name} with all its data"))?;
                 }
-                client.drop_keyspace(&name).await?;
+                let dropped = client.drop_keyspace(&name).await;
+                // Also when an earlier command has dropped it.
+                if revoke && dropped.as_ref().err().is_none_or(|it| it.code == Code::NotFound) {
+                    revoke_all(&client, &name).await?;
+                }
+                dropped?;
+                note_roles(&client, &name).await;
                 match connect.output {
                     Format::Json => print_line(json!({ "dropped": name }))?,
                     Format::Table => note!("keyspace {name} dropped"),
@@ -237,6 +248,7 @@ impl CreateArgs {
             client.balance_keyspace(name, |it| it.target_shards = target).await?;
         }
         print(&created, &client, self.connect.output)?;
+        note_roles(&client, name).await;
         if let Some(target) = target.filter(|_| self.connect.output == Format::Table) {
             let (shard, keys) = (created.shards[0].shard, SPREAD_KEYS_MIN * u64::from(target));
             note!("All keys go to shard {shard} until there are {keys}.");

@@ -1,5 +1,6 @@
 //! `auth`, `user` and `role`: access control.
 
+pub(crate) mod keyspace;
 pub(crate) mod role;
 pub(crate) mod user;
 

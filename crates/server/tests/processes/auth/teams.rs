@@ -58,3 +58,24 @@ async fn deleting_a_stream_needs_read_and_write_and_for_subjects_root() {
     log_in(&cluster, "app").await.stream("app/plain").delete().await.unwrap();
     root.stream("app/fed").delete().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn permissions_of_a_dropped_keyspace_are_named_or_revoked() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    enable(&cluster).await;
+    for (user, line, code, text) in [
+        ("root", "keyspace create kb", 0, ""),
+        ("root", "role grant app read --all -k kb", 0, ""),
+        ("root", "keyspace drop kb --yes", 0, "named kb: app"),
+        ("root", "keyspace create kb", 0, "named kb: app"),
+        ("app", "get x -k kb", 1, "not found"),
+        ("root", "keyspace drop kb --yes --revoke", 0, "revoked from app"),
+        ("root", "keyspace create kb", 0, ""),
+        ("app", "get x -k kb", 3, "no read permission"),
+        ("root", "role grant app read --all -k gone", 0, ""),
+        ("root", "keyspace drop gone --yes --revoke", 1, "revoked from app"),
+    ] {
+        run(&cluster, user, line, code, text).await;
+    }
+}

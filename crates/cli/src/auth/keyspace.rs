@@ -1,0 +1,41 @@
+//! Permissions name their keyspace, so they outlive it and apply to the next one of that name.
+
+use atoll_client::{Auth, AuthChange, Client};
+
+use crate::exit::Problem;
+use crate::output::note;
+
+/// Names the roles with permissions in a keyspace that was just created or dropped. A failed lookup
+/// only omits the note.
+pub(crate) async fn note_roles(client: &Client, keyspace: &str) {
+    // Only a caller that may read the roles has any in its catalog.
+    let Ok(catalog) = client.newest_catalog().await else { return };
+    let mut roles: Vec<_> = revocations(catalog.auth(), keyspace).map(|(role, _)| role).collect();
+    roles.dedup();
+    if !roles.is_empty() {
+        note!(
+            "warning: roles with permissions in any keyspace named {keyspace}: {}; see atoll role list",
+            roles.join(", ")
+        );
+    }
+}
+
+/// Revokes all permissions in a keyspace.
+pub(crate) async fn revoke_all(client: &Client, keyspace: &str) -> Result<(), Problem> {
+    let auth = client.auth().await?;
+    for (role, change) in Vec::from_iter(revocations(&auth, keyspace)) {
+        client.change_auth(&change).await?;
+        note!("permission revoked from {role}");
+    }
+    Ok(())
+}
+
+fn revocations<'a>(
+    auth: &'a Auth,
+    keyspace: &'a str,
+) -> impl Iterator<Item = (&'a str, AuthChange)> {
+    auth.roles.iter().flat_map(move |(name, role)| {
+        let permissions = role.permissions.iter().filter(move |it| it.keyspace == keyspace);
+        permissions.map(move |it| (name.as_str(), AuthChange::revoke(name, it.clone())))
+    })
+}
