@@ -84,6 +84,13 @@ impl ConnectArgs {
         variables.into_iter().filter_map(|(name, value)| Some((name, value?)))
     }
 
+    /// Returns the password of the login if that is for `user`.
+    pub(crate) fn password_as(&self, user: &str) -> Result<Option<Secret>, Problem> {
+        let context = self.endpoints.resolve()?;
+        let is_own = !self.endpoints.as_node && context.user.as_deref() == Some(user);
+        is_own.then(|| password_of(user, context.password_file)).transpose()
+    }
+
     pub(crate) fn has_tls(&self) -> bool {
         self.endpoints.resolve().is_ok_and(|context| context.tls_dir.is_some())
     }

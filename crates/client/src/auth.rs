@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
-use atoll_cluster::auth::{Auth, AuthChange, AuthMode, MODE_KEY};
+use atoll_cluster::auth::{Auth, AuthChange, AuthMode, MODE_KEY, Secret};
 use atoll_cluster::plan::Change;
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_transport::status::from_status;
 use atoll_transport::stub::etcdserverpb::auth_client::AuthClient;
+use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::etcd::etcdserverpb::AuthStatusRequest;
+use atoll_wire::v1::ChangePasswordRequest;
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::client::Client;
 use crate::password::random_secret;
@@ -76,6 +78,32 @@ impl Client {
                 return Ok(AuthResponse { records, ..self.await_auth(done.revision).await });
             }
         }
+    }
+
+    /// Changes the password of the user that this client is logged in as; it needs no role. The
+    /// change ends the user's logins, so connect again with the new password.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if `old` is wrong, `PreconditionFailed` without a login, `Unsupported` by
+    /// an older build. After a timeout or a broken connection, either password may be in force.
+    pub async fn change_own_password(
+        &self,
+        old: &Secret,
+        new: &Secret,
+    ) -> Result<AuthResponse, Failure> {
+        let (inner, deadline) = (self.inner(), self.default_deadline());
+        let (old_password, new_password) = (old.expose().to_owned(), new.expose().to_owned());
+        let request = ChangePasswordRequest { old_password, new_password };
+        let channel = self.catalog_leader(deadline).await?;
+        let credentials = inner.links.credentials();
+        let call = credentials.call(&channel, |token| async {
+            AdminClient::new(channel.clone()).change_password(token.request(request.clone())).await
+        });
+        let late = |_| Failure::new(Code::DeadlineExceeded, "the node did not respond in time");
+        let done = timeout_at(deadline, call).await.map_err(late)??.into_inner();
+        let [applied, pending] =
+            [done.applied, done.pending].map(|all| all.into_iter().map(NodeId).collect());
+        Ok(AuthResponse { records: 1, applied, pending })
     }
 
     /// Sets the access control mode.

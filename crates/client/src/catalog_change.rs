@@ -144,16 +144,22 @@ impl Client {
         {
             return Ok(None);
         }
+        match self.catalog_leader(deadline).await {
+            Err(failure) if failure.code == Code::Unsupported => Ok(None),
+            channel => channel.map(Some),
+        }
+    }
+
+    /// A channel to the leader of the catalog.
+    pub(crate) async fn catalog_leader(&self, deadline: Instant) -> Result<Channel, Failure> {
+        let inner = self.inner();
         // The read finds a leader that responds.
         let (key, consistency) = (RecordKey::Cluster.to_bytes(), Consistency::Linearizable);
         let read = inner.read(SYSTEM, RequestBody::Get { key, at: None, consistency }, deadline);
         read.await.map_err(|failure| failure.with_happened(Happened::No))?;
         let leader = inner.locate(SYSTEM, deadline).await?.node;
         let address = inner.map.load().node(leader)?.address.clone();
-        match inner.links.channel(&address).await {
-            Err(failure) if failure.code == Code::Unsupported => Ok(None),
-            channel => channel.map(Some),
-        }
+        inner.links.channel(&address).await
     }
 
     async fn send_change(

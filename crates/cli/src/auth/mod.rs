@@ -6,7 +6,7 @@ pub(crate) mod user;
 
 use std::path::PathBuf;
 
-use atoll_client::{AuthChange, AuthMode, AuthResponse, Client, NodeId, Password, ROOT};
+use atoll_client::{AuthChange, AuthMode, AuthResponse, Client, NodeId, Password, ROOT, Secret};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -96,10 +96,15 @@ async fn ensure_root(client: &Client, password: &NewPasswordArgs) -> Result<(), 
 
 impl NewPasswordArgs {
     fn hash(&self, user: &str) -> Result<Password, Problem> {
+        hash(self.read(user)?.as_ref())
+    }
+
+    /// Returns `None` for `--no-password`.
+    fn read(&self, user: &str) -> Result<Option<Secret>, Problem> {
         let prompt = |question: &str| password::prompt(question, "--new-password-file");
         let secret = match &self.new_password_file {
             Some(path) => password::read(path)?,
-            None if self.no_password => return Ok(atoll_client::password::none()),
+            None if self.no_password => return Ok(None),
             None => {
                 let first = prompt(&format!("New password for {user}: "))?;
                 if first != prompt("Repeat it: ")? {
@@ -108,8 +113,12 @@ impl NewPasswordArgs {
                 first
             }
         };
-        Ok(atoll_client::password::hash(&secret)?)
+        Ok(Some(secret))
     }
+}
+
+fn hash(password: Option<&Secret>) -> Result<Password, Problem> {
+    Ok(password.map_or_else(|| Ok(atoll_client::password::none()), atoll_client::password::hash)?)
 }
 
 async fn apply(connect: &ConnectArgs, done: String, change: AuthChange) -> Result<Ended, Problem> {

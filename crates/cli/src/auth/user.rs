@@ -1,9 +1,9 @@
 //! `user`: users, their passwords and their roles.
 
-use atoll_client::AuthChange;
+use atoll_client::{AuthChange, Code};
 use clap::{Args, Subcommand};
 
-use super::{NewPasswordArgs, apply};
+use super::{NewPasswordArgs, apply, hash, report};
 use crate::connect::{ConnectArgs, check_user_name};
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, print_line, table};
@@ -27,7 +27,7 @@ enum UserCommand {
         #[command(flatten)]
         password: NewPasswordArgs,
     },
-    /// Change a user's password and invalidate their logins
+    /// Change a user's password and invalidate their logins; users may change their own
     #[command(visible_alias = "passwd")]
     Password {
         #[command(flatten)]
@@ -70,8 +70,7 @@ impl UserArgs {
                 apply(&connect, done, AuthChange::AddUser { user, password, roles }).await
             }
             UserCommand::Password { user: UserName { name: user, connect }, password } => {
-                let (done, password) = (format!("password of {user} set"), password.hash(&user)?);
-                apply(&connect, done, AuthChange::SetPassword { user, password }).await
+                set_password(&connect, user, &password).await
             }
             UserCommand::Grant(UserRole { user: UserName { name: user, connect }, role }) => {
                 let done = format!("role {role} granted to {user}");
@@ -88,6 +87,24 @@ impl UserArgs {
             UserCommand::List(connect) => list(&connect).await.map(|()| Ended::Success),
         }
     }
+}
+
+async fn set_password(
+    connect: &ConnectArgs,
+    user: String,
+    new: &NewPasswordArgs,
+) -> Result<Ended, Problem> {
+    let (old, new) = (connect.password_as(&user)?, new.read(&user)?);
+    let (done, password) = (format!("password of {user} set"), hash(new.as_ref())?);
+    if let (Some(old), Some(new)) = (&old, &new) {
+        match connect.client().await?.change_own_password(old, new).await {
+            // An older build, or users are off.
+            Err(failure)
+                if matches!(failure.code, Code::Unsupported | Code::PreconditionFailed) => {}
+            response => return report(&done, &response?, connect.output),
+        }
+    }
+    apply(connect, done, AuthChange::SetPassword { user, password }).await
 }
 
 async fn list(connect: &ConnectArgs) -> Result<(), Problem> {

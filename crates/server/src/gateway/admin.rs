@@ -170,6 +170,18 @@ impl admin_server::Admin for Admin {
         Ok(Response::new(pb::CatalogChangeResponse { revision, records, more }))
     }
 
+    async fn change_password(
+        &self,
+        request: Request<pb::ChangePasswordRequest>,
+    ) -> Result<Response<pb::ChangePasswordResponse>, Status> {
+        let (login, wire) = (login_of(&request)?, request.into_inner());
+        let [old, new] = [wire.old_password, wire.new_password].map(auth::Secret::new);
+        let done = login.change_password(old, new).await.map_err(refused)?;
+        let [applied, pending] =
+            [done.applied, done.pending].map(|all| all.iter().map(|it| it.0).collect());
+        Ok(Response::new(pb::ChangePasswordResponse { applied, pending }))
+    }
+
     async fn list_keyspaces(
         &self,
         _: Request<pb::ListKeyspacesRequest>,

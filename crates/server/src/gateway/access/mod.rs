@@ -22,6 +22,7 @@ pub(super) mod grpc;
 pub(super) mod http;
 mod leases;
 mod login;
+mod own_password;
 mod rules;
 mod session;
 mod subjects;

@@ -122,6 +122,8 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
 fn admin(method: &str) -> Option<Need> {
     Some(match method {
         "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" => USER,
+        // The service checks the old password.
+        "ChangePassword" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
         // The service also checks changes of users.

@@ -79,3 +79,17 @@ async fn permissions_of_a_dropped_keyspace_are_named_or_revoked() {
         run(&cluster, user, line, code, text).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn user_changes_only_its_own_password_given_the_old_one() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    enable(&cluster).await;
+    let (guest, new) = (log_in(&cluster, "guest").await, Secret::new("battery"));
+    assert_denied(guest.change_own_password(&new, &new).await);
+    std::fs::write(cluster.folder().join("new"), new.expose()).unwrap();
+    run(&cluster, "guest", "user password app --new-password-file=new", 3, "role root").await;
+    run(&cluster, "guest", "user password guest --new-password-file=new", 0, "1 of 1").await;
+    run(&cluster, "guest", "auth status", 3, "invalid user ID or password").await;
+    expect(&cluster, "auth status --user=guest --password-file=new", 0, "on").await;
+}
