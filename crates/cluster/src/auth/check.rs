@@ -20,6 +20,8 @@ const KEY_BYTES_SHOWN: usize = 64;
 pub enum Denied {
     /// The role `root`.
     Root,
+    /// This role, or `root`.
+    Role(String),
     /// A permission.
     Keys {
         /// What the request does.
@@ -260,6 +262,7 @@ impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (action, keyspace, keys) = match self {
             Self::Root => return f.write_str("does not have the role root"),
+            Self::Role(role) => return write!(f, "does not have the role {role}"),
             Self::Keyspace(keyspace) => {
                 return write!(f, "has no permission in keyspace {}", shown(keyspace.as_bytes()));
             }

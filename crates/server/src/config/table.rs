@@ -18,6 +18,7 @@ pub(crate) struct NodeConfig {
     pub(crate) listen: String,
     pub(crate) peer_listen: String,
     pub(crate) http_listen: String,
+    pub(crate) metrics_role: String,
     pub(crate) nats_listen: String,
     pub(crate) nats_advertise: String,
     pub(crate) bootstrap: Bootstrap,
@@ -184,6 +185,17 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Address to listen on for health checks, metrics and the web console.",
         |c, v| {
             c.http_listen = value::address(v)?;
+            Ok(())
+        },
+    ),
+    setting(
+        "metrics_role",
+        Some(""),
+        "any text",
+        "While users are enabled, /metrics needs a user with this role or root. If empty, it needs \
+         no login.",
+        |c, v| {
+            v.clone_into(&mut c.metrics_role);
             Ok(())
         },
     ),

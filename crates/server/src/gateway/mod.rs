@@ -88,6 +88,7 @@ impl Gateways {
         let access = access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
         let monitoring =
             http::routes(ctx.clone(), registry).merge(caught_up::routes(ctx, own.clone()));
+        let monitoring = access::http::protect_metrics(monitoring, &config.metrics_role);
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
         let budget = access.ctx.request_budget.clone();
         let limit = axum::middleware::from_fn_with_state(budget, budgeted_body::limit_http);

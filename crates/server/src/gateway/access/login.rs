@@ -168,6 +168,12 @@ impl Remote {
     }
 }
 
+/// Returns the credentials that follow a scheme, whose case does not matter (RFC 9110, 11.1).
+pub(super) fn after_scheme<'a>(header: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+    let (name, credentials) = header.split_at_checked(scheme.len())?;
+    name.eq_ignore_ascii_case(scheme.as_bytes()).then(|| credentials.trim_ascii_start())
+}
+
 fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION)).filter(|token| !token.is_empty())
 }

@@ -93,3 +93,32 @@ async fn user_changes_only_its_own_password_given_the_old_one() {
     run(&cluster, "guest", "auth status", 3, "invalid user ID or password").await;
     expect(&cluster, "auth status --user=guest --password-file=new", 0, "on").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metrics_can_require_a_role_on_both_ports() {
+    use base64::Engine as _;
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &["--metrics-role=app"]).await;
+    let status = |address: &str, path: &str, login: &str| {
+        let login = base64::engine::general_purpose::STANDARD.encode(login);
+        let header =
+            if login.is_empty() { login } else { format!("Authorization: basic {login}\r\n") };
+        let mut stream = std::net::TcpStream::connect(address).unwrap();
+        nats::exchange(&mut stream, &format!("GET {path} HTTP/1.1\r\nHost: a\r\n{header}\r\n"))
+    };
+    assert_eq!(status(&cluster.http_address(1), "/metrics", ""), "HTTP/1.1 200 OK");
+    enable(&cluster).await;
+    for address in [cluster.http_address(1), cluster.client_address(1)] {
+        for (path, login, expected) in [
+            ("/health", "", "200"),
+            ("/metrics", "", "401"),
+            ("/metrics", "app:wrong", "401"),
+            ("/metrics", &format!("guest:{PASSWORD}"), "403"),
+            ("/metrics", &format!("app:{PASSWORD}"), "200"),
+            ("/metrics", &format!("root:{PASSWORD}"), "200"),
+        ] {
+            let status = status(&address, path, login);
+            assert!(status.contains(expected), "{address}{path} {login}: {status}");
+        }
+    }
+}
