@@ -138,6 +138,9 @@ pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
         let quiet = tracing::level_filters::LevelFilter::WARN;
         filter = filter.with_targets([("fjall", quiet), ("lsm_tree", quiet)]);
     }
+    if !config.log_level.contains("atoll_audit") {
+        filter = filter.with_target("atoll_audit", tracing::level_filters::LevelFilter::INFO);
+    }
     let registry = tracing_subscriber::registry().with(filter);
     let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
     let layer =

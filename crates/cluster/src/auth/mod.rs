@@ -13,6 +13,7 @@
 
 mod change;
 mod check;
+mod describe;
 mod lease;
 mod record;
 mod rights;
@@ -23,7 +24,6 @@ mod tests;
 use std::collections::BTreeMap;
 
 use atoll_base::Revision;
-use atoll_state_machine::TxnStep;
 use bytes::Bytes;
 
 pub use self::change::{AuthChange, refusal};
@@ -136,30 +136,4 @@ fn role_key(name: &str) -> Bytes {
 
 fn user_key(name: &str) -> Bytes {
     format!("{USER_PREFIX}{name}").into()
-}
-
-/// Describes, without secrets, what the steps of a transaction do to users; empty if nothing.
-#[must_use]
-pub fn describe(steps: &[TxnStep]) -> String {
-    let mut changes = Vec::new();
-    for step in steps {
-        match step {
-            TxnStep::Put(put) if put.key.starts_with(PREFIX.as_bytes()) => {
-                let mut new = Auth::default();
-                new.apply(&put.key, Some(&put.value), Revision::default());
-                let value = match (new.users.values().next(), new.roles.values().next()) {
-                    (Some(user), _) => format!("roles {:?}", user.roles),
-                    (_, Some(role)) => format!("{} permissions", role.permissions.len()),
-                    _ if put.key == MODE_KEY => new.mode.name().to_owned(),
-                    _ => "***".to_owned(),
-                };
-                changes.push(format!("put {} ({value})", put.key.escape_ascii()));
-            }
-            TxnStep::Delete(delete) if delete.key < PREFIX_END.as_bytes() => {
-                changes.push(format!("delete {}", delete.key.escape_ascii()));
-            }
-            _ => {}
-        }
-    }
-    changes.join(", ")
 }

@@ -188,3 +188,27 @@ fn joining_a_consumer_needs_read_and_write() {
         assert_eq!(check(permission(action, ""), &op).is_ok(), action == Action::ReadWrite);
     }
 }
+
+#[test]
+fn descriptions_say_what_changed() {
+    let (auth, user, role) = (role_with_users(1), || "0".to_owned(), || "r".to_owned());
+    let password = Password { hash: Secret::new("secret"), stamp: 8 };
+    for (change, expected) in [
+        (AuthChange::SetPassword { user: user(), password }, "user/0 (new password)"),
+        (AuthChange::RevokeRole { user: user(), role: role() }, "user/0 (revoked role r)"),
+        (
+            AuthChange::Grant { role: role(), permission: permission(Action::Read, "a") },
+            "role/r (revoked write on ['a', 'b') in keyspace k; granted read on ['a', 'b') in keyspace k)",
+        ),
+        (
+            AuthChange::Grant {
+                role: role(),
+                permission: Permission::for_subjects("a.>", Action::Read),
+            },
+            "role/r (granted read on subjects \"a.>\")",
+        ),
+    ] {
+        let described = auth.describe(&change.plan(&auth).unwrap().0.then);
+        assert_eq!(described, format!("put auth/{expected}, put auth/mode (off)"));
+    }
+}

@@ -53,7 +53,7 @@ pub(crate) struct Login {
 #[derive(PartialEq)]
 pub(super) struct Caller {
     /// `None` for nodes and anonymous callers.
-    user: Option<String>,
+    pub(super) user: Option<String>,
     pub(super) rights: Arc<Rights>,
     pub(super) mode: AuthMode,
 }

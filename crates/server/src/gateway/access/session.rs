@@ -3,10 +3,11 @@
 //! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
 //! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
 
+use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, ShardId};
-use atoll_cluster::auth::{self, AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
 use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use super::Stage;
 use super::login::{Caller, Login};
 
 const CALL: &str = "/atoll.v1.Session/Open";
+const KEY_BYTES_SHOWN: usize = 48;
 
 /// The caller of one session.
 #[derive(Clone)]
@@ -81,7 +83,7 @@ impl SessionAccess {
                 without_key.for_each(|(key, _)| key.clone_from(&start));
                 return Ok(Verdict::DependsOnLease(rest));
             }
-            self.login.decide(caller, CALL, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
+            self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
             if matches!(request.body, RequestBody::Stream(StreamQuery::List))
                 && caller.rights.level() == Level::User
             {
@@ -104,7 +106,24 @@ impl SessionAccess {
     ) -> Result<(), Failure> {
         let caller = self.caller.as_ref().map_err(Failure::clone)?;
         let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
-        self.login.decide(caller, CALL, checked, |_| Ok(()))
+        self.decide(caller, request, checked, |_| Ok(()))
+    }
+
+    /// As [`Login::decide`]. A line in the audit log names the request.
+    fn decide(
+        &self,
+        caller: &Caller,
+        request: &ShardRequest,
+        checked: Result<(), Denied>,
+        rule: impl Fn(&Rights) -> Result<(), Denied>,
+    ) -> Result<(), Failure> {
+        if checked.is_ok() && caller.user.is_some() {
+            return Ok(());
+        }
+        let catalog = &self.login.access().ctx.catalog;
+        let keyspace = catalog.with(|it| keyspace_of(request, it).unwrap_or("?").to_owned());
+        let call = format!("{CALL} {} in {keyspace}", name_of(&request.body));
+        self.login.decide(caller, &call, checked, rule)
     }
 
     pub(in crate::gateway) fn retain_readable(
@@ -123,7 +142,7 @@ impl SessionAccess {
             Op::Delete(delete) => &[TxnStep::Delete(delete.clone())],
             _ => return,
         };
-        let change = auth::describe(steps);
+        let change = self.login.access().auth().unwrap_or_default().describe(steps);
         if !change.is_empty() {
             self.login.audit_change(CALL, &change);
         }
@@ -143,6 +162,34 @@ fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a s
         ShardId::SYSTEM => Some("system"),
         id => catalog.shard(id).and_then(|at| catalog.keyspace_name(at.record.descriptor.keyspace)),
     }
+}
+
+/// Names a request by its variants, such as `Get` or `Stream.Delete`, and a transaction's first key.
+fn name_of(body: &RequestBody) -> String {
+    /// Stops the formatting before the first field, which may be large or secret.
+    struct Variants(String);
+    impl fmt::Write for Variants {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            match text {
+                "(" => self.0.push('.'),
+                _ if text.starts_with(char::is_uppercase) && !text.ends_with("Op") => {
+                    self.0 += text
+                }
+                _ => return Err(fmt::Error),
+            }
+            Ok(())
+        }
+    }
+    let mut name = Variants(String::new());
+    let _ = match body {
+        RequestBody::Command(Command { op: Op::Txn(txn), .. }) => {
+            let key = txn.first_key().map_or(&[][..], |key| &key[..key.len().min(KEY_BYTES_SHOWN)]);
+            return format!("Txn on {}", key.escape_ascii());
+        }
+        RequestBody::Command(command) => write!(name, "{:?}", command.op),
+        other => write!(name, "{other:?}"),
+    };
+    name.0.trim_end_matches('.').to_owned()
 }
 
 fn skip_to(first: &'static [u8], body: &mut RequestBody) {

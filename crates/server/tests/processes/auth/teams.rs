@@ -122,3 +122,25 @@ async fn metrics_can_require_a_role_on_both_ports() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(1, &["--log-level=error"]).await;
+    enable(&cluster).await;
+    let app = log_in(&cluster, "app").await;
+    assert_denied(app.keyspace("default").put("x", "").await);
+    assert_denied(app.stream("x").delete().await);
+    app.stream("app/x").create(StreamOptions::default()).await.unwrap();
+    assert_denied(app.stream("app/x").set_subjects(&["a"]).await);
+    let log = cluster.node(1).said();
+    for text in [
+        "put auth/role/app (granted read on ['shared/', 'shared0') in keyspace etcd)",
+        "put auth/user/app (added with a password; granted role app)",
+        "Session/Open Put in default",
+        "Session/Open Stream.Delete in default",
+        "Session/Open Txn on subjects/default/app/x in system",
+    ] {
+        assert!(log.contains(text), "{text}: {log}");
+    }
+}
