@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use atoll_base::Failure;
 use atoll_state_machine::{
     Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
     TxnStep, stream_home,
@@ -31,6 +32,8 @@ pub enum Denied {
         /// To which keys, as text.
         keys: String,
     },
+    /// Nothing, but the request can't be checked, for this reason.
+    Malformed(Failure),
     /// Any permission in this keyspace.
     Keyspace(String),
     /// A permission on the whole keyspace, or on all that depends on some leases.
@@ -247,6 +250,11 @@ impl Check<'_> {
         if is_internal(self.keyspace) { self.root() } else { Ok(()) }
     }
 
+    /// Refuses a request that can't be decoded. Only that of `root` is left to its service.
+    pub fn malformed(self, failure: Failure) -> Result<(), Denied> {
+        self.root().map_err(|_| Denied::Malformed(failure))
+    }
+
     /// Checks a request that needs the role `root`.
     pub fn root(self) -> Result<(), Denied> {
         if self.rights.level() > Level::User { Ok(()) } else { Err(Denied::Root) }
@@ -262,6 +270,9 @@ impl fmt::Display for Denied {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (action, keyspace, keys) = match self {
             Self::Root => return f.write_str("does not have the role root"),
+            Self::Malformed(failure) => {
+                return write!(f, "sent a malformed request: {}", failure.message);
+            }
             Self::Role(role) => return write!(f, "does not have the role {role}"),
             Self::Keyspace(keyspace) => {
                 return write!(f, "has no permission in keyspace {}", shown(keyspace.as_bytes()));

@@ -92,7 +92,7 @@ impl Remote {
 
     fn caller(&self, header: Option<&HeaderValue>) -> Result<Arc<Caller>, Failure> {
         let token = header.map(HeaderValue::as_bytes);
-        let token = token.map(|text| text.strip_prefix(b"Bearer ").unwrap_or(text));
+        let token = token.map(|text| after_scheme(text, "Bearer ").unwrap_or(text));
         let auth = self.access.auth()?;
         if token == Some(NODE_CLAIM.as_bytes())
             && self.identity == TlsIdentity::Plain
@@ -395,6 +395,9 @@ impl Login {
         let (code, text) = match (&caller.user, checked) {
             (Some(_), Ok(())) => return Ok(()),
             (None, _) if caller.mode == AuthMode::Off => return Ok(()),
+            (Some(_), Err(Denied::Malformed(failure))) if caller.mode == AuthMode::On => {
+                return Err(failure);
+            }
             (Some(user), Err(denied)) => {
                 (Code::PermissionDenied, format!("call refused: user {user} {denied}"))
             }

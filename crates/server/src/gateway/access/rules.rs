@@ -1,6 +1,6 @@
 //! What each gRPC method and HTTP route requires. The tests fail for one that is not listed.
 
-use atoll_base::{KeyspaceId, LeaseId};
+use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use atoll_client::TxnTicket;
 use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
 use atoll_cluster::auth::LeaseUse::{Attach, Revoke, Show};
@@ -58,12 +58,14 @@ pub(super) const ROOT: Need = Need::Caller(|call| call.etcd.root());
 const USER: Need = Need::Caller(|call| call.etcd.user());
 const MEMBER: Need = Need::Caller(|call| call.etcd.member());
 
-/// A check of the decoded message. Only `root` gets the service's error for a malformed one.
+/// A check of the decoded message.
 macro_rules! message {
     (|$call:ident, $message:ident: $kind:ty| $check:expr) => {
         Need::Message(|$call| match <$kind as prost::Message>::decode($call.message.clone()) {
             Ok($message) => $check,
-            Err(_) => $call.etcd.root(),
+            Err(error) => {
+                $call.etcd.malformed(Failure::new(Code::InvalidArgument, decode_error(&error)))
+            }
         })
     };
 }
@@ -143,7 +145,10 @@ fn kv(method: &str) -> Option<Rule> {
             let check = call.keyspace(&m.keyspace);
             let request =
                 decode_leaderless(pb::LeaderlessRequest { token: Bytes::new(), ..m.clone() });
-            request.map_or(check.root(), |request| check.leaderless(&request))
+            request.map_or_else(
+                |failure| check.malformed(failure),
+                |request| check.leaderless(&request),
+            )
         })),
         "TxnOutcome" => Unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
         "Scan" => Stream(range),
@@ -159,9 +164,10 @@ fn kv(method: &str) -> Option<Rule> {
         "Txn" => Unary(message!(|call, m: pb::TxnRequest| {
             let check = call.guarded(&m.keyspace, &m.guards)?;
             let txn = decode_txn(pb::TxnRequest { guards: Vec::new(), id: None, ..m.clone() });
-            txn.map_or(check.root(), |txn| {
-                check.txn(&txn).and_then(|()| check.attachments(&Op::Txn(txn)))
-            })
+            txn.map_or_else(
+                |failure| check.malformed(failure),
+                |txn| check.txn(&txn).and_then(|()| check.attachments(&Op::Txn(txn))),
+            )
         })),
         _ => return None,
     })
@@ -319,6 +325,14 @@ fn etcd_auth(method: &str) -> Option<Rule> {
 /// Requires the role `root`, also in the mode `observe`.
 pub(super) fn manages_users(rights: &Rights) -> Result<(), Denied> {
     if rights.level() >= Level::Root { Ok(()) } else { Err(Denied::Root) }
+}
+
+/// The decoder's text names each level of a nested message before the cause.
+fn decode_error(error: &prost::DecodeError) -> String {
+    format!(
+        "the request can't be decoded: {}",
+        error.to_string().rsplit(": ").next().unwrap_or_default()
+    )
 }
 
 fn put(check: Check<'_>, put: PutOp) -> Result<(), Denied> {

@@ -141,17 +141,21 @@ async fn general_path(
         },
     };
     match answered {
-        Ok(response) if is_etcd => with_grpc_go_size_error(response).map(OutgoingBody::Other),
+        Ok(response) if is_etcd => with_decode_error(response).map(OutgoingBody::Other),
         Ok(response) => response.map(OutgoingBody::Other),
         Err(never) => match never {},
     }
 }
 
-/// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`.
-fn with_grpc_go_size_error(response: http::Response<Body>) -> http::Response<Body> {
+/// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It
+/// reports one that is malformed or nested too deeply as `Internal`.
+fn with_decode_error(response: http::Response<Body>) -> http::Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(status) if status.message().contains("message length too large") => {
             Status::resource_exhausted(status.message()).into_http()
+        }
+        Some(status) if status.message().starts_with("failed to decode Protobuf") => {
+            Status::invalid_argument(status.message()).into_http()
         }
         _ => response,
     }

@@ -17,7 +17,8 @@ use crate::harness::{Turn, http_get, within};
 /// The methods whose empty request is not refused to a user without a role.
 const ANY_USER: &str = "Admin/ClusterStatus Admin/DescribeKeyspace Admin/ListKeyspaces \
     Auth/AuthStatus Auth/Authenticate Cluster/MemberList Coordination/KeepAlive KV/Txn Kv/Txn \
-    Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome";
+    Maintenance/Alarm Maintenance/Status Session/Open Subjects/Open Watch/Watch Kv/TxnOutcome \
+    Kv/Leaderless";
 
 /// A connection and a token.
 #[derive(Clone)]
@@ -236,4 +237,24 @@ async fn restarted_node_serves_other_nodes_while_the_catalog_has_no_leader() {
     cluster.kill_node(2);
     cluster.start_node(2);
     expect(&cluster, "put a 2 --as-node --timeout 60", 0, "ok").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deep_transaction_is_invalid_and_the_scheme_has_any_case() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    enable(&cluster).await;
+    let nest = |txn| etcd::RequestOp { request: Some(etcd::request_op::Request::RequestTxn(txn)) };
+    let deep = (0..60).fold(etcd::TxnRequest::default(), |txn, _| etcd::TxnRequest {
+        success: vec![nest(txn)],
+        ..Default::default()
+    });
+    for user in ["app", "root"] {
+        let Caller { channel, token } = Caller::log_in(&cluster.client_address(1), user).await;
+        let mut request = Request::new(deep.clone());
+        request.metadata_mut().insert("authorization", format!("bearer {token}").parse().unwrap());
+        let status = etcd_stub::kv_client::KvClient::new(channel).txn(request).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+        assert!(status.message().contains("recursion limit"), "{status}");
+    }
 }
