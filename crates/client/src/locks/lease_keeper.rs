@@ -158,8 +158,8 @@ impl LeaseKeeper {
     }
 }
 
-/// Renews leases of one shard. A keepalive is refused if the user may not renew one of its leases;
-/// halving the batch then keeps the others alive.
+/// Renews leases of one shard. A keepalive fails if it reaches a shard in which the user may renew
+/// none of the copies; halving the batch then keeps the other leases alive.
 async fn renew_permitted(inner: Arc<Inner>, shard: ShardId, renewals: Vec<Arc<TrackedLease>>) {
     let mut batches = vec![&renewals[..]];
     while let Some(batch) = batches.pop() {

@@ -5,11 +5,14 @@
 //! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
 //! completes. That result must come last: a check that it cuts short is never made.
 
-use atoll_base::LeaseId;
+use atoll_base::{Code, Failure, LeaseId};
 use atoll_state_machine::{IntentOp, LockOp, Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home};
 use bytes::Bytes;
 
 use super::{Action, Check, Denied, Level};
+
+/// Leases that are read for one request: as many as a shard has by default.
+const LEASES_MAX: usize = 100_000;
 
 /// A key of the shard that a lease is used in, or an empty one if the request has none, and its id.
 pub type LeaseAt = (Bytes, LeaseId);
@@ -60,7 +63,11 @@ impl Check<'_> {
             return Ok(());
         }
         // Id 0 stands for no lease.
-        match Vec::from_iter(leases.into_iter().filter(|(_, id)| id.0 != 0)) {
+        match Vec::from_iter(leases.into_iter().filter(|(_, id)| id.0 != 0).take(LEASES_MAX + 1)) {
+            leases if leases.len() > LEASES_MAX => {
+                let text = format!("the request names more than {LEASES_MAX} leases, the limit");
+                self.malformed(Failure::new(Code::TooLarge, text))
+            }
             leases if leases.is_empty() => Ok(()),
             leases => {
                 Err(Denied::Lease(LeaseCheck { usage, keyspace: self.keyspace.into(), leases }))

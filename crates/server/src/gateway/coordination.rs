@@ -19,8 +19,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::Login;
 use super::access::grpc::login_of;
+use super::access::{Login, in_order};
 use super::kv::{
     Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve,
 };
@@ -81,8 +81,8 @@ async fn keep(
         let key = key_of(std::mem::take(&mut wire.key));
         let answer = async {
             let (call, leases) = ("/atoll.v1.Coordination/KeepAlive", decode_keep_alive(wire)?);
-            login.check_renewal(call, (keyspace.name(), &key), &leases).await?;
-            keyspace.keep_alive(&key, leases).await
+            let allowed = login.check_renewal(call, (keyspace.name(), &key), &leases).await?;
+            keyspace.keep_alive(&key, allowed).await.map(|kept| in_order(&leases, &kept))
         };
         let answer = answer
             .await

@@ -41,6 +41,7 @@ use tokio::sync::{Semaphore, watch};
 use self::audit::Audit;
 pub(super) use self::confirm::Stage;
 use self::floor::Floor;
+pub(super) use self::leases::in_order;
 pub(crate) use self::login::{Login, Remote};
 pub(super) use self::session::{SessionAccess, Verdict};
 use self::verified::Verified;

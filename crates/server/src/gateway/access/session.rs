@@ -3,16 +3,18 @@
 //! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
 //! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use atoll_base::{Code, Failure, ShardId};
+use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
 use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
+use super::leases::left_out;
 use super::login::{Caller, Login};
 
 const CALL: &str = "/atoll.v1.Session/Open";
@@ -99,14 +101,17 @@ impl SessionAccess {
         Ok(Verdict::Allowed)
     }
 
+    /// Completes a check. Returns the leases to leave out if the request is a keepalive.
     pub(in crate::gateway) async fn check_lease(
         &self,
         request: &ShardRequest,
         rest: LeaseCheck,
-    ) -> Result<(), Failure> {
+    ) -> Result<BTreeSet<LeaseId>, Failure> {
         let caller = self.caller.as_ref().map_err(Failure::clone)?;
         let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
-        self.decide(caller, request, checked, |_| Ok(()))
+        let count =
+            if let RequestBody::KeepAlive { leases } = &request.body { leases.len() } else { 0 };
+        left_out(count, checked, |it| self.decide(caller, request, it, |_| Ok(())))
     }
 
     /// As [`Login::decide`]. A line in the audit log names the request.

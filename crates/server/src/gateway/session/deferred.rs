@@ -1,17 +1,17 @@
 //! Requests of a session whose permission check can't be completed at once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_base::ShardId;
+use atoll_base::{Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{LeaseCheck, LeaseUse};
-use atoll_cluster::{ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse};
+use atoll_cluster::{RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::{Session, forward};
 use crate::driver::{Batch, Caller};
-use crate::gateway::access::{SessionAccess, Verdict};
+use crate::gateway::access::{SessionAccess, Verdict, in_order};
 
 /// Starts the tasks of such requests.
 pub(super) struct Deferred {
@@ -66,13 +66,49 @@ async fn check_lease(
     if let Some(previous) = previous {
         let _ = previous.await;
     }
-    if checked.is_ok() && must_forward {
-        return forward(session, request, answers).await;
+    let body = match checked {
+        Ok(left_out) if !left_out.is_empty() => renew_others(&session, request, &left_out).await,
+        Ok(_) if must_forward => return forward(session, request, answers).await,
+        Ok(_) => match session.ctx.submit(vec![request]) {
+            Ok(()) => return,
+            Err(failure) => Err(failure),
+        },
+        Err(failure) => Err(failure),
+    };
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+}
+
+/// Serves a keepalive without some of its leases.
+async fn renew_others(
+    session: &Session,
+    mut request: ShardRequest,
+    left_out: &BTreeSet<LeaseId>,
+) -> Result<ResponseBody, Failure> {
+    let mut ids = Vec::new();
+    if let RequestBody::KeepAlive { leases } = &mut request.body {
+        ids.clone_from(leases);
+        leases.retain(|id| !left_out.contains(id));
     }
-    if let Err(failure) = checked.and_then(|()| session.ctx.submit(vec![request])) {
-        let refusal = ShardResponse { origin, id, body: Err(failure) };
-        let _ = answers.send(Batch::now(vec![refusal])).await;
+    let mut response = match session.old_client.as_ref().filter(|it| it.may_have_copies(&request)) {
+        Some(old) => old.visit_copies(request).await?,
+        None => call(session, request).await?,
+    };
+    let body = if let ResponseBody::LeaseCopies(copies) = &mut response {
+        &mut copies.0
+    } else {
+        &mut response
+    };
+    if let ResponseBody::KeptAlive(kept) = body {
+        *kept = in_order(&ids, kept);
     }
+    Ok(response)
+}
+
+/// Returns the response of the local replica, instead of sending it to the client.
+async fn call(session: &Session, request: ShardRequest) -> Result<ResponseBody, Failure> {
+    let ShardRequest { shard, epoch, deadline, body, .. } = request;
+    let left = deadline.since(session.ctx.now());
+    Caller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await.body
 }
 
 /// Responds with those streams of a shard that the caller may read.
@@ -82,10 +118,8 @@ async fn list_streams(
     (request, keyspace): (ShardRequest, String),
     answers: mpsc::Sender<Batch>,
 ) {
-    let ShardRequest { origin, id, shard, epoch, deadline, body } = request;
-    let left = deadline.since(session.ctx.now());
-    let listed = Caller::new(session.ctx.clone()).call_at((shard, epoch), body, left).await;
-    let body = listed.body.and_then(|mut body| {
+    let (origin, id) = (request.origin, request.id);
+    let body = call(&session, request).await.and_then(|mut body| {
         if let ResponseBody::Stream(StreamQueryResponse::Names(names)) = &mut body {
             access.retain_readable(&keyspace, names)?;
         }

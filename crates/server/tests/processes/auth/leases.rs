@@ -141,6 +141,12 @@ async fn lease_that_its_user_may_no_longer_renew_ends_alone() {
     for (key, lease) in keys {
         root.keyspace("default").put_with(put(key, lease.id())).await.unwrap();
     }
+    let both =
+        app.keyspace("default").keep_alive(&"a".into(), vec![lost.id(), kept.id()]).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(both.iter().map(|it| (it.id, it.ttl))),
+        [(lost.id(), None), (kept.id(), Some(ttl))]
+    );
     eventually("the lease expires", LONG, async || match leases.list().await.unwrap() {
         ids if ids.contains(&lost.id()) => Err(format!("{ids:?}")),
         _ => Ok(()),
