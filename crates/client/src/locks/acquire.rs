@@ -87,6 +87,12 @@ impl AcquireSpec {
                 }
                 Err(failure) => failure,
             };
+            // Another user has attached a key to the idle session, which then can't be renewed.
+            if failure.code == Code::PermissionDenied
+                && failure.message.contains(&format!("of lease {} ", lock_session.session()))
+            {
+                lock_session.tracked_lease.lose();
+            }
             if failure.code != Code::NotFound
                 && lock_session.tracked_lease.lease_state() != LeaseState::Lost
             {

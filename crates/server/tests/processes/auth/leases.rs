@@ -56,6 +56,14 @@ async fn leases_with_keys_locks_or_workers_of_another_team_are_refused() {
         assert!(own.leases().renew(id).await.unwrap().is_some());
     }
     assert_eq!(own.leases().revoke(lease.id()).await, Ok(1));
+
+    // An idle session holds nothing, so anybody can attach a key. The library takes a new one.
+    let before = own.leases().list().await.unwrap();
+    own.lock("app/idle").ttl(LONG).acquire().await.unwrap().release().await.unwrap();
+    let idle =
+        own.leases().list().await.unwrap().into_iter().find(|id| !before.contains(id)).unwrap();
+    root.keyspace("default").put_with(put("b/key", idle)).await.unwrap();
+    let _again = own.lock("app/idle").ttl(LONG).acquire().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
