@@ -137,7 +137,8 @@ impl Lane {
         output: &mut Output,
     ) {
         self.turn.now = self.turn.now.max(now);
-        self.turn.wall = self.turn.wall.max(wall);
+        // It may go back: a clock that was ahead once must not stop until that time.
+        self.turn.wall = wall;
         for input in inputs.drain(..) {
             self.on_input(input, output);
         }
