@@ -119,13 +119,15 @@ pub use atoll_cluster::{
 };
 pub use atoll_job::Job;
 pub use atoll_raft::{InSyncRecord, Role};
+pub use atoll_state_machine::stream::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_state_machine::versions::Write;
 pub use atoll_state_machine::{
     AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, DeleteOp, DeliveryId, Event,
     EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp, LeaseReply,
     ListedLock, LockHolder, LockInfo, LockOp, LockReply, LockRequestId, Message, Mode, NewMessage,
     PutOp, RangePage, RangeQuery, Record, Relation, Retention, StreamInfo, StreamOptions,
-    StreamReply, StreamStep, Token, TxnOp, TxnResult, TxnStep, Unsettled, Wait,
+    StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp, TxnResult, TxnStep,
+    Unsettled, Wait,
 };
 pub use atoll_state_machine::{ConsumerPosition, LoadData};
 pub use atoll_storage::Direction;

@@ -86,7 +86,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
         Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => Err("expiry by a leader"),
         Op::Load(_) => Err("bulk loads"),
         Op::Lock(_) => Err("locks"),
-        Op::Stream(_) => Err("streams"),
+        Op::Stream(_) | Op::UpgradeStreams => Err("streams"),
         Op::Split(_) => Err("splits"),
         Op::Merge(_) => Err("merges"),
         Op::Guarded(_) => Err("guards"),

@@ -1,6 +1,6 @@
 //! Read-only queries on streams.
 
-use atoll_state_machine::{Delivery, MessagePage, StreamInfo, Token, Worker};
+use atoll_state_machine::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
 
 /// A read of a stream.
@@ -93,7 +93,7 @@ pub enum StreamQueryResponse {
     /// The messages assigned to a worker.
     Deliveries(Vec<Delivery>),
     /// A stream.
-    Info(StreamInfo),
+    Info(StreamStatus),
     /// Names, in order.
     Names(Vec<Bytes>),
 }

@@ -211,7 +211,7 @@ fn read(
             StreamQueryResponse::Deliveries(deliveries)
         }
         StreamQuery::Info { stream } => {
-            StreamQueryResponse::Info(state_machine.stream_info(stream)?)
+            StreamQueryResponse::Info(state_machine.stream_status(stream)?)
         }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())

@@ -184,6 +184,7 @@ fn frees_space(op: &Op) -> bool {
                         | StreamOp::Nak { .. }
                         | StreamOp::Leave { .. }
                         | StreamOp::Delete { .. }
+                        | StreamOp::Update { .. }
                         | StreamOp::DeleteConsumer { .. }
                 )
         )

@@ -3,7 +3,7 @@
 use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Counters;
-use atoll_state_machine::{KeyRange, StreamInfo};
+use atoll_state_machine::{KeyRange, StreamInfo, StreamStatus};
 use bytes::Bytes;
 
 use crate::lane::Lane;
@@ -18,6 +18,8 @@ pub struct StreamReport {
     pub name: Bytes,
     /// Its state.
     pub info: StreamInfo,
+    /// The number of its messages.
+    pub messages: u64,
 }
 
 impl Lane {
@@ -47,8 +49,8 @@ impl Lane {
         let leading = leading.filter_map(|r| Some((r.descriptor.keyspace, r.state_machine()?)));
         let reports = leading.flat_map(|(keyspace, machine)| {
             machine.stream_names().filter_map(move |name| {
-                let info = machine.stream_info(name).ok()?;
-                Some(StreamReport { keyspace, name: name.clone(), info })
+                let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
+                Some(StreamReport { keyspace, name: name.clone(), info, messages })
             })
         });
         reports.collect()

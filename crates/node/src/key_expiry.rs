@@ -11,7 +11,7 @@ use crate::turn::TurnContext;
 /// The time between two batches, unless the first one left expired keys.
 pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// The wall clock is read at least this often while keys wait, since it may be set.
-const CLOCK_POLL: Duration = Duration::from_secs(5);
+pub(crate) const CLOCK_POLL: Duration = Duration::from_secs(5);
 
 /// The expiry timer of a leader.
 #[derive(Default)]

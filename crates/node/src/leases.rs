@@ -31,6 +31,7 @@ use bytes::Bytes;
 
 use crate::deliveries::Deliveries;
 use crate::history::HistoryHolds;
+use crate::key_expiry::{CLOCK_POLL, wake_for};
 use crate::lock_waiters::LockWaiters;
 use crate::pending_request::PendingRequest;
 use crate::replica::Replica;
@@ -261,8 +262,8 @@ impl Leases {
             Some(Timestamp(0)) => self.set(Due::Clean, 0, turn.now),
             // The minimum prevents a busy loop under clock skew.
             Some(at) => {
-                let wait = at.0.saturating_sub(turn.wall.0).max(CLEANING_PAUSE_MS);
-                self.set(Due::Clean, wait, turn.now);
+                let wait = at.0.saturating_sub(turn.wall.0).min(CLOCK_POLL.as_secs() * 1000);
+                self.set(Due::Clean, wait.max(CLEANING_PAUSE_MS), turn.now);
             }
         }
     }
@@ -503,7 +504,15 @@ impl Replica {
     pub(crate) fn propose_expiries(&mut self, turn: &mut TurnContext) {
         let Some(term) = self.led().filter(|term| self.leases.term == Some(*term)) else { return };
         let Some(state_machine) = self.state_machine() else { return };
-        let all = self.leases.due(state_machine, turn.now);
+        let mut all = self.leases.due(state_machine, turn.now);
+        if all.contains(&Due::Clean)
+            && turn.wall >= state_machine.stream_clock()
+            && let Some(at) = state_machine.next_stream_cleaning().filter(|at| *at > turn.wall)
+        {
+            // The timer was only for reading the wall clock, which may have been set.
+            all.retain(|due| *due != Due::Clean);
+            self.leases.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
+        }
         if all.is_empty() {
             return;
         }

@@ -15,7 +15,7 @@ use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::{
     AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp,
-    Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home,
+    NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -70,6 +70,7 @@ impl Replica {
                     *id = Some(new_lease_id(&caller, turn));
                 }
                 self.note_delete(&command.op, turn);
+                self.upgrade_streams(&command.op, turn);
                 match self.shard() {
                     ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
                     _ => self.writes.push(caller, command),
@@ -131,6 +132,16 @@ impl Replica {
             | RequestBody::Report
             | RequestBody::Scrub(_)
             | RequestBody::Leaderless(_) => {}
+        }
+    }
+
+    /// Proposes the stream rules of format 3, ahead of a command that is about to be queued.
+    fn upgrade_streams(&mut self, next: &Op, turn: &mut TurnContext) {
+        if turn.format >= ClusterFormat::V3
+            && next.has_streams()
+            && self.state_machine().is_some_and(|state| !state.has_upgraded_streams())
+        {
+            self.propose_cleanup(Op::UpgradeStreams, turn);
         }
     }
 
@@ -256,6 +267,7 @@ impl Replica {
             Op::Lease(LeaseOp::Expire { .. })
             | Op::ExpireKeys
             | Op::DropHistory
+            | Op::UpgradeStreams
             | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
             | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
                 // Only the leader has the timers; a client could end a live lease (known failure
@@ -281,7 +293,7 @@ impl Replica {
             Op::Lock(op) => {
                 op.lock().map_or(Ok(()), |lock| self.check_range(lock, &KeyEnd::Single))
             }
-            Op::Stream(op) => self.check_stream(op.stream()),
+            Op::Stream(op) => self.check_stream_op(op, turn),
             Op::Guarded(guarded) => self.check_op(&guarded.op, turn),
             Op::Compact { revision } if turn.disk_full.is_none() => {
                 self.leases.history.check(self.shard(), *revision, turn.now)
@@ -324,10 +336,24 @@ impl Replica {
                 TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
                 TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
                 TxnStep::Txn(inner) => self.check_txn(inner, turn)?,
-                TxnStep::Stream(step) => self.check_stream(step.stream())?,
+                TxnStep::Stream(StreamStep::Publish { stream, message }) => {
+                    self.check_stream(stream)?;
+                    message.check_key()?;
+                }
+                TxnStep::Stream(StreamStep::Ack(id)) => self.check_stream(&id.stream)?,
             }
         }
         Ok(())
+    }
+
+    fn check_stream_op(&self, op: &StreamOp, turn: &TurnContext) -> Result<(), Failure> {
+        if let Some(what) = op.needs_format_3() {
+            turn.format.require(ClusterFormat::V3, what)?;
+        }
+        if let StreamOp::Publish { messages, .. } = op {
+            messages.iter().try_for_each(NewMessage::check_key)?;
+        }
+        self.check_stream(op.stream())
     }
 
     /// A stream is in the shard that holds its name as a key.

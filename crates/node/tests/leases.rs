@@ -6,12 +6,14 @@ mod lanes;
 use std::time::Duration;
 
 use atoll_base::{ClientId, Code, Failure, KeyspaceId, LeaseId, NodeId, Sequence};
-use atoll_cluster::{Include, KeepAliveResponse, RequestBody, ResponseBody};
+use atoll_cluster::{
+    Include, KeepAliveResponse, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
+};
 use atoll_node::Maintenance;
 use atoll_state_machine::{
-    AcquireOp, Command, CommandId, Decision, Guard, GuardedOp, IntentOp, KeyEnd, LeaseOp,
-    LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, Op, PartKey, PutOp, RangeQuery,
-    Reply, Token, TxnId, TxnOp, TxnStep, Wait,
+    AcquireOp, Command, CommandId, Decision, Guard, GuardedOp, IntentOp, JoinOp, KeyEnd, LeaseOp,
+    LeaseReply, LockInfo, LockOp, LockReply, LockRequestId, Mode, NewMessage, Op, PartKey, PutOp,
+    RangeQuery, Reply, StreamOp, StreamOptions, Token, TxnId, TxnOp, TxnStep, Wait, Worker,
 };
 use bytes::Bytes;
 use lanes::{Cluster, DATA, SECOND};
@@ -390,5 +392,34 @@ fn forget_shares_the_next_entry_or_is_proposed_after_a_delay() {
         }
         shard.run(5);
         assert_eq!(shard.0.status(leader, DATA).applied_index, before.next());
+    }
+}
+
+#[test]
+fn idle_leader_notices_that_its_clock_was_corrected() {
+    let mut shard = Shard::new();
+    shard.grant(A, 600_000, 0);
+    let (stream, worker) = (key("jobs"), Worker { lease: A, number: 1 });
+    let (from, by_key, tries, hold_ms) = (None, false, None, None);
+    let consumer = key("c");
+    let join = JoinOp { stream, consumer, worker, prefetch: 1, from, by_key, tries, hold_ms };
+    let messages = vec![NewMessage { delay_ms: 20_000, ..NewMessage::default() }];
+    shard.0.clock_ahead_ms = 86_400_000;
+    for op in [
+        StreamOp::Create { stream: key("jobs"), options: StreamOptions::default() },
+        StreamOp::Join(join),
+        StreamOp::Publish { stream: key("jobs"), messages },
+    ] {
+        shard.op(Op::Stream(op)).unwrap();
+    }
+    shard.0.clock_ahead_ms = 0;
+    for (ms, held) in [(19_000, 0), (8_000, 1)] {
+        shard.run(ms);
+        match shard.ask(&RequestBody::Stream(StreamQuery::Info { stream: key("jobs") })).unwrap() {
+            ResponseBody::Stream(StreamQueryResponse::Info(status)) => {
+                assert_eq!(status.info.consumers[0].held, held);
+            }
+            other => panic!("info answered {other:?}"),
+        }
     }
 }

@@ -137,7 +137,7 @@ impl<'a> ApplyBatch<'a> {
         // Replicas of a closed shard stop at different entries, and must be equal.
         if !self.kv.shape.is_closed {
             self.kv.collect()?;
-            self.clean_streams()?;
+            self.clean_streams(entry.kind)?;
         }
         self.kv.state.applied = entry.index;
         self.kv.state.term = entry.term;
@@ -249,6 +249,7 @@ impl<'a> ApplyBatch<'a> {
             Op::Load(op) => self.load(op),
             Op::Lock(op) => self.lock(op),
             Op::Stream(op) => self.stream(op),
+            Op::UpgradeStreams => Ok(self.upgrade_streams()),
             Op::Guarded(guarded) => return self.guarded(guarded),
             Op::Intent(op) => return self.intent(op, None),
             Op::Split(split) => self.split(split),

@@ -265,7 +265,8 @@ impl StateMachine {
     /// Checks the stream records against memory, and the messages against their streams.
     fn check_streams(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let wanted = self.streams.inspect(scope).map_err(|what| scope.inconsistent(what))?;
+        let wanted = self.streams.inspect(scope, self.counters.stream_rules);
+        let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
         let stored =
             self.scan(view, Tree::Meta, &scope.meta_span(keys::STREAM..keys::MESSAGE_ID + 1))?;
         if !stored.iter().map(|(k, v)| (k, v)).eq(wanted.iter()) {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
-use crate::load_op::LoadOp;
+use crate::load_op::{LoadData, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape::{MergeOp, SplitOp};
@@ -85,6 +85,8 @@ pub enum Op {
     /// Adds a revision without changes and compacts to it, so that not even the values of the last
     /// delete remain. Proposed by the leader on a full disk. Since format 3.
     DropHistory,
+    /// Switches the shard to the [stream rules](crate::stream) of format 3. Proposed by the leader.
+    UpgradeStreams,
 }
 
 impl Op {
@@ -110,7 +112,22 @@ impl Op {
             | Self::ExpiringPut(..)
             | Self::ExpireKeys
             | Self::DropHistory
+            | Self::UpgradeStreams
             | Self::Lock(_) => None,
+        }
+    }
+
+    /// Whether it changes a stream.
+    #[must_use]
+    pub fn has_streams(&self) -> bool {
+        match self {
+            Self::Guarded(guarded) => guarded.op.has_streams(),
+            Self::Load(load) => !matches!(load.data, LoadData::Pairs(_)),
+            Self::Txn(part)
+            | Self::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
+                part.has_stream_steps()
+            }
+            op => matches!(op, Self::Stream(_)),
         }
     }
 

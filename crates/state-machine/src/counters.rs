@@ -4,6 +4,17 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
+/// The same fields, in a shard with [`StreamRules::Format3`].
+const VERSION_UPGRADED: u8 = 2;
+
+/// The cluster format by whose rules a shard applies stream commands. Only a log entry changes it,
+/// so replicas of different builds agree.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) enum StreamRules {
+    #[default]
+    Format2,
+    Format3,
+}
 
 /// Monotonic counters, and the number of stored fencing tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -14,6 +25,7 @@ pub(crate) struct Counters {
     pub(crate) fence: u64,
     /// The number of tokens stored for guards on other shards' locks.
     pub(crate) marks: u64,
+    pub(crate) stream_rules: StreamRules,
 }
 
 impl Counters {
@@ -24,21 +36,29 @@ impl Counters {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
-        w.u8(VERSION).varint(self.serial).varint(self.fence).varint(self.marks);
+        w.u8(match self.stream_rules {
+            StreamRules::Format2 => VERSION,
+            StreamRules::Format3 => VERSION_UPGRADED,
+        });
+        w.varint(self.serial).varint(self.fence).varint(self.marks);
         w.finish()
     }
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("counters version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "counters version", offset: 0, value });
-        }
+        let stream_rules = match r.u8("counters version")? {
+            VERSION => StreamRules::Format2,
+            VERSION_UPGRADED => StreamRules::Format3,
+            other => {
+                let value = u64::from(other);
+                return Err(DecodeError::Unknown { what: "counters version", offset: 0, value });
+            }
+        };
         let counters = Self {
             serial: r.varint("serial")?,
             fence: r.varint("fence")?,
             marks: r.varint("marks")?,
+            stream_rules,
         };
         r.finish("counters")?;
         Ok(counters)

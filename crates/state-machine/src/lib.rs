@@ -92,7 +92,7 @@ pub use state_machine::StateMachine;
 pub use stream_op::{
     Appended, ConsumerInfo, Delivery, DeliveryId, DeliveryState, Header, JoinOp, Message,
     MessagePage, NewMessage, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply,
-    StreamStep, Worker, dead_letters_of, is_dead_letters, stream_home,
+    StreamStatus, StreamStep, StreamUpdate, Worker, dead_letters_of, is_dead_letters, stream_home,
 };
 pub use versions::{
     Replaces, Row, UpdatePlace, Version, VersionBatch, VersionId, VersionStore, Write, WritesWriter,

@@ -32,7 +32,7 @@ pub struct LoadOp {
 pub enum LoadData {
     /// Pairs with their own revisions and versions. Leases are not loaded.
     Pairs(Vec<KeyValue>),
-    /// An empty stream.
+    /// An empty stream. For a work stream that is being loaded, `first` is the next offset.
     Stream {
         /// Its name.
         stream: Bytes,

@@ -1,11 +1,12 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
-use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
+use atoll_base::{Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
 use crate::command::{GuardedOp, Op, TxnOp, TxnStep};
+use crate::counters::StreamRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
@@ -18,12 +19,16 @@ use crate::query::KeyEnd;
 use crate::reply::Reply;
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::StreamTable;
-use crate::stream_op::StreamOp;
+use crate::stream_op::{StreamOp, StreamReply};
 
 impl<'a> ApplyBatch<'a> {
     /// Borrows the lock table, the stream table and the context for commands on them.
     pub(crate) fn tables(&mut self) -> (&mut LockTable, &mut StreamTable, Step<'_, 'a>) {
         let kv = &mut self.kv;
+        let clock = match kv.counters.stream_rules {
+            StreamRules::Format2 => kv.state.clock,
+            StreamRules::Format3 => self.stamp,
+        };
         let step = Step {
             scope: &kv.scope,
             limits: &kv.limits,
@@ -32,7 +37,8 @@ impl<'a> ApplyBatch<'a> {
             overlay: &mut kv.overlay,
             effects: &mut self.effects,
             term: self.term,
-            clock: kv.state.clock,
+            clock,
+            log_clock: kv.state.clock,
         };
         (&mut self.locks, &mut self.streams, step)
     }
@@ -43,12 +49,25 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
+        if op.needs_format_3().is_some() {
+            self.upgrade_streams();
+        }
         let (_, streams, mut step) = self.tables();
         Ok(Reply::Stream(streams.apply(op, &mut step)?))
     }
 
+    pub(crate) fn upgrade_streams(&mut self) -> Reply {
+        self.kv.counters.stream_rules = StreamRules::Format3;
+        self.streams.check_all();
+        Reply::Stream(StreamReply::Done)
+    }
+
     /// Runs the stream cleanup that follows every entry.
-    pub(crate) fn clean_streams(&mut self) -> Result<(), MachineError> {
+    pub(crate) fn clean_streams(&mut self, entry: EntryKind) -> Result<(), MachineError> {
+        if self.kv.counters.stream_rules == StreamRules::Format3 && entry != EntryKind::Commands {
+            // The entry has no stamp.
+            return Ok(());
+        }
         let (_, streams, mut step) = self.tables();
         streams.clean(&mut step)
     }
@@ -292,6 +311,19 @@ impl StateMachine {
     #[must_use]
     pub fn next_stream_cleaning(&self) -> Option<Timestamp> {
         self.streams.next_cleaning().filter(|_| !self.shape.is_closed)
+    }
+
+    /// The stamp of the last entry that streams saw. If the wall clock is set to an earlier time,
+    /// the leader must propose an empty entry.
+    #[must_use]
+    pub fn stream_clock(&self) -> Timestamp {
+        self.streams.clock()
+    }
+
+    /// Whether [`Op::UpgradeStreams`](crate::Op::UpgradeStreams) was applied.
+    #[must_use]
+    pub fn has_upgraded_streams(&self) -> bool {
+        self.counters.stream_rules == StreamRules::Format3
     }
 
     /// Returns the effects from which a new leader restarts all timers: lease TTLs, wait timeouts,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::lock_op::Token;
 use crate::stream_op::{
     Appended, DeliveryId, Header, JoinOp, MESSAGES_PER_PUBLISH_MAX, NewMessage, Retention,
-    StreamOp, StreamOptions, StreamReply, StreamStep, Worker,
+    StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate, Worker,
 };
 
 const CREATE: u8 = 32;
@@ -20,6 +20,8 @@ const NAK: u8 = 38;
 const END_PAUSE: u8 = 39;
 const END_HOLD: u8 = 40;
 const DELETE_CONSUMER: u8 = 41;
+const UPDATE: u8 = 44;
+const REDRIVE: u8 = 45;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
@@ -66,6 +68,25 @@ impl StreamOptions {
             max_bytes: r.varint("max bytes")?,
             max_messages: some(r.varint("max messages")?),
         })
+    }
+}
+
+/// A number that may be 0 or absent.
+pub(crate) fn encode_optional(number: Option<u64>, w: &mut Writer) {
+    match number {
+        None => w.u8(0),
+        Some(number) => w.u8(1).varint(number),
+    };
+}
+
+pub(crate) fn decode_optional(
+    r: &mut Reader,
+    what: &'static str,
+) -> Result<Option<u64>, DecodeError> {
+    match r.u8(what)? {
+        0 => Ok(None),
+        1 => r.varint(what).map(Some),
+        other => Err(unknown(what, other)),
     }
 }
 
@@ -176,6 +197,8 @@ impl StreamOp {
             Self::EndPause { .. } => END_PAUSE,
             Self::EndHold { .. } => END_HOLD,
             Self::DeleteConsumer { .. } => DELETE_CONSUMER,
+            Self::Update { .. } => UPDATE,
+            Self::Redrive { .. } => REDRIVE,
         }
     }
 
@@ -192,22 +215,29 @@ impl StreamOp {
             Self::Ack(delivery) => delivery.encode(w),
             Self::Nak { delivery, pause_ms } => {
                 delivery.encode(w);
-                match pause_ms {
-                    None => w.u8(0),
-                    Some(ms) => w.u8(1).varint(*ms),
-                };
+                encode_optional(*pause_ms, w);
             }
             Self::EndPause { delivery, term } | Self::EndHold { delivery, term } => {
                 delivery.encode(w);
                 w.varint(term.0);
             }
             Self::DeleteConsumer { stream, consumer } => drop(w.bytes(stream).bytes(consumer)),
+            Self::Update { stream, update } => {
+                w.bytes(stream);
+                for limit in [update.max_age_ms, update.max_bytes, update.max_messages] {
+                    encode_optional(limit, w);
+                }
+            }
+            Self::Redrive { stream, before, limit } => {
+                w.bytes(stream).varint(*before).varint(*limit);
+            }
         }
     }
 
     /// Returns `None` for the opcode of another kind of command.
     pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        (CREATE..=DELETE_CONSUMER).contains(&number).then(|| Self::decode_body(number, r))
+        matches!(number, CREATE..=DELETE_CONSUMER | UPDATE | REDRIVE)
+            .then(|| Self::decode_body(number, r))
     }
 
     fn decode_body(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
@@ -229,13 +259,21 @@ impl StreamOp {
             ACK => Self::Ack(DeliveryId::decode(r)?),
             NAK => {
                 let delivery = DeliveryId::decode(r)?;
-                let pause_ms = match r.u8("pause")? {
-                    0 => None,
-                    1 => Some(r.varint("pause")?),
-                    other => return Err(unknown("pause", other)),
-                };
-                Self::Nak { delivery, pause_ms }
+                Self::Nak { delivery, pause_ms: decode_optional(r, "pause")? }
             }
+            UPDATE => Self::Update {
+                stream: r.bytes("stream name")?,
+                update: StreamUpdate {
+                    max_age_ms: decode_optional(r, "max age")?,
+                    max_bytes: decode_optional(r, "max bytes")?,
+                    max_messages: decode_optional(r, "max messages")?,
+                },
+            },
+            REDRIVE => Self::Redrive {
+                stream: r.bytes("stream name")?,
+                before: r.varint("end of a redrive")?,
+                limit: r.varint("limit of a redrive")?,
+            },
             END_PAUSE | END_HOLD => {
                 let (delivery, term) = (DeliveryId::decode(r)?, Term(r.varint("term")?));
                 match number {

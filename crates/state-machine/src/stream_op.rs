@@ -1,6 +1,6 @@
 //! Stream commands, their replies, and the types that readers and workers see.
 
-use atoll_base::{LeaseId, Term, Timestamp};
+use atoll_base::{Code, Failure, LeaseId, Term, Timestamp};
 use bytes::Bytes;
 
 use crate::lock_op::Token;
@@ -9,6 +9,8 @@ use crate::lock_op::Token;
 pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
 /// Bytes of the messages of one publish.
 pub const PUBLISH_BYTES_MAX: u64 = 1 << 20;
+/// Bytes of a message's key, and of its subject. Linux passes no longer environment variable.
+pub const MESSAGE_KEY_BYTES_MAX: usize = 128_000;
 
 /// The name suffix of dead-letter streams.
 const DEAD_SUFFIX: &[u8] = b".dead";
@@ -68,6 +70,18 @@ impl Default for StreamOptions {
     }
 }
 
+/// New limits for a stream. Those that are `None` stay as they are.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct StreamUpdate {
+    /// Maximum age of messages, milliseconds; 0 removes the limit. Not for work streams.
+    pub max_age_ms: Option<u64>,
+    /// Maximum encoded size of all messages, at least 1.
+    pub max_bytes: Option<u64>,
+    /// Maximum number of messages; 0 removes the limit. Not for dead-letter streams.
+    pub max_messages: Option<u64>,
+}
+
 /// A message header: name and value.
 pub type Header = (Bytes, Bytes);
 
@@ -97,6 +111,21 @@ impl NewMessage {
         let parts = self.subject.len() + self.key.len() + id + self.body.len();
         (parts + headers.sum::<usize>()) as u64
     }
+
+    /// Checks the lengths of key and subject. The leader does so before it proposes the message.
+    ///
+    /// # Errors
+    /// `TooLarge` if one has more than 128,000 bytes.
+    pub fn check_key(&self) -> Result<(), Failure> {
+        for (what, bytes) in [("key", self.key.len()), ("subject", self.subject.len())] {
+            if bytes > MESSAGE_KEY_BYTES_MAX {
+                let text =
+                    format!("message {what} has {bytes} bytes, limit is {MESSAGE_KEY_BYTES_MAX}");
+                return Err(Failure::new(Code::TooLarge, text));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// A message of a stream.
@@ -104,7 +133,7 @@ impl NewMessage {
 pub struct Message {
     /// Its position, from 1.
     pub offset: u64,
-    /// When it was appended, by the log's clock.
+    /// When it was appended, by the leader's clock; never before an earlier message.
     pub appended_at: Timestamp,
     /// The subject; may be empty.
     pub subject: Bytes,
@@ -119,11 +148,6 @@ pub struct Message {
 }
 
 impl Message {
-    /// When consumers may receive it.
-    pub(crate) fn due(&self) -> Timestamp {
-        Timestamp(self.appended_at.0.saturating_add(self.delay_ms))
-    }
-
     /// The key for ordered processing.
     pub(crate) fn order_key(&self) -> &Bytes {
         if self.key.is_empty() { &self.subject } else { &self.key }
@@ -249,9 +273,36 @@ pub enum StreamOp {
         /// The consumer.
         consumer: Bytes,
     },
+    /// Changes the limits of a stream. Since format 3.
+    Update {
+        /// The stream.
+        stream: Bytes,
+        /// The new limits.
+        update: StreamUpdate,
+    },
+    /// Moves the oldest dead letters to the end of their stream, as many as fit into it and into
+    /// one publish. The reply has their new offsets. Since format 3.
+    Redrive {
+        /// The stream, not its dead-letter stream.
+        stream: Bytes,
+        /// Dead letters from this offset on stay.
+        before: u64,
+        /// Maximum number of messages.
+        limit: u64,
+    },
 }
 
 impl StreamOp {
+    /// Returns the format 3 feature that the command uses, if any, as a plural for error messages.
+    #[must_use]
+    pub fn needs_format_3(&self) -> Option<&'static str> {
+        match self {
+            Self::Update { .. } => Some("updates of streams"),
+            Self::Redrive { .. } => Some("redrives of dead letters"),
+            _ => None,
+        }
+    }
+
     /// Returns the name of the stream.
     #[must_use]
     pub fn stream(&self) -> &Bytes {
@@ -265,6 +316,8 @@ impl StreamOp {
             | Self::Nak { delivery: DeliveryId { stream, .. }, .. }
             | Self::EndPause { delivery: DeliveryId { stream, .. }, .. }
             | Self::EndHold { delivery: DeliveryId { stream, .. }, .. }
+            | Self::Update { stream, .. }
+            | Self::Redrive { stream, .. }
             | Self::DeleteConsumer { stream, .. } => stream,
         }
     }
@@ -326,6 +379,10 @@ pub struct Delivery {
     pub failures: u64,
     /// The message.
     pub message: Message,
+    /// As [`ConsumerInfo::hold_ms`].
+    pub hold_ms: u64,
+    /// As [`ConsumerInfo::by_key`].
+    pub by_key: bool,
 }
 
 /// The state of a delivery.
@@ -402,4 +459,22 @@ pub struct StreamInfo {
     pub oldest: Option<Timestamp>,
     /// Its consumers, by name.
     pub consumers: Vec<ConsumerInfo>,
+}
+
+/// The state of a stream, with the number of its messages.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct StreamStatus {
+    /// Its options, offsets and consumers.
+    pub info: StreamInfo,
+    /// Messages that are kept. In a work stream, acknowledged ones leave gaps between the offsets.
+    pub messages: u64,
+}
+
+impl StreamStatus {
+    /// Combines the two parts.
+    #[must_use]
+    pub fn new(info: StreamInfo, messages: u64) -> Self {
+        Self { info, messages }
+    }
 }

@@ -101,6 +101,23 @@ fn loaded_stream_keeps_offsets_and_unacknowledged_messages() {
 }
 
 #[test]
+fn loaded_work_stream_keeps_its_gaps() {
+    let mut replica = Replica::new(MachineLimits::default());
+    replica.run(50, Command::anonymous(Op::UpgradeStreams));
+    let LoadData::Stream { stream: name, options, .. } = stream() else { panic!("a stream") };
+    let end = LoadData::Stream { stream: name.clone(), options, first: 20 };
+    for data in [stream(), messages(5..7), messages(9..12), end, stream()] {
+        assert_eq!(load(&mut replica, 100, data), None);
+    }
+    assert_eq!(load(&mut replica, 100, consumers(15, &[5, 7])), Some(Code::InvalidArgument));
+    assert_eq!(load(&mut replica, 100, consumers(15, &[5, 10])), None);
+    let status = replica.state_machine.stream_status(&name).unwrap();
+    assert_eq!((status.info.first, status.info.next, status.messages), (5, 20, 2));
+    let since = |time| replica.state_machine.offset_since(&replica.engine, &name, Timestamp(time));
+    assert_eq!([5, 10, 11].map(|time| since(time).unwrap()), [5, 6, 11]);
+}
+
+#[test]
 fn load_keeps_its_bytes() {
     let cases: [(LoadData, &[u8]); 4] = [
         (LoadData::Pairs(vec![pair("a", 3, 7, 2)]), b"\x01\x01\x01a\x01v\x03\x07\x02"),

@@ -112,6 +112,17 @@ fn split_and_merge_keep_history_and_locks() {
 }
 
 #[test]
+fn stream_rules_of_format_3_survive_merge_and_split() {
+    let mut left = new();
+    let mut right = split(&mut left);
+    run(&mut right, Op::UpgradeStreams);
+    assert!(!left.state_machine.has_upgraded_streams());
+    merge(&mut left, &mut right, 0);
+    assert!(left.state_machine.has_upgraded_streams());
+    assert!(split_at(&mut left, Epoch(6)).state_machine.has_upgraded_streams());
+}
+
+#[test]
 fn lease_with_an_ended_copy_is_lost_after_merge() {
     let (mut left, ids) = (new(), [1, 2, 3].map(LeaseId));
     for id in ids {

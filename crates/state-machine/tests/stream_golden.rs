@@ -11,7 +11,7 @@ use atoll_base::codec::{Reader, Writer};
 use atoll_base::{KeyspaceId, LeaseId, Rng, Term};
 use atoll_state_machine::{
     Appended, Command, DeliveryId, JoinOp, LeaseOp, MachineLimits, NewMessage, Op, Reply,
-    Retention, StreamOp, StreamOptions, StreamReply, Token, Worker,
+    Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Token, Worker,
 };
 use atoll_storage::{Direction, Engine, ReadView, Tree};
 use bytes::Bytes;
@@ -157,10 +157,41 @@ fn stream_formats_have_not_changed() {
     assert!(out == GOLDEN, "the bytes are now:\n{out}");
 }
 
+fn commands_of_format_3() -> Vec<(&'static str, StreamOp)> {
+    let mut update = StreamUpdate::default();
+    (update.max_age_ms, update.max_messages) = (Some(0), Some(300));
+    vec![
+        ("update", StreamOp::Update { stream: stream(), update }),
+        ("redrive", StreamOp::Redrive { stream: stream(), before: 300, limit: 301 }),
+    ]
+}
+
+#[test]
+fn stream_formats_of_format_3_have_not_changed() {
+    let (mut out, mut replica) = (String::new(), world());
+    let ops = commands_of_format_3().into_iter().map(|(name, op)| (name, Op::Stream(op)));
+    for (name, op) in ops.chain([("upgrade", Op::UpgradeStreams)]) {
+        let command = Command::anonymous(op);
+        writeln!(out, "command, {name}: {}", hex(&bytes_of(|w| command.encode(w)))).unwrap();
+        replica.run(1000, command);
+    }
+    // A gap, and a delayed message after the clock went back.
+    let messages = vec![NewMessage { delay_ms: 300, ..NewMessage::default() }];
+    let ack = StreamOp::Ack(DeliveryId { offset: 2, token: Token(2), ..delivery() });
+    for op in [ack, StreamOp::Publish { stream: stream(), messages }] {
+        replica.run(900, Command::anonymous(Op::Stream(op)));
+    }
+    let view = replica.engine.view();
+    let counters = view.get(Tree::Meta, &[0, 0, 0, 0, 0, 0, 0, 7, 7]).unwrap().unwrap();
+    writeln!(out, "counters = {}", hex(&counters)).unwrap();
+    dump(&mut out, &*view);
+    assert!(out == include_str!("stream_golden_3.txt"), "the bytes are now:\n{out}");
+}
+
 #[test]
 fn stream_commands_survive_a_round_trip_and_broken_ones_are_errors() {
     let mut rng = Rng::new(3);
-    for (name, op) in commands() {
+    for (name, op) in commands().into_iter().chain(commands_of_format_3()) {
         let command = Command::anonymous(Op::Stream(op));
         let source = bytes_of(|w| command.encode(w));
         let mut r = Reader::new(Bytes::from(source.clone()));

@@ -8,11 +8,12 @@ mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term};
+use atoll_base::{KeyspaceId, LeaseId, Revision, Rng, Term, Timestamp};
 use atoll_state_machine::{
     Appended, Command, Delivery, DeliveryId, Effect, JoinOp, KeyRange, LeaseOp, MachineLimits,
-    NewMessage, Op, PutOp, Reply, Retention, SnapshotWriter, StreamEffect, StreamOp, StreamOptions,
-    StreamReply, StreamStep, Token, TxnOp, TxnResult, TxnStep, Worker, dead_letters_of,
+    Message, NewMessage, Op, PutOp, Reply, Retention, SnapshotWriter, StreamEffect, StreamOp,
+    StreamOptions, StreamReply, StreamStep, Token, TxnOp, TxnResult, TxnStep, Worker,
+    dead_letters_of,
 };
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -43,6 +44,12 @@ struct World {
     starts: BTreeMap<(Bytes, Bytes), u64>,
     /// Deliveries that are over.
     old: Vec<DeliveryId>,
+    /// When delayed messages are due.
+    due: BTreeMap<(Bytes, u64), u64>,
+    /// Messages in the pause after their last try.
+    last_pauses: BTreeSet<(Bytes, Bytes, u64)>,
+    /// How far the leader's clock is behind.
+    behind_ms: u64,
     steps: BTreeMap<&'static str, u64>,
 }
 
@@ -52,7 +59,7 @@ impl World {
             replica: Replica::new(MachineLimits::default()),
             twin: Replica::new(MachineLimits::default()),
             rng: Rng::new(seed),
-            now: 1000,
+            now: 1_000_000,
             published: BTreeMap::new(),
             ids: BTreeMap::new(),
             settled: BTreeSet::new(),
@@ -60,6 +67,9 @@ impl World {
             workers: BTreeSet::new(),
             starts: BTreeMap::new(),
             old: Vec::new(),
+            due: BTreeMap::new(),
+            last_pauses: BTreeSet::new(),
+            behind_ms: 0,
             steps: BTreeMap::new(),
         };
         let work = StreamOptions { retention: Retention::Work, ..StreamOptions::default() };
@@ -71,10 +81,11 @@ impl World {
     }
 
     fn run(&mut self, op: Op) -> Reply {
-        let reply = self.replica.run(self.now, Command::anonymous(op.clone()));
+        let stamp = self.now - self.behind_ms;
+        let reply = self.replica.run(stamp, Command::anonymous(op.clone()));
         let is_publish = matches!(op, Op::Stream(StreamOp::Publish { .. }));
         let invariant = if is_publish { "STREAM-1" } else { "APPLY-1" };
-        let twin = self.twin.run(self.now, Command::anonymous(op));
+        let twin = self.twin.run(stamp, Command::anonymous(op));
         assert_eq!(twin, reply, "{invariant}: replicas reply differently");
         for effect in std::mem::take(&mut self.replica.effects) {
             self.count(&effect);
@@ -105,6 +116,36 @@ impl World {
         state_machine.deliveries(engine, (stream, consumer), *worker, (Token(0), u64::MAX)).unwrap()
     }
 
+    fn kept(&self, stream: &Bytes) -> BTreeSet<u64> {
+        let Replica { state_machine, engine, .. } = &self.replica;
+        let all = state_machine.messages(engine, (stream, None), 0, (u64::MAX, u64::MAX)).unwrap();
+        all.messages.iter().map(|message| message.offset).collect()
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.replica.state_machine.has_upgraded_streams()
+    }
+
+    fn redrive(&mut self) {
+        let Replica { state_machine, engine, .. } = &self.replica;
+        let (dead, limit) = (dead_letters_of(&WORK), self.rng.range(1, 3));
+        let Ok(letters) = state_machine.messages(engine, (&dead, None), 0, (limit, u64::MAX))
+        else {
+            return;
+        };
+        let op = StreamOp::Redrive { stream: WORK, before: u64::MAX, limit };
+        let Ok(StreamReply::Published(all)) = self.stream(op) else { panic!("not redriven") };
+        assert_eq!(all.len(), letters.messages.len(), "STREAM-9");
+        for (letter, Appended { offset, .. }) in letters.messages.into_iter().zip(all) {
+            let (consumer, origin) = origin_of(&letter);
+            let other = if consumer == PLAIN { BY_KEY } else { PLAIN };
+            self.settled.insert((WORK, other, offset));
+            self.dead.remove(&(WORK, consumer, origin));
+            self.published.insert((WORK, offset), (letter.body, letter.key));
+            *self.steps.entry("redrive").or_default() += 1;
+        }
+    }
+
     fn publish(&mut self) {
         let stream = if self.rng.chance(2, 3) { WORK } else { LOG };
         let count = self.rng.range(1, 4);
@@ -114,7 +155,8 @@ impl World {
                 self.rng.chance(1, 2).then(|| Bytes::from(format!("id {}", self.rng.below(9))));
             let key = Bytes::from(format!("k{}", self.rng.below(3)));
             let body = Bytes::from(self.rng.next_u64().to_string());
-            messages.push(NewMessage { id, key, body, ..NewMessage::default() });
+            let delay_ms = if self.rng.chance(1, 6) { self.rng.below(40_000) } else { 0 };
+            messages.push(NewMessage { id, key, body, delay_ms, ..NewMessage::default() });
         }
         let op = StreamOp::Publish { stream: stream.clone(), messages: messages.clone() };
         let Ok(StreamReply::Published(all)) = self.stream(op) else { panic!("not published") };
@@ -130,6 +172,7 @@ impl World {
             if let Some(id) = message.id {
                 self.ids.insert((stream.clone(), id), (offset, self.now));
             }
+            self.due.insert((stream.clone(), offset), self.now + message.delay_ms);
             let content = (message.body, message.key);
             let before = self.published.insert((stream.clone(), offset), content);
             assert_eq!(before, None, "STREAM-1: offset {offset} was given twice");
@@ -151,7 +194,13 @@ impl World {
             tries: Some(TRIES),
             hold_ms: None,
         };
+        let kept = self.kept(&stream);
         if self.stream(StreamOp::Join(join)).is_ok() {
+            if !self.starts.contains_key(&(stream.clone(), consumer.clone())) {
+                // A new consumer doesn't get the messages that were removed before.
+                let removed = (1..info.next).filter(|offset| !kept.contains(offset));
+                self.settled.extend(removed.map(|at| (stream.clone(), consumer.clone(), at)));
+            }
             self.starts
                 .entry((stream.clone(), consumer.clone()))
                 .or_insert(from.clamp(info.first, info.next));
@@ -177,7 +226,7 @@ impl World {
             assert!(refused.is_err(), "STREAM-3: {delivery:?} is over and was acknowledged");
             return;
         }
-        let Some(Delivery { token, failures, message }) = self.rng.pick(&has).cloned() else {
+        let Some(Delivery { token, failures, message, .. }) = self.rng.pick(&has).cloned() else {
             return;
         };
         let offset = message.offset;
@@ -217,7 +266,7 @@ impl World {
             self.workers.iter().filter(|(_, _, worker)| worker.lease == id).cloned().collect();
         let mut had = Vec::new();
         for of in &ended {
-            for Delivery { token, failures, message } in self.has(of) {
+            for Delivery { token, failures, message, .. } in self.has(of) {
                 let (stream, consumer, offset) = (of.0.clone(), of.1.clone(), message.offset);
                 had.push(((stream.clone(), consumer.clone(), offset), failures + 1));
                 self.old.push(DeliveryId { stream, consumer, offset, token });
@@ -226,7 +275,12 @@ impl World {
         }
         self.run(Op::Lease(LeaseOp::Revoke { id }));
         *self.steps.entry("lease end").or_default() += 1;
-        had.into_iter().for_each(|(name, failures)| self.failed(name, failures));
+        for (name, failures) in had {
+            match failures == TRIES && name.1 == BY_KEY && self.is_upgraded() {
+                true => drop(self.last_pauses.insert(name)),
+                false => self.failed(name, failures),
+            }
+        }
         for (stream, consumer, worker) in &ended {
             let Replica { state_machine, engine, .. } = &self.replica;
             let has = state_machine.deliveries(engine, (stream, consumer), *worker, (Token(0), 1));
@@ -242,7 +296,11 @@ impl World {
             });
         let paused: Vec<_> = paused.collect();
         if let Some(delivery) = self.rng.pick(&paused).cloned() {
+            let name = (delivery.stream.clone(), delivery.consumer.clone(), delivery.offset);
             self.done(StreamOp::EndPause { delivery, term: Term(1) });
+            if self.last_pauses.remove(&name) {
+                self.failed(name, TRIES);
+            }
         }
     }
 
@@ -269,8 +327,13 @@ impl World {
 
     fn step(&mut self) {
         self.now += self.rng.below(2000);
-        match self.rng.below(20) {
+        let choice = self.rng.below(21);
+        // A message that is published by a clock that is behind comes early.
+        self.behind_ms = if choice > 4 && self.rng.chance(1, 8) { 300_000 } else { 0 };
+        match choice {
             0..=4 => self.publish(),
+            20 if self.is_upgraded() => self.redrive(),
+            20 if self.rng.chance(1, 4) => drop(self.run(Op::UpgradeStreams)),
             5 | 6 => self.join(),
             7 | 8 => self.lease(),
             9..=11 => self.end_pause(),
@@ -282,7 +345,7 @@ impl World {
     }
 
     /// Checks the invariants.
-    fn check(&self) {
+    fn check(&mut self) {
         if !cfg!(feature = "injected-bugs") {
             assert_eq!(
                 self.replica.hash(),
@@ -295,6 +358,8 @@ impl World {
                 let (stream, consumer, offset) = (&of.0, &of.1, message.offset);
                 let name = (stream.clone(), consumer.clone(), offset);
                 assert!(!self.settled.contains(&name), "STREAM-4: {name:?} came again");
+                let due = self.due.get(&(stream.clone(), offset));
+                assert!(due <= Some(&self.now), "{name:?} came at {}, not {due:?}", self.now);
                 let (body, _) = &self.published[&(stream.clone(), offset)];
                 assert_eq!(*body, message.body);
                 let other = live.insert(name, of);
@@ -312,13 +377,32 @@ impl World {
             }
         }
         self.check_kept();
+        self.check_removed();
+    }
+
+    fn check_removed(&mut self) {
+        let state_machine = &self.replica.state_machine;
+        let (status, kept) = (state_machine.stream_status(&WORK).unwrap(), self.kept(&WORK));
+        assert_eq!(status.messages, kept.len() as u64, "STREAM-8: the count is wrong");
+        let is_cleaning = state_machine.next_stream_cleaning() == Some(Timestamp(0));
+        if !self.is_upgraded() || is_cleaning || status.info.consumers.is_empty() {
+            return;
+        }
+        for offset in &kept {
+            let mut consumers = status.info.consumers.iter();
+            let is_needed =
+                consumers.any(|it| it.cursor <= *offset || it.unacknowledged.contains(offset));
+            assert!(is_needed, "STREAM-8: {offset} is settled and kept");
+        }
+        if status.messages < status.info.next - status.info.first {
+            *self.steps.entry("gap").or_default() += 1;
+        }
     }
 
     fn check_kept(&self) {
         let Replica { state_machine, engine, .. } = &self.replica;
         let info = state_machine.stream_info(&WORK).unwrap();
-        let all = state_machine.messages(engine, (&WORK, None), 0, (u64::MAX, u64::MAX)).unwrap();
-        let kept: BTreeSet<u64> = all.messages.iter().map(|message| message.offset).collect();
+        let kept = self.kept(&WORK);
         for consumer in &info.consumers {
             let start = self.starts[&(WORK, consumer.name.clone())];
             for (_, offset) in self.published.range((WORK, start)..(WORK, u64::MAX)).map(|(k, _)| k)
@@ -334,21 +418,21 @@ impl World {
             else {
                 continue;
             };
-            let header = |message: &atoll_state_machine::Message, name: &str| {
-                let found = message.headers.iter().find(|(header, _)| header == name);
-                found.map(|(_, value)| value.clone()).unwrap()
-            };
-            let found = letters.messages.iter().map(|message| {
-                let offset = header(message, "atoll-offset");
-                let offset = std::str::from_utf8(&offset).unwrap().parse().unwrap();
-                (stream.clone(), header(message, "atoll-consumer"), offset)
-            });
+            let found = letters.messages.iter().map(origin_of);
+            let found = found.map(|(consumer, offset)| (stream.clone(), consumer, offset));
             let found: BTreeSet<_> = found.collect();
             let wanted = self.dead.iter().filter(|(of, ..)| *of == stream).cloned().collect();
             assert_eq!(found, wanted, "STREAM-4: dead letters of {stream:?}");
             assert_eq!(found.len(), letters.messages.len(), "STREAM-4: a dead letter came twice");
         }
     }
+}
+
+/// The consumer at which a dead letter failed, and the offset that it had.
+fn origin_of(letter: &Message) -> (Bytes, u64) {
+    let header = |name: &str| &letter.headers.iter().find(|(header, _)| header == name).unwrap().1;
+    let offset = std::str::from_utf8(header("atoll-offset")).unwrap().parse().unwrap();
+    (header("atoll-consumer").clone(), offset)
 }
 
 #[cfg(not(feature = "injected-bugs"))]
@@ -405,12 +489,12 @@ fn random_commands_keep_the_invariants_of_streams() {
     let mut steps: BTreeMap<&'static str, u64> = BTreeMap::new();
     for seed in 1..=8 {
         let mut world = World::new(seed);
-        (0..250).for_each(|_| world.step());
+        (0..350).for_each(|_| world.step());
         for (step, count) in world.steps {
             *steps.entry(step).or_default() += count;
         }
     }
-    for step in ["ack", "pause", "duplicate", "dead letter", "lease end"] {
+    for step in ["ack", "pause", "duplicate", "dead letter", "lease end", "redrive", "gap"] {
         assert!(steps.get(step).is_some_and(|count| *count > 5), "{step} is rare: {steps:?}");
     }
 }

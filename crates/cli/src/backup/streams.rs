@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use atoll_client::{Bytes, Code, ConsumerPosition, Failure, LoadData, Snapshot, StreamInfo};
+use atoll_client::{
+    Bytes, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, StreamInfo,
+};
 use tokio::task::block_in_place;
 
 use super::blocks::BlockWriter;
@@ -165,6 +167,11 @@ pub(super) fn stream_files(
             first: info.first,
         });
         files.extend(messages);
+        if info.options.retention == Retention::Work {
+            // Its last messages may be acknowledged and removed; their offsets stay used.
+            let (stream, options) = (stream.clone(), info.options);
+            positions.push(LoadData::Stream { stream, options, first: info.next });
+        }
         positions.push(LoadData::Consumers { stream, consumers: consumers(&info) });
     }
     if !streams.is_empty() {

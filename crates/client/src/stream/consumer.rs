@@ -115,6 +115,10 @@ impl ConsumerBuilder {
         Ok(Consumer { stream, consumer, receiver, current, task, has_left: false })
     }
 
+    fn hold_ms(&self) -> Option<u64> {
+        self.hold.map(|d| u64::try_from(d.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
+    }
+
     async fn join(&self) -> Result<Arc<Membership>, Failure> {
         let (home, keyspace) = (self.stream.home(), &self.stream.keyspace);
         loop {
@@ -122,8 +126,6 @@ impl ConsumerBuilder {
             let session =
                 lock_session(keyspace, &home, (self.ttl, Duration::ZERO), deadline).await?;
             let worker = Worker { lease: session.session(), number: session.next_request() };
-            let millis =
-                |d: Duration| u64::try_from(d.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
             let join = StreamOp::Join(JoinOp {
                 stream: self.stream.name.clone(),
                 consumer: self.consumer.clone(),
@@ -132,7 +134,7 @@ impl ConsumerBuilder {
                 from: self.from,
                 by_key: self.by_key,
                 tries: self.tries,
-                hold_ms: self.hold.map(millis),
+                hold_ms: self.hold_ms(),
             });
             match self.stream.command(join).await {
                 Ok(StreamReply::Joined { .. }) => {
@@ -163,13 +165,16 @@ impl Membership {
     }
 }
 
+/// A delivery, the session that has it, and when it arrived.
+type Received = (Given, Arc<Membership>, Instant);
+
 type Current = Arc<std::sync::Mutex<Arc<Membership>>>;
 
 /// The task that polls for deliveries.
 struct Poller {
     builder: ConsumerBuilder,
     current: Current,
-    sender: mpsc::Sender<Result<(Given, Arc<Membership>), Failure>>,
+    sender: mpsc::Sender<Result<Received, Failure>>,
 }
 
 impl Poller {
@@ -216,9 +221,15 @@ impl Poller {
             };
             match stream.query_until(query, Instant::now() + POLL_TIMEOUT).await {
                 Ok(StreamQueryResponse::Deliveries(all)) => {
-                    for given in all {
+                    let now = Instant::now();
+                    for mut given in all {
                         after = given.token;
-                        let item = (given, Arc::clone(membership));
+                        // Older nodes send neither of the two.
+                        given.by_key |= self.builder.by_key;
+                        if given.hold_ms == 0 {
+                            given.hold_ms = self.builder.hold_ms().unwrap_or(0);
+                        }
+                        let item = (given, Arc::clone(membership), now);
                         if self.sender.send(Ok(item)).await.is_err() {
                             return None;
                         }
@@ -246,7 +257,7 @@ fn is_transient(failure: &Failure) -> bool {
 pub struct Consumer {
     stream: Stream,
     consumer: Bytes,
-    receiver: mpsc::Receiver<Result<(Given, Arc<Membership>), Failure>>,
+    receiver: mpsc::Receiver<Result<Received, Failure>>,
     current: Current,
     task: JoinHandle<()>,
     has_left: bool,
@@ -264,7 +275,7 @@ impl Consumer {
     /// `NotFound` when the stream was deleted.
     pub async fn next(&mut self) -> Option<Result<Delivery, Failure>> {
         loop {
-            let (given, membership) = match self.receiver.recv().await? {
+            let (given, membership, received_at) = match self.receiver.recv().await? {
                 Ok(item) => item,
                 Err(failure) => return Some(Err(failure)),
             };
@@ -279,6 +290,8 @@ impl Consumer {
                 stream: self.stream.clone(),
                 given,
                 id,
+                session: Arc::clone(&membership.session),
+                received_at,
                 settled: Arc::default(),
             }));
         }
@@ -323,6 +336,8 @@ pub struct Delivery {
     stream: Stream,
     given: Given,
     id: DeliveryId,
+    session: Arc<LockSession>,
+    received_at: Instant,
     /// Set after an ack or nak, directly or in a transaction.
     settled: Arc<AtomicBool>,
 }
@@ -351,6 +366,38 @@ impl Delivery {
     #[must_use]
     pub fn id(&self) -> &DeliveryId {
         &self.id
+    }
+
+    /// Whether the consumer processes the messages of one key one at a time.
+    #[must_use]
+    pub fn is_by_key(&self) -> bool {
+        self.given.by_key
+    }
+
+    /// The consumer's acknowledgement timeout, if it has one.
+    #[must_use]
+    pub fn hold(&self) -> Option<Duration> {
+        (self.given.hold_ms > 0).then(|| Duration::from_millis(self.given.hold_ms))
+    }
+
+    fn hold_left(&self) -> Duration {
+        self.hold().map_or(Duration::MAX, |hold| hold.saturating_sub(self.received_at.elapsed()))
+    }
+
+    /// How long the worker keeps the message without another keepalive; zero once it is lost.
+    #[must_use]
+    pub fn valid_for(&self) -> Duration {
+        self.session.tracked_lease.left().min(self.hold_left())
+    }
+
+    /// Waits until the state of the worker's session differs from `from`, and returns the new
+    /// state. It is `Lost` also once the acknowledgement timeout has passed. Work on the message
+    /// must then stop: another worker may get it a second later.
+    ///
+    /// Cancel safe: yes.
+    pub async fn changed(&self, from: LeaseState) -> LeaseState {
+        let changed = self.session.tracked_lease.changed(from);
+        tokio::time::timeout(self.hold_left(), changed).await.unwrap_or(LeaseState::Lost)
     }
 
     pub(crate) fn keyspace(&self) -> &str {

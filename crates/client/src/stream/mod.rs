@@ -8,7 +8,8 @@ mod subjects;
 use atoll_base::{Code, Failure};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use atoll_state_machine::{
-    Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply, stream_home,
+    Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
+    StreamStatus, StreamUpdate, dead_letters_of, stream_home,
 };
 use bytes::Bytes;
 
@@ -98,6 +99,62 @@ impl Stream {
         self.command(StreamOp::Create { stream: self.name.clone(), options }).await.map(drop)
     }
 
+    /// Changes the stream's limits. If it is above the new ones, a work stream refuses messages
+    /// until it is below them, and any other stream removes its oldest messages.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: atoll_client::Stream) -> Result<(), atoll_client::Failure> {
+    /// let mut update = atoll_client::StreamUpdate::default();
+    /// update.max_bytes = Some(10 << 30);
+    /// jobs.update(update).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist, `InvalidArgument` for a limit that its kind does
+    /// not have, `PreconditionFailed` before cluster format 3; otherwise as [`Keyspace::put`].
+    pub async fn update(&self, update: StreamUpdate) -> Result<(), Failure> {
+        self.command(StreamOp::Update { stream: self.name.clone(), update }).await.map(drop)
+    }
+
+    /// Moves the stream's dead letters back to its end, oldest first and at most `limit`, and
+    /// returns their number. Each gets new tries and goes only to the consumer at which it failed.
+    /// Messages that fail during the call stay dead letters.
+    ///
+    /// Cancel safe: each message is in exactly one of the two streams.
+    ///
+    /// ```no_run
+    /// # async fn example(jobs: atoll_client::Stream) -> Result<(), atoll_client::Failure> {
+    /// println!("{} messages are tried again", jobs.redrive(None).await?);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `NotFound` if the stream does not exist, `Overloaded` when a work stream is full,
+    /// `PreconditionFailed` before cluster format 3; otherwise as [`Keyspace::put`]. The message
+    /// says how many were moved before.
+    pub async fn redrive(&self, limit: Option<u64>) -> Result<u64, Failure> {
+        let before = match self.keyspace.stream(dead_letters_of(&self.home())).info().await {
+            Ok(dead) => dead.next,
+            Err(failure) if failure.code == Code::NotFound => 0,
+            Err(failure) => return Err(failure),
+        };
+        let mut moved = 0;
+        loop {
+            let limit = limit.unwrap_or(u64::MAX).saturating_sub(moved);
+            match self.command(StreamOp::Redrive { stream: self.home(), before, limit }).await {
+                Ok(StreamReply::Published(all)) if !all.is_empty() => moved += all.len() as u64,
+                Ok(_) => return Ok(moved),
+                Err(failure) if moved == 0 => return Err(failure),
+                Err(failure) => {
+                    let message = format!("{}; {moved} dead letters were moved", failure.message);
+                    return Err(Failure { message, ..failure });
+                }
+            }
+        }
+    }
+
     /// Deletes the stream with its messages, subjects, consumers and dead letters.
     ///
     /// # Errors
@@ -122,8 +179,9 @@ impl Stream {
     /// Cancel safe: the message of a dropped call may or may not be appended.
     ///
     /// # Errors
-    /// `NotFound` when there is no such stream, `TooLarge` for a message over 1 MiB, `Overloaded`
-    /// when a work stream is full, and as [`Keyspace::put`].
+    /// `NotFound` when there is no such stream, `TooLarge` for a message over 1 MiB or a key or
+    /// subject over 128,000 bytes, `Overloaded` when a work stream is full, and as
+    /// [`Keyspace::put`].
     pub async fn publish(&self, message: NewMessage) -> Result<Appended, Failure> {
         self.keyspace.client.publishers().publish(self, message).await
     }
@@ -149,8 +207,16 @@ impl Stream {
     /// # Errors
     /// `NotFound` when there is no such stream, and as [`Keyspace::get`].
     pub async fn info(&self) -> Result<StreamInfo, Failure> {
+        Ok(self.status().await?.info)
+    }
+
+    /// Returns [`Stream::info`] and the number of messages.
+    ///
+    /// # Errors
+    /// As [`Stream::info`].
+    pub async fn status(&self) -> Result<StreamStatus, Failure> {
         match self.query(StreamQuery::Info { stream: self.name.clone() }).await? {
-            StreamQueryResponse::Info(info) => Ok(info),
+            StreamQueryResponse::Info(status) => Ok(status),
             other => Err(unexpected("a stream query", &ResponseBody::Stream(other))),
         }
     }

@@ -39,6 +39,7 @@ impl Publishers {
             let text = format!("message has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");
             return Err(Failure::new(Code::TooLarge, text));
         }
+        message.check_key()?;
         if message.delay_ms > DELAY_MS_MAX {
             let delay = message.delay_ms;
             let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");

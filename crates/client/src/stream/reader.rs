@@ -159,10 +159,11 @@ impl MessageReader {
         let query = StreamQuery::Messages(self.query.clone());
         match self.stream.query_until(query, deadline).await {
             Ok(StreamQueryResponse::Messages { page, resume }) => {
-                let first = page.messages.first().map_or(resume, |message| message.offset);
-                if let ReadFrom::Offset(from @ 1..) = self.query.from {
-                    self.skipped += first.saturating_sub(from);
-                }
+                let from = match self.query.from {
+                    ReadFrom::Offset(from @ 1..) => from,
+                    _ => page.messages.first().map_or(resume, |message| message.offset),
+                };
+                self.skipped += resume.saturating_sub(from + page.messages.len() as u64);
                 self.query.birth = Some(page.birth);
                 self.query.from = ReadFrom::Offset(resume);
                 Ok(Some((page, resume)))

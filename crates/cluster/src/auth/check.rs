@@ -119,9 +119,11 @@ impl Check<'_> {
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
             Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
             Op::Stream(StreamOp::Delete { stream }) => self.delete_stream(stream, catalog),
-            Op::Stream(StreamOp::DeleteConsumer { stream, .. }) => {
-                self.stream(Action::ReadWrite, stream)
-            }
+            Op::Stream(
+                StreamOp::DeleteConsumer { stream, .. }
+                | StreamOp::Update { stream, .. }
+                | StreamOp::Redrive { stream, .. },
+            ) => self.stream(Action::ReadWrite, stream),
             Op::Stream(op) => self.stream(Action::Write, op.stream()),
             Op::Guarded(guarded) => {
                 self.guards(&guarded.guards, catalog)?;

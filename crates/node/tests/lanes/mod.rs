@@ -61,6 +61,8 @@ pub struct Cluster {
     bootstrap_replicas: Vec<NodeId>,
     /// The newest catalog that any node has seen.
     pub newest: Catalog,
+    /// How far all wall clocks are ahead, in milliseconds.
+    pub clock_ahead_ms: u64,
 }
 
 impl Cluster {
@@ -79,6 +81,7 @@ impl Cluster {
             maintenance,
             bootstrap_replicas: bootstrap_replicas.clone(),
             newest: Catalog::new(),
+            clock_ahead_ms: 0,
         };
         for id in &bootstrap_replicas {
             cluster.start(*id);
@@ -179,7 +182,7 @@ impl Cluster {
             }
             busy = true;
             let mut output = Output::default();
-            let wall = Timestamp(self.now.0 / 1_000_000);
+            let wall = Timestamp(self.now.0 / 1_000_000 + self.clock_ahead_ms);
             node.lane.turn(self.now, wall, &mut node.inputs, &mut output);
             self.answers.append(&mut output.answers);
             mail.extend(output.messages.into_iter().map(|(to, m)| (id, to, m)));

@@ -57,7 +57,7 @@ impl StreamStats {
         };
         type OfStream = fn(&StreamReport, u64) -> u64;
         let of_streams: [(_, _, OfStream); 3] = [
-            ("stream_messages", "Retained messages", |s, _| s.info.next - s.info.first),
+            ("stream_messages", "Retained messages", |s, _| s.messages),
             ("stream_bytes", "Bytes of retained messages", |s, _| s.info.bytes),
             ("stream_oldest_seconds", "Age of the oldest message", |s, now| {
                 s.info.oldest.map_or(0, |at| now.saturating_sub(at.0) / 1000)

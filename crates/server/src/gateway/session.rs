@@ -514,8 +514,9 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
         StreamQueryResponse::Deliveries(all) => {
             all.iter().map(|one| message(&one.message) + 32).sum()
         }
-        StreamQueryResponse::Info(info) => {
-            info.consumers.iter().map(|one| one.name.len() + 192).sum()
+        StreamQueryResponse::Info(status) => {
+            let consumers = status.info.consumers.iter();
+            consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
         }
         StreamQueryResponse::Names(names) => {
             names.iter().map(|name| name.len() + 16).sum::<usize>()

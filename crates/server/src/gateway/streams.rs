@@ -10,8 +10,8 @@ use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Client, Consumer, Delivery, Keyspace, MessageReader};
 use atoll_cluster::ReadFrom;
 use atoll_transport::call::{
-    decode_new_messages, decode_read, decode_stream_options, encode_message, encode_published,
-    encode_stream_info,
+    decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
+    encode_published, encode_stream_info,
 };
 use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::streams_server;
@@ -67,6 +67,27 @@ impl streams_server::Streams for Streams {
         Ok(Response::new(pb::StreamCreateResponse {}))
     }
 
+    async fn update(
+        &self,
+        request: Request<pb::StreamUpdateRequest>,
+    ) -> Result<Response<pb::StreamUpdateResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let update = decode_stream_update(request.get_ref());
+        keyspace.stream(request.into_inner().stream).update(update).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamUpdateResponse {}))
+    }
+
+    async fn redrive(
+        &self,
+        request: Request<pb::StreamRedriveRequest>,
+    ) -> Result<Response<pb::StreamRedriveResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let limit = (wire.limit > 0).then_some(wire.limit);
+        let messages = keyspace.stream(wire.stream).redrive(limit).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamRedriveResponse { messages }))
+    }
+
     async fn delete(
         &self,
         request: Request<pb::StreamDeleteRequest>,
@@ -115,7 +136,7 @@ impl streams_server::Streams for Streams {
     ) -> Result<Response<pb::StreamInfoResponse>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let stream = keyspace.stream(request.into_inner().stream);
-        let info = encode_stream_info(stream.info().await.map_err(refused)?);
+        let info = encode_stream_info(stream.status().await.map_err(refused)?);
         Ok(Response::new(pb::StreamInfoResponse { subjects: stream.subjects(), ..info }))
     }
 
@@ -285,6 +306,10 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
     let one = pb::StreamDelivery {
         token: delivery.id().token.0,
         failures: delivery.failures(),
+        hold_ms: delivery
+            .hold()
+            .map_or(0, |hold| u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)),
+        by_key: delivery.is_by_key(),
         message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one] }

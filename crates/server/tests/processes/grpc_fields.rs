@@ -154,6 +154,38 @@ async fn transaction_that_times_out_has_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_are_updated_and_redriven() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let jobs = cluster.client(LONG).await.stream("jobs");
+    jobs.create(StreamOptions::default()).await.unwrap();
+    let mut worker = jobs.consumer("w").tries(1).start().await.unwrap();
+    for _ in 0..3 {
+        jobs.publish(NewMessage::default()).await.unwrap();
+        worker.next().await.unwrap().unwrap().nak(None).await.unwrap();
+    }
+    let (mut streams, stream) = (StreamsClient::new(channel(&cluster)), jobs.name());
+    for (limit, moved) in [(1, 1), (0, 2)] {
+        let redrive =
+            pb::StreamRedriveRequest { stream: stream.clone(), limit, ..Default::default() };
+        assert_eq!(streams.redrive(redrive).await.unwrap().into_inner().messages, moved);
+    }
+    let max_messages = Some(4);
+    let update =
+        pb::StreamUpdateRequest { stream: stream.clone(), max_messages, ..Default::default() };
+    streams.update(update).await.unwrap();
+    let info = pb::StreamInfoRequest { stream: stream.clone(), ..Default::default() };
+    assert_eq!(streams.info(info).await.unwrap().into_inner().messages, Some(4));
+
+    let long = pb::NewStreamMessage { subject: vec![b's'; 140_000].into(), ..Default::default() };
+    let (stream, messages) = (stream.clone(), vec![long]);
+    let publish = pb::StreamPublishRequest { stream, messages, ..Default::default() };
+    assert_refused(streams.publish(publish.clone()).await, "subject has 140000 bytes");
+    let in_txn = KvClient::new(channel(&cluster)).txn(txn([Step::Publish(publish)])).await;
+    assert_refused(in_txn, "subject has 140000 bytes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_forgets_deliveries_that_transactions_acknowledged() {
     let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;

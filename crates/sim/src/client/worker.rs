@@ -253,9 +253,9 @@ impl StreamUsers {
                 self.members[slot].has = all;
             }
             (Job::Ack(number), _) => self.seen.acknowledged[number].2 = Outcome::Done(()),
-            (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(info))) => {
+            (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
                 // Without a consumer nothing was delivered yet.
-                self.is_settled = info.consumers.iter().any(|consumer| {
+                self.is_settled = status.info.consumers.iter().any(|consumer| {
                     let open = consumer.held + consumer.paused + consumer.spent;
                     consumer.waiting + open == 0
                 });

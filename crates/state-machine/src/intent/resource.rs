@@ -45,7 +45,9 @@ impl Resource {
             Op::Guarded(guarded) => return Self::changed_by(&guarded.op),
             Op::Lock(LockOp::Release { lock, token, .. }) => Self::Lock(lock.clone(), *token),
             Op::Stream(StreamOp::Delete { stream }) => Self::Stream(stream.clone()),
-            Op::Stream(StreamOp::Publish { stream, .. }) => Self::Tail(stream.clone()),
+            Op::Stream(StreamOp::Publish { stream, .. } | StreamOp::Redrive { stream, .. }) => {
+                Self::Tail(stream.clone())
+            }
             Op::Stream(StreamOp::Leave { stream, consumer, .. }) => {
                 Self::Workers(stream.clone(), consumer.clone())
             }

@@ -30,8 +30,10 @@ pub(crate) struct Step<'s, 'e> {
     pub(crate) effects: &'s mut Vec<Effect>,
     /// The term of the entry.
     pub(crate) term: Term,
-    /// The log's clock.
+    /// The time for streams: the stamp of the entry, or `log_clock` by the rules of format 2.
     pub(crate) clock: Timestamp,
+    /// The latest stamp of any entry.
+    pub(crate) log_clock: Timestamp,
 }
 
 impl Step<'_, '_> {

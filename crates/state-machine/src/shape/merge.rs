@@ -188,6 +188,7 @@ impl ApplyBatch<'_> {
         kv.state.revision = kv.state.revision.max(right.state.revision);
         kv.state.clock = kv.state.clock.max(right.state.clock);
         kv.counters.serial = kv.counters.serial.max(right.counters.serial);
+        kv.counters.stream_rules = kv.counters.stream_rules.max(right.counters.stream_rules);
         if !injected_bug!(TokensNotMerged) {
             kv.counters.fence = kv.counters.fence.max(right.counters.fence);
         }

@@ -4,42 +4,37 @@
 //! The work is bounded per entry, never per batch, so that all replicas do the same. The leader
 //! proposes an empty entry while work remains, and when a message or id expires.
 
-use atoll_base::{Timestamp, injected_bug};
+use atoll_base::Timestamp;
 use atoll_storage::Direction;
 use atoll_storage::Tree;
 use bytes::Bytes;
 
-use super::consumer::Consumer;
-use super::publish::Encoded;
+use super::consumer::{Consumer, State};
 use super::record;
 use super::state::StreamState;
-use super::stored::read_message;
+use super::stored::{decode, read_message};
 use super::table::StreamTable;
+use crate::counters::StreamRules;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::lock::Step;
 use crate::overlay::Reads;
-use crate::stream_op::{Header, NewMessage, Retention, dead_letters_of};
+use crate::stream_op::Retention;
 
 /// Messages that one entry removes, plus one for each that it appended or settled.
 const REMOVED_PER_ENTRY: u64 = 64;
-/// Messages that one entry moves to dead-letter streams.
-const MOVED_PER_ENTRY: usize = 64;
-/// Approximate limit on the bytes of those messages.
-const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
+/// What it costs of that budget when a consumer continues to open messages.
+const TAKING_COST: u64 = 32;
 
 impl StreamState {
     /// Whether the first message may be removed, given the stream's `first` offset and `bytes`.
-    fn is_removable(&self, first: u64, bytes: u64, stamp: Timestamp, now: Timestamp) -> bool {
+    fn is_removable(&self, (first, bytes): (u64, u64), stamp: Timestamp, now: Timestamp) -> bool {
         if self.is_deleted {
             return true;
         }
         match self.options.retention {
-            Retention::Work => {
-                // Without a consumer nothing is settled.
-                let floor = self.consumers.values().map(Consumer::floor).min();
-                floor.is_some_and(|floor| first < floor)
-            }
+            // Without a consumer nothing is settled.
+            Retention::Work => self.floor().is_some_and(|floor| first < floor),
             Retention::Limits => {
                 let count = self.next - first;
                 let end = self.options.max_age_ms.map(|age| stamp.0.saturating_add(age));
@@ -76,6 +71,16 @@ impl StreamTable {
         self.ages.first().map(|(at, _)| *at)
     }
 
+    /// The stamp of the last entry, by the rules of format 3.
+    pub(crate) fn clock(&self) -> Timestamp {
+        self.clock
+    }
+
+    /// Has the next cleanup look at every stream.
+    pub(crate) fn check_all(&mut self) {
+        self.removable.extend(self.streams.keys().cloned());
+    }
+
     /// Whether the shard has no streams, not even deleted ones with messages left to remove.
     pub(crate) fn is_empty(&self) -> bool {
         self.streams.is_empty()
@@ -85,6 +90,12 @@ impl StreamTable {
     pub(crate) fn clean(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         if self.is_empty() {
             return Ok(());
+        }
+        if step.counters.stream_rules == StreamRules::Format3
+            && std::mem::replace(&mut self.clock, step.clock) > step.clock
+        {
+            // The clock went back, so delays may have to restart.
+            self.check_all();
         }
         self.move_spent(step)?;
         let mut budget = REMOVED_PER_ENTRY + std::mem::take(&mut self.handled);
@@ -114,7 +125,7 @@ impl StreamTable {
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
-        self.release_due(name, budget, step)?;
+        self.advance_consumers(name, budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         while *budget > 0 {
             let old = match stream.is_deleted {
@@ -125,14 +136,20 @@ impl StreamTable {
             step.overlay.delete(Tree::Meta, step.scope.message_id_key(name, offset));
             *budget -= 1;
         }
-        let first = stream.first;
-        remove_messages(name, stream, budget, step)?;
-        let is_done = *budget > 0;
+        let (first, now) = (stream.first, step.clock);
+        let is_removable =
+            |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);
+        remove_messages(name, stream, budget, step, is_removable)?;
+        if stream.may_have_gaps(step) && stream.added.sweep_from.is_some() {
+            stream.sweep(name, budget, step)?;
+            self.changed.insert(name.clone());
+        }
         if stream.first > first {
             atoll_base::cov_mark!("messages of a stream were removed");
             self.mark_changed(name);
             self.skip_removed(name, step)?;
         }
+        let is_done = *budget > 0 && !self.has_more_to_do(name, step);
         if is_done && self.streams.get(name).is_some_and(|stream| stream.is_deleted) {
             self.streams.remove(name);
             self.mark_changed(name);
@@ -140,19 +157,40 @@ impl StreamTable {
         Ok(is_done)
     }
 
-    /// Delivers delayed messages that are due, as many as the budget allows.
-    fn release_due(
+    /// Whether a consumer has more messages to open, or has just skipped the first one.
+    fn has_more_to_do(&self, name: &Bytes, step: &Step<'_, '_>) -> bool {
+        let rules = step.counters.stream_rules;
+        let stream = self.streams.get(name).filter(|_| rules == StreamRules::Format3);
+        stream.is_some_and(|stream| {
+            stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
+                || stream.may_have_gaps(step) && stream.floor() > Some(stream.first)
+        })
+    }
+
+    /// Delivers delayed messages that are due and opens further ones, as the budget allows.
+    fn advance_consumers(
         &mut self,
         name: &Bytes,
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
+        let (now, rules) = (step.clock, step.counters.stream_rules);
+        let end = |offset| {
+            if rules == StreamRules::Format2 {
+                return Ok(State::Ready);
+            }
+            let stored = read_message(step.scope, &*step.overlay, name, offset)?;
+            decode(step.scope, offset, stored).map(|(_, delay)| delay.end(now, rules))
+        };
         let mut changed = Vec::new();
         for (consumer, found) in &mut stream.consumers {
             let before = *budget;
-            while *budget > 0 && found.release_due(step.clock) {
+            while *budget > 0 && found.advance_delay(now, end)? {
                 *budget -= 1;
+            }
+            if rules == StreamRules::Format3 && found.wants_more(stream.next, rules) {
+                *budget = budget.saturating_sub(TAKING_COST);
             }
             if *budget < before {
                 changed.push(consumer.clone());
@@ -162,80 +200,40 @@ impl StreamTable {
     }
 
     /// Advances consumers past removed messages.
-    fn skip_removed(&mut self, name: &Bytes, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
+    pub(super) fn skip_removed(
+        &mut self,
+        name: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
         let first = stream.first;
         let mut behind = Vec::new();
         for (consumer, found) in &mut stream.consumers {
+            let lost = found.lost;
             if found.skip_to(first) {
                 behind.push(consumer.clone());
+            }
+            if stream.options.retention == Retention::Work {
+                // It skipped gaps, or dead letters that were redriven.
+                found.lost = lost;
             }
         }
         behind.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
-
-    /// Appends spent messages to the dead-letter stream and settles them, in one entry (STREAM-4).
-    /// If that stream is full, they stay spent.
-    fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
-        self.has_more_spent = false;
-        let (mut count, mut bytes) = (0, 0);
-        let names: Vec<Bytes> = self.with_spent.iter().cloned().collect();
-        for name in names {
-            let dead = dead_letters_of(&name);
-            while let Some((consumer, offset, failures)) = self.next_spent(&name) {
-                let Ok(target) = self.live(&dead) else { break };
-                if target.bytes >= target.options.max_bytes {
-                    atoll_base::cov_mark!("a dead-letter stream was full");
-                    break;
-                }
-                if count >= MOVED_PER_ENTRY || bytes >= MOVED_BYTES_PER_ENTRY {
-                    self.has_more_spent = true;
-                    return Ok(());
-                }
-                let letter = dead_letter(&name, &consumer, (offset, failures), step)?;
-                count += 1;
-                bytes += letter.bytes.len();
-                if !injected_bug!(DeadLetterDropped) {
-                    let appended = self.append(&dead, letter, step);
-                    appended.map_err(|e| step.scope.inconsistent(e.to_string()))?;
-                }
-                if let Ok(stream) = self.live_mut(&name)
-                    && let Some(found) = stream.consumers.get_mut(&consumer)
-                {
-                    found.settle(offset);
-                }
-                self.removable.insert(name.clone());
-                self.deliver(&name, &consumer, step)?;
-                self.deliver_all(&dead, step)?;
-            }
-            if self.next_spent(&name).is_none() {
-                self.with_spent.remove(&name);
-            }
-        }
-        Ok(())
-    }
-
-    /// The first spent message of a stream: its consumer, offset and failures.
-    fn next_spent(&self, name: &Bytes) -> Option<(Bytes, u64, u64)> {
-        let consumers = &self.streams.get(name)?.consumers;
-        consumers.iter().find_map(|(consumer, found)| {
-            let offset = *found.spent().first()?;
-            Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
-        })
-    }
 }
 
-/// Removes messages from the head, as retention and the budget allow.
-fn remove_messages(
+/// Removes messages from the head, as the budget allows and while `is_removable` holds for the
+/// stream's first offset and bytes and the first message's stamp.
+pub(super) fn remove_messages(
     name: &Bytes,
     stream: &mut StreamState,
     budget: &mut u64,
     step: &mut Step<'_, '_>,
+    is_removable: impl Fn(&StreamState, (u64, u64), Timestamp) -> bool,
 ) -> Result<(), MachineError> {
-    let now = step.clock;
     let Some(mut oldest) = stream.oldest else { return Ok(()) };
     let (mut first, mut bytes) = (stream.first, stream.bytes);
-    if !stream.is_removable(first, bytes, oldest, now) {
+    if !is_removable(stream, (first, bytes), oldest) {
         return Ok(());
     }
     let scope = step.scope;
@@ -245,42 +243,22 @@ fn remove_messages(
     for pair in step.overlay.scan(scope.messages(), borrowed(&span), Direction::Forward) {
         let (key, value) = pair.map_err(|e| scope.engine(e))?;
         oldest = record::message_stamp(&value).map_err(|e| scope.record("message", e))?;
-        if *budget == 0 || !stream.is_removable(first, bytes, oldest, now) {
+        first = record::offset_of(&key).unwrap_or(first);
+        if *budget == 0 || !is_removable(stream, (first, bytes), oldest) {
             is_empty = false;
             break;
         }
-        first += 1;
         bytes = bytes.saturating_sub(value.len() as u64);
         *budget -= 1;
         removed.push(key);
     }
+    let first = if is_empty { stream.next } else { first };
+    let gaps = (first - stream.first).saturating_sub(removed.len() as u64);
+    stream.added.gaps = stream.added.gaps.saturating_sub(gaps);
     (stream.first, stream.bytes) = (first, bytes);
     stream.oldest = (!is_empty).then_some(oldest);
     for key in removed {
         step.overlay.delete(scope.messages(), key);
     }
     Ok(())
-}
-
-/// Encodes a spent message for the dead-letter stream, with headers that name its origin.
-fn dead_letter(
-    stream: &Bytes,
-    consumer: &Bytes,
-    (offset, failures): (u64, u64),
-    step: &Step<'_, '_>,
-) -> Result<Encoded, MachineError> {
-    let stored = read_message(step.scope, &*step.overlay, stream, offset)?;
-    let message = record::decode_message(offset, stored);
-    let message = message.map_err(|e| step.scope.record("message", e))?;
-    let header = |name: &'static str, value: Bytes| -> Header { (Bytes::from(name), value) };
-    let mut headers = message.headers;
-    headers.extend([
-        header("atoll-stream", stream.clone()),
-        header("atoll-consumer", consumer.clone()),
-        header("atoll-offset", Bytes::from(offset.to_string())),
-        header("atoll-failures", Bytes::from(failures.to_string())),
-    ]);
-    let (subject, key, body) = (message.subject, message.key, message.body);
-    let letter = NewMessage { subject, key, id: None, headers, body, delay_ms: 0 };
-    Ok(Encoded::new(&letter, step.clock))
 }

@@ -6,13 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
-use super::{DELAYED_MAX, OPEN_MAX};
+use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
+use crate::counters::StreamRules;
 use crate::lock_op::Token;
-use crate::stream_op::{ConsumerInfo, Worker};
+use crate::stream_op::{ConsumerInfo, Message, Worker};
 
 /// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
+/// Steps of the cursor in one call, by the rules of format 3. The cleanup continues after them.
+const TAKEN_AT_ONCE: usize = 2 * OPEN_MAX;
 
 /// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,8 +28,8 @@ pub(super) enum State {
     Paused { token: Token, pause_ms: u64 },
     /// Its tries are used up.
     Spent,
-    /// It was published with a delay, which ends at this time of the log's clock.
-    Delayed { due: Timestamp },
+    /// It was published with a delay. Format 2 does not store when that began.
+    Delayed { due: Timestamp, since: Option<Timestamp> },
 }
 
 /// A message below the cursor that is not settled.
@@ -36,6 +39,21 @@ pub(super) struct Open {
     pub(super) failures: u64,
     /// The ordering key; empty unless the consumer orders by key.
     pub(super) key: Bytes,
+}
+
+impl Open {
+    pub(super) fn new(message: &Message, by_key: bool, state: State) -> Self {
+        // Copy the key, or it would keep the body in memory.
+        let key = Bytes::copy_from_slice(if by_key { message.order_key() } else { &[] });
+        Self { state, failures: 0, key }
+    }
+}
+
+/// What a consumer finds at its cursor.
+pub(super) enum Taken {
+    Open(Open),
+    /// Nothing for it before this offset.
+    SkipTo(u64),
 }
 
 /// A worker of the consumer.
@@ -77,7 +95,9 @@ pub(super) struct Consumer {
     /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
     spent: BTreeSet<u64>,
+    /// Delayed messages by due time, and by the start of their delay.
     delayed: BTreeSet<(Timestamp, u64)>,
+    delayed_since: BTreeSet<(Timestamp, u64)>,
     /// The open messages of each key.
     keys: BTreeMap<Bytes, BTreeSet<u64>>,
     members: BTreeMap<u64, Member>,
@@ -102,6 +122,7 @@ impl Consumer {
             deliverable: BTreeSet::new(),
             spent: BTreeSet::new(),
             delayed: BTreeSet::new(),
+            delayed_since: BTreeSet::new(),
             keys: BTreeMap::new(),
             members: BTreeMap::new(),
             places: BTreeMap::new(),
@@ -133,6 +154,10 @@ impl Consumer {
             return self.cursor;
         }
         self.open.first_key_value().map_or(self.cursor, |(offset, _)| *offset)
+    }
+
+    pub(super) fn has_settled(&self, offset: u64) -> bool {
+        offset < self.cursor && !self.open.contains_key(&offset)
     }
 
     /// Adds a worker at `place`, or changes the prefetch of an existing one. Returns its place.
@@ -168,10 +193,13 @@ impl Consumer {
     }
 
     /// Adds an open message. Must be called in offset order.
-    pub(super) fn insert(&mut self, offset: u64, open: Open) {
-        let (state, key) = (open.state, open.key.clone());
+    pub(super) fn insert(&mut self, offset: u64, mut open: Open) {
+        let state = open.state;
         if self.by_key {
-            self.keys.entry(key).or_default().insert(offset);
+            let same = self.keys.entry(open.key);
+            // The messages of a key share one copy of it.
+            open.key = same.key().clone();
+            same.or_default().insert(offset);
         }
         self.open.insert(offset, open);
         self.index(offset, state);
@@ -197,7 +225,10 @@ impl Consumer {
                 });
             }
             State::Spent => drop(self.spent.insert(offset)),
-            State::Delayed { due } => drop(self.delayed.insert((due, offset))),
+            State::Delayed { due, since } => {
+                self.delayed.insert((due, offset));
+                self.delayed_since.extend(since.map(|since| (since, offset)));
+            }
             State::Ready | State::Paused { .. } => {}
         }
     }
@@ -211,7 +242,10 @@ impl Consumer {
                 });
             }
             State::Spent => drop(self.spent.remove(&offset)),
-            State::Delayed { due } => drop(self.delayed.remove(&(due, offset))),
+            State::Delayed { due, since } => {
+                self.delayed.remove(&(due, offset));
+                self.delayed_since.remove(&(since.unwrap_or_default(), offset));
+            }
             State::Paused { .. } => {}
         }
     }
@@ -259,8 +293,10 @@ impl Consumer {
         matches!(state, Some(State::Paused { token: now, .. }) if now == token)
     }
 
-    pub(super) fn end_pause(&mut self, offset: u64) {
-        self.set(offset, State::Ready);
+    pub(super) fn end_pause(&mut self, offset: u64, rules: StreamRules) {
+        let failures = self.open.get(&offset).map_or(0, |open| open.failures);
+        let is_spent = self.pauses_after_last_try(rules) && self.is_last_try(failures);
+        self.set(offset, if is_spent { State::Spent } else { State::Ready });
     }
 
     /// When the next delayed message is due.
@@ -268,19 +304,44 @@ impl Consumer {
         self.delayed.first().map(|(due, _)| *due)
     }
 
-    /// Makes one delayed message ready. Returns whether one was due.
-    pub(super) fn release_due(&mut self, now: Timestamp) -> bool {
-        let Some(&(_, offset)) = self.delayed.first().filter(|(due, _)| *due <= now) else {
-            return false;
-        };
-        self.set(offset, State::Ready);
-        true
+    /// Ends the wait of one delayed message, whose new state `end` returns, or restarts one that
+    /// began after `now`. Returns whether there was one.
+    pub(super) fn advance_delay<E>(
+        &mut self,
+        now: Timestamp,
+        end: impl FnOnce(u64) -> Result<State, E>,
+    ) -> Result<bool, E> {
+        if let Some(&(_, offset)) = self.delayed.first().filter(|(due, _)| *due <= now) {
+            self.set(offset, end(offset)?);
+            return Ok(true);
+        }
+        if let Some(&(since, offset)) = self.delayed_since.last().filter(|(since, _)| *since > now)
+            && let Some(State::Delayed { due, .. }) = self.open.get(&offset).map(|open| open.state)
+        {
+            let due = Timestamp(due.0.saturating_sub(since.0 - now.0));
+            self.set(offset, State::Delayed { due, since: Some(now) });
+            return Ok(true);
+        }
+        Ok(false)
     }
 
     /// Whether the message at the cursor may be opened, in a stream that ends before `end`.
-    fn can_take(&self, end: u64) -> bool {
+    fn can_take(&self, end: u64, rules: StreamRules) -> bool {
+        let blocked = match self.by_key && rules == StreamRules::Format3 {
+            true => self.open.len() - self.keys.len(),
+            false => 0,
+        };
         let delayed = self.delayed.len();
-        self.cursor < end && self.open.len() - delayed < OPEN_MAX && delayed < DELAYED_MAX
+        self.cursor < end
+            && self.open.len() < OPEN_MAX + delayed + blocked
+            && delayed < DELAYED_MAX
+            && blocked < BLOCKED_MAX
+    }
+
+    /// Whether a worker is free and the cursor can advance, so that [`Consumer::deliver`] has more
+    /// to do.
+    pub(super) fn wants_more(&self, end: u64, rules: StreamRules) -> bool {
+        !self.free.is_empty() && self.can_take(end, rules)
     }
 
     /// Counts a failure of the delivery `token` of an open message.
@@ -290,7 +351,7 @@ impl Consumer {
             open.failures += 1;
             open.failures
         });
-        if self.tries > 0 && failures >= self.tries {
+        if self.is_last_try(failures) {
             self.set(offset, State::Spent);
             return Failed::Spent;
         }
@@ -300,27 +361,52 @@ impl Consumer {
         Failed::Paused { offset, token, pause_ms }
     }
 
+    /// Counts the failure of a delivery that was taken from its worker by a timeout.
+    pub(super) fn time_out(&mut self, offset: u64, token: Token, rules: StreamRules) -> Failed {
+        let failed = self.fail(offset, token, None);
+        if failed != Failed::Spent || !self.pauses_after_last_try(rules) {
+            return failed;
+        }
+        self.set(offset, State::Paused { token, pause_ms: PAUSE_MIN_MS });
+        Failed::Paused { offset, token, pause_ms: PAUSE_MIN_MS }
+    }
+
+    fn is_last_try(&self, failures: u64) -> bool {
+        self.tries > 0 && failures >= self.tries
+    }
+
+    /// The pause gives a worker time to stop before another one gets the next message of the key.
+    fn pauses_after_last_try(&self, rules: StreamRules) -> bool {
+        self.by_key && rules == StreamRules::Format3
+    }
+
     /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
     /// stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
     /// token.
     pub(super) fn deliver<E>(
         &mut self,
-        end: u64,
+        (end, rules): (u64, StreamRules),
         fence: &mut u64,
-        mut take: impl FnMut(u64) -> Result<Open, E>,
+        mut take: impl FnMut(u64) -> Result<Taken, E>,
     ) -> Result<Vec<Given>, E> {
-        let mut given = Vec::new();
+        let (mut given, mut taken) = (Vec::new(), 0);
         // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
             let Some(offset) = self.deliverable.first().copied() else {
-                if !self.can_take(end) {
+                let is_enough = rules == StreamRules::Format3 && taken >= TAKEN_AT_ONCE;
+                if is_enough || !self.can_take(end, rules) {
                     break;
                 }
+                taken += 1;
                 let offset = self.cursor;
-                let open = take(offset)?;
-                self.cursor += 1;
-                self.changed_open.insert(offset);
-                self.insert(offset, open);
+                match take(offset)? {
+                    Taken::SkipTo(next) => self.cursor = next,
+                    Taken::Open(open) => {
+                        self.cursor += 1;
+                        self.changed_open.insert(offset);
+                        self.insert(offset, open);
+                    }
+                }
                 continue;
             };
             *fence += 1;
@@ -348,7 +434,10 @@ impl Consumer {
         self.lost > lost
     }
 
-    pub(super) fn info(&self, name: &Bytes, next: u64) -> ConsumerInfo {
+    /// `kept` is the number of messages in the stream.
+    pub(super) fn info(&self, name: &Bytes, next: u64, kept: u64) -> ConsumerInfo {
+        // A consumer that was created later has gaps ahead of it.
+        let ahead = (next - self.cursor).min(kept.saturating_sub(self.open.len() as u64));
         let count = |is: fn(&State) -> bool| {
             self.open.values().filter(|open| is(&open.state)).count() as u64
         };
@@ -356,7 +445,7 @@ impl Consumer {
             name: name.clone(),
             cursor: self.cursor,
             unacknowledged: self.open.keys().copied().collect(),
-            waiting: next - self.cursor + count(|state| *state == State::Ready),
+            waiting: ahead + count(|state| *state == State::Ready),
             held: count(|state| matches!(state, State::Held { .. })),
             paused: count(|state| matches!(state, State::Paused { .. })),
             delayed: self.delayed.len() as u64,
@@ -376,9 +465,7 @@ impl Consumer {
             let (floor, cursor) = (self.floor(), self.cursor);
             return Err(format!("floor {floor} and cursor {cursor}, stream is {first}..{next}"));
         }
-        let can_take = self.can_take(next);
-        if !self.free.is_empty() && (can_take || !self.deliverable.is_empty()) {
-            let what = self.deliverable.first().unwrap_or(&self.cursor);
+        if let Some(what) = self.deliverable.first().filter(|_| !self.free.is_empty()) {
             return Err(format!("message {what} waits though a worker is free (STREAM-6)"));
         }
         let mut held = 0;

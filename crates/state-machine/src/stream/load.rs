@@ -5,10 +5,12 @@ use atoll_base::Code;
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Open, State};
+use super::dead_letters::redriven_for;
 use super::publish::Encoded;
-use super::stored::read_message;
+use super::stored::{decode, next_message};
 use super::table::{StreamTable, check_length, text};
-use super::{CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX, record};
+use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX};
+use crate::counters::StreamRules;
 use crate::kv::{Stop, check_holds, refuse};
 use crate::load_op::{ConsumerPosition, NUMBER_MAX};
 use crate::lock::Step;
@@ -31,6 +33,10 @@ impl StreamTable {
             self.insert(name.clone(), options, step)?;
             let stream = self.live_mut(name)?;
             (stream.first, stream.next) = (first, first);
+        } else if self.live(name).is_ok_and(|stream| stream.may_have_gaps(step))
+            && self.live(name)?.consumers.is_empty()
+        {
+            self.live_mut(name)?.skip_offsets(first);
         }
         Ok(())
     }
@@ -41,17 +47,26 @@ impl StreamTable {
         mut messages: Vec<Message>,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        let next = self.live(name)?.next;
+        let stream = self.live(name)?;
+        let (next, is_upgraded) = (stream.next, step.counters.stream_rules == StreamRules::Format3);
         messages.retain(|message| message.offset >= next);
-        if let Some((missing, _)) = (next..).zip(&messages).find(|(at, m)| m.offset != *at) {
+        let offsets = messages.iter().map(|message| message.offset).chain([NUMBER_MAX]);
+        let may_skip = stream.may_have_gaps(step) && offsets.is_sorted_by(|a, b| a < b);
+        let gap = (next..).zip(&messages).find(|(at, m)| m.offset != *at);
+        if let Some((missing, _)) = gap.filter(|_| !may_skip) {
             return invalid(name, &format!("message {missing} is missing"));
         }
-        for Message { appended_at, delay_ms, subject, key, headers, body, .. } in messages {
+        for Message { offset, appended_at, delay_ms, subject, key, headers, body, .. } in messages {
             // Later messages get this cluster's time, and times must not decrease.
-            let stamp = appended_at.min(step.clock);
-            self.live_mut(name)?.oldest.get_or_insert(stamp);
+            let sent = appended_at.min(step.clock);
+            let stream = self.live_mut(name)?;
+            let stamp = sent.max(stream.added.newest.unwrap_or_default());
+            stream.skip_offsets(offset);
+            if is_upgraded && redriven_for(&headers).is_some() {
+                stream.added.redriven_end = offset + 1;
+            }
             let message = NewMessage { subject, key, id: None, headers, body, delay_ms };
-            self.append(name, Encoded::new(&message, stamp), step)?;
+            self.append(name, Encoded::new(&message, stamp, sent), step)?;
         }
         Ok(())
     }
@@ -70,12 +85,22 @@ impl StreamTable {
             let count = positions.len();
             return invalid(name, &format!("{count} consumers, limit is {CONSUMERS_MAX}"));
         }
+        // The last messages of a work stream may have been acknowledged and removed.
+        let cursors = positions.iter().map(|position| position.cursor);
+        let cursors = cursors.filter(|cursor| stream.may_have_gaps(step) && *cursor <= NUMBER_MAX);
+        let next = cursors.fold(stream.next, u64::max);
         let mut consumers = Vec::new();
         for position in positions {
-            let consumer = consumer_at(name, &position, (stream.first, stream.next), step)?;
+            let consumer = consumer_at(name, &position, (stream.first, next), step)?;
             consumers.push((position.name, consumer));
         }
-        self.live_mut(name)?.consumers.extend(consumers);
+        let stream = self.live_mut(name)?;
+        stream.consumers.extend(consumers);
+        stream.skip_offsets(next);
+        stream.added.sweep_from = Some(1);
+        if stream.may_have_gaps(step) {
+            self.skip_removed(name, step)?;
+        }
         self.note_age(name);
         self.removable.insert(name.clone());
         Ok(())
@@ -92,7 +117,9 @@ fn consumer_at(
     let ConsumerPosition { cursor, unacknowledged: open, .. } = position;
     check_length("consumer name", &position.name)?;
     let is_ordered = open.iter().chain([cursor]).is_sorted_by(|a, b| a < b);
-    if *cursor > next || !is_ordered || open.len() > OPEN_MAX + DELAYED_MAX {
+    let rules = step.counters.stream_rules;
+    let blocked_max = if rules == StreamRules::Format3 { BLOCKED_MAX } else { 0 };
+    if *cursor > next || !is_ordered || open.len() > OPEN_MAX + DELAYED_MAX + blocked_max {
         let consumer = text(&position.name);
         return invalid(name, &format!("consumer {consumer} does not fit offsets below {next}"));
     }
@@ -101,15 +128,12 @@ fn consumer_at(
     for &offset in open {
         let mut open = Open { state: State::Ready, failures: 0, key: Bytes::new() };
         if offset >= first {
-            let stored = read_message(step.scope, &*step.overlay, name, offset)?;
-            let message = record::decode_message(offset, stored);
-            let message = message.map_err(|e| step.scope.record("message", e))?;
-            if position.by_key {
-                open.key = Bytes::copy_from_slice(message.order_key());
-            }
-            if message.due() > step.clock {
-                open.state = State::Delayed { due: message.due() };
-            }
+            let found = next_message(step.scope, &*step.overlay, name, offset)?;
+            let Some((_, stored)) = found.filter(|(at, _)| *at == offset) else {
+                return invalid(name, &format!("message {offset} is missing"));
+            };
+            let (message, delay) = decode(step.scope, offset, stored)?;
+            open = Open::new(&message, position.by_key, delay.start(step.clock, rules));
         }
         consumer.insert(offset, open);
         consumer.changed_open.insert(offset);

@@ -24,7 +24,18 @@
 //!
 //! Pauses (retry backoff) and holds (acknowledgement timeouts) are durations here and deadlines on
 //! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
-//! log's clock: a delayed message becomes ready with the first entry after its due time.
+//! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
+//!
+//! A shard follows the rules of cluster format 2 until it applies
+//! [`Op::UpgradeStreams`](crate::Op::UpgradeStreams), which its leader proposes ahead of the first
+//! stream command in format 3. Those rules must not change, since released builds apply them too:
+//!
+//! | | format 2 | format 3 |
+//! |---|---|---|
+//! | time | the latest stamp of any entry | the stamp of the entry, which may go back |
+//! | a work stream removes settled messages | at its head | anywhere, leaving gaps |
+//! | messages that wait for their key count against | [`OPEN_MAX`] | [`BLOCKED_MAX`] |
+//! | a last try that times out, with ordering by key | is spent at once | pauses first |
 //!
 //! - **STREAM-1** A published message has one offset, which is never used again. A duplicate id
 //!   returns the offset of its first message.
@@ -36,9 +47,15 @@
 //! - **STREAM-6** No deliverable message waits while a worker is below its prefetch limit.
 //! - **STREAM-7** The workers of a lease that ended hold nothing. All of them leave before their
 //!   messages are reassigned.
+//! - **STREAM-8** A work stream removes a message that all of its consumers have settled.
+//! - **STREAM-9** A redrive moves a dead letter back in one entry. While the consumer at which it
+//!   failed exists, no other one gets it.
 
 mod clean;
 mod consumer;
+mod dead_letters;
+mod delay;
+mod gaps;
 mod ids;
 mod load;
 mod publish;
@@ -52,7 +69,7 @@ mod work;
 
 pub(crate) use table::StreamTable;
 
-pub use crate::stream_op::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+pub use crate::stream_op::{MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 
 /// Bytes of the name of a stream or consumer.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -67,6 +84,9 @@ pub const OPEN_MAX: usize = 1024;
 /// Delayed messages of one consumer that are not due. They don't count against [`OPEN_MAX`]. At
 /// this limit the consumer opens no further messages until one is due.
 pub const DELAYED_MAX: usize = 50_000;
+/// Open messages of one consumer that wait for an earlier one of their key. They don't count
+/// against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one is settled.
+pub const BLOCKED_MAX: usize = 250_000;
 /// The longest delay of a message, milliseconds: a year.
 pub const DELAY_MS_MAX: u64 = 365 * 24 * 3_600_000;
 /// Tries per message, unless the consumer sets another number.

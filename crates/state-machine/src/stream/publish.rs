@@ -10,6 +10,7 @@ use super::record;
 use super::state::StreamState;
 use super::table::{StreamTable, full, text};
 use super::{DELAY_MS_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use crate::counters::StreamRules;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::stream_op::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
@@ -17,14 +18,16 @@ use crate::stream_op::{Appended, NewMessage, Retention, is_dead_letters, stream_
 /// An encoded message, with the fields that the stream's state tracks.
 pub(super) struct Encoded {
     id: Option<Bytes>,
+    stamp: Timestamp,
     delay_ms: u64,
     pub(super) bytes: Bytes,
 }
 
 impl Encoded {
-    pub(super) fn new(message: &NewMessage, at: Timestamp) -> Self {
-        let bytes = record::encode_message(message, at).into();
-        Self { id: message.id.clone(), delay_ms: message.delay_ms, bytes }
+    /// The message's delay begins at `sent`.
+    pub(super) fn new(message: &NewMessage, stamp: Timestamp, sent: Timestamp) -> Self {
+        let bytes = record::encode_message(message, stamp, sent).into();
+        Self { id: message.id.clone(), stamp, delay_ms: message.delay_ms, bytes }
     }
 }
 
@@ -35,7 +38,7 @@ impl StreamTable {
         messages: &[NewMessage],
         step: &mut Step<'_, '_>,
     ) -> Result<Vec<Appended>, Stop> {
-        let (appended, records) = self.prepare(name, messages, step.clock)?;
+        let (appended, records) = self.prepare(name, messages, step)?;
         for record in records {
             self.append(name, record, step)?;
         }
@@ -48,7 +51,7 @@ impl StreamTable {
         &self,
         name: &Bytes,
         messages: &[NewMessage],
-        clock: Timestamp,
+        step: &Step<'_, '_>,
     ) -> Result<(Vec<Appended>, Vec<Encoded>), Stop> {
         if is_dead_letters(name) {
             let home = stream_home(name);
@@ -57,7 +60,7 @@ impl StreamTable {
         }
         check_messages(messages)?;
         let stream = self.live(name)?;
-        let mut next = stream.next;
+        let (mut next, stamp, clock) = (stream.next, stream.next_stamp(step), step.clock);
         let mut fresh: BTreeMap<&Bytes, u64> = BTreeMap::new();
         let (mut appended, mut records) = (Vec::with_capacity(messages.len()), Vec::new());
         for message in messages {
@@ -74,10 +77,11 @@ impl StreamTable {
                 fresh.insert(id, next);
             }
             appended.push(Appended { offset: next, duplicate: false });
-            records.push(Encoded::new(message, clock));
+            records.push(Encoded::new(message, stamp, clock));
             next += 1;
         }
-        check_space(name, stream, &records)?;
+        let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();
+        check_space(name, stream, (records.len() as u64, bytes))?;
         Ok((appended, records))
     }
 
@@ -88,7 +92,7 @@ impl StreamTable {
         message: Encoded,
         step: &mut Step<'_, '_>,
     ) -> Result<u64, Failure> {
-        let Encoded { id, delay_ms, bytes: record } = message;
+        let Encoded { id, stamp, delay_ms, bytes: record } = message;
         let clock = step.clock;
         let stream = self.live_mut(name)?;
         let offset = stream.next;
@@ -98,8 +102,9 @@ impl StreamTable {
             let due = Timestamp(clock.0.saturating_add(delay_ms));
             stream.delayed_until = stream.delayed_until.max(due);
         }
-        if stream.oldest.is_none() {
-            stream.oldest = Some(clock);
+        stream.oldest.get_or_insert(stamp);
+        if step.counters.stream_rules == StreamRules::Format3 {
+            stream.added.newest = Some(stamp);
         }
         step.overlay.put(step.scope.messages(), record::message_key(name, offset), record);
         if let Some(id) = id {
@@ -135,9 +140,12 @@ fn check_messages(messages: &[NewMessage]) -> Result<(), Stop> {
 }
 
 /// Refuses messages that don't fit into a work stream, or that alone exceed the size limit.
-fn check_space(name: &Bytes, stream: &StreamState, records: &[Encoded]) -> Result<(), Stop> {
-    let (more, limit) = (records.len() as u64, stream.options.max_bytes);
-    let bytes: u64 = records.iter().map(|record| record.bytes.len() as u64).sum();
+pub(super) fn check_space(
+    name: &Bytes,
+    stream: &StreamState,
+    (more, bytes): (u64, u64),
+) -> Result<(), Stop> {
+    let limit = stream.options.max_bytes;
     if bytes > limit {
         let text = format!("{bytes} bytes do not fit into {}, its limit is {limit}", text(name));
         return refuse(Code::TooLarge, text);
@@ -152,7 +160,7 @@ fn check_space(name: &Bytes, stream: &StreamState, records: &[Encoded]) -> Resul
             stream.bytes
         )));
     }
-    let count = stream.next - stream.first;
+    let count = stream.count();
     match stream.options.max_messages {
         Some(limit) if count + more > limit => {
             Err(full(format!("stream {} is full: {count} messages, limit {limit}", text(name))))

@@ -5,13 +5,13 @@ use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
 use super::record;
-use super::stored::read_message;
+use super::stored::{decode, next_message, read_message};
 use super::table::not_joined;
 use crate::keys::{Scope, borrowed};
 use crate::lock_op::Token;
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream_op::{
-    Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, Worker,
+    Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Worker,
 };
 
 impl StateMachine {
@@ -29,8 +29,18 @@ impl StateMachine {
             next: stream.next,
             bytes: stream.bytes,
             oldest: stream.oldest,
-            consumers: consumers.map(|(name, found)| found.info(name, stream.next)).collect(),
+            consumers: consumers
+                .map(|(name, found)| found.info(name, stream.next, stream.count()))
+                .collect(),
         })
+    }
+
+    /// Returns the state of a stream with the number of its messages.
+    ///
+    /// # Errors
+    /// As [`StateMachine::stream_info`].
+    pub fn stream_status(&self, name: &Bytes) -> Result<StreamStatus, Failure> {
+        Ok(StreamStatus::new(self.stream_info(name)?, self.streams.live(name)?.count()))
     }
 
     /// The names of all streams of the shard.
@@ -85,8 +95,7 @@ impl StateMachine {
     }
 
     fn decode(&self, offset: u64, stored: Bytes) -> Result<Message, Failure> {
-        let message = record::decode_message(offset, stored);
-        message.map_err(|e| damaged(&self.scope.record("message", e)))
+        decode(&self.scope, offset, stored).map(|(message, _)| message).map_err(|e| damaged(&e))
     }
 
     /// The offset of the first message that was appended at `since` or later.
@@ -105,9 +114,10 @@ impl StateMachine {
         let (mut low, mut high) = (stream.first, stream.next);
         while low < high {
             let middle = low + (high - low) / 2;
-            let stored = read_message(&self.scope, &view, name, middle).map_err(|e| damaged(&e))?;
-            let stamp = record::message_stamp(&stored);
-            match stamp.map_err(|e| damaged(&self.scope.record("message", e)))? < since {
+            let found = next_message(&self.scope, &view, name, middle).map_err(|e| damaged(&e))?;
+            let stamp = found.map(|(_, stored)| record::message_stamp(&stored)).transpose();
+            let stamp = stamp.map_err(|e| damaged(&self.scope.record("message", e)))?;
+            match stamp.is_some_and(|stamp| stamp < since) {
                 true => low = middle + 1,
                 false => high = middle,
             }
@@ -153,7 +163,8 @@ impl StateMachine {
                 break;
             }
             let failures = found.open().get(offset).map_or(0, |open| open.failures);
-            deliveries.push(Delivery { token: *token, failures, message });
+            let (hold_ms, by_key) = (found.hold_ms, found.by_key);
+            deliveries.push(Delivery { token: *token, failures, message, hold_ms, by_key });
         }
         Ok(deliveries)
     }

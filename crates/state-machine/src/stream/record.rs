@@ -9,21 +9,24 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Member, Open, State};
-use super::state::StreamState;
+use super::state::{Format3Fields, StreamState};
 use crate::keys::{self, Scope, Span};
 use crate::lock_op::Token;
-use crate::stream_codec::{decode_headers, encode_headers};
+use crate::stream_codec::{decode_headers, decode_optional, encode_headers, encode_optional};
 use crate::stream_op::{
     Message, NewMessage, StreamOptions, Worker, dead_letters_of, is_dead_letters, stream_home,
 };
 
 const VERSION: u8 = 1;
+/// A stream or message with the fields of format 3.
+const VERSION_EXTENDED: u8 = 2;
 
 const READY: u8 = 0;
 const HELD: u8 = 1;
 const PAUSED: u8 = 2;
 const SPENT: u8 = 3;
 const DELAYED: u8 = 4;
+const DELAYED_SINCE: u8 = 5;
 
 fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
     DecodeError::Unknown { what, offset: 0, value: value.into() }
@@ -118,18 +121,34 @@ fn check_version(r: &mut Reader, what: &'static str) -> Result<(), DecodeError> 
     }
 }
 
+/// Reads a version, and returns whether the record has the fields of format 3.
+fn read_is_extended(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
+    match r.u8(what)? {
+        VERSION => Ok(false),
+        VERSION_EXTENDED => Ok(true),
+        other => Err(unknown(what, other)),
+    }
+}
+
 pub(super) fn encode_stream(stream: &StreamState) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u8(VERSION);
+    let is_extended = stream.added != Format3Fields::default();
+    w.u8(if is_extended { VERSION_EXTENDED } else { VERSION });
     stream.options.encode(&mut w);
     w.varint(stream.birth).varint(stream.first).varint(stream.next).varint(stream.bytes);
     w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
+    if is_extended {
+        let Format3Fields { newest, gaps, gaps_end, sweep_from, redriven_end } = stream.added;
+        encode_optional(newest.map(|stamp| stamp.0), &mut w);
+        encode_optional(sweep_from, w.varint(gaps).varint(gaps_end));
+        w.varint(redriven_end);
+    }
     w.finish()
 }
 
 pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     let mut r = Reader::new(bytes);
-    check_version(&mut r, "stream version")?;
+    let is_extended = read_is_extended(&mut r, "stream version")?;
     let options = StreamOptions::decode(&mut r)?;
     let mut stream = StreamState::new(options, r.varint("stream birth")?);
     stream.first = r.varint("first offset")?;
@@ -141,9 +160,21 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
         other => return Err(unknown("stream state", other)),
     };
     stream.delayed_until = Timestamp(r.varint("last due time")?);
+    if is_extended {
+        stream.added = Format3Fields {
+            newest: decode_optional(&mut r, "last stamp")?.map(Timestamp),
+            gaps: r.varint("gaps")?,
+            gaps_end: r.varint("end of the gaps")?,
+            sweep_from: decode_optional(&mut r, "offset of the sweep")?,
+            redriven_end: r.varint("end of the redriven messages")?,
+        };
+    }
     r.finish("stream")?;
     if stream.first == 0 || stream.first > stream.next {
         return Err(unknown("first offset", stream.first));
+    }
+    if stream.added.gaps > stream.next - stream.first {
+        return Err(unknown("gaps", stream.added.gaps));
     }
     Ok(stream)
 }
@@ -194,7 +225,10 @@ pub(super) fn encode_open(open: &Open) -> Vec<u8> {
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
         State::Paused { token, pause_ms } => w.u8(PAUSED).varint(token.0).varint(pause_ms),
         State::Spent => w.u8(SPENT),
-        State::Delayed { due } => w.u8(DELAYED).varint(due.0),
+        State::Delayed { due, since: None } => w.u8(DELAYED).varint(due.0),
+        State::Delayed { due, since: Some(since) } => {
+            w.u8(DELAYED_SINCE).varint(due.0).varint(since.0)
+        }
     };
     w.varint(open.failures).raw(&open.key);
     w.finish()
@@ -207,7 +241,11 @@ pub(super) fn decode_open(bytes: Bytes) -> Result<Open, DecodeError> {
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
         PAUSED => State::Paused { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? },
         SPENT => State::Spent,
-        DELAYED => State::Delayed { due: Timestamp(r.varint("due time")?) },
+        DELAYED => State::Delayed { due: Timestamp(r.varint("due time")?), since: None },
+        DELAYED_SINCE => State::Delayed {
+            due: Timestamp(r.varint("due time")?),
+            since: Some(Timestamp(r.varint("start of a delay")?)),
+        },
         other => return Err(unknown("state of a message", other)),
     };
     Ok(Open { state, failures: r.varint("failures")?, key: r.rest() })
@@ -224,33 +262,48 @@ pub(super) fn decode_message_id(bytes: Bytes) -> Result<(Timestamp, Bytes), Deco
     Ok((Timestamp(r.varint("stamp of an id")?), r.rest()))
 }
 
-pub(super) fn encode_message(message: &NewMessage, at: Timestamp) -> Vec<u8> {
+/// `at` is the message's stamp; its delay begins at `sent`, which is not later.
+pub(super) fn encode_message(message: &NewMessage, at: Timestamp, sent: Timestamp) -> Vec<u8> {
     let mut w = Writer::with_capacity(message.body.len() + 64);
-    w.u8(VERSION).varint(at.0).varint(message.delay_ms).bytes(&message.subject).bytes(&message.key);
+    match message.delay_ms > 0 && sent != at {
+        true => w.u8(VERSION_EXTENDED).varint(at.0).varint(sent.0),
+        false => w.u8(VERSION).varint(at.0),
+    };
+    w.varint(message.delay_ms).bytes(&message.subject).bytes(&message.key);
     encode_headers(&message.headers, &mut w);
     w.raw(&message.body);
     w.finish()
 }
 
-/// When a stored message was appended.
-pub(super) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
-    let mut r = Reader::new(bytes.clone());
-    check_version(&mut r, "message version")?;
-    r.varint("message stamp").map(Timestamp)
+/// Reads a message's stamp and the start of its delay.
+fn decode_stamps(r: &mut Reader) -> Result<(Timestamp, Timestamp), DecodeError> {
+    let is_extended = read_is_extended(r, "message version")?;
+    let at = Timestamp(r.varint("message stamp")?);
+    Ok((at, if is_extended { Timestamp(r.varint("start of a delay")?) } else { at }))
 }
 
-pub(super) fn decode_message(offset: u64, bytes: Bytes) -> Result<Message, DecodeError> {
+/// When a stored message was appended.
+pub(super) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
+    decode_stamps(&mut Reader::new(bytes.clone())).map(|(at, _)| at)
+}
+
+/// Returns the message and the start of its delay.
+pub(super) fn decode_message(
+    offset: u64,
+    bytes: Bytes,
+) -> Result<(Message, Timestamp), DecodeError> {
     let mut r = Reader::new(bytes);
-    check_version(&mut r, "message version")?;
-    Ok(Message {
+    let (appended_at, sent) = decode_stamps(&mut r)?;
+    let message = Message {
         offset,
-        appended_at: Timestamp(r.varint("message stamp")?),
+        appended_at,
         delay_ms: r.varint("message delay")?,
         subject: r.bytes("message subject")?,
         key: r.bytes("message key")?,
         headers: decode_headers(&mut r)?,
         body: r.rest(),
-    })
+    };
+    Ok((message, sent))
 }
 
 /// The offset at the end of a message's key.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::consumer::Consumer;
 use super::ids::MessageIds;
+use crate::lock::Step;
 use crate::stream_op::StreamOptions;
 
 /// A stream without its messages.
@@ -26,6 +27,28 @@ pub(crate) struct StreamState {
     pub(super) is_deleted: bool,
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
     pub(super) ids: MessageIds,
+    pub(super) added: Format3Fields,
+}
+
+/// The fields that keep their defaults under the rules of format 2.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Format3Fields {
+    /// The stamp of the last message; `None` if format 2 appended it.
+    pub(super) newest: Option<Timestamp>,
+    /// Offsets from `first` to `next` whose messages are removed. `first` is never one of them.
+    pub(super) gaps: u64,
+    /// No gap is at this offset or after it.
+    pub(super) gaps_end: u64,
+    /// From this offset on, settled messages may be left that no acknowledgement will remove.
+    pub(super) sweep_from: Option<u64>,
+    /// No redriven message is at this offset or after it.
+    pub(super) redriven_end: u64,
+}
+
+impl Default for Format3Fields {
+    fn default() -> Self {
+        Self { newest: None, gaps: 0, gaps_end: 0, sweep_from: Some(1), redriven_end: 0 }
+    }
 }
 
 impl StreamState {
@@ -41,6 +64,23 @@ impl StreamState {
             is_deleted: false,
             consumers: BTreeMap::new(),
             ids: MessageIds::default(),
+            added: Format3Fields::default(),
         }
+    }
+
+    /// The number of messages that are kept.
+    pub(super) fn count(&self) -> u64 {
+        self.next - self.first - self.added.gaps
+    }
+
+    /// The smallest offset that is not settled by all consumers; `None` without a consumer.
+    pub(super) fn floor(&self) -> Option<u64> {
+        self.consumers.values().map(Consumer::floor).min()
+    }
+
+    /// The stamp for a message of this entry. Stamps never decrease within a stream.
+    pub(super) fn next_stamp(&self, step: &Step<'_, '_>) -> Timestamp {
+        let unknown = if self.first == self.next { step.clock } else { step.log_clock };
+        step.clock.max(self.added.newest.unwrap_or(unknown))
     }
 }

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use atoll_base::codec::DecodeError;
-use atoll_storage::Tree;
+use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
+use super::delay::Delay;
 use super::record::{self, Place};
 use super::table::{StreamTable, text};
+use crate::counters::StreamRules;
 use crate::error::MachineError;
-use crate::keys::Scope;
+use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
+use crate::stream_op::Message;
 
 impl StreamTable {
     /// Loads a record from the engine. Must be called in key order.
@@ -103,7 +106,11 @@ impl StreamTable {
     }
 
     /// Checks the stream invariants and returns the records that the engine should hold.
-    pub(crate) fn inspect(&self, scope: &Scope) -> Result<BTreeMap<Bytes, Bytes>, String> {
+    pub(crate) fn inspect(
+        &self,
+        scope: &Scope,
+        rules: StreamRules,
+    ) -> Result<BTreeMap<Bytes, Bytes>, String> {
         let mut all = BTreeMap::new();
         let mut put = |key: Vec<u8>, value: Vec<u8>| {
             all.insert(Bytes::from(key), Bytes::from(value));
@@ -114,7 +121,13 @@ impl StreamTable {
                 put(scope.message_id_key(name, offset), record::encode_message_id(at, id));
             }
             for (consumer, found) in &stream.consumers {
-                let valid = found.validate(stream.first, stream.next);
+                let mut valid = found.validate(stream.first, stream.next);
+                let continues = rules == StreamRules::Format3 && self.removable.contains(name);
+                if found.wants_more(stream.next, rules) && !continues {
+                    let cursor = found.cursor;
+                    valid =
+                        Err(format!("message {cursor} waits though a worker is free (STREAM-6)"));
+                }
                 valid.map_err(|what| format!("{} of {}: {what}", text(consumer), text(name)))?;
                 put(scope.consumer_key(name, consumer), record::encode_consumer(found));
                 for (offset, open) in found.open() {
@@ -134,10 +147,12 @@ impl StreamTable {
         for (name, stream) in &self.streams {
             let from = record::message_key(name, stream.first);
             let from = stored.partition_point(|(key, _)| key[..] < from[..]);
-            let length = usize::try_from(stream.next - stream.first).unwrap_or(usize::MAX);
+            let length = usize::try_from(stream.count()).unwrap_or(usize::MAX);
             let own = stored.get(from..from.saturating_add(length)).unwrap_or_default();
             let is_own = |(i, (key, _)): (u64, &(Bytes, Bytes))| {
-                key[..] == record::message_key(name, stream.first + i)[..]
+                let offset = record::offset_of(key).unwrap_or_default();
+                let end = if i == 0 { stream.first + 1 } else { stream.next };
+                offset < end && key[..] == record::message_key(name, offset)[..]
             };
             let bytes: u64 = own.iter().map(|(_, value)| value.len() as u64).sum();
             if own.len() != length || !(0..).zip(own).all(is_own) || bytes != stream.bytes {
@@ -167,4 +182,33 @@ pub(super) fn read_message(
     found.map_err(|e| scope.engine(e))?.ok_or_else(|| {
         scope.inconsistent(format!("message {offset} of stream {} is missing", text(stream)))
     })
+}
+
+/// Reads the first encoded message at `from` or after it, with its offset.
+pub(super) fn next_message(
+    scope: &Scope,
+    reads: &impl Reads,
+    stream: &Bytes,
+    from: u64,
+) -> Result<Option<(u64, Bytes)>, MachineError> {
+    let found = reads.get(scope.messages(), &record::message_key(stream, from));
+    if let Some(stored) = found.map_err(|e| scope.engine(e))? {
+        return Ok(Some((from, stored)));
+    }
+    let span = Scope::messages_from(stream, from);
+    let pair = reads.scan(scope.messages(), borrowed(&span), Direction::Forward).next();
+    let pair = pair.transpose().map_err(|e| scope.engine(e))?;
+    Ok(pair.map(|(key, stored)| (record::offset_of(&key).unwrap_or(from), stored)))
+}
+
+/// Decodes a message and its delay.
+pub(super) fn decode(
+    scope: &Scope,
+    offset: u64,
+    stored: Bytes,
+) -> Result<(Message, Delay), MachineError> {
+    let decoded = record::decode_message(offset, stored);
+    let (message, sent) = decoded.map_err(|e| scope.record("message", e))?;
+    let delay = Delay { sent, length_ms: message.delay_ms };
+    Ok((message, delay))
 }

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use super::consumer::Consumer;
 use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
+use crate::counters::StreamRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 use crate::stream_op::{
-    DeliveryId, Retention, StreamOp, StreamOptions, StreamReply, Worker, dead_letters_of,
-    is_dead_letters, stream_home,
+    DeliveryId, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
+    dead_letters_of, is_dead_letters, stream_home,
 };
 
 /// Stream, consumer and worker.
@@ -31,7 +32,7 @@ pub(crate) struct StreamTable {
     pub(super) gone: Vec<Vec<u8>>,
     /// Messages that the entry appended or settled.
     pub(super) handled: u64,
-    /// A superset of the streams with removable messages or ids.
+    /// A superset of the streams with work for the cleanup.
     pub(super) removable: BTreeSet<Bytes>,
     /// A superset of the streams with spent messages.
     pub(super) with_spent: BTreeSet<Bytes>,
@@ -39,6 +40,8 @@ pub(crate) struct StreamTable {
     pub(super) ages: BTreeSet<(Timestamp, Bytes)>,
     /// The last entry left spent messages that can be moved.
     pub(super) has_more_spent: bool,
+    /// The stamp of the last entry, by the rules of format 3. It only triggers checks.
+    pub(super) clock: Timestamp,
 }
 
 pub(super) fn text(name: &[u8]) -> impl std::fmt::Display {
@@ -111,7 +114,7 @@ impl StreamTable {
         op: StreamOp,
         step: &mut Step<'_, '_>,
     ) -> Result<StreamReply, Stop> {
-        let name = op.stream().clone();
+        let (name, rules) = (op.stream().clone(), step.counters.stream_rules);
         check_length("stream name", &name)?;
         crate::kv::check_holds(step.scope, &stream_home(&name))?;
         match op {
@@ -119,6 +122,10 @@ impl StreamTable {
             StreamOp::Delete { stream } => self.delete(&stream, step)?,
             StreamOp::Publish { stream, messages } => {
                 return self.publish(&stream, &messages, step).map(StreamReply::Published);
+            }
+            StreamOp::Update { stream, update } => self.update(&stream, update)?,
+            StreamOp::Redrive { stream, before, limit } => {
+                return self.redrive(&stream, (before, limit), step).map(StreamReply::Published);
             }
             StreamOp::Join(join) => return self.join(join, step),
             StreamOp::Leave { stream, consumer, worker } => {
@@ -130,11 +137,13 @@ impl StreamTable {
                 self.deliver(&stream, &consumer, step)?;
             }
             StreamOp::Ack(delivery) => self.ack(&delivery, step)?,
-            StreamOp::Nak { delivery, pause_ms } => self.nak(&delivery, pause_ms, step)?,
-            StreamOp::EndHold { delivery, term } => {
+            StreamOp::Nak { delivery: id, pause_ms } => {
+                self.fail(&id, step, |found| found.fail(id.offset, id.token, pause_ms))?;
+            }
+            StreamOp::EndHold { delivery: id, term } => {
                 step.check_term(term)?;
                 atoll_base::cov_mark!("a worker had a message for too long");
-                self.nak(&delivery, None, step)?;
+                self.fail(&id, step, |found| found.time_out(id.offset, id.token, rules))?;
             }
             StreamOp::EndPause { delivery, term } => {
                 step.check_term(term)?;
@@ -145,7 +154,10 @@ impl StreamTable {
                     let text = format!("message {offset} of {name} is not in pause {token}");
                     return refuse(Code::PreconditionFailed, text);
                 }
-                found.end_pause(offset);
+                found.end_pause(offset, rules);
+                if found.spent().contains(&offset) {
+                    self.with_spent.insert(stream.clone());
+                }
                 self.deliver(&stream, &consumer, step)?;
             }
             StreamOp::DeleteConsumer { stream, consumer } => {
@@ -171,18 +183,11 @@ impl StreamTable {
             let text = format!("stream name {} ends in .dead, which is reserved", text(&name));
             return refuse(Code::InvalidArgument, text);
         }
-        if options.retention == Retention::Work && options.max_age_ms.is_some() {
-            let text =
-                "a work stream keeps messages until they are acknowledged: it has no max age";
-            return refuse(Code::InvalidArgument, text);
-        }
-        if options.max_bytes == 0 {
-            return refuse(Code::InvalidArgument, "max bytes of a stream is 0, 1 is the least");
-        }
+        check_options(options)?;
         // Deleting the dead-letter stream may take longer than deleting the stream.
         for name in [&name, &dead_letters_of(&name)] {
             if let Some(found) = self.streams.get(name).filter(|found| found.is_deleted) {
-                let left = found.next - found.first;
+                let left = found.count();
                 let text = format!("stream {} is being deleted, {left} messages left", text(name));
                 return Err(full(text));
             }
@@ -195,6 +200,25 @@ impl StreamTable {
             return refuse(Code::AlreadyExists, text);
         }
         self.insert(name, options, step)
+    }
+
+    fn update(&mut self, name: &Bytes, update: StreamUpdate) -> Result<(), Stop> {
+        let before = self.live(name)?.options;
+        let limit = |new: Option<u64>, old| new.map_or(old, |new| (new > 0).then_some(new));
+        let options = StreamOptions {
+            retention: before.retention,
+            max_age_ms: limit(update.max_age_ms, before.max_age_ms),
+            max_bytes: update.max_bytes.unwrap_or(before.max_bytes),
+            max_messages: limit(update.max_messages, before.max_messages),
+        };
+        check_options(options)?;
+        if is_dead_letters(name) && options.max_messages.is_some() {
+            let text = format!("{} holds dead letters: only its bytes have a limit", text(name));
+            return refuse(Code::InvalidArgument, text);
+        }
+        self.live_mut(name)?.options = options;
+        self.removable.insert(name.clone());
+        Ok(())
     }
 
     pub(super) fn insert(
@@ -211,7 +235,11 @@ impl StreamTable {
         }
         let birth = step.counters.next_serial();
         self.changed.insert(name.clone());
-        self.streams.insert(name, StreamState::new(options, birth));
+        let mut stream = StreamState::new(options, birth);
+        if step.counters.stream_rules == StreamRules::Format3 {
+            stream.added.sweep_from = None;
+        }
+        self.streams.insert(name, stream);
         Ok(())
     }
 
@@ -237,6 +265,17 @@ impl StreamTable {
         }
         Ok(())
     }
+}
+
+fn check_options(options: StreamOptions) -> Result<(), Stop> {
+    if options.retention == Retention::Work && options.max_age_ms.is_some() {
+        let text = "a work stream keeps messages until they are acknowledged: it has no max age";
+        return refuse(Code::InvalidArgument, text);
+    }
+    if options.max_bytes == 0 {
+        return refuse(Code::InvalidArgument, "max bytes of a stream is 0, 1 is the least");
+    }
+    Ok(())
 }
 
 fn no_worker(stream: &Bytes, consumer: &Bytes, worker: Worker) -> String {

@@ -80,7 +80,8 @@ impl ApplyBatch<'_> {
         for one in part.then {
             match one {
                 TxnStep::Stream(StreamStep::Publish { stream, message }) => {
-                    let stored = Encoded::new(&message, step.clock);
+                    let stamp = streams.live(&stream).map_or(step.clock, |it| it.next_stamp(&step));
+                    let stored = Encoded::new(&message, stamp, step.clock);
                     let appended = streams.append(&stream, stored, &mut step);
                     appended.map_err(|e| step.scope.inconsistent(format!("late refusal: {e}")))?;
                     streams.deliver_all(&stream, &mut step)?;
@@ -135,7 +136,7 @@ impl StreamTable {
         }
         let mut offsets = BTreeMap::new();
         for (stream, messages) in published {
-            let (appended, _) = self.prepare(stream, &messages, step.clock)?;
+            let (appended, _) = self.prepare(stream, &messages, step)?;
             offsets.insert(stream.clone(), appended.into_iter());
         }
         Ok(offsets)

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
-use super::consumer::{Consumer, Failed, Given, Open, State};
-use super::record;
-use super::stored::read_message;
+use super::consumer::{Consumer, Failed, Given, Open, State, Taken};
+use super::dead_letters::redriven_for;
+use super::stored::{decode, next_message, read_message};
 use super::table::{StreamTable, check_length, full, text};
 use super::{CONSUMERS_MAX, OPEN_MAX, TRIES_DEFAULT, WORKERS_MAX};
+use crate::counters::StreamRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -29,6 +30,7 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let Some(stream) = self.streams.get_mut(name) else { return };
         let Some(gone) = stream.consumers.remove(consumer) else { return };
+        stream.added.sweep_from = Some(1);
         let offsets = gone.open().keys().chain(&gone.changed_open);
         self.gone.extend(offsets.map(|offset| step.scope.open_key(name, consumer, *offset)));
         let places = gone.members().keys().chain(&gone.changed_members);
@@ -173,16 +175,19 @@ impl StreamTable {
             let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
             step.effects.push(Effect::Stream(over));
         }
+        let stream = self.live_mut(&delivery.stream)?;
+        stream.remove_if_settled(&delivery.stream, delivery.offset, step)?;
         self.handled += 1;
         self.removable.insert(delivery.stream.clone());
         Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)
     }
 
-    pub(super) fn nak(
+    /// Ends a delivery with the failure that `count` records.
+    pub(super) fn fail(
         &mut self,
         delivery: &DeliveryId,
-        pause_ms: Option<u64>,
         step: &mut Step<'_, '_>,
+        count: impl FnOnce(&mut Consumer) -> Failed,
     ) -> Result<(), Stop> {
         self.check_held(delivery)?;
         let consumer = self.consumer_mut(&delivery.stream, &delivery.consumer)?;
@@ -190,7 +195,7 @@ impl StreamTable {
             let over = StreamEffect::HoldEnded { delivery: delivery.clone() };
             step.effects.push(Effect::Stream(over));
         }
-        let failed = consumer.fail(delivery.offset, delivery.token, pause_ms);
+        let failed = count(consumer);
         self.note_failed(&delivery.stream, &delivery.consumer, failed, step);
         Ok(self.deliver(&delivery.stream, &delivery.consumer, step)?)
     }
@@ -220,11 +225,14 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let all = self.by_lease.remove(&lease).unwrap_or_default();
+        let rules = step.counters.stream_rules;
         for (stream, consumer, worker) in &all {
             let Ok(found) = self.consumer_mut(stream, consumer) else { continue };
             let Some((_, held)) = found.leave(*worker) else { continue };
-            let failed: Vec<Failed> =
-                held.into_iter().map(|(offset, token)| found.fail(offset, token, None)).collect();
+            let failed: Vec<Failed> = held
+                .into_iter()
+                .map(|(offset, token)| found.time_out(offset, token, rules))
+                .collect();
             for failed in failed {
                 atoll_base::cov_mark!("a worker's lease ended while it had messages");
                 self.note_failed(stream, consumer, failed, step);
@@ -258,32 +266,7 @@ impl StreamTable {
         consumer: &Bytes,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
-        let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(()) };
-        let (scope, overlay) = (step.scope, &*step.overlay);
-        let (by_key, now) = (found.by_key, step.clock);
-        let has_delays = stream.delayed_until > now;
-        let take = |offset| {
-            let mut open = Open { state: State::Ready, failures: 0, key: Bytes::new() };
-            if by_key || has_delays {
-                let message = read_message(scope, overlay, name, offset)?;
-                let message = record::decode_message(offset, message);
-                let message = message.map_err(|e| scope.record("message", e))?;
-                if by_key {
-                    // Copy the key, or it would keep the body in memory.
-                    open.key = Bytes::copy_from_slice(message.order_key());
-                }
-                if message.due() > now {
-                    open.state = State::Delayed { due: message.due() };
-                }
-            }
-            Ok(open)
-        };
-        let given = found.deliver(stream.next, &mut step.counters.fence, take)?;
-        let hold_ms = found.hold_ms;
-        if has_delays {
-            self.note_age(name);
-        }
+        let Some((given, hold_ms)) = self.assign(name, consumer, step)? else { return Ok(()) };
         let mut workers = BTreeSet::new();
         for Given { offset, token, worker } in given {
             workers.insert(worker);
@@ -300,6 +283,59 @@ impl StreamTable {
         }
         self.changed.insert(name.clone());
         Ok(())
+    }
+
+    /// Advances a consumer's cursor and assigns messages. Returns them and the consumer's hold.
+    fn assign(
+        &mut self,
+        name: &Bytes,
+        consumer: &Bytes,
+        step: &mut Step<'_, '_>,
+    ) -> Result<Option<(Vec<Given>, u64)>, MachineError> {
+        let Some(stream) = self.streams.get_mut(name) else { return Ok(None) };
+        let (added, end) = (stream.added, stream.next);
+        let mut others = BTreeSet::new();
+        if stream.consumers.get(consumer).is_some_and(|found| found.cursor < added.redriven_end) {
+            others.extend(stream.consumers.keys().filter(|other| *other != consumer).cloned());
+        }
+        let Some(found) = stream.consumers.get_mut(consumer) else { return Ok(None) };
+        let (scope, overlay, rules) = (step.scope, &*step.overlay, step.counters.stream_rules);
+        let (by_key, hold_ms, now) = (found.by_key, found.hold_ms, step.clock);
+        let has_delays = stream.delayed_until > now;
+        let (mut skipped, cursor) = (Vec::new(), found.cursor);
+        let take = |offset| {
+            let stored = if offset < added.gaps_end {
+                match next_message(scope, overlay, name, offset)? {
+                    Some((at, stored)) if at == offset => stored,
+                    later => return Ok(Taken::SkipTo(later.map_or(end, |(at, _)| at))),
+                }
+            } else if by_key || has_delays || offset < added.redriven_end {
+                read_message(scope, overlay, name, offset)?
+            } else {
+                return Ok(Taken::Open(Open {
+                    state: State::Ready,
+                    failures: 0,
+                    key: Bytes::new(),
+                }));
+            };
+            let (message, delay) = decode(scope, offset, stored)?;
+            let target = redriven_for(&message.headers).filter(|_| offset < added.redriven_end);
+            if target.is_some_and(|target| others.contains(target)) {
+                skipped.push(offset);
+                return Ok(Taken::SkipTo(offset + 1));
+            }
+            Ok::<_, MachineError>(Taken::Open(Open::new(&message, by_key, delay.start(now, rules))))
+        };
+        let given = found.deliver((end, rules), &mut step.counters.fence, take)?;
+        let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
+        if rules == StreamRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
+            self.removable.insert(name.clone());
+        }
+        skipped.into_iter().try_for_each(|offset| stream.remove_if_settled(name, offset, step))?;
+        if has_delays {
+            self.note_age(name);
+        }
+        Ok(Some((given, hold_ms)))
     }
 
     /// The timers that a new leader must start, as the effects that start them.

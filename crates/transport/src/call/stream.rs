@@ -6,7 +6,8 @@ use atoll_cluster::{
 };
 use atoll_state_machine::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
-    Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStep, Token, Worker,
+    Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamStep,
+    StreamUpdate, Token, Worker,
 };
 use atoll_wire::v1 as pb;
 use pb::stream_command::Command;
@@ -30,6 +31,16 @@ pub fn decode_stream_options(wire: Option<pb::StreamOptions>) -> StreamOptions {
         max_bytes: some(wire.max_bytes).unwrap_or(StreamOptions::default().max_bytes),
         max_messages: some(wire.max_messages),
     }
+}
+
+/// Decodes the new limits of a stream.
+#[must_use]
+pub fn decode_stream_update(wire: &pb::StreamUpdateRequest) -> StreamUpdate {
+    let mut update = StreamUpdate::default();
+    update.max_age_ms = wire.max_age_ms;
+    update.max_bytes = wire.max_bytes;
+    update.max_messages = wire.max_messages;
+    update
 }
 
 fn encode_options(options: StreamOptions) -> pb::StreamOptions {
@@ -131,6 +142,12 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
             stream: create.stream,
             options: decode_stream_options(create.options),
         },
+        Command::Update(wire) => {
+            StreamOp::Update { update: decode_stream_update(&wire), stream: wire.stream }
+        }
+        Command::Redrive(pb::StreamRedriveBatch { stream, before, limit }) => {
+            StreamOp::Redrive { stream, before, limit }
+        }
         Command::Delete(delete) => StreamOp::Delete { stream: delete.stream },
         Command::Publish(publish) => StreamOp::Publish {
             stream: publish.stream,
@@ -174,6 +191,16 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
                 options,
                 subjects: Vec::new(),
             })
+        }
+        StreamOp::Update { stream, update } => Command::Update(pb::StreamUpdateRequest {
+            keyspace,
+            stream,
+            max_age_ms: update.max_age_ms,
+            max_bytes: update.max_bytes,
+            max_messages: update.max_messages,
+        }),
+        StreamOp::Redrive { stream, before, limit } => {
+            Command::Redrive(pb::StreamRedriveBatch { stream, before, limit })
         }
         StreamOp::Delete { stream } => {
             Command::Delete(pb::StreamDeleteRequest { keyspace, stream })
@@ -357,18 +384,21 @@ pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse
 }
 
 fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
-    let Delivery { token, failures, message } = delivery;
-    pb::StreamDelivery { token: token.0, failures, message: Some(encode_message(message)) }
+    let Delivery { token, failures, message, hold_ms, by_key } = delivery;
+    let message = Some(encode_message(message));
+    pb::StreamDelivery { token: token.0, failures, message, hold_ms, by_key }
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
-    let message = decode_message(wire.message.ok_or_else(unknown_response)?);
-    Ok(Delivery { token: Token(wire.token), failures: wire.failures, message })
+    let pb::StreamDelivery { token, failures, message, hold_ms, by_key } = wire;
+    let message = decode_message(message.ok_or_else(unknown_response)?);
+    Ok(Delivery { token: Token(token), failures, message, hold_ms, by_key })
 }
 
 /// Encodes a stream's state.
 #[must_use]
-pub fn encode_stream_info(info: StreamInfo) -> pb::StreamInfoResponse {
+pub fn encode_stream_info(status: StreamStatus) -> pb::StreamInfoResponse {
+    let StreamStatus { info, messages, .. } = status;
     let consumer = |info: ConsumerInfo| pb::ConsumerInfo {
         name: info.name,
         cursor: info.cursor,
@@ -387,6 +417,7 @@ pub fn encode_stream_info(info: StreamInfo) -> pb::StreamInfoResponse {
     };
     pb::StreamInfoResponse {
         subjects: Vec::new(),
+        messages: Some(messages),
         options: Some(encode_options(info.options)),
         first: info.first,
         next: info.next,
@@ -397,7 +428,7 @@ pub fn encode_stream_info(info: StreamInfo) -> pb::StreamInfoResponse {
     }
 }
 
-fn decode_info(wire: pb::StreamInfoResponse) -> StreamInfo {
+fn decode_info(wire: pb::StreamInfoResponse) -> StreamStatus {
     let consumer = |wire: pb::ConsumerInfo| ConsumerInfo {
         name: wire.name,
         cursor: wire.cursor,
@@ -414,7 +445,9 @@ fn decode_info(wire: pb::StreamInfoResponse) -> StreamInfo {
         tries: wire.tries,
         hold_ms: wire.hold_ms,
     };
-    StreamInfo {
+    // A node that does not send the number has no gaps.
+    let messages = wire.messages.unwrap_or(wire.next.saturating_sub(wire.first));
+    let info = StreamInfo {
         options: decode_stream_options(wire.options),
         birth: wire.birth,
         first: wire.first,
@@ -422,7 +455,8 @@ fn decode_info(wire: pb::StreamInfoResponse) -> StreamInfo {
         bytes: wire.bytes,
         oldest: wire.oldest_ms.map(Timestamp),
         consumers: wire.consumers.into_iter().map(consumer).collect(),
-    }
+    };
+    StreamStatus::new(info, messages)
 }
 
 pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryResponse {

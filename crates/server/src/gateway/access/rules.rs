@@ -216,6 +216,8 @@ fn streams(method: &str) -> Option<Rule> {
             call.catalog
                 .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))
         })),
+        "Update" => Unary(field!(pb::StreamUpdateRequest, ReadWrite, stream)),
+        "Redrive" => Unary(field!(pb::StreamRedriveRequest, ReadWrite, stream)),
         "Publish" => Unary(field!(pb::StreamPublishRequest, Write, stream)),
         "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
         "Info" => Unary(field!(pb::StreamInfoRequest, Read, stream)),

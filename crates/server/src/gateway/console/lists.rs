@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_client::{Action, Code, ConsumerInfo, ListedLock, LockHolder, Mode, StreamInfo};
+use atoll_client::{Action, Code, ConsumerInfo, ListedLock, LockHolder, Mode, StreamStatus};
 use axum::extract::State;
 use axum::response::Json;
 use serde_json::{Value, json};
@@ -33,8 +33,8 @@ pub(super) async fn streams(
     names.retain(|name| name >= keys.start() && keys.end().is_none_or(|end| name < end));
     let mut rows = Vec::new();
     for name in names.iter().take(PAGE_ROWS) {
-        match keyspace.stream(name.clone()).info().await {
-            Ok(info) => rows.push(stream_json(name, &info)),
+        match keyspace.stream(name.clone()).status().await {
+            Ok(status) => rows.push(stream_json(name, &status)),
             // Deleted since it was listed.
             Err(failure) if failure.code == Code::NotFound => {}
             Err(failure) => return Err(failure.into()),
@@ -77,7 +77,7 @@ fn lock_json(ListedLock { name, info, waiters }: &ListedLock) -> Value {
     })
 }
 
-fn stream_json(name: &[u8], info: &StreamInfo) -> Value {
+fn stream_json(name: &[u8], StreamStatus { info, messages, .. }: &StreamStatus) -> Value {
     let consumer = |consumer: &ConsumerInfo| {
         json!({
             "name": escape(&consumer.name),
@@ -89,7 +89,7 @@ fn stream_json(name: &[u8], info: &StreamInfo) -> Value {
     };
     json!({
         "name": escape(name),
-        "messages": info.next - info.first,
+        "messages": messages,
         "bytes": info.bytes,
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
     })

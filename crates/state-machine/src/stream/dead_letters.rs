@@ -1,0 +1,154 @@
+//! Moves messages to the dead-letter stream, and back.
+
+use atoll_base::injected_bug;
+use bytes::Bytes;
+
+use super::clean::remove_messages;
+use super::publish::{Encoded, check_space};
+use super::stored::{decode, next_message, read_message};
+use super::table::StreamTable;
+use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use crate::error::MachineError;
+use crate::kv::Stop;
+use crate::lock::Step;
+use crate::stream_op::{Appended, Header, Message, NewMessage, dead_letters_of};
+
+/// Messages that one entry moves to dead-letter streams.
+const MOVED_PER_ENTRY: usize = 64;
+/// Approximate limit on the bytes of those messages.
+const MOVED_BYTES_PER_ENTRY: usize = 8 << 20;
+
+/// The first of the headers that a dead letter gets.
+const STREAM_HEADER: &str = "atoll-stream";
+const CONSUMER_HEADER: &str = "atoll-consumer";
+/// Names the only consumer that gets a redriven message. As a header, it is part of backups.
+const REDRIVEN_HEADER: &str = "atoll-redriven-for";
+
+/// The consumer for which the message was redriven, if it was.
+pub(super) fn redriven_for(headers: &[Header]) -> Option<&Bytes> {
+    headers.last().filter(|(name, _)| name == REDRIVEN_HEADER).map(|(_, consumer)| consumer)
+}
+
+impl StreamTable {
+    /// Moves dead letters below the offset `before` to the end of their stream (STREAM-9).
+    pub(super) fn redrive(
+        &mut self,
+        name: &Bytes,
+        (before, limit): (u64, u64),
+        step: &mut Step<'_, '_>,
+    ) -> Result<Vec<Appended>, Stop> {
+        let (stream, dead) = (self.live(name)?, dead_letters_of(name));
+        let Ok(letters) = self.live(&dead) else { return Ok(Vec::new()) };
+        let (mut from, mut bytes, mut records) = (letters.first, 0, Vec::new());
+        while (records.len() as u64) < limit.min(MESSAGES_PER_PUBLISH_MAX)
+            && bytes < PUBLISH_BYTES_MAX
+            && let Some((offset, stored)) = next_message(step.scope, &*step.overlay, &dead, from)?
+            && offset < before
+        {
+            let message = redriven(decode(step.scope, offset, stored)?.0);
+            let record = Encoded::new(&message, stream.next_stamp(step), step.clock);
+            (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
+            match check_space(name, stream, (records.len() as u64 + 1, bytes)) {
+                Ok(()) => records.push(record),
+                Err(refusal) if records.is_empty() => return Err(refusal),
+                Err(_) => break,
+            }
+        }
+        let mut count = records.len() as u64;
+        remove_messages(&dead, self.live_mut(&dead)?, &mut count, step, |_, _, _| true)?;
+        self.skip_removed(&dead, step)?;
+        self.removable.insert(dead);
+        let mut appended = Vec::new();
+        for record in records {
+            let offset = self.append(name, record, step)?;
+            self.live_mut(name)?.added.redriven_end = offset + 1;
+            appended.push(Appended { offset, duplicate: false });
+        }
+        self.deliver_all(name, step)?;
+        Ok(appended)
+    }
+
+    /// Appends spent messages to the dead-letter stream and settles them, in one entry (STREAM-4).
+    /// If that stream is full, they stay spent.
+    pub(super) fn move_spent(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
+        self.has_more_spent = false;
+        let (mut count, mut bytes) = (0, 0);
+        let names: Vec<Bytes> = self.with_spent.iter().cloned().collect();
+        for name in names {
+            let dead = dead_letters_of(&name);
+            while let Some((consumer, offset, failures)) = self.next_spent(&name) {
+                let Ok(target) = self.live(&dead) else { break };
+                if target.bytes >= target.options.max_bytes {
+                    atoll_base::cov_mark!("a dead-letter stream was full");
+                    break;
+                }
+                if count >= MOVED_PER_ENTRY || bytes >= MOVED_BYTES_PER_ENTRY {
+                    self.has_more_spent = true;
+                    return Ok(());
+                }
+                let letter = dead_letter(&name, &consumer, (offset, failures), step)?;
+                let letter = Encoded::new(&letter, target.next_stamp(step), step.clock);
+                count += 1;
+                bytes += letter.bytes.len();
+                if !injected_bug!(DeadLetterDropped) {
+                    let appended = self.append(&dead, letter, step);
+                    appended.map_err(|e| step.scope.inconsistent(e.to_string()))?;
+                }
+                if let Ok(stream) = self.live_mut(&name)
+                    && let Some(found) = stream.consumers.get_mut(&consumer)
+                {
+                    found.settle(offset);
+                    stream.remove_if_settled(&name, offset, step)?;
+                }
+                self.removable.insert(name.clone());
+                self.deliver(&name, &consumer, step)?;
+                self.deliver_all(&dead, step)?;
+            }
+            if self.next_spent(&name).is_none() {
+                self.with_spent.remove(&name);
+            }
+        }
+        Ok(())
+    }
+
+    /// The first spent message of a stream: its consumer, offset and failures.
+    fn next_spent(&self, name: &Bytes) -> Option<(Bytes, u64, u64)> {
+        let consumers = &self.streams.get(name)?.consumers;
+        consumers.iter().find_map(|(consumer, found)| {
+            let offset = *found.spent().first()?;
+            Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
+        })
+    }
+}
+
+/// A spent message with headers that name its origin.
+fn dead_letter(
+    stream: &Bytes,
+    consumer: &Bytes,
+    (offset, failures): (u64, u64),
+    step: &Step<'_, '_>,
+) -> Result<NewMessage, MachineError> {
+    let stored = read_message(step.scope, &*step.overlay, stream, offset)?;
+    let (message, _) = decode(step.scope, offset, stored)?;
+    let header = |name: &'static str, value: Bytes| -> Header { (Bytes::from(name), value) };
+    let mut headers = message.headers;
+    headers.extend([
+        header(STREAM_HEADER, stream.clone()),
+        header(CONSUMER_HEADER, consumer.clone()),
+        header("atoll-offset", Bytes::from(offset.to_string())),
+        header("atoll-failures", Bytes::from(failures.to_string())),
+    ]);
+    let (subject, key, body) = (message.subject, message.key, message.body);
+    Ok(NewMessage { subject, key, id: None, headers, body, delay_ms: 0 })
+}
+
+/// A dead letter without the headers that name its origin, addressed to its consumer.
+fn redriven(letter: Message) -> NewMessage {
+    let Message { subject, key, mut headers, body, .. } = letter;
+    let own = headers.iter().rposition(|(name, _)| name == STREAM_HEADER);
+    let origin = headers.split_off(own.unwrap_or(headers.len()));
+    headers.retain(|(name, _)| name != REDRIVEN_HEADER);
+    let consumer = origin.into_iter().find(|(name, _)| name == CONSUMER_HEADER);
+    headers.extend(consumer.map(|(_, consumer)| (Bytes::from(REDRIVEN_HEADER), consumer)));
+    NewMessage { subject, key, id: None, headers, body, delay_ms: 0 }
+}

@@ -1,0 +1,78 @@
+//! Removes the settled messages of a work stream that are behind one that is not (STREAM-8).
+//!
+//! The command that settles a message for the last consumer removes it. If instead that consumer is
+//! deleted, or the messages come from format 2 or a backup, the cleanup *sweeps* the stream.
+
+use bytes::Bytes;
+
+use super::record;
+use super::state::StreamState;
+use super::stored::{next_message, read_message};
+use crate::counters::StreamRules;
+use crate::error::MachineError;
+use crate::lock::Step;
+use crate::stream_op::Retention;
+
+impl StreamState {
+    pub(super) fn may_have_gaps(&self, step: &Step<'_, '_>) -> bool {
+        step.counters.stream_rules == StreamRules::Format3
+            && self.options.retention == Retention::Work
+    }
+
+    /// Removes a stored message if all consumers have settled it. Those below the floor are left to
+    /// the cleanup, which moves `first`.
+    pub(super) fn remove_if_settled(
+        &mut self,
+        name: &Bytes,
+        offset: u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        if !self.may_have_gaps(step)
+            || self.floor().is_none_or(|floor| offset <= floor)
+            || !self.consumers.values().all(|consumer| consumer.has_settled(offset))
+        {
+            return Ok(());
+        }
+        let bytes = read_message(step.scope, &*step.overlay, name, offset)?.len();
+        step.overlay.delete(step.scope.messages(), record::message_key(name, offset));
+        self.bytes = self.bytes.saturating_sub(bytes as u64);
+        self.added.gaps += 1;
+        self.added.gaps_end = self.added.gaps_end.max(offset + 1);
+        Ok(())
+    }
+
+    /// Continues the sweep, as far as the budget allows.
+    pub(super) fn sweep(
+        &mut self,
+        name: &Bytes,
+        budget: &mut u64,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), MachineError> {
+        let end = self.consumers.values().map(|consumer| consumer.cursor).min().unwrap_or(0);
+        while let Some(from) = self.added.sweep_from.filter(|_| *budget > 0) {
+            let from = from.max(self.floor().unwrap_or(self.next));
+            let found = next_message(step.scope, &*step.overlay, name, from)?;
+            let offset = found.map(|(offset, _)| offset).filter(|offset| *offset < end);
+            self.added.sweep_from = offset.map(|offset| offset + 1);
+            *budget -= 1;
+            if let Some(offset) = offset {
+                self.remove_if_settled(name, offset, step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes `offset` the next one, for a backup that has no messages before it.
+    pub(super) fn skip_offsets(&mut self, offset: u64) {
+        if offset <= self.next {
+            return;
+        }
+        if self.first == self.next {
+            self.first = offset;
+        } else {
+            self.added.gaps += offset - self.next;
+            self.added.gaps_end = offset;
+        }
+        self.next = offset;
+    }
+}
