@@ -5,7 +5,8 @@ use std::io::Read as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
-    Appended, Bytes, Header, NewMessage, Retention, Stream, StreamInfo, StreamOptions,
+    Appended, Bytes, Header, NewMessage, Retention, Stream, StreamOptions, StreamStatus,
+    StreamUpdate,
 };
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
@@ -32,6 +33,8 @@ pub struct StreamArgs {
 enum StreamCommand {
     /// Create a stream
     Create(CreateArgs),
+    /// Change the limits of a stream
+    Update(UpdateArgs),
     /// Replace the subjects whose messages are appended to a stream
     SetSubjects {
         #[command(flatten)]
@@ -49,6 +52,14 @@ enum StreamCommand {
     Read(ReadArgs),
     /// Consume messages: run a command for each, or print them
     Consume(ConsumeArgs),
+    /// Move dead letters back to their stream, each for the consumer at which it failed
+    Redrive {
+        #[command(flatten)]
+        at: StreamName,
+        /// Move only this many, the oldest first
+        #[arg(long, short = 'n', value_name = "COUNT")]
+        limit: Option<u64>,
+    },
     /// Show the size of a stream and the status of its consumers
     Info {
         #[command(flatten)]
@@ -90,6 +101,21 @@ struct CreateArgs {
     /// Append the messages published to these subjects, for example 'orders.>'
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     subjects: Vec<String>,
+}
+
+#[derive(Args)]
+struct UpdateArgs {
+    #[command(flatten)]
+    at: StreamName,
+    /// Maximum age of retained messages, for example 12h or 7d, or none
+    #[arg(long, value_name = "AGE", value_parser = age_limit)]
+    max_age: Option<u64>,
+    /// Maximum size of the stream, for example 10GiB
+    #[arg(long, value_name = "BYTES", value_parser = quantity::bytes)]
+    max_bytes: Option<u64>,
+    /// Maximum number of retained messages, or none
+    #[arg(long, value_name = "COUNT", value_parser = count_limit)]
+    max_messages: Option<u64>,
 }
 
 #[derive(Args)]
@@ -146,6 +172,15 @@ impl StreamArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         match self.command {
             StreamCommand::Create(args) => args.run().await,
+            StreamCommand::Update(args) => args.run().await,
+            StreamCommand::Redrive { at, limit } => {
+                let count = at.stream().await?.redrive(limit).await?;
+                match at.data.format() {
+                    Format::Json => print_line(json!({ "redriven": count }))?,
+                    Format::Table => print_line(format!("{count} dead letters moved back"))?,
+                }
+                Ok(Ended::Success)
+            }
             StreamCommand::SetSubjects { at, subjects, none: _ } => {
                 at.stream().await?.set_subjects(&subjects).await?;
                 Ok(Ended::Success)
@@ -155,7 +190,7 @@ impl StreamArgs {
             StreamCommand::Consume(args) => args.run().await,
             StreamCommand::Info { at } => {
                 let stream = at.stream().await?;
-                let info = stream.info().await?;
+                let info = stream.status().await?;
                 show(&at.shown(), &info, &stream.subjects(), at.text.encoding(), at.data.format())
             }
             StreamCommand::List { data, text } => {
@@ -209,6 +244,41 @@ impl CreateArgs {
             Format::Table => print_line(format!("created stream {}", self.at.shown()))?,
         }
         Ok(Ended::Success)
+    }
+}
+
+impl UpdateArgs {
+    async fn run(self) -> Result<Ended, Problem> {
+        let mut update = StreamUpdate::default();
+        update.max_age_ms = self.max_age;
+        update.max_bytes = self.max_bytes;
+        update.max_messages = self.max_messages;
+        if update == StreamUpdate::default() {
+            return Err(Problem::usage("give --max-age, --max-bytes or --max-messages"));
+        }
+        self.at.stream().await?.update(update).await?;
+        match self.at.data.format() {
+            Format::Json => print_line(json!({ "updated": self.at.shown() }))?,
+            Format::Table => print_line(format!("updated stream {}", self.at.shown()))?,
+        }
+        Ok(Ended::Success)
+    }
+}
+
+fn age_limit(text: &str) -> Result<u64, String> {
+    limit_or_none(text, quantity::duration(text).map(millis))
+}
+
+fn count_limit(text: &str) -> Result<u64, String> {
+    limit_or_none(text, text.parse().map_err(|_| "it is not a number".to_owned()))
+}
+
+/// A limit as [`StreamUpdate`] takes it: `none` is 0.
+fn limit_or_none(text: &str, parsed: Result<u64, String>) -> Result<u64, String> {
+    match parsed {
+        _ if text == "none" => Ok(0),
+        Ok(0) => Err("it must be greater than 0; none removes the limit".to_owned()),
+        parsed => parsed.map_err(|cause| format!("{cause}; none removes the limit")),
     }
 }
 
@@ -353,7 +423,8 @@ impl ReadArgs {
     }
 }
 
-fn info_json(info: &StreamInfo, subjects: &[String], encoding: Encoding) -> Value {
+fn info_json(status: &StreamStatus, subjects: &[String], encoding: Encoding) -> Value {
+    let info = &status.info;
     let consumer = |consumer: &atoll_client::ConsumerInfo| {
         let mut object = Map::new();
         encoding.put_json(&mut object, "name", &consumer.name);
@@ -383,7 +454,7 @@ fn info_json(info: &StreamInfo, subjects: &[String], encoding: Encoding) -> Valu
         "subjects": subjects,
         "first": info.first,
         "next": info.next,
-        "messages": info.next - info.first,
+        "messages": status.messages,
         "bytes": info.bytes,
         "oldest_ms": info.oldest.map(|at| at.0),
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
@@ -392,16 +463,16 @@ fn info_json(info: &StreamInfo, subjects: &[String], encoding: Encoding) -> Valu
 
 fn show(
     name: &str,
-    info: &StreamInfo,
+    status: &StreamStatus,
     subjects: &[String],
     encoding: Encoding,
     format: Format,
 ) -> Result<Ended, Problem> {
     if format == Format::Json {
-        print_line(info_json(info, subjects, encoding))?;
+        print_line(info_json(status, subjects, encoding))?;
         return Ok(Ended::Success);
     }
-    let count = info.next - info.first;
+    let (info, count) = (&status.info, status.messages);
     let kind = match info.options.retention {
         Retention::Work => "work stream",
         Retention::Limits => "stream",

@@ -125,7 +125,10 @@ async fn format_2_data_opens_and_upgrades() {
     cluster.start_all();
     cluster.ready().await;
     check_format_2_contents(&cluster);
+    let (code, said) = cluster.run(&["stream", "redrive", "jobs"]).await;
+    assert!(code == 3 && said.contains("need cluster format 3"), "{said}");
     upgrade(&cluster).await;
+    done(&cluster, &["stream", "update", "jobs", "--max-bytes=2GiB"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));
     cluster.start_all();
     cluster.ready().await;
