@@ -1,27 +1,32 @@
 //! `stream consume`: runs a command for each message of a consumer.
 //!
 //! The command reads the message from standard input. Exit code 0 acknowledges it; after any other
-//! exit, the message is redelivered with backoff. If this process is interrupted, it terminates the
-//! command and the message goes to another worker.
+//! exit, the message is redelivered with backoff. It is supervised like the command of a lock, with
+//! the message in place of the lock. A worker that stops keeps its messages until their commands
+//! have ended, and then gives them back.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_client::{Bytes, Code, Consumer, Delivery};
+use atoll_client::{Bytes, Code, Consumer, Delivery, LeaseState, MESSAGE_KEY_BYTES_MAX};
 use clap::Args;
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use rustix::process::Signal;
+use tokio::sync::{Semaphore, broadcast, watch};
+use tokio::task::{JoinError, JoinSet};
 
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
 use super::output::{Printer, note};
-use super::supervised_command::{interrupted, seconds};
+use super::supervised_command::{Group, Held, SupervisedCommand, seconds, signals};
 use crate::quantity;
+
+/// The longest grace period after a message was lost, with ordering by key. Another worker may get
+/// a message of that key after one second.
+const BY_KEY_GRACE_MAX: Duration = Duration::from_millis(500);
 
 /// `atoll stream consume`.
 #[derive(Args)]
@@ -41,7 +46,7 @@ pub(super) struct ConsumeArgs {
     /// Maximum number of messages in flight [default: 1 with a command, otherwise 16]
     #[arg(long, value_name = "COUNT")]
     prefetch: Option<u64>,
-    /// Acknowledgement timeout, after which a delivery counts as failed, for example 10m
+    /// Acknowledgement timeout, for example 10m: the command is ended and the delivery has failed
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     hold: Option<Duration>,
     /// Start offset of a new consumer [default: the start of a work stream, otherwise the end]
@@ -50,6 +55,13 @@ pub(super) struct ConsumeArgs {
     /// Seconds without a keepalive until this worker's messages are redelivered, at least 2
     #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
     ttl: f64,
+    /// Seconds between sending TERM and KILL to a command that lost its message (at most 0.5 with
+    /// --by-key), and that commands have to exit when the worker is stopped
+    #[arg(long, default_value_t = 5.0, value_name = "SECONDS")]
+    grace: f64,
+    /// Give the command this cluster, user and keyspace, for nested atoll commands
+    #[arg(long, requires = "command")]
+    pass_connection: bool,
     /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<u64>,
@@ -69,8 +81,9 @@ impl ConsumeArgs {
 
     async fn consume(&self, stream: &atoll_client::Stream) -> Result<Ended, Problem> {
         let mut consumer = stream.consumer(self.at.text.encoding().decode(&self.consumer)?);
-        let prefetch = if self.command.is_empty() { 16 } else { 1 };
-        consumer = consumer.prefetch(self.prefetch.unwrap_or(prefetch));
+        let prefetch = self.prefetch.unwrap_or(if self.command.is_empty() { 16 } else { 1 });
+        let grace = seconds("--grace", self.grace)?;
+        consumer = consumer.prefetch(prefetch);
         consumer = consumer.ttl(seconds("--ttl", self.ttl)?);
         if self.by_key {
             consumer = consumer.by_key();
@@ -85,41 +98,68 @@ impl ConsumeArgs {
             consumer = consumer.from(offset);
         }
         let mut worker = consumer.start().await?;
-        let ended = tokio::select! {
-            ended = self.work(&mut worker) => ended,
-            () = interrupted() => Ok(Ended::Success),
-        };
+        let runner = Arc::new(Runner {
+            stream: self.at.shown(),
+            command: self.command.clone(),
+            variables: self.at.data.variables().filter(|_| self.pass_connection).collect(),
+            grace,
+            slots: Semaphore::new(usize::try_from(prefetch).unwrap_or(1)),
+            signals: broadcast::Sender::new(8),
+            is_stopping: watch::Sender::new(false),
+        });
+        // Bounded by the prefetch limit, apart from commands that are being ended.
+        let mut tasks = JoinSet::new();
+        let mut ended = self.work(&mut worker, &runner, &mut tasks).await;
+        if ended.is_err() {
+            runner.stop(Signal::TERM);
+        }
+        while let Some(done) = tasks.join_next().await {
+            ended = ended.and(task_result(done));
+        }
         worker.close().await?;
-        ended
+        ended.map(|()| Ended::Success)
     }
 
-    async fn work(&self, worker: &mut Consumer) -> Result<Ended, Problem> {
+    /// Starts a task for each message until the limit, an error or a signal.
+    async fn work(
+        &self,
+        worker: &mut Consumer,
+        runner: &Arc<Runner>,
+        tasks: &mut JoinSet<Result<(), Problem>>,
+    ) -> Result<(), Problem> {
         let mut left = self.limit.unwrap_or(u64::MAX);
-        let runner = Arc::new(Runner { stream: self.at.shown(), command: self.command.clone() });
-        // Bounded by the prefetch limit.
-        let mut tasks: JoinSet<Result<(), Problem>> = JoinSet::new();
-        loop {
+        let mut received = signals();
+        let mut latest: BTreeMap<Exclusive, watch::Sender<()>> = BTreeMap::new();
+        while left > 0 || !tasks.is_empty() {
             tokio::select! {
-                Some(done) = tasks.join_next() => {
-                    done.map_err(|e| Problem::local("message processing", &e))??;
+                biased;
+                Ok(signal) = received.recv() => {
+                    if self.command.is_empty() || !matches!(signal, Signal::USR1 | Signal::USR2) {
+                        runner.stop(signal);
+                        break;
+                    }
+                    let _ = runner.signals.send(signal);
                 }
+                Some(done) = tasks.join_next() => task_result(done)?,
                 next = worker.next(), if left > 0 => {
                     let Some(delivery) = next.transpose()? else { break };
                     left -= 1;
+                    let runner = Arc::clone(runner);
                     if self.command.is_empty() {
                         // Print before spawning the task, to keep the order.
                         self.print(&delivery)?;
+                        tasks.spawn(async move { runner.settle(delivery, 0).await });
+                        continue;
                     }
-                    let runner = Arc::clone(&runner);
-                    tasks.spawn(async move { runner.process(delivery).await });
+                    let (sender, replaced) = watch::channel(());
+                    latest.retain(|_, task| !task.is_closed());
+                    let earlier = latest.insert(Exclusive::of(&delivery), sender);
+                    earlier.iter().for_each(|task| task.send_replace(()));
+                    tasks.spawn(async move { runner.process(delivery, earlier, replaced).await });
                 }
-                else => break,
             }
         }
-        while let Some(done) = tasks.join_next().await {
-            done.map_err(|e| Problem::local("message processing", &e))??;
-        }
-        Ok(Ended::Success)
+        Ok(())
     }
 
     fn print(&self, delivery: &Delivery) -> Result<(), Problem> {
@@ -130,20 +170,151 @@ impl ConsumeArgs {
     }
 }
 
+fn task_result(done: Result<Result<(), Problem>, JoinError>) -> Result<(), Problem> {
+    done.map_err(|e| Problem::local("message processing", &e))?
+}
+
+/// What only one command at a time may work on. A new delivery for it means that the earlier one is
+/// over.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Exclusive {
+    Key(Bytes),
+    Offset(u64),
+}
+
+impl Exclusive {
+    fn of(delivery: &Delivery) -> Self {
+        let message = delivery.message();
+        match delivery.is_by_key() {
+            true if message.key.is_empty() => Self::Key(message.subject.clone()),
+            true => Self::Key(message.key.clone()),
+            false => Self::Offset(message.offset),
+        }
+    }
+}
+
+impl Held for Delivery {
+    fn shown(&self) -> String {
+        format!("message {}", self.message().offset)
+    }
+
+    fn valid_for(&self) -> Duration {
+        self.valid_for()
+    }
+
+    async fn changed(&self, from: LeaseState) -> LeaseState {
+        self.changed(from).await
+    }
+}
+
 /// Runs the command for a delivery and reports the result to the stream.
 struct Runner {
     stream: String,
     /// If empty, messages are only acknowledged.
     command: Vec<OsString>,
+    /// The connection settings, if the command gets them.
+    variables: Vec<(&'static str, String)>,
+    grace: Duration,
+    /// One permit for each command that may run.
+    slots: Semaphore,
+    /// Signals for the running commands.
+    signals: broadcast::Sender<Signal>,
+    is_stopping: watch::Sender<bool>,
 }
 
 impl Runner {
-    async fn process(&self, delivery: Delivery) -> Result<(), Problem> {
-        let (stream, offset) = (&self.stream, delivery.message().offset);
-        let code = match self.command.split_first() {
-            None => 0,
-            Some((program, args)) => self.run_command(program, args, &delivery).await?,
+    fn stop(&self, signal: Signal) {
+        // In this order, so that an exit caused by the signal does not count as a result.
+        self.is_stopping.send_replace(true);
+        let _ = self.signals.send(signal);
+    }
+
+    /// Runs the command after the `earlier` task for the same [`Exclusive`] has ended its own.
+    /// `replaced` changes when a later task waits for this one.
+    async fn process(
+        &self,
+        delivery: Delivery,
+        earlier: Option<watch::Sender<()>>,
+        replaced: watch::Receiver<()>,
+    ) -> Result<(), Problem> {
+        if let Some(earlier) = earlier {
+            earlier.closed().await;
+        }
+        let slot = self.slots.acquire().await;
+        let code = self.run_command(&delivery, replaced).await?;
+        drop(slot);
+        match code {
+            Some(code) => return self.settle(delivery, code).await,
+            None if *self.is_stopping.borrow() => delivery.forget(),
+            // Dropping it counts the failure, unless the stream has done so.
+            None => drop(delivery),
+        }
+        Ok(())
+    }
+
+    /// Returns the exit code; `None` if the message was lost or the worker is stopping.
+    async fn run_command(
+        &self,
+        delivery: &Delivery,
+        mut replaced: watch::Receiver<()>,
+    ) -> Result<Option<u8>, Problem> {
+        let (mut signals, mut is_stopping) =
+            (self.signals.subscribe(), self.is_stopping.subscribe());
+        let is_lost = delivery.valid_for().is_zero() || replaced.borrow().has_changed();
+        let Some(command) = self.command(delivery).filter(|_| !is_lost && !*is_stopping.borrow())
+        else {
+            return Ok(None);
         };
+        let (group, grace) = match delivery.is_by_key() {
+            true => (Group::Own, self.grace.min(BY_KEY_GRACE_MAX)),
+            false => (Group::usual(), self.grace),
+        };
+        let input = delivery.message().body.clone();
+        let mut child = SupervisedCommand::start(command, group, Some(input))?;
+        let is_overdue = async {
+            drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
+            tokio::time::sleep(self.grace).await;
+        };
+        let code = tokio::select! {
+            code = child.supervise(delivery, &mut signals) => code?,
+            Ok(()) = replaced.changed() => None,
+            () = is_overdue => {
+                child.end(Duration::ZERO).await;
+                return Ok(None);
+            }
+        };
+        if code.is_some() && !*self.is_stopping.borrow() {
+            return Ok(code);
+        }
+        if code.is_none() {
+            let (stream, offset) = (&self.stream, delivery.message().offset);
+            note!(
+                "atoll: this worker no longer holds message {offset} of {stream}: ending its command"
+            );
+        }
+        child.end(grace).await;
+        Ok(None)
+    }
+
+    fn command(&self, delivery: &Delivery) -> Option<Command> {
+        let (message, (program, args)) = (delivery.message(), self.command.split_first()?);
+        let mut command = Command::new(program);
+        command.args(args).envs(self.variables.iter().cloned());
+        command.env("ATOLL_STREAM", &self.stream);
+        command.env("ATOLL_OFFSET", message.offset.to_string());
+        command.env("ATOLL_FAILURES", delivery.failures().to_string());
+        for (name, value) in [("ATOLL_SUBJECT", &message.subject), ("ATOLL_KEY", &message.key)] {
+            // Such a value would keep the command from starting.
+            match value.contains(&0) || value.len() > MESSAGE_KEY_BYTES_MAX {
+                true => command.env_remove(name),
+                false => command.env(name, OsStr::from_bytes(value)),
+            };
+        }
+        Some(command)
+    }
+
+    async fn settle(&self, delivery: Delivery, code: u8) -> Result<(), Problem> {
+        let (stream, offset) = (&self.stream, delivery.message().offset);
         let settled = match code {
             0 => delivery.ack().await,
             code => {
@@ -157,75 +328,6 @@ impl Runner {
                 Ok(())
             }
             other => Ok(other?),
-        }
-    }
-
-    async fn run_command(
-        &self,
-        program: &OsString,
-        args: &[OsString],
-        delivery: &Delivery,
-    ) -> Result<i32, Problem> {
-        let message = delivery.message();
-        let shown = program.to_string_lossy();
-        let mut command = Command::new(program);
-        command.args(args).stdin(Stdio::piped());
-        command.env("ATOLL_STREAM", &self.stream);
-        command.env("ATOLL_OFFSET", message.offset.to_string());
-        command.env("ATOLL_FAILURES", delivery.failures().to_string());
-        for (name, value) in [("ATOLL_SUBJECT", &message.subject), ("ATOLL_KEY", &message.key)] {
-            // Environment variables cannot contain NUL.
-            match value.contains(&0) {
-                true => command.env_remove(name),
-                false => command.env(name, OsStr::from_bytes(value)),
-            };
-        }
-        let started = Running::start(command, message.body.clone());
-        let mut running = started.map_err(|e| Problem::local(format!("start of {shown}"), &e))?;
-        let status = running.status().await;
-        let status = status.map_err(|e| Problem::local(format!("waiting for {shown}"), &e))?;
-        Ok(status.code().unwrap_or(255))
-    }
-}
-
-/// A running child process. Dropping it sends `TERM` unless it has exited.
-struct Running {
-    pid: Pid,
-    ended: Option<oneshot::Receiver<std::io::Result<ExitStatus>>>,
-}
-
-impl Running {
-    fn start(mut command: Command, input: Bytes) -> std::io::Result<Self> {
-        let mut child = command.spawn()?;
-        let pid = Pid::from_child(&child);
-        let (sender, ended) = oneshot::channel();
-        let stdin = child.stdin.take();
-        std::thread::spawn(move || {
-            if let Some(mut stdin) = stdin {
-                // The command may exit without reading its input.
-                let _ = stdin.write_all(&input);
-            }
-            let _ = sender.send(child.wait());
-        });
-        Ok(Self { pid, ended: Some(ended) })
-    }
-
-    async fn status(&mut self) -> std::io::Result<ExitStatus> {
-        let Some(ended) = &mut self.ended else {
-            return Err(std::io::Error::other("the command already exited"));
-        };
-        let status = ended.await;
-        self.ended = None;
-        status.unwrap_or_else(|_| Err(std::io::Error::other("the exit status was lost")))
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        if self.ended.is_some()
-            && let Err(error) = kill_process(self.pid, Signal::TERM)
-        {
-            tracing::debug!(%error, "the command has ended");
         }
     }
 }

@@ -1,22 +1,23 @@
-//! Runs a child process while a lock, permits or leadership are held.
+//! Runs a child process while a lock, permits or leadership are held, or a message is.
 //!
 //! `TERM`, `HUP`, `USR1` and `USR2` are forwarded to the child's process group, as are `INT` and
-//! `QUIT` unless a terminal already delivers them. If the lock is lost, the group gets `TERM`, then
-//! `KILL` after a grace period. On a terminal the child stays in this process's group, so that
-//! input and job control work; signals then reach only the child, not its descendants.
+//! `QUIT` unless a terminal already delivers them. If what was held is lost, the group gets
+//! `TERM`, then `KILL` after a grace period. On a terminal the child may stay in this process's
+//! group, so that input and job control work; signals then reach only the child, not its
+//! descendants.
 
 use std::ffi::OsStr;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use atoll_client::{HeldLock, LeaseState, Mode};
+use atoll_client::{Bytes, HeldLock, LeaseState, Mode};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{broadcast, oneshot};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
@@ -56,7 +57,15 @@ impl SupervisedCommandArgs {
                 let mut command = Command::new(program);
                 command.args(args);
                 set_environment(&mut command, &held, data);
-                SupervisedCommand::start(command, grace)?.supervise(&held).await?
+                let mut received = signals();
+                let mut child = SupervisedCommand::start(command, Group::usual(), None)?;
+                match child.supervise(&held, &mut received).await? {
+                    Some(code) => Ended::Command(code),
+                    None => {
+                        child.end(grace).await;
+                        Ended::Lost
+                    }
+                }
             }
             None => tokio::select! {
                 () = held.lost() => Ended::Lost,
@@ -108,15 +117,15 @@ pub(crate) async fn interrupted() {
 }
 
 /// Installs signal handlers and yields the received signals.
-fn signals() -> mpsc::Receiver<Signal> {
-    let (sender, received) = mpsc::channel(8);
+pub(crate) fn signals() -> broadcast::Receiver<Signal> {
+    let (sender, received) = broadcast::channel(8);
     let all = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
     for one in all {
         let Ok(mut stream) = signal(SignalKind::from_raw(one.as_raw())) else { continue };
         let sender = sender.clone();
         tokio::spawn(async move {
             while stream.recv().await.is_some() {
-                if sender.send(one).await.is_err() {
+                if sender.send(one).is_err() {
                     return;
                 }
             }
@@ -125,48 +134,104 @@ fn signals() -> mpsc::Receiver<Signal> {
     received
 }
 
+/// What a command runs under: a lock or a message.
+pub(crate) trait Held {
+    /// Its name in messages.
+    fn shown(&self) -> String;
+    /// As [`HeldLock::valid_for`].
+    fn valid_for(&self) -> Duration;
+    /// As [`HeldLock::changed`].
+    fn changed(&self, from: LeaseState) -> impl Future<Output = LeaseState> + Send;
+}
+
+impl Held for HeldLock {
+    fn shown(&self) -> String {
+        shown(self)
+    }
+
+    fn valid_for(&self) -> Duration {
+        self.valid_for()
+    }
+
+    async fn changed(&self, from: LeaseState) -> LeaseState {
+        self.changed(from).await
+    }
+}
+
+/// The process group of a child.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Group {
+    /// Its own, so that signals reach its descendants.
+    Own,
+    /// That of this process, so that it can use the terminal.
+    Foreground,
+}
+
+impl Group {
+    pub(crate) fn usual() -> Self {
+        if std::io::stdin().is_terminal() { Self::Foreground } else { Self::Own }
+    }
+}
+
 /// A running child process.
-struct SupervisedCommand {
+pub(crate) struct SupervisedCommand {
     pid: Pid,
-    has_terminal: bool,
-    grace: Duration,
+    group: Group,
     ended: oneshot::Receiver<std::io::Result<ExitStatus>>,
 }
 
 impl SupervisedCommand {
-    fn start(mut command: Command, grace: Duration) -> Result<Self, Problem> {
+    /// Without `input`, the child inherits standard input.
+    pub(crate) fn start(
+        mut command: Command,
+        group: Group,
+        input: Option<Bytes>,
+    ) -> Result<Self, Problem> {
         let program = command.get_program().to_string_lossy().into_owned();
-        let has_terminal = std::io::stdin().is_terminal();
-        if !has_terminal {
+        if group == Group::Own {
             command.process_group(0);
         }
-        let mut child: Child =
+        if input.is_some() {
+            command.stdin(Stdio::piped());
+        }
+        let mut child =
             command.spawn().map_err(|e| Problem::local(format!("start of {program}"), &e))?;
         let pid = Pid::from_child(&child);
+        if let Some((mut stdin, input)) = child.stdin.take().zip(input) {
+            // The command may exit without reading its input, and a descendant keep the pipe open.
+            std::thread::spawn(move || drop(stdin.write_all(&input)));
+        }
         let (sender, ended) = oneshot::channel();
         std::thread::spawn(move || drop(sender.send(child.wait())));
-        Ok(Self { pid, has_terminal, grace, ended })
+        Ok(Self { pid, group, ended })
     }
 
     fn send(&self, signal: Signal) {
-        let sent = match self.has_terminal {
-            true => kill_process(self.pid, signal),
-            false => kill_process_group(self.pid, signal),
+        let sent = match self.group {
+            Group::Foreground => kill_process(self.pid, signal),
+            Group::Own => kill_process_group(self.pid, signal),
         };
         if let Err(error) = sent {
             tracing::debug!(%error, "the command has ended");
         }
     }
 
-    async fn supervise(mut self, held: &HeldLock) -> Result<Ended, Problem> {
-        let mut received = signals();
+    /// Forwards signals until the child exits, and returns its exit code. Returns `None` as soon as
+    /// `held` is lost; the caller must then call [`SupervisedCommand::end`].
+    ///
+    /// Cancel safe: yes.
+    pub(crate) async fn supervise(
+        &mut self,
+        held: &impl Held,
+        signals: &mut broadcast::Receiver<Signal>,
+    ) -> Result<Option<u8>, Problem> {
         let mut state = LeaseState::Held;
         loop {
             tokio::select! {
-                ended = &mut self.ended => return code(ended),
-                Some(signal) = received.recv() => {
-                    let by_tty = matches!(signal, Signal::INT | Signal::QUIT) && self.has_terminal;
-                    if !by_tty {
+                ended = &mut self.ended => return code(ended).map(Some),
+                Ok(signal) = signals.recv() => {
+                    let by_tty = matches!(signal, Signal::INT | Signal::QUIT);
+                    if !by_tty || self.group == Group::Own {
                         self.send(signal);
                     }
                 }
@@ -177,39 +242,42 @@ impl SupervisedCommand {
                         LeaseState::Suspended => note!(
                             "atoll: the cluster is not responding; {} remains held for another \
                              {:.1} s",
-                            shown(held),
+                            held.shown(),
                             held.valid_for().as_secs_f64()
                         ),
-                        LeaseState::Lost => return self.end().await,
+                        LeaseState::Lost => return Ok(None),
                     }
                 }
             }
         }
     }
 
-    /// Terminates the child after the lock was lost.
-    async fn end(mut self) -> Result<Ended, Problem> {
-        self.send(Signal::TERM);
-        if tokio::time::timeout(self.grace, &mut self.ended).await.is_err() {
-            self.send(Signal::KILL);
-            let _ = self.ended.await;
-        } else if !self.has_terminal {
+    /// Ends the child and its descendants: with `TERM`, and after `grace` with `KILL`.
+    pub(crate) async fn end(mut self, grace: Duration) {
+        if !self.ended.is_terminated() {
+            self.send(Signal::TERM);
+            if tokio::time::timeout(grace, &mut self.ended).await.is_err() {
+                self.send(Signal::KILL);
+                let _ = self.ended.await;
+                return;
+            }
+        }
+        if self.group == Group::Own {
             // Kill its remaining descendants.
             self.send(Signal::KILL);
         }
-        Ok(Ended::Lost)
     }
 }
 
 /// The exit code, or 128 plus the signal number, as in shells.
 fn code(
     ended: Result<std::io::Result<ExitStatus>, oneshot::error::RecvError>,
-) -> Result<Ended, Problem> {
+) -> Result<u8, Problem> {
     let status = match ended {
         Ok(Ok(status)) => status,
         Ok(Err(error)) => return Err(Problem::local("waiting for the command", &error)),
         Err(error) => return Err(Problem::local("waiting for the command", &error)),
     };
     let signal = status.signal().map_or(255, |signal| 128 + signal);
-    Ok(Ended::Command(u8::try_from(status.code().unwrap_or(signal)).unwrap_or(255)))
+    Ok(u8::try_from(status.code().unwrap_or(signal)).unwrap_or(255))
 }

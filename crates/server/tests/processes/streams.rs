@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, Process, Turn, eventually, http_get};
+use crate::harness::{Cluster, Process, Signal, Turn, done, eventually, http_get};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -110,9 +110,6 @@ async fn subjects_and_delays_survive_a_restart() {
     let said = run(&cluster, 0, "request jobs.mail now --timeout 30").await;
     assert!(said.contains(r#"{"stream":"jobs","seq":2}"#), "{said}");
     run(&cluster, 0, "stream publish jobs soon --delay 1s").await;
-    assert_eq!(run(&cluster, 0, "stream consume jobs --as mailer -n 2").await, "now\nsoon\n");
-    let said = run(&cluster, 0, "stream info jobs -o json").await;
-    assert!(said.contains(r#""delayed":1"#) && said.contains(r#"["jobs.>","other"]"#), "{said}");
     for (time, expected) in
         [("2001-01-01T00:00:00Z", "tomorrow\nnow\nsoon\n"), ("2999-01-01T00:00:00+02:00", "")]
     {
@@ -121,6 +118,119 @@ async fn subjects_and_delays_survive_a_restart() {
             expected
         );
     }
+    assert_eq!(run(&cluster, 0, "stream consume jobs --as mailer -n 2").await, "now\nsoon\n");
+    let said = run(&cluster, 0, "stream info jobs -o json").await;
+    assert!(said.contains(r#""delayed":1"#) && said.contains(r#"["jobs.>","other"]"#), "{said}");
     run(&cluster, 0, "stream set-subjects jobs --none").await;
     assert!(run(&cluster, 1, "request jobs.mail now").await.contains("no responders"));
+}
+
+/// Logs its start and `TERM`, and runs on until the cluster's folder is gone. So does its child,
+/// which keeps adding the command's process id to the file `alive`.
+const STUBBORN: &str = "trap 'echo TERM >> log' TERM; echo $ATOLL_OFFSET >> log
+    (trap '' TERM; while test -e log; do echo $$ >> alive; sleep 0.05; done) &
+    while test -e log; do sleep 0.05; done";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_of_one_key_never_overlap() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let mut shell = Shell { cluster: &cluster, number: 0 };
+    let file =
+        |name: &str| std::fs::read_to_string(cluster.folder().join(name)).unwrap_or_default();
+    shell.run(0, &["stream", "create", "jobs", "--work"]).await;
+    for body in ["slow", "next"] {
+        shell.run(0, &["stream", "publish", "jobs", body, "--key", "account"]).await;
+    }
+    let consume = "stream consume jobs --as w --by-key --hold 2s --tries 1 --grace 1 -- sh -c";
+    let consume: Vec<&str> = consume.split(' ').chain([STUBBORN]).collect();
+    let mut workers = [shell.start(&consume), shell.start(&consume)];
+    let dead = cluster.client(LONG).await.stream("jobs.dead");
+    eventually("both messages have timed out", LONG, async || match dead.status().await {
+        Ok(status) if status.messages == 2 => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    for worker in &mut workers {
+        worker.send(Signal::Terminate);
+        assert_eq!(worker.exit_code(LONG).await, 0, "{}", worker.said());
+    }
+    assert!(file("log").starts_with("1\nTERM\n2\n"), "{}", file("log"));
+    let alive = file("alive");
+    let mut turns: Vec<&str> = alive.lines().collect();
+    turns.dedup();
+    assert_eq!(turns.len(), 2, "the children took turns: {turns:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_worker_ends_its_command_before_it_gives_the_message_back() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let mut shell = Shell { cluster: &cluster, number: 0 };
+    let file =
+        |name: &str| std::fs::read_to_string(cluster.folder().join(name)).unwrap_or_default();
+    shell.run(0, &["stream", "create", "jobs", "--work"]).await;
+    shell.run(0, &["stream", "publish", "jobs", "slow"]).await;
+    let consume = ["stream", "consume", "jobs", "--as", "w"];
+    let mut stopped =
+        shell.start(&[&consume[..], &["--grace=1", "--", "sh", "-c", STUBBORN]].concat());
+    eventually("the command runs", LONG, async || match file("alive").is_empty() {
+        true => Err("not yet".to_owned()),
+        false => Ok(()),
+    })
+    .await;
+    let script = "echo next $ATOLL_FAILURES $ATOLL_KEYSPACE >> alive";
+    let flags = ["-n", "1", "--pass-connection", "--", "sh", "-c", script];
+    let mut next = shell.start(&[&consume[..], &flags].concat());
+    stopped.send(Signal::Terminate);
+    assert_eq!((stopped.exit_code(LONG).await, next.exit_code(LONG).await), (0, 0));
+    assert!(file("log").starts_with("1\nTERM\n"), "{}", file("log"));
+    assert!(file("alive").ends_with("next 0 default\n"), "{}", file("alive"));
+
+    let key = "k".repeat(128_001);
+    let said = shell.run(3, &["stream", "publish", "jobs", "x", "--key", &key]).await;
+    assert!(said.contains("message key has 128001 bytes, limit is 128000"), "{said}");
+    let longest = ["--key", &key[1..], "--subject", &key[1..]];
+    shell.run(0, &[&["stream", "publish", "jobs", "x"][..], &longest].concat()).await;
+    let flags = ["-n", "1", "--", "sh", "-c", "echo ${#ATOLL_KEY} ${#ATOLL_SUBJECT}"];
+    assert_eq!(shell.run(0, &[&consume[..], &flags].concat()).await, "128000 128000\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
+    let _turn = Turn::among_others();
+    let (source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
+    let mut shell = Shell { cluster: &source, number: 0 };
+    let path = source.folder().join("backup").display().to_string();
+    for (line, code, text) in [
+        ("create jobs --work --max-messages 2", 0, ""),
+        ("publish jobs reminder --delay 30d", 0, ""),
+        ("publish jobs bad", 0, ""),
+        ("publish jobs good", 4, "is full: 2 messages, limit 2"),
+        ("update jobs", 2, "give --max-age"),
+        ("update jobs --max-messages 0", 2, "none removes the limit"),
+        ("update jobs --max-age 1h", 2, "it has no max age"),
+        ("update jobs --max-messages 3", 0, "updated stream jobs"),
+        ("publish jobs good", 0, "offset 3"),
+        ("consume jobs --as a --tries 1 -n 2 -- grep -q good", 0, "message 2 of jobs failed"),
+        ("info jobs", 0, "1 messages"),
+        ("consume jobs --as b -n 0", 0, ""),
+        ("update jobs.dead --max-bytes 1MiB", 0, ""),
+        ("redrive jobs", 0, "1 dead letters moved back"),
+        ("redrive jobs.dead -o json", 0, r#"{"redriven":0}"#),
+        ("redrive other", 1, "stream other not found"),
+    ] {
+        let args: Vec<&str> = ["stream"].into_iter().chain(line.split(' ')).collect();
+        let said = shell.run(code, &args).await;
+        assert!(said.contains(text), "{line}: {said}");
+    }
+    done(&source, &["backup", "create", &path]).await;
+    done(&target, &["backup", "restore", &path]).await;
+    assert_eq!(done(&target, &["stream", "publish", "jobs", "last"]).await, "offset 5\n");
+    let said = done(&target, &["stream", "info", "jobs", "-o", "json"]).await;
+    assert!(said.contains(r#""messages":3"#) && said.contains(r#""max_messages":3"#), "{said}");
+    for (consumer, count, bodies) in [("b", "1", "last\n"), ("a", "2", "bad\nlast\n")] {
+        let consume = ["stream", "consume", "jobs", "--as", consumer, "-n", count];
+        assert_eq!(done(&target, &consume).await, bodies);
+    }
 }
