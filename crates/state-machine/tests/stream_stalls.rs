@@ -273,3 +273,31 @@ fn redrive_moves_what_fits_to_the_consumer_that_failed() {
     let page = state_machine.messages(engine, (&JOBS, None), 0, (1, 1)).unwrap();
     assert_eq!(page.messages[0].headers, [("atoll-redriven-for".into(), "a".into())]);
 }
+
+#[test]
+fn redrive_loses_nothing_and_takes_nothing_from_a_worker() {
+    let mut shard = Shard::new(Retention::Limits);
+    shard.join("a", 9);
+    shard.publish("", 0, 4).unwrap();
+    shard.settle_all("a", nak);
+    shard.update(|update| update.max_messages = Some(3)).unwrap();
+    assert_eq!((shard.redrive(9), shard.redrive(9)), (Ok(vec![5, 6, 7]), Err(Code::Overloaded)));
+    assert_eq!(shard.held("a"), [5, 6, 7]);
+    shard.settle_all("a", StreamOp::Ack);
+
+    let (stream, consumer, worker) = (Bytes::from("jobs.dead"), Bytes::from("d"), WORKER);
+    let (prefetch, from, by_key, tries, hold_ms) = (1, None, false, None, None);
+    let join = JoinOp { stream, consumer, worker, prefetch, from, by_key, tries, hold_ms };
+    shard.run(StreamOp::Join(join.clone())).unwrap();
+    assert_eq!(shard.redrive(9), Err(Code::PreconditionFailed));
+    shard.run(StreamOp::Leave { stream: join.stream, consumer: join.consumer, worker }).unwrap();
+
+    shard.join("b", 9);
+    shard.run(StreamOp::Leave { stream: JOBS, consumer: "b".into(), worker }).unwrap();
+    let headers = vec![("atoll-redriven-for".into(), "a".into())];
+    let messages = vec![NewMessage { headers, ..NewMessage::default() }];
+    shard.run(StreamOp::Publish { stream: JOBS, messages }).unwrap();
+    assert_eq!(shard.redrive(9), Ok(vec![9]));
+    shard.join("b", 9);
+    assert_eq!((shard.held("a"), shard.held("b")), (vec![8, 9], vec![8]));
+}

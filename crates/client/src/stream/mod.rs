@@ -131,9 +131,9 @@ impl Stream {
     /// ```
     ///
     /// # Errors
-    /// `NotFound` if the stream does not exist, `Overloaded` when a work stream is full,
-    /// `PreconditionFailed` before cluster format 3; otherwise as [`Keyspace::put`]. The message
-    /// says how many were moved before.
+    /// `NotFound` if the stream does not exist, `Overloaded` when it is full, `PreconditionFailed`
+    /// when a worker has the next dead letter or before cluster format 3; otherwise as
+    /// [`Keyspace::put`]. The message says how many were moved before.
     pub async fn redrive(&self, limit: Option<u64>) -> Result<u64, Failure> {
         let before = match self.keyspace.stream(dead_letters_of(&self.home())).info().await {
             Ok(dead) => dead.next,

@@ -1,17 +1,22 @@
 //! Moves messages to the dead-letter stream, and back.
 
-use atoll_base::injected_bug;
+use std::borrow::Cow;
+
+use atoll_base::{Code, injected_bug};
 use bytes::Bytes;
 
 use super::clean::remove_messages;
+use super::consumer::State;
 use super::publish::{Encoded, check_space};
+use super::state::StreamState;
 use super::stored::{decode, next_message, read_message};
-use super::table::StreamTable;
+use super::table::{StreamTable, full, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use crate::counters::StreamRules;
 use crate::error::MachineError;
-use crate::kv::Stop;
+use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream_op::{Appended, Header, Message, NewMessage, dead_letters_of};
+use crate::stream_op::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
 
 /// Messages that one entry moves to dead-letter streams.
 const MOVED_PER_ENTRY: usize = 64;
@@ -29,6 +34,20 @@ pub(super) fn redriven_for(headers: &[Header]) -> Option<&Bytes> {
     headers.last().filter(|(name, _)| name == REDRIVEN_HEADER).map(|(_, consumer)| consumer)
 }
 
+/// A published message without the header of a redrive, which it may have from another stream.
+pub(super) fn for_all_consumers<'m>(
+    message: &'m NewMessage,
+    step: &Step<'_, '_>,
+) -> Cow<'m, NewMessage> {
+    let mut message = Cow::Borrowed(message);
+    if step.counters.stream_rules == StreamRules::Format3
+        && redriven_for(&message.headers).is_some()
+    {
+        message.to_mut().headers.retain(|(name, _)| name != REDRIVEN_HEADER);
+    }
+    message
+}
+
 impl StreamTable {
     /// Moves dead letters below the offset `before` to the end of their stream (STREAM-9).
     pub(super) fn redrive(
@@ -40,6 +59,7 @@ impl StreamTable {
         let (stream, dead) = (self.live(name)?, dead_letters_of(name));
         let Ok(letters) = self.live(&dead) else { return Ok(Vec::new()) };
         let (mut from, mut bytes, mut records) = (letters.first, 0, Vec::new());
+        let mut evicted = Evicted::default();
         while (records.len() as u64) < limit.min(MESSAGES_PER_PUBLISH_MAX)
             && bytes < PUBLISH_BYTES_MAX
             && let Some((offset, stored)) = next_message(step.scope, &*step.overlay, &dead, from)?
@@ -48,10 +68,14 @@ impl StreamTable {
             let message = redriven(decode(step.scope, offset, stored)?.0);
             let record = Encoded::new(&message, stream.next_stamp(step), step.clock);
             (from, bytes) = (offset + 1, bytes + record.bytes.len() as u64);
-            match check_space(name, stream, (records.len() as u64 + 1, bytes)) {
+            let more = (records.len() as u64 + 1, bytes);
+            let fits = check_unused(&dead, letters, offset)
+                .and_then(|()| check_space(name, stream, more))
+                .and_then(|()| evicted.make_room(name, stream, more, step));
+            match fits {
                 Ok(()) => records.push(record),
-                Err(refusal) if records.is_empty() => return Err(refusal),
-                Err(_) => break,
+                Err(Stop::Refused(_)) if !records.is_empty() => break,
+                Err(stop) => return Err(stop),
             }
         }
         let mut count = records.len() as u64;
@@ -118,6 +142,62 @@ impl StreamTable {
             let offset = *found.spent().first()?;
             Some((consumer.clone(), offset, found.open().get(&offset)?.failures))
         })
+    }
+}
+
+/// Refuses to redrive a letter that consumers of the dead-letter stream have, or have settled.
+fn check_unused(name: &Bytes, letters: &StreamState, offset: u64) -> Result<(), Stop> {
+    let consumers = &letters.consumers;
+    for (consumer, found) in consumers {
+        if found.open().get(&offset).is_some_and(|open| matches!(open.state, State::Held { .. })) {
+            let (name, consumer) = (text(name), text(consumer));
+            let text = format!("a worker of consumer {consumer} has message {offset} of {name}");
+            return refuse(Code::PreconditionFailed, text);
+        }
+    }
+    if !consumers.is_empty() && consumers.values().all(|found| found.has_settled(offset)) {
+        return Err(full(format!("{} is removing acknowledged messages: try again", text(name))));
+    }
+    Ok(())
+}
+
+/// The oldest messages that a stream with limits will remove because of a redrive.
+#[derive(Default)]
+struct Evicted {
+    count: u64,
+    bytes: u64,
+}
+
+impl Evicted {
+    /// Makes room for `more` messages of `bytes` in all. Refuses if that would remove a message
+    /// that is not settled, such as one that was just redriven.
+    fn make_room(
+        &mut self,
+        name: &Bytes,
+        stream: &StreamState,
+        (more, bytes): (u64, u64),
+        step: &Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let (options, floor) = (stream.options, stream.floor().unwrap_or(stream.first));
+        let is_over = |count: u64, bytes: u64| {
+            bytes > options.max_bytes || options.max_messages.is_some_and(|max| count > max)
+        };
+        while options.retention == Retention::Limits
+            && is_over(stream.count() + more - self.count, stream.bytes + bytes - self.bytes)
+        {
+            let offset = stream.first + self.count;
+            // A stream that is over its limits already is left to the cleanup.
+            if offset >= floor || is_over(stream.count(), stream.bytes) {
+                let name = text(name);
+                return Err(full(format!(
+                    "stream {name} is full: more would remove message {offset} before it is \
+                     acknowledged"
+                )));
+            }
+            self.bytes += read_message(step.scope, &*step.overlay, name, offset)?.len() as u64;
+            self.count += 1;
+        }
+        Ok(())
     }
 }
 

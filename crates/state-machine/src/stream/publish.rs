@@ -6,6 +6,7 @@ use atoll_base::{Code, Failure, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::dead_letters::for_all_consumers;
 use super::record;
 use super::state::StreamState;
 use super::table::{StreamTable, full, text};
@@ -77,7 +78,7 @@ impl StreamTable {
                 fresh.insert(id, next);
             }
             appended.push(Appended { offset: next, duplicate: false });
-            records.push(Encoded::new(message, stamp, clock));
+            records.push(Encoded::new(&for_all_consumers(message, step), stamp, clock));
             next += 1;
         }
         let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();

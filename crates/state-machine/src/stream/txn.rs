@@ -9,6 +9,7 @@ use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
 use super::consumer::State;
+use super::dead_letters::for_all_consumers;
 use super::publish::Encoded;
 use super::table::{StreamTable, check_length};
 use crate::apply::ApplyBatch;
@@ -81,7 +82,8 @@ impl ApplyBatch<'_> {
             match one {
                 TxnStep::Stream(StreamStep::Publish { stream, message }) => {
                     let stamp = streams.live(&stream).map_or(step.clock, |it| it.next_stamp(&step));
-                    let stored = Encoded::new(&message, stamp, step.clock);
+                    let stored =
+                        Encoded::new(&for_all_consumers(&message, &step), stamp, step.clock);
                     let appended = streams.append(&stream, stored, &mut step);
                     appended.map_err(|e| step.scope.inconsistent(format!("late refusal: {e}")))?;
                     streams.deliver_all(&stream, &mut step)?;
