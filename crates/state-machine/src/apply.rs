@@ -106,6 +106,7 @@ impl<'a> ApplyBatch<'a> {
         }
         self.term = entry.term;
         self.skip_lost_numbers();
+        self.streams.begin_entry();
         match entry.kind {
             EntryKind::Commands => {
                 let unreadable = |source| MachineError::Entry { shard, index: entry.index, source };

@@ -86,6 +86,11 @@ impl StreamTable {
         self.streams.is_empty()
     }
 
+    /// Renews the budget of consumers.
+    pub(crate) fn begin_entry(&mut self) {
+        self.passed = 0;
+    }
+
     /// Runs the cleanup at the end of an entry.
     pub(crate) fn clean(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
         if self.is_empty() {

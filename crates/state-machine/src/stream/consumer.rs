@@ -14,8 +14,9 @@ use crate::stream_op::{ConsumerInfo, Message, Worker};
 /// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
-/// Steps of the cursor in one call, by the rules of format 3. The cleanup continues after them.
-const TAKEN_AT_ONCE: usize = 2 * OPEN_MAX;
+/// Messages that all consumers pass in one entry without a delivery, by the rules of format 3.
+/// Beyond that, each call passes one. The cleanup continues after them.
+const PASSED_PER_ENTRY: usize = 2 * OPEN_MAX;
 
 /// The state of an open message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -382,22 +383,20 @@ impl Consumer {
 
     /// Assigns deliverable messages to workers below their prefetch limit (STREAM-6). `end` is the
     /// stream's next offset, `take` opens the message at an offset, `fence` is the last fencing
-    /// token.
+    /// token, `passed` counts against [`PASSED_PER_ENTRY`].
     pub(super) fn deliver<E>(
         &mut self,
         (end, rules): (u64, StreamRules),
-        fence: &mut u64,
+        (fence, passed): (&mut u64, &mut usize),
         mut take: impl FnMut(u64) -> Result<Taken, E>,
     ) -> Result<Vec<Given>, E> {
-        let (mut given, mut taken) = (Vec::new(), 0);
+        let mut given = Vec::new();
         // Pick the worker with the fewest messages; on a tie, the one that joined first.
         while let Some((_, place)) = self.free.first().copied() {
             let Some(offset) = self.deliverable.first().copied() else {
-                let is_enough = rules == StreamRules::Format3 && taken >= TAKEN_AT_ONCE;
-                if is_enough || !self.can_take(end, rules) {
+                if !self.can_take(end, rules) {
                     break;
                 }
-                taken += 1;
                 let offset = self.cursor;
                 match take(offset)? {
                     Taken::SkipTo(next) => self.cursor = next,
@@ -405,6 +404,12 @@ impl Consumer {
                         self.cursor += 1;
                         self.changed_open.insert(offset);
                         self.insert(offset, open);
+                    }
+                }
+                if rules == StreamRules::Format3 && self.deliverable.is_empty() {
+                    *passed += 1;
+                    if *passed >= PASSED_PER_ENTRY {
+                        break;
                     }
                 }
                 continue;

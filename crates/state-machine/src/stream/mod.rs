@@ -86,7 +86,7 @@ pub const OPEN_MAX: usize = 1024;
 pub const DELAYED_MAX: usize = 50_000;
 /// Open messages of one consumer that wait for an earlier one of their key. They don't count
 /// against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one is settled.
-pub const BLOCKED_MAX: usize = 250_000;
+pub const BLOCKED_MAX: usize = 100_000;
 /// The longest delay of a message, milliseconds: a year.
 pub const DELAY_MS_MAX: u64 = 365 * 24 * 3_600_000;
 /// Tries per message, unless the consumer sets another number.

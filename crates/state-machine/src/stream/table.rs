@@ -32,6 +32,8 @@ pub(crate) struct StreamTable {
     pub(super) gone: Vec<Vec<u8>>,
     /// Messages that the entry appended or settled.
     pub(super) handled: u64,
+    /// Messages that consumers passed in the entry without a delivery.
+    pub(super) passed: usize,
     /// A superset of the streams with work for the cleanup.
     pub(super) removable: BTreeSet<Bytes>,
     /// A superset of the streams with spent messages.

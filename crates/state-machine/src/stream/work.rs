@@ -326,7 +326,8 @@ impl StreamTable {
             }
             Ok::<_, MachineError>(Taken::Open(Open::new(&message, by_key, delay.start(now, rules))))
         };
-        let given = found.deliver((end, rules), &mut step.counters.fence, take)?;
+        let given =
+            found.deliver((end, rules), (&mut step.counters.fence, &mut self.passed), take)?;
         let has_skipped = cursor < added.gaps_end.max(added.redriven_end);
         if rules == StreamRules::Format3 && (has_skipped || found.wants_more(end, rules)) {
             self.removable.insert(name.clone());
