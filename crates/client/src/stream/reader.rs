@@ -159,11 +159,10 @@ impl MessageReader {
         let query = StreamQuery::Messages(self.query.clone());
         match self.stream.query_until(query, deadline).await {
             Ok(StreamQueryResponse::Messages { page, resume }) => {
-                let from = match self.query.from {
-                    ReadFrom::Offset(from @ 1..) => from,
-                    _ => page.messages.first().map_or(resume, |message| message.offset),
-                };
-                self.skipped += resume.saturating_sub(from + page.messages.len() as u64);
+                // Gaps in a work stream are not counted: those messages were acknowledged.
+                if let ReadFrom::Offset(from @ 1..) = self.query.from {
+                    self.skipped += page.first.saturating_sub(from);
+                }
                 self.query.birth = Some(page.birth);
                 self.query.from = ReadFrom::Offset(resume);
                 Ok(Some((page, resume)))
