@@ -21,12 +21,12 @@ use tokio::task::{JoinError, JoinSet};
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
 use super::output::{Printer, note};
-use super::supervised_command::{Group, Held, SupervisedCommand, seconds, signals};
+use super::supervised_command::{Held, SupervisedCommand, seconds, signals};
 use crate::quantity;
 
-/// The longest grace period after a message was lost, with ordering by key. Another worker may get
-/// a message of that key after one second.
-const BY_KEY_GRACE_MAX: Duration = Duration::from_millis(500);
+/// The grace period of a command that another one waits for. With ordering by key, that may be in
+/// another worker, which can get a message of the key after one second.
+const SHORT_GRACE: Duration = Duration::from_millis(500);
 
 /// `atoll stream consume`.
 #[derive(Args)]
@@ -55,8 +55,8 @@ pub(super) struct ConsumeArgs {
     /// Seconds without a keepalive until this worker's messages are redelivered, at least 2
     #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
     ttl: f64,
-    /// Seconds between sending TERM and KILL to a command that lost its message (at most 0.5 with
-    /// --by-key), and that commands have to exit when the worker is stopped
+    /// Seconds between sending TERM and KILL to a command that lost its message (0.5 with --by-key
+    /// or if the next command waits), and that commands have to exit when the worker is stopped
     #[arg(long, default_value_t = 5.0, value_name = "SECONDS")]
     grace: f64,
     /// Give the command this cluster, user and keyspace, for nested atoll commands
@@ -104,6 +104,7 @@ impl ConsumeArgs {
             variables: self.at.data.variables().filter(|_| self.pass_connection).collect(),
             grace,
             slots: Semaphore::new(usize::try_from(prefetch).unwrap_or(1)),
+            waiting: watch::Sender::new(0),
             signals: broadcast::Sender::new(8),
             is_stopping: watch::Sender::new(false),
         });
@@ -217,6 +218,8 @@ struct Runner {
     grace: Duration,
     /// One permit for each command that may run.
     slots: Semaphore,
+    /// The number of messages whose command waits for another one to end.
+    waiting: watch::Sender<usize>,
     /// Signals for the running commands.
     signals: broadcast::Sender<Signal>,
     is_stopping: watch::Sender<bool>,
@@ -237,10 +240,15 @@ impl Runner {
         earlier: Option<watch::Sender<()>>,
         replaced: watch::Receiver<()>,
     ) -> Result<(), Problem> {
-        if let Some(earlier) = earlier {
-            earlier.closed().await;
+        let mut slot = self.slots.try_acquire().ok().filter(|_| earlier.is_none());
+        if slot.is_none() {
+            self.waiting.send_modify(|waiting| *waiting += 1);
+            if let Some(earlier) = earlier {
+                earlier.closed().await;
+            }
+            slot = self.slots.acquire().await.ok();
+            self.waiting.send_modify(|waiting| *waiting -= 1);
         }
-        let slot = self.slots.acquire().await;
         let code = self.run_command(&delivery, replaced).await?;
         drop(slot);
         match code {
@@ -265,12 +273,8 @@ impl Runner {
         else {
             return Ok(None);
         };
-        let (group, grace) = match delivery.is_by_key() {
-            true => (Group::Own, self.grace.min(BY_KEY_GRACE_MAX)),
-            false => (Group::usual(), self.grace),
-        };
         let input = delivery.message().body.clone();
-        let mut child = SupervisedCommand::start(command, group, Some(input))?;
+        let mut child = SupervisedCommand::start(command, Some(input))?;
         let is_overdue = async {
             drop(is_stopping.wait_for(|is_stopping| *is_stopping).await);
             tokio::time::sleep(self.grace).await;
@@ -279,7 +283,7 @@ impl Runner {
             code = child.supervise(delivery, &mut signals) => code?,
             Ok(()) = replaced.changed() => None,
             () = is_overdue => {
-                child.end(Duration::ZERO).await;
+                child.end(tokio::time::sleep(self.grace.min(SHORT_GRACE))).await;
                 return Ok(None);
             }
         };
@@ -292,8 +296,19 @@ impl Runner {
                 "atoll: this worker no longer holds message {offset} of {stream}: ending its command"
             );
         }
-        child.end(grace).await;
+        child.end(self.grace_period(delivery)).await;
         Ok(None)
+    }
+
+    /// Ends early if another command waits for this one, since the hold of its message is running.
+    async fn grace_period(&self, delivery: &Delivery) {
+        let is_needed = async {
+            tokio::time::sleep(SHORT_GRACE).await;
+            if !delivery.is_by_key() {
+                drop(self.waiting.subscribe().wait_for(|waiting| *waiting > 0).await);
+            }
+        };
+        let _ = tokio::time::timeout(self.grace, is_needed).await;
     }
 
     fn command(&self, delivery: &Delivery) -> Option<Command> {

@@ -2,7 +2,7 @@
 //!
 //! `TERM`, `HUP`, `USR1` and `USR2` are forwarded to the child's process group, as are `INT` and
 //! `QUIT` unless a terminal already delivers them. If what was held is lost, the group gets
-//! `TERM`, then `KILL` after a grace period. On a terminal the child may stay in this process's
+//! `TERM`, then `KILL` after a grace period. On a terminal the child stays in this process's
 //! group, so that input and job control work; signals then reach only the child, not its
 //! descendants.
 
@@ -58,11 +58,11 @@ impl SupervisedCommandArgs {
                 command.args(args);
                 set_environment(&mut command, &held, data);
                 let mut received = signals();
-                let mut child = SupervisedCommand::start(command, Group::usual(), None)?;
+                let mut child = SupervisedCommand::start(command, None)?;
                 match child.supervise(&held, &mut received).await? {
                     Some(code) => Ended::Command(code),
                     None => {
-                        child.end(grace).await;
+                        child.end(tokio::time::sleep(grace)).await;
                         Ended::Lost
                     }
                 }
@@ -160,17 +160,11 @@ impl Held for HeldLock {
 
 /// The process group of a child.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Group {
+enum Group {
     /// Its own, so that signals reach its descendants.
     Own,
     /// That of this process, so that it can use the terminal.
     Foreground,
-}
-
-impl Group {
-    pub(crate) fn usual() -> Self {
-        if std::io::stdin().is_terminal() { Self::Foreground } else { Self::Own }
-    }
 }
 
 /// A running child process.
@@ -182,12 +176,9 @@ pub(crate) struct SupervisedCommand {
 
 impl SupervisedCommand {
     /// Without `input`, the child inherits standard input.
-    pub(crate) fn start(
-        mut command: Command,
-        group: Group,
-        input: Option<Bytes>,
-    ) -> Result<Self, Problem> {
+    pub(crate) fn start(mut command: Command, input: Option<Bytes>) -> Result<Self, Problem> {
         let program = command.get_program().to_string_lossy().into_owned();
+        let group = if std::io::stdin().is_terminal() { Group::Foreground } else { Group::Own };
         if group == Group::Own {
             command.process_group(0);
         }
@@ -252,14 +243,17 @@ impl SupervisedCommand {
         }
     }
 
-    /// Ends the child and its descendants: with `TERM`, and after `grace` with `KILL`.
-    pub(crate) async fn end(mut self, grace: Duration) {
+    /// Ends the child and its descendants: with `TERM`, and with `KILL` once `grace` is ready.
+    pub(crate) async fn end(mut self, grace: impl Future<Output = ()>) {
         if !self.ended.is_terminated() {
             self.send(Signal::TERM);
-            if tokio::time::timeout(grace, &mut self.ended).await.is_err() {
-                self.send(Signal::KILL);
-                let _ = self.ended.await;
-                return;
+            tokio::select! {
+                _ = &mut self.ended => {}
+                () = grace => {
+                    self.send(Signal::KILL);
+                    let _ = self.ended.await;
+                    return;
+                }
             }
         }
         if self.group == Group::Own {

@@ -234,3 +234,19 @@ async fn gaps_new_limits_and_redriven_messages_survive_a_backup() {
         assert_eq!(done(&target, &consume).await, bodies);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_past_its_hold_costs_the_next_message_no_try() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let mut shell = Shell { cluster: &cluster, number: 0 };
+    shell.run(0, &["stream", "create", "jobs", "--work"]).await;
+    for body in ["slow", "quick"] {
+        shell.run(0, &["stream", "publish", "jobs", body]).await;
+    }
+    let script = format!("grep quick && exit; {STUBBORN}");
+    let consume = "stream consume jobs --as w --hold 3s --tries 1 --grace 600 -n 2 -- sh -c";
+    let consume: Vec<&str> = consume.split(' ').chain([&*script]).collect();
+    assert!(shell.run(0, &consume).await.contains("quick"));
+    assert_eq!(shell.run(0, &["stream", "read", "jobs.dead"]).await, "slow\n");
+}
