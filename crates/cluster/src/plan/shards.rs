@@ -97,7 +97,10 @@ pub fn split_waits_for(
     child: &Descriptor,
     statuses: &[ReplicaStatus],
 ) -> Vec<NodeId> {
-    quorum_waits_for(catalog, child, statuses, |status| status.persisted_index >= CHILD_START)
+    // A replica that lost its engine still reports the index at which its log begins.
+    let has_state = |state| !matches!(state, "rebuilding" | "installing");
+    let is_done = |it: &ReplicaStatus| it.persisted_index >= CHILD_START && has_state(it.state);
+    quorum_waits_for(catalog, child, statuses, is_done)
 }
 
 /// The voting members that are not done, unless a majority is, or the whole in-sync set.
