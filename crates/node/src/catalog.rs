@@ -273,7 +273,8 @@ impl Lane {
             && !is_recorded
             && initial.members.is_empty();
         let is_uninitialized = lacks_start || group.core().membership().members.is_empty();
-        if is_uninitialized {
+        // A replica with state from before its log keeps that reason: it is not new.
+        if is_uninitialized && (is_empty || !is_behind) {
             atoll_base::cov_mark!("a new replica waits for its first snapshot");
             let reason = "it is new and waits for a snapshot from the leader".to_owned();
             condition = ReplicaState::Rebuilding { reason };

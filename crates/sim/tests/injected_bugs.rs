@@ -100,7 +100,22 @@ fn an_engine_ahead_of_its_record_is_caught() {
 
 #[test]
 fn logs_cut_above_what_is_persisted_are_caught() {
-    is_caught(InjectedBug::LogCutTooFar, &["log cut"]);
+    let text = "set nodes 3
+        set replicas 3
+        set shards 1
+        set clients 2
+        set duration-ms 5000
+        set election-ms 200
+        set log-keep-entries 0
+        set persist-ms 200
+        set persist-interval-ms 400
+        network calm
+        at 1s blackout for 100ms
+        at 2s blackout for 100ms
+        at 3s blackout for 100ms
+        at 4s blackout for 100ms";
+    let script = Some(Arc::new(Script::read(text).expect("a script")));
+    is_caught_with(Options { script, ..Options::new(0) }, InjectedBug::LogCutTooFar, &["log cut"]);
 }
 
 #[test]
