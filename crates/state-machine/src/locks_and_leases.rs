@@ -320,7 +320,7 @@ impl StateMachine {
         self.streams.clock()
     }
 
-    /// Whether [`Op::UpgradeStreams`](crate::Op::UpgradeStreams) was applied.
+    /// Whether [`Op::UpgradeStreams`] was applied.
     #[must_use]
     pub fn has_upgraded_streams(&self) -> bool {
         self.counters.stream_rules == StreamRules::Format3

@@ -435,7 +435,6 @@ fn origin_of(letter: &Message) -> (Bytes, u64) {
     (header("atoll-consumer").clone(), offset)
 }
 
-#[cfg(not(feature = "injected-bugs"))]
 #[test]
 fn transaction_acknowledges_publishes_and_writes_at_once_or_not_at_all() {
     let mut world = World::new(1);
