@@ -43,14 +43,30 @@ impl Client {
         keyspace: &str,
         key: impl Into<Bytes>,
     ) -> Result<[Descriptor; 2], Failure> {
-        let key = key.into();
+        self.split_shard(keyspace, key.into(), false).await
+    }
+
+    /// Splits at `key`. The split and the mark that lets the balancer undo it are one transaction,
+    /// because a balancer stops at any step when its node no longer leads the catalog.
+    pub(crate) async fn split_shard(
+        &self,
+        keyspace: &str,
+        key: Bytes,
+        is_mergeable: bool,
+    ) -> Result<[Descriptor; 2], Failure> {
         let deadline = replan(|| async {
             let catalog = self.catalog_after_moves(keyspace, &key).await?;
             let deadline = self.default_deadline();
             let Some(plan) = plan::split(&catalog, keyspace, &key)? else {
                 return Ok(Some(deadline));
             };
-            let SplitPlan { txn, parent, .. } = plan;
+            let SplitPlan { mut txn, parent, child } = plan;
+            if is_mergeable
+                && let Some(mark) = plan::balance::mark_mergeable(&catalog, child.shard)?
+            {
+                txn.compares.extend(mark.compares);
+                txn.then.extend(mark.then);
+            }
             let whole = catalog.shard(parent.shard).map(|at| &at.record.descriptor);
             self.check_members(whole.unwrap_or(&parent), "split").await?;
             Ok(self.commit_catalog_txn(txn, deadline).await?.then_some(deadline))

@@ -146,9 +146,7 @@ impl Client {
         let is_unchanged = map.catalog.live_shard(d.shard) == Some(d)
             && map.catalog.balance().keyspace(d.keyspace).auto_split;
         let Some(key) = key.filter(|key| is_unchanged && *key > d.start) else { return Ok(()) };
-        let [_, child] = self.split(keyspace, key).await?;
-        let plan = |catalog: &Catalog| balance::mark_mergeable(catalog, child.shard);
-        self.change_if_needed(plan, self.default_deadline()).await
+        self.split_shard(keyspace, key, true).await.map(drop)
     }
 
     async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {
