@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use atoll_base::NodeId;
+use atoll_base::{ClusterFormat, NodeId};
 use atoll_client::{Client, Options};
 use clap::Args;
 use tokio::net::TcpListener;
@@ -218,6 +218,14 @@ async fn wait_ready(nodes: &[(NodeConfig, Instance)]) -> Option<String> {
         tokio::select! {
             _ = readiness.wait_for(|r| r.is_bootstrapped && r.has_leader) => {}
             why = node.wait_fatal_error() => return Some(why),
+        }
+    }
+    // These links open last, and a message that is published before is lost.
+    for (_, node) in nodes {
+        if node.ctx().catalog.with(|catalog| catalog.format()) >= ClusterFormat::V2 {
+            let mut linked = node.ctx().subjects.linked.subscribe();
+            let all = linked.wait_for(|linked| linked.len() + 1 >= nodes.len());
+            let _ = tokio::time::timeout(SERVED_TIMEOUT, all).await;
         }
     }
     None

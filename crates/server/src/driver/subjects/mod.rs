@@ -16,6 +16,7 @@ mod feed;
 mod peer;
 mod subscription;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -50,6 +51,8 @@ pub(crate) struct Subjects {
     /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
+    /// The peers to which a link is open.
+    pub(crate) linked: watch::Sender<BTreeSet<NodeId>>,
     /// Replaced after each change of users and of the subjects of streams.
     protected: watch::Sender<Arc<ProtectedSubjects>>,
     pub(crate) counters: Counters,

@@ -45,9 +45,11 @@ impl SubjectSink for SubjectLinks {
         outbox.flush();
         drop(table);
         subjects.report_gap(gap);
+        subjects.linked.send_modify(|linked| _ = linked.insert(peer));
     }
 
     fn link_closed(&self, peer: NodeId) {
+        self.0.linked.send_modify(|linked| _ = linked.remove(&peer));
         let gap = self.0.write().link_closed(peer);
         self.0.report_gap(gap);
         self.0.confirmed.notify_waiters();
