@@ -15,6 +15,31 @@ const DEFAULT_DELAY_MS: c_long = 1_000;
 /// read-only period. Without any delay, range reads need 50% more CPU.
 pub(crate) const SHORT_DELAY_MS: c_long = 200;
 
+/// Makes arenas smaller, unless `MIMALLOC_ARENA_RESERVE` sets their size. A whole arena counts
+/// against `RLIMIT_DATA`, and above that limit allocations can fail while the arena has room.
+///
+/// Runs before `main`, because Rust's runtime allocates, which maps the first arena.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "the loader calls this, and it calls foreign functions")]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static SET_ARENA_SIZE: extern "C" fn() = {
+    /// `mi_option_arena_reserve` of `mimalloc.h`: how many KiB are mapped at a time.
+    const ARENA_RESERVE: c_int = 23;
+    const DEFAULT_KIB: c_long = 1 << 20;
+    const SMALL_KIB: c_long = 128 << 10;
+
+    extern "C" fn set() {
+        // SAFETY: as in `set_purge_delay`. Neither function needs Rust's runtime.
+        unsafe {
+            if libmimalloc_sys::mi_option_get(ARENA_RESERVE) == DEFAULT_KIB {
+                libmimalloc_sys::mi_option_set(ARENA_RESERVE, SMALL_KIB);
+            }
+        }
+    }
+    set
+};
+
 /// Sets the purge delay, unless `MIMALLOC_PURGE_DELAY` overrides it. Must be called before other
 /// threads start.
 #[allow(unsafe_code, reason = "the allocator's options are set by a foreign function")]
