@@ -299,7 +299,8 @@ async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
     let settings = [
         "--disk-reserve-bytes=0",
         "--persist-interval=300ms",
-        "--log-keep-entries=0",
+        // Too few to replay the first shard, but enough to catch up after a restart.
+        "--log-keep-entries=10",
         "--engine-write-buffer-bytes=4MiB",
     ];
     let mut cluster = Cluster::prepare(3, &settings);
@@ -315,6 +316,9 @@ async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
     let (first, info) = cluster.keyspace(&client, "first", &[]).await;
     let first_shard = info.shards[0].shard;
     first.put("key", "value-to-damage").await.expect("a put");
+    for _ in 0..50 {
+        first.put("other", "").await.expect("a put");
+    }
     let names = ["a", "b", "c", "d", "e", "f"];
     for name in names {
         let (keyspace, _) = cluster.keyspace(&client, name, &[]).await;
@@ -337,10 +341,12 @@ async fn two_damaged_nodes_recover_without_space_for_a_second_copy() {
     }
     eventually("both nodes meet the damage", LONG, async || {
         let _ = client.check_cluster().shard(first_shard, None).no_repair().run().await;
-        let is_replaced = |node| cluster.data(node).join("engine.damaged").exists();
+        let has = |node, name| cluster.data(node).join(name).exists();
+        let is_replaced = |node| has(node, "engine.damaged") && has(node, "engine");
         [1, 2].into_iter().all(is_replaced).then_some(()).ok_or_else(String::new)
     })
     .await;
+    disk.make_room();
     eventually("all replicas are equal", LONG, async || {
         cluster.check_sound();
         let report = client.check_cluster().no_repair().run().await.map_err(|e| e.to_string())?;
