@@ -98,7 +98,8 @@ pub fn split_waits_for(
     statuses: &[ReplicaStatus],
 ) -> Vec<NodeId> {
     // A replica that lost its engine still reports the index at which its log begins.
-    let has_state = |state| !matches!(state, "rebuilding" | "installing");
+    let has_state =
+        |state| !matches!(state, "joining" | "rebuilding" | "installing" | "quarantined");
     let is_done = |it: &ReplicaStatus| it.persisted_index >= CHILD_START && has_state(it.state);
     quorum_waits_for(catalog, child, statuses, is_done)
 }
