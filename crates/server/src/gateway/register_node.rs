@@ -50,7 +50,12 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
         // The local view may be stale; the transaction's comparison guards against that.
         let Some(known) = ctx.catalog.with(|c| c.node(config.node_id).cloned()) else { return };
         if is_current(&known, member, nats) && known.founding() == ctx.founding() {
-            return;
+            if ctx.format() == ClusterFormat::NEWEST {
+                return;
+            }
+            // The view may be from before a rollback, in which an older build changed the record.
+            tokio::time::sleep(PAUSE).await;
+            continue;
         }
         match correct(ctx, client, known, member, nats).await {
             Ok(false) => tokio::time::sleep(RETRY_AFTER).await,
