@@ -185,6 +185,10 @@ impl Node {
         let _ = founding.await;
         format.abort();
         let _ = format.await;
+        // Its write of a new format can't be aborted, and keeps the folder locked.
+        while Arc::strong_count(&folder) > 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
         ctx.origins.disconnect_all();
         ctx.links.stop().await;
         peer_server.abort();
