@@ -3,6 +3,7 @@
 //! - [`id`], [`time`], [`rng`]: ids and counters, time, seeded random numbers.
 //! - [`codec`], [`ordkey`], [`checksum`]: binary encoding, order-preserving encoding, CRC32C.
 //! - [`entry`]: the entry of every replicated log.
+//! - [`member`]: the members of a group and their roles.
 //! - [`failure`]: the error that clients see.
 //! - [`format`](mod@format): the format version that a cluster writes.
 //! - [`version_vector`]: the updates that a leaderless replica has.
@@ -19,6 +20,7 @@ pub mod format;
 pub mod histogram;
 pub mod id;
 pub mod injected_bug;
+pub mod member;
 pub mod ordkey;
 pub mod rng;
 pub mod time;
@@ -32,6 +34,8 @@ pub use id::{
     ClientId, Epoch, Incarnation, KeyspaceId, LaneId, LeaseId, LogIndex, LogWriteId, NodeId,
     Revision, Sequence, ShardId, Term,
 };
+pub use member::{InSyncRecord, Member, Role};
+pub use ordkey::Direction;
 pub use rng::Rng;
 pub use time::{Time, Timestamp};
 pub use version_vector::{ReplicaId, VersionVector};

@@ -8,11 +8,11 @@
 //! Only one change runs at a time, and none before the leader has committed an entry of its own
 //! term (known failure R10). A leader that removes itself leads until the change is committed.
 
-use atoll_base::{EntryKind, LogIndex, NodeId};
+use atoll_base::{EntryKind, LogIndex, NodeId, Role};
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::membership::{Membership, Role};
+use crate::membership::Membership;
 use crate::message::Body;
 use crate::output::ProposalOutcome;
 use crate::progress::SendState;

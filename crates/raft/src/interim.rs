@@ -6,8 +6,9 @@
 //! depends on logs only. As *interim leader* it serves nothing and sends no snapshots; it
 //! replicates its log and transfers leadership to a voter with state.
 
+use atoll_base::Role;
+
 use crate::core::{RaftCore, StepContext};
-use crate::membership::Role;
 use crate::progress::SendState;
 use crate::snapshot::StateHealth;
 

@@ -89,15 +89,16 @@ mod snapshot;
 mod transfer;
 mod writes;
 
+pub use atoll_base::{InSyncRecord, Member, Role};
+
 pub use config::{Config, ConfigError};
 pub use core::{CoreRole, RaftCore};
 pub use counters::Counters;
 pub use group::validate_group;
 pub use input::{Input, ReadContext};
-pub use membership::{Member, Membership, MembershipError, Role};
+pub use membership::{Membership, MembershipError};
 pub use message::{Body, Message};
 pub use output::{HardState, Output, ProposalOutcome, Write};
-pub use primary_backup::InSyncRecord;
 pub use progress::{Progress, SendState};
 pub use quorum::{LogLoss, VoteDecision};
 pub use reader::{LogReader, ReadError};

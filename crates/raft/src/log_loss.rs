@@ -35,15 +35,13 @@
 //! The rule can't be weakened: without such a `V`, none of the candidate's voters may have a
 //! committed entry. The group then waits for an intact replica to return.
 
-use atoll_base::{LogIndex, NodeId};
+use atoll_base::{LogIndex, NodeId, Role};
 
 use crate::config::injected_bug;
 use crate::core::{RaftCore, StepContext};
-use crate::membership::Role;
 use crate::message::Body;
 use crate::progress::SendState;
-use crate::quorum::LogLoss;
-use crate::quorum::VoteDecision;
+use crate::quorum::{LogLoss, VoteDecision};
 use crate::snapshot::StateHealth;
 
 /// The progress of a recovery in the current term.

@@ -15,43 +15,13 @@
 use std::collections::BTreeMap;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
+pub use atoll_base::member::{Member, Role, VOTERS_MAX};
 use atoll_base::{Epoch, NodeId};
 use bytes::Bytes;
-
-/// The maximum number of voters in each half of a configuration (thesis 4.3).
-pub const VOTERS_MAX: usize = 31;
 
 const VERSION: u8 = 1;
 const VERSION_WITH_EPOCH: u8 = 2;
 const QUORUM_MAJORITY: u8 = 0;
-
-/// A member's role.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Role {
-    /// Votes and holds data.
-    Voter,
-    /// Receives the log, doesn't vote (thesis 4.2.1).
-    Learner,
-    /// Votes and holds the log's metadata, no data.
-    Witness,
-}
-
-impl Role {
-    /// True for roles whose votes and acknowledgements count.
-    #[must_use]
-    pub fn votes(self) -> bool {
-        !matches!(self, Self::Learner)
-    }
-}
-
-/// One member of a group.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Member {
-    /// The member's node.
-    pub node: NodeId,
-    /// Its role.
-    pub role: Role,
-}
 
 /// A configuration: the members and, during a joint change, the outgoing members.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -14,10 +14,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId};
+use atoll_base::{LogIndex, NodeId, Role};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::membership::Role;
 use crate::message::Body;
 
 /// Idle heartbeat intervals before a leader quiesces.

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{LogIndex, NodeId};
+use atoll_base::member::VOTERS_MAX;
+use atoll_base::{LogIndex, NodeId, Role};
 
-use crate::membership::{Membership, Role, VOTERS_MAX};
+use crate::membership::Membership;
 
 /// A voter's response to a candidate (thesis 3.4).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -6,17 +6,16 @@
 //! idle follower is notified of a new commit index at once; a busy one gets it with the next
 //! append.
 
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Term, Time};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Role, Term, Time};
 use bytes::Bytes;
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::membership::{Membership, Role};
+use crate::membership::Membership;
 use crate::message::Body;
 use crate::output::ProposalOutcome;
 use crate::progress::{Progress, SendState};
-use crate::quorum;
-use crate::quorum::LogLoss;
+use crate::quorum::{self, LogLoss};
 use crate::reader::ReadError;
 
 impl RaftCore {

@@ -6,11 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::{NodeId, Time};
+use atoll_base::{NodeId, Role, Time};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::election::Cause;
-use crate::membership::Role;
 use crate::message::Body;
 use crate::progress::SendState;
 

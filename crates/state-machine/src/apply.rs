@@ -1,20 +1,17 @@
 //! Applies a shard's log entries and produces one engine batch per lane turn.
 
+use atoll_api::{BatchReader, Command, CommandId, Event, IntentOp, Op, Reply};
 use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
 
-use crate::batch::BatchReader;
-use crate::command::{Command, CommandId, Op};
 use crate::effect::Effect;
 use crate::error::MachineError;
-use crate::event::Event;
 use crate::intent::IntentTable;
 use crate::keys;
 use crate::kv::{KvBatch, Stop};
 use crate::lock::LockTable;
-use crate::reply::Reply;
 use crate::session::{Admission, SessionTable};
-use crate::shape::{self, AppliedSplit};
+use crate::shape::AppliedSplit;
 use crate::state_machine::StateMachine;
 use crate::stream::StreamTable;
 
@@ -200,10 +197,10 @@ impl<'a> ApplyBatch<'a> {
             && !matches!(command.op, Op::Merge(_))
             && !injected_bug!(ClosedShardWrites)
         {
-            return Ok(Reply::Failed(shape::closed(self.kv.scope.shard)));
+            return Ok(Reply::Failed(crate::shape::closed(self.kv.scope.shard)));
         }
         let Some(id) = command.id else { return self.execute(command.op, None) };
-        if matches!(&command.op, Op::Intent(op) if op.bypasses_session()) {
+        if matches!(&command.op, Op::Intent(op) if crate::apply::bypasses_session(op)) {
             return self.execute(command.op, Some(id));
         }
         let (clock, limits) = (self.kv.state.clock, &self.kv.limits);
@@ -267,4 +264,10 @@ impl<'a> ApplyBatch<'a> {
 /// Whether the command was refused because another shard holds its keys.
 fn is_elsewhere(reply: &Reply) -> bool {
     matches!(reply, Reply::Failed(failure) if failure.code == Code::StaleEpoch)
+}
+
+/// Whether the step bypasses the session table. An outcome writes to that table itself.
+pub(crate) fn bypasses_session(step: &IntentOp) -> bool {
+    matches!(step, IntentOp::Outcome { .. })
+        || (matches!(step, IntentOp::Prepare { .. }) && injected_bug!(PrepareRepeated))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::Record;
 use atoll_base::codec::Writer;
 use atoll_base::{LeaseId, Revision};
 use atoll_storage::{Digest, Direction, Engine, ReadView, Tree};
@@ -13,7 +14,6 @@ use crate::expiry::{ExpiryIndex, is_index_entry};
 use crate::keys::{self, Scope, borrowed, parse_change_key, parse_history_key};
 use crate::kv::{ChangeKind, ChangeRecord, decode_current};
 use crate::lease::attached_cost;
-use crate::record::Record;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 

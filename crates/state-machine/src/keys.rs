@@ -5,14 +5,11 @@
 use std::borrow::Cow;
 use std::ops::Bound;
 
+use atoll_api::{Guard, KeyEnd, KeyRange, TxnId};
 use atoll_base::ordkey::{KeyReader, KeyWriter, prefix_end};
 use atoll_base::{ClientId, KeyspaceId, LeaseId, Revision, Sequence, ShardId};
 use atoll_storage::Tree;
 use bytes::Bytes;
-
-use crate::command::TxnId;
-use crate::lock_op::Guard;
-use crate::query::{KeyEnd, KeyRange};
 
 /// `(shard, STATE)`: the state machine's counters.
 pub(crate) const STATE: u8 = 1;

@@ -3,14 +3,13 @@
 
 use std::ops::Bound;
 
+use atoll_api::{KeyRange, stream_home};
 use atoll_base::{Failure, LeaseId};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use crate::keys::{borrowed, parse_attached_key};
-use crate::query::KeyRange;
 use crate::state_machine::{StateMachine, damaged};
-use crate::stream_op::stream_home;
 
 impl StateMachine {
     /// Returns a key, lock or stream of a lease that is in none of `ranges`. Costs one seek per

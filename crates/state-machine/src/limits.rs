@@ -3,10 +3,6 @@
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
-/// Replaces `txn_parts_max` in the catalog's shard, where one transaction may drop or rename every
-/// keyspace. Leaders of format 1 propose no more than 1,024 parts, so their logs apply as before.
-pub const CATALOG_TXN_PARTS_MAX: u64 = 65_536;
-
 macro_rules! limits {
     (
         since 1 { $($(#[$doc:meta])* $name:ident = $default:expr;)* }

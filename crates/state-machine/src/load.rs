@@ -7,17 +7,15 @@
 //! - **LOAD-1** A shard accepts loads of one revision only, and none after any other write.
 //! - **LOAD-2** Later revisions and fencing tokens are above the revision of the load.
 
+use atoll_api::load_op::NUMBER_MAX;
+use atoll_api::{KeyValue, LoadData, LoadOp, PutOp, Record, Reply};
 use atoll_base::{Code, Revision};
 use atoll_storage::{Direction, Tree};
 
 use crate::apply::ApplyBatch;
-use crate::command::PutOp;
 use crate::keys::{self, borrowed};
 use crate::kv::{Stop, refuse};
-use crate::load_op::{LoadData, LoadOp, NUMBER_MAX};
 use crate::overlay::Reads;
-use crate::record::{KeyValue, Record};
-use crate::reply::Reply;
 
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {

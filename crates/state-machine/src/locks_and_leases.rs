@@ -1,25 +1,23 @@
 //! How leases and locks affect keys: expiry and guards. Also queries on leases and locks.
 
+use atoll_api::{
+    Guard, GuardedOp, KeyEnd, LeaseOp, LeaseReply, ListedLock, LockInfo, LockOp, LockRequestId,
+    LockRequestState, Op, Reply, StreamOp, StreamReply, TxnOp, TxnStep,
+};
 use atoll_base::{Code, EntryKind, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
-use crate::command::{GuardedOp, Op, TxnOp, TxnStep};
 use crate::counters::StreamRules;
 use crate::effect::Effect;
 use crate::error::MachineError;
 use crate::keys::{borrowed, parse_attached_key};
 use crate::kv::{Stop, check_covers};
 use crate::lease::Lease;
-use crate::lease_op::{LeaseOp, LeaseReply};
 use crate::lock::{LockTable, Step, Touched, stale};
-use crate::lock_op::{Guard, ListedLock, LockInfo, LockOp, LockRequestId, LockRequestState};
-use crate::query::KeyEnd;
-use crate::reply::Reply;
 use crate::state_machine::{StateMachine, damaged};
 use crate::stream::StreamTable;
-use crate::stream_op::{StreamOp, StreamReply};
 
 impl<'a> ApplyBatch<'a> {
     /// Borrows the lock table, the stream table and the context for commands on them.

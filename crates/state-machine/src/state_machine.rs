@@ -7,15 +7,15 @@
 //! under the new revision. After any error, from the state machine or from the engine's write, the
 //! in-memory state may be ahead of the engine: drop it and open it again.
 
-use atoll_base::{
-    Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp, codec::DecodeError,
-};
+use atoll_api::{Expiries, KeyEnd, KeyRange, KeyValue, RangePage, RangeQuery};
+use atoll_base::codec::DecodeError;
+use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree};
 use bytes::Bytes;
 
 use crate::counters::Counters;
 use crate::error::MachineError;
-use crate::expiry::{Expiries, ExpiryIndex};
+use crate::expiry::ExpiryIndex;
 use crate::intent::IntentTable;
 use crate::keys::{self, Scope};
 use crate::kv::{self, Stop};
@@ -23,8 +23,6 @@ use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::lock::LockTable;
 use crate::overlay::Reads;
-use crate::query::{KeyEnd, KeyRange, RangePage, RangeQuery};
-use crate::record::KeyValue;
 use crate::session::SessionTable;
 use crate::shape::Shape;
 use crate::state::State;

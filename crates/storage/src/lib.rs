@@ -22,10 +22,12 @@ pub mod disk;
 pub mod engine;
 pub mod log;
 
+pub use atoll_base::Direction;
+
 pub use disk::{Disk, DiskFile, MemDisk, OpenMode, RealDisk};
 pub use engine::{
-    Compression, Digest, Direction, Engine, EngineError, EngineOp, FjallEngine, FjallOptions,
-    MemEngine, ReadView, Tree, WriteBatch,
+    Compression, Digest, Engine, EngineError, EngineOp, FjallEngine, FjallOptions, MemEngine,
+    ReadView, Tree, WriteBatch,
 };
 pub use log::{
     Location, LogBatch, LogError, LogHardState, LogOptions, LogReaderHandle, LogRecord, LogWriter,

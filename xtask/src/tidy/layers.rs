@@ -8,6 +8,7 @@ use crate::tree::Tree;
 /// The layer of each crate, as in `docs/ARCHITECTURE.md`.
 const LAYERS: &[(&str, u8)] = &[
     ("base", 0),
+    ("api", 1),
     ("raft", 1),
     ("storage", 1),
     ("text", 1),
@@ -38,7 +39,7 @@ const EDGES: &[(&str, &str, &str)] = &[
 
 /// Crates without IO; `lints` checks their clippy rules.
 pub(super) const PURE: &[&str] =
-    &["base", "raft", "replica", "state-machine", "cluster", "wire", "node", "sim"];
+    &["base", "api", "raft", "replica", "state-machine", "cluster", "wire", "node", "sim"];
 
 /// Dependencies that pure crates must not have. `storage` does IO but has no runtime either.
 const SHELL: &[&str] = &[

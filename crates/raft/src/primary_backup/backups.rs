@@ -13,10 +13,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{LogIndex, NodeId, Time, cov_mark, injected_bug};
+use atoll_base::{LogIndex, NodeId, Role, Time, cov_mark, injected_bug};
 
 use crate::core::{RaftCore, StepContext};
-use crate::membership::{Membership, Role};
+use crate::membership::Membership;
 use crate::progress::SendState;
 
 /// Election timeouts in which a backup must respond, and must acknowledge an entry.

@@ -28,29 +28,12 @@ mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{NodeId, Revision, Term, Time, injected_bug};
+use atoll_base::{InSyncRecord, NodeId, Revision, Term, Time, injected_bug};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::message::{Body, Message};
 use crate::quorum::LogLoss;
 use backups::Backup;
-
-/// The primary of a shard and the replicas that have all its committed entries.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct InSyncRecord {
-    /// The catalog revision that wrote it. In a request: that of the record to replace.
-    pub revision: Revision,
-    /// The primary's term.
-    pub term: Term,
-    /// `None` until a replica of a new or recovered shard takes over.
-    pub primary: Option<NodeId>,
-    /// The in-sync set, including the primary.
-    pub nodes: BTreeSet<NodeId>,
-    /// Failures never shrink the set below this size.
-    pub min_in_sync: u32,
-    /// The id of the request that wrote it; differs between runs of a process.
-    pub request: u64,
-}
 
 /// The state of this mode; unused in a Raft group.
 #[derive(Default, Debug)]

@@ -32,30 +32,28 @@
 //! References: Gray and Lamport 2006 (two-phase commit); Peng and Dabek 2010 (Percolator: one key
 //! decides).
 
-mod access;
-mod resource;
 mod table;
 
 use std::collections::BTreeSet;
 
+use atoll_api::access::{Access, accesses, accesses_of, leases};
+use atoll_api::query::overlap;
+use atoll_api::resource::Resource;
+use atoll_api::{
+    CommandId, Compare, Decision, Guard, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey,
+    Reply, TxnId, TxnOp, TxnStep, Unsettled,
+};
 use atoll_base::{Code, Failure, Happened, LeaseId, Sequence, injected_bug};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
-use self::access::{Access, accesses, accesses_of, leases};
-use self::resource::Resource;
 pub(crate) use self::table::IntentTable;
 use self::table::{Committed, Intent};
 use crate::apply::ApplyBatch;
-use crate::command::{CommandId, Compare, Decision, IntentOp, Op, PartKey, TxnId, TxnOp, TxnStep};
 use crate::error::MachineError;
 use crate::kv::{Stop, check_covers, check_holds, holds_in_range, refuse};
-use crate::lease_op::LeaseOp;
 use crate::lock::Touched;
-use crate::lock_op::Guard;
 use crate::locks_and_leases::txn_touches;
-use crate::query::{KeyEnd, overlap};
-use crate::reply::{IntentReply, Reply};
 use crate::session::Admission;
 use crate::state_machine::{StateMachine, damaged};
 
@@ -64,17 +62,6 @@ use crate::state_machine::{StateMachine, damaged};
 const INTENTS_MAX: usize = 10_000;
 /// Shards of one transaction besides the anchor.
 const PARTS_MAX: usize = 63;
-
-/// A transaction that still has an intent or a decision in a shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Unsettled {
-    /// The transaction.
-    pub txn: TxnId,
-    /// A key of the anchor shard.
-    pub anchor: PartKey,
-    /// A key of the shard that reports it.
-    pub part: PartKey,
-}
 
 impl ApplyBatch<'_> {
     /// Applies a command unless it conflicts with an intent.
@@ -281,14 +268,6 @@ impl ApplyBatch<'_> {
             self.sessions.keep(&id, &reply, limits, next);
         }
         None
-    }
-}
-
-impl IntentOp {
-    /// Whether the step bypasses the session table. An outcome writes to that table itself.
-    pub(crate) fn bypasses_session(&self) -> bool {
-        matches!(self, Self::Outcome { .. })
-            || (matches!(self, Self::Prepare { .. }) && injected_bug!(PrepareRepeated))
     }
 }
 

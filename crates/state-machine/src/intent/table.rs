@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use atoll_api::access::{Access, accesses};
+use atoll_api::command_codec::{DEPTH_MAX, decode_txn, encode_txn};
+use atoll_api::query::overlap;
+use atoll_api::resource::Resource;
+use atoll_api::{Guard, KeyEnd, PartKey, TxnId, TxnOp};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{LeaseId, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
-use super::access::{Access, accesses};
-use super::resource::Resource;
-use crate::command::{PartKey, TxnId, TxnOp};
-use crate::command_codec::{DEPTH_MAX, decode_txn, encode_txn};
 use crate::keys::{self, Scope, parse_txn_key};
-use crate::lock_op::Guard;
 use crate::overlay::Overlay;
-use crate::query::{KeyEnd, overlap};
 
 const VERSION: u8 = 1;
 

@@ -1,5 +1,6 @@
 //! Compaction and the garbage collection that follows it, entry by entry.
 
+use atoll_api::Reply;
 use atoll_base::{Code, Revision};
 use atoll_storage::{Direction, Tree};
 
@@ -7,7 +8,6 @@ use super::{ChangeKind, ChangeRecord, KvBatch, Stop, refuse};
 use crate::error::MachineError;
 use crate::keys::{borrowed, history_key, parse_change_key};
 use crate::overlay::Reads;
-use crate::reply::Reply;
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {

@@ -27,18 +27,17 @@ pub(crate) mod read;
 mod txn;
 mod write;
 
+use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure, Revision};
 
+use crate::error::MachineError;
+use crate::keys::Scope;
+use crate::shape::Shape;
+use crate::state::State;
 pub(crate) use change::{ChangeKind, ChangeRecord};
 pub(crate) use read::{decode_current, read_at, read_expiring_range, read_version};
 pub(crate) use txn::holds_in_range;
 pub(crate) use write::KvBatch;
-
-use crate::error::MachineError;
-use crate::keys::Scope;
-use crate::query::KeyEnd;
-use crate::shape::Shape;
-use crate::state::State;
 
 /// Why an operation ends early.
 #[derive(Debug)]

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{RangePage, RangeQuery, StreamReply, TxnResult, TxnStep};
 use atoll_base::{Code, Revision};
 
 use super::read::read_range;
 use super::write::{KvBatch, next_version};
 use super::{Stop, refuse};
-use crate::command::TxnStep;
 use crate::overlay::Scratch;
-use crate::query::{RangePage, RangeQuery};
-use crate::reply::TxnResult;
-use crate::stream_op::StreamReply;
 
 impl KvBatch<'_> {
     /// Each step sees those before it. Results of steps on streams are left for the caller to fill.

@@ -1,17 +1,15 @@
 //! Reads at the current or a past revision.
 
+use atoll_api::{Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Record};
 use atoll_base::{Revision, Timestamp};
 use atoll_storage::{Direction, EngineError};
 use bytes::Bytes;
 
 use super::{Stop, check_covers};
 use crate::error::MachineError;
-use crate::expiry::Expiries;
 use crate::keys::{Scope, borrowed, history_key, parse_history_key};
 use crate::limits::MachineLimits;
 use crate::overlay::Reads;
-use crate::query::{KeyEnd, RangePage, RangeQuery};
-use crate::record::{KeyValue, Record};
 
 /// A version of a key, both encoded and decoded.
 #[derive(Clone, Debug)]

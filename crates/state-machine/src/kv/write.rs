@@ -1,25 +1,23 @@
 //! Puts and deletes.
 
+use atoll_api::record::TOMBSTONE_BYTES;
+use atoll_api::{
+    Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, refusal,
+};
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
 
 use super::read::{Found, Visit, visit};
 use super::{ChangeKind, ChangeRecord, Stop, check_covers, check_holds, decode_current, refuse};
-use crate::command::{Command, DeleteOp, Op, PutOp};
 use crate::counters::Counters;
 use crate::error::MachineError;
-use crate::event::{Event, EventKind};
 use crate::expiry::ExpiryIndex;
 use crate::keys::{Scope, borrowed, history_key, parse_attached_key, write_history_key};
 use crate::lease::{LeaseTable, attached_cost};
 use crate::limits::MachineLimits;
 use crate::lock::SeenTokens;
 use crate::overlay::{Overlay, Reads};
-use crate::query::KeyEnd;
-use crate::record::{KeyValue, Record, TOMBSTONE_BYTES};
-use crate::refusal;
-use crate::reply::Reply;
 use crate::shape::Shape;
 use crate::state::State;
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::KeyRange;
+use atoll_api::refusal::LEASE_NOT_FOUND;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, LeaseId, ShardId, injected_bug};
 use atoll_storage::Tree;
@@ -11,8 +13,6 @@ use crate::counters::Counters;
 use crate::keys::{self, Scope};
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
-use crate::query::KeyRange;
-use crate::refusal::LEASE_NOT_FOUND;
 
 const VERSION: u8 = 1;
 /// The record version with a flags byte; written only after a split.

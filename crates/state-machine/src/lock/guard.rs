@@ -6,6 +6,7 @@
 //! that a stale holder can't recreate the key. A floor is stricter than needed (it also covers keys
 //! that never existed), but avoids keeping records for deleted keys.
 
+use atoll_api::{Guard, KeyEnd, Token};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
 use atoll_storage::{Direction, Tree};
@@ -16,9 +17,7 @@ use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed, parse_mark_key};
 use crate::limits::MachineLimits;
-use crate::lock_op::{Guard, Token};
 use crate::overlay::{Overlay, Reads};
-use crate::query::KeyEnd;
 
 /// A key or range that a guarded command may write.
 #[derive(Clone, Copy, Debug)]

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use atoll_api::{Guard, KeyRange, Token};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::ordkey::successor;
 use atoll_storage::{Direction, Tree};
@@ -15,9 +16,7 @@ use bytes::Bytes;
 use super::LockTable;
 use crate::error::MachineError;
 use crate::keys::{Scope, TOKEN_MINIMUM, borrowed};
-use crate::lock_op::{Guard, Token};
 use crate::overlay::{Overlay, Reads};
-use crate::query::KeyRange;
 
 /// The first token that a shard issues: as a minimum it refuses none.
 const FIRST: Token = Token(1);

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::LeaseId;
-use atoll_base::codec::{DecodeError, Reader, Writer};
-use bytes::Bytes;
-
-use crate::lock_op::{
+use atoll_api::{
     Busy, Leadership, ListedLock, LockHolder, LockInfo, LockRequestId, LockRequestState, Mode,
     Token, Wait,
 };
+use atoll_base::LeaseId;
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use bytes::Bytes;
 
 const VERSION: u8 = 1;
 /// Maximum holders listed in a `Busy` reply.

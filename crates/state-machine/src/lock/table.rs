@@ -3,6 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{
+    AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
+    Token, Wait,
+};
 use atoll_base::codec::DecodeError;
 use atoll_base::{Code, Failure, LeaseId, Term, Timestamp, injected_bug};
 use atoll_storage::Tree;
@@ -14,10 +18,6 @@ use crate::effect::{Effect, LeaveReason};
 use crate::keys::{self, Scope};
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
-use crate::lock_op::{
-    AcquireOp, ListedLock, LockInfo, LockOp, LockReply, LockRequestId, LockRequestState, Mode,
-    Token, Wait,
-};
 use crate::overlay::Overlay;
 
 /// The context of a command: the parts of the batch other than its own table.

@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
+use atoll_api::Reply;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
 use crate::limits::MachineLimits;
-use crate::reply::Reply;
 
 const VERSION: u8 = 1;
 

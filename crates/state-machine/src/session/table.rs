@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use atoll_api::{CommandId, Reply};
 use atoll_base::codec::{DecodeError, Reader};
 use atoll_base::{ClientId, Code, Failure, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::replies::Session;
-use crate::command::CommandId;
 use crate::keys::{self, Scope};
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
-use crate::reply::Reply;
 
 /// The result of the duplicate check for a command id.
 pub(crate) enum Admission {

@@ -4,117 +4,23 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Code, Entry, EntryKind, Epoch, Revision, ShardId, injected_bug};
+use atoll_api::{AbsorbOp, MergeOp, Reply};
+use atoll_base::{Code, Revision, injected_bug};
 use atoll_storage::{Engine, Tree};
 
-use super::record::{decode_range, encode_range};
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
-use crate::batch::BatchReader;
-use crate::command::Op;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_change_key};
 use crate::kv::{Stop, refuse};
 use crate::lock::TokenMinimums;
-use crate::query::KeyRange;
-use crate::reply::Reply;
 use crate::state_machine::StateMachine;
-
-const CLOSE: u8 = 57;
-const OPEN: u8 = 58;
-const ABSORB: u8 = 59;
-
-/// A step of a merge. Proposed by the leader when the catalog orders it, in an entry of its own.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MergeOp {
-    /// The right shard stops serving, as the descriptor of this epoch requests.
-    Close(Epoch),
-    /// The merge is cancelled: it serves again.
-    Open(Epoch),
-    /// The left shard takes over.
-    Absorb(AbsorbOp),
-}
-
-/// Takes over the state of a closed shard.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AbsorbOp {
-    /// The epoch of the left shard's descriptor that requests the merge.
-    pub epoch: Epoch,
-    /// The closed shard.
-    pub right: ShardId,
-    /// The epoch at which it was closed.
-    pub closed_at: Epoch,
-    /// Its keys.
-    pub range: KeyRange,
-}
-
-impl MergeOp {
-    pub(crate) fn number(&self) -> u8 {
-        match self {
-            Self::Close(_) => CLOSE,
-            Self::Open(_) => OPEN,
-            Self::Absorb(_) => ABSORB,
-        }
-    }
-
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        match self {
-            Self::Close(epoch) | Self::Open(epoch) => drop(w.varint(epoch.0)),
-            Self::Absorb(op) => {
-                w.varint(op.epoch.0).varint(op.right.0).varint(op.closed_at.0);
-                encode_range(&op.range, w);
-            }
-        }
-    }
-
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(number, CLOSE..=ABSORB).then(|| {
-            let epoch = Epoch(r.varint("merge epoch")?);
-            Ok(match number {
-                CLOSE => Self::Close(epoch),
-                OPEN => Self::Open(epoch),
-                _ => Self::Absorb(AbsorbOp {
-                    epoch,
-                    right: ShardId(r.varint("merged shard")?),
-                    closed_at: Epoch(r.varint("closing epoch")?),
-                    range: decode_range(r)?,
-                }),
-            })
-        })
-    }
-}
-
-impl AbsorbOp {
-    /// The command of an entry that absorbs a shard. Decodes no other command.
-    #[must_use]
-    pub fn of_entry(entry: &Entry) -> Option<Self> {
-        if entry.kind != EntryKind::Commands || BatchReader::first_number(&entry.payload)? != ABSORB
-        {
-            return None;
-        }
-        match BatchReader::new(entry.payload.clone()).ok()?.next()?.ok()?.op {
-            Op::Merge(MergeOp::Absorb(op)) => Some(op),
-            _ => None,
-        }
-    }
-
-    fn fits(&self, left: &Scope, shape: &Shape) -> bool {
-        let is_adjacent = left.range.end.as_ref() == Some(&self.range.start);
-        is_adjacent && self.epoch > shape.epoch && !shape.is_closed
-    }
-
-    fn is_for(&self, right: &Shape) -> bool {
-        right.is_closed && right.epoch == self.closed_at
-    }
-}
 
 impl StateMachine {
     /// Whether `op` takes effect if it is applied next.
     #[must_use]
     pub fn would_absorb(&self, op: &AbsorbOp) -> bool {
-        op.fits(&self.scope, &self.shape)
+        fits(op, &self.scope, &self.shape)
     }
 
     /// Whether the engine has the closed state that `op` takes over. Applying it fails otherwise.
@@ -122,7 +28,7 @@ impl StateMachine {
     pub fn can_absorb(&self, op: &AbsorbOp, engine: &dyn Engine) -> bool {
         let (range, limits) = (op.range.clone(), self.limits.clone());
         let right = Self::open(op.right, self.scope.keyspace, range, limits, engine);
-        right.is_ok_and(|right| op.is_for(&right.shape))
+        right.is_ok_and(|right| is_for(op, &right.shape))
     }
 }
 
@@ -141,7 +47,7 @@ impl ApplyBatch<'_> {
                 self.kv.shape.is_closed = false;
                 epoch
             }
-            MergeOp::Absorb(op) if op.fits(&self.kv.scope, &self.kv.shape) => {
+            MergeOp::Absorb(op) if fits(&op, &self.kv.scope, &self.kv.shape) => {
                 self.absorb(&op)?;
                 op.epoch
             }
@@ -157,7 +63,7 @@ impl ApplyBatch<'_> {
         let kv = &mut self.kv;
         let (range, limits, engine) = (op.range.clone(), kv.limits.clone(), kv.overlay.engine());
         let right = StateMachine::open(op.right, kv.scope.keyspace, range, limits, engine)?;
-        if !op.is_for(&right.shape) {
+        if !is_for(op, &right.shape) {
             let what = format!("shard {} is not closed at epoch {}", op.right, op.closed_at);
             return Err(kv.scope.inconsistent(what));
         }
@@ -227,4 +133,13 @@ impl ApplyBatch<'_> {
         }
         Ok(())
     }
+}
+
+fn fits(op: &AbsorbOp, left: &Scope, shape: &Shape) -> bool {
+    let is_adjacent = left.range.end.as_ref() == Some(&op.range.start);
+    is_adjacent && op.epoch > shape.epoch && !shape.is_closed
+}
+
+fn is_for(op: &AbsorbOp, right: &Shape) -> bool {
+    right.is_closed && right.epoch == op.closed_at
 }

@@ -22,23 +22,20 @@ mod merge;
 mod record;
 mod split;
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, ShardId};
+use atoll_api::{CommandId, KeyEnd, KeyRange, Reply};
+use atoll_base::{Code, Epoch, Failure, LogIndex};
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
-pub use merge::{AbsorbOp, MergeOp};
-pub(crate) use record::Shape;
-pub use split::{AppliedSplit, CHILD_START, SplitOp};
+pub use record::AppliedSplit;
+pub(crate) use record::{Shape, closed};
 
 use crate::apply::ApplyBatch;
-use crate::command::CommandId;
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
 use crate::keys::{self, Scope, borrowed};
 use crate::kv::check_covers;
 use crate::overlay::Reads;
-use crate::query::{KeyEnd, KeyRange};
-use crate::reply::Reply;
 use crate::state_machine::{StateMachine, load_tables};
 
 impl StateMachine {
@@ -94,10 +91,6 @@ impl StateMachine {
     pub fn stored_reply(&self, id: &CommandId) -> Option<Reply> {
         self.sessions.stored_reply(id)
     }
-}
-
-pub(crate) fn closed(shard: ShardId) -> Failure {
-    Failure::new(Code::StaleEpoch, format!("shard {shard} is being merged into its neighbor"))
 }
 
 impl ApplyBatch<'_> {

@@ -1,14 +1,16 @@
 //! The record of a shard's last split or merge; absent if it never had one.
 
+use atoll_api::query::overlap;
+use atoll_api::shape_op::{decode_range, encode_range};
+use atoll_api::{KeyEnd, KeyRange, SplitOp};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Epoch, LogIndex, Revision};
+use atoll_base::{Code, Epoch, Failure, LogIndex, Revision, ShardId, Term};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use crate::error::MachineError;
 use crate::keys::{self, Scope};
 use crate::overlay::Reads;
-use crate::query::{KeyEnd, KeyRange, overlap};
 use crate::state::State;
 
 const VERSION: u8 = 1;
@@ -85,14 +87,19 @@ impl Shape {
     }
 }
 
-/// No shard ends at the empty key, so that stands for no end.
-pub(super) fn encode_range(range: &KeyRange, w: &mut Writer) {
-    w.bytes(&range.start).bytes(range.end.as_deref().unwrap_or_default());
+/// A split that was applied.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AppliedSplit {
+    /// The command.
+    pub op: SplitOp,
+    /// The index of its entry.
+    pub index: LogIndex,
+    /// Its term, in which the child begins.
+    pub term: Term,
 }
 
-pub(super) fn decode_range(r: &mut Reader) -> Result<KeyRange, DecodeError> {
-    let (start, end) = (r.bytes("range start")?, r.bytes("range end")?);
-    Ok(KeyRange { start, end: Some(end).filter(|end| !end.is_empty()) })
+pub(crate) fn closed(shard: ShardId) -> Failure {
+    Failure::new(Code::StaleEpoch, format!("shard {shard} is being merged into its neighbor"))
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! A split is one entry in the log of the shard that gives keys away, the *parent*. The new shard,
 //! the *child*, begins like a replica after a snapshot that ended at entry 1.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_api::{CHILD_START, KeyRange, Reply, SplitOp};
 use atoll_base::ordkey::KeyReader;
-use atoll_base::{Code, Epoch, LogIndex, ShardId, Term, injected_bug};
+use atoll_base::{Code, Epoch, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+use super::record::AppliedSplit;
 use super::{Shape, key_in};
 use crate::apply::ApplyBatch;
 use crate::counters::Counters;
@@ -14,51 +15,7 @@ use crate::error::MachineError;
 use crate::keys::{self, Scope, parse_attached_key, parse_txn_key};
 use crate::kv::{ChangeRecord, Stop, refuse};
 use crate::lock::TokenMinimums;
-use crate::query::KeyRange;
-use crate::reply::Reply;
 use crate::state::State;
-
-/// Moves the keys from `key` on to a new shard. Proposed by the leader as the catalog requests.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SplitOp {
-    /// The child's first key.
-    pub key: Bytes,
-    /// The new shard.
-    pub child: ShardId,
-    /// The epoch of the parent's descriptor that requests the split.
-    pub epoch: Epoch,
-    /// The child's catalog record; opaque to the state machine.
-    pub record: Bytes,
-}
-
-/// A split that was applied.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AppliedSplit {
-    /// The command.
-    pub op: SplitOp,
-    /// The index of its entry.
-    pub index: LogIndex,
-    /// Its term, in which the child begins.
-    pub term: Term,
-}
-
-/// The entry after which a child's log begins.
-pub const CHILD_START: LogIndex = LogIndex(1);
-
-impl SplitOp {
-    pub(crate) fn encode(&self, w: &mut Writer) {
-        w.bytes(&self.key).varint(self.child.0).varint(self.epoch.0).bytes(&self.record);
-    }
-
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(Self {
-            key: r.bytes("split key")?,
-            child: ShardId(r.varint("split child")?),
-            epoch: Epoch(r.varint("split epoch")?),
-            record: r.bytes("split record")?,
-        })
-    }
-}
 
 impl ApplyBatch<'_> {
     pub(crate) fn split(&mut self, op: SplitOp) -> Result<Reply, Stop> {

@@ -1,11 +1,10 @@
 //! The encoding of snapshot chunks.
 
+use atoll_api::KeyRange;
 use atoll_base::checksum::crc32c;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{KeyspaceId, ShardId};
 use bytes::Bytes;
-
-use crate::query::KeyRange;
 
 const VERSION: u8 = 1;
 const HEAD: u8 = 0;

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::KeyRange;
 use atoll_base::checksum::crc32c_append;
 use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, Term, injected_bug};
 use atoll_storage::{Direction, ReadView, Tree};
@@ -11,7 +12,6 @@ use super::chunk::{Body, Chunk, Part, SnapshotHead};
 use super::spans::TreeSpan;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
-use crate::query::KeyRange;
 use crate::state::State;
 use crate::state_machine::StateMachine;
 

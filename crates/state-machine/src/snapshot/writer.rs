@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::KeyRange;
 use atoll_base::{KeyspaceId, LogIndex, ShardId, Term};
 use atoll_storage::{Direction, Engine, Tree, WriteBatch};
 use bytes::Bytes;
@@ -10,7 +11,6 @@ use super::chunk::{Body, Chunk, Part, SnapshotHead};
 use super::reader::checksum_pair;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
-use crate::query::KeyRange;
 use crate::state::State;
 
 /// Keys that one step of clearing deletes.

@@ -4,9 +4,9 @@
 //! The work is bounded per entry, never per batch, so that all replicas do the same. The leader
 //! proposes an empty entry while work remains, and when a message or id expires.
 
+use atoll_api::Retention;
 use atoll_base::Timestamp;
-use atoll_storage::Direction;
-use atoll_storage::Tree;
+use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use super::consumer::{Consumer, State};
@@ -19,7 +19,6 @@ use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::lock::Step;
 use crate::overlay::Reads;
-use crate::stream_op::Retention;
 
 /// Messages that one entry removes, plus one for each that it appended or settled.
 const REMOVED_PER_ENTRY: u64 = 64;

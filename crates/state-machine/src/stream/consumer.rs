@@ -3,13 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{ConsumerInfo, Message, Token, Worker};
 use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
 use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 use crate::counters::StreamRules;
-use crate::lock_op::Token;
-use crate::stream_op::{ConsumerInfo, Message, Worker};
 
 /// The backoff after the first failure; doubles with each further one.
 const PAUSE_MIN_MS: u64 = 1000;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use atoll_api::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
 use atoll_base::{Code, injected_bug};
 use bytes::Bytes;
 
@@ -16,7 +17,6 @@ use crate::counters::StreamRules;
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream_op::{Appended, Header, Message, NewMessage, Retention, dead_letters_of};
 
 /// Messages that one entry moves to dead-letter streams.
 const MOVED_PER_ENTRY: usize = 64;

@@ -3,6 +3,7 @@
 //! The command that settles a message for the last consumer removes it. If instead that consumer is
 //! deleted, or the messages come from format 2 or a backup, the cleanup *sweeps* the stream.
 
+use atoll_api::Retention;
 use bytes::Bytes;
 
 use super::record;
@@ -11,7 +12,6 @@ use super::stored::{next_message, read_message};
 use crate::counters::StreamRules;
 use crate::error::MachineError;
 use crate::lock::Step;
-use crate::stream_op::Retention;
 
 impl StreamState {
     pub(super) fn may_have_gaps(&self, step: &Step<'_, '_>) -> bool {

@@ -1,6 +1,8 @@
 //! Restores streams from a backup. Each step checks everything before it changes anything, and
 //! ignores data that is already loaded.
 
+use atoll_api::load_op::NUMBER_MAX;
+use atoll_api::{ConsumerPosition, Message, NewMessage, StreamOptions, stream_home};
 use atoll_base::Code;
 use bytes::Bytes;
 
@@ -12,9 +14,7 @@ use super::table::{StreamTable, check_length, text};
 use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX};
 use crate::counters::StreamRules;
 use crate::kv::{Stop, check_holds, refuse};
-use crate::load_op::{ConsumerPosition, NUMBER_MAX};
 use crate::lock::Step;
-use crate::stream_op::{Message, NewMessage, StreamOptions, stream_home};
 
 impl StreamTable {
     pub(crate) fn load_stream(

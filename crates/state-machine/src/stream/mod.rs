@@ -67,9 +67,11 @@ mod table;
 mod txn;
 mod work;
 
-pub(crate) use table::StreamTable;
+pub use atoll_api::stream_op::{
+    DELAY_MS_MAX, MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX,
+};
 
-pub use crate::stream_op::{MESSAGE_KEY_BYTES_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+pub(crate) use table::StreamTable;
 
 /// Bytes of the name of a stream or consumer.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -87,7 +89,5 @@ pub const DELAYED_MAX: usize = 50_000;
 /// Open messages of one consumer that wait for an earlier one of their key. They don't count
 /// against [`OPEN_MAX`]. At this limit the consumer opens no further messages until one is settled.
 pub const BLOCKED_MAX: usize = 100_000;
-/// The longest delay of a message, milliseconds: a year.
-pub const DELAY_MS_MAX: u64 = 365 * 24 * 3_600_000;
 /// Tries per message, unless the consumer sets another number.
 pub const TRIES_DEFAULT: u64 = 5;

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::stream_op::DELAY_MS_MAX;
+use atoll_api::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::dead_letters::for_all_consumers;
-use super::record;
 use super::state::StreamState;
 use super::table::{StreamTable, full, text};
-use super::{DELAY_MS_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, record};
 use crate::counters::StreamRules;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream_op::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
 
 /// An encoded message, with the fields that the stream's state tracks.
 pub(super) struct Encoded {

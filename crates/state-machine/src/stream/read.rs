@@ -1,5 +1,9 @@
 //! Read-only queries on streams.
 
+use atoll_api::{
+    Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Token,
+    Worker,
+};
 use atoll_base::{Code, Failure, Timestamp};
 use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
@@ -8,11 +12,7 @@ use super::record;
 use super::stored::{decode, next_message, read_message};
 use super::table::not_joined;
 use crate::keys::{Scope, borrowed};
-use crate::lock_op::Token;
 use crate::state_machine::{StateMachine, damaged};
-use crate::stream_op::{
-    Delivery, DeliveryId, DeliveryState, Message, MessagePage, StreamInfo, StreamStatus, Worker,
-};
 
 impl StateMachine {
     /// Returns the state of a stream and its consumers.

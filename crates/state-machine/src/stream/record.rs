@@ -2,6 +2,11 @@
 
 use std::ops::Bound;
 
+use atoll_api::stream_codec::{decode_headers, decode_optional, encode_headers, encode_optional};
+use atoll_api::{
+    Message, NewMessage, StreamOptions, Token, Worker, dead_letters_of, is_dead_letters,
+    stream_home,
+};
 use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
@@ -11,11 +16,6 @@ use bytes::Bytes;
 use super::consumer::{Consumer, Member, Open, State};
 use super::state::{Format3Fields, StreamState};
 use crate::keys::{self, Scope, Span};
-use crate::lock_op::Token;
-use crate::stream_codec::{decode_headers, decode_optional, encode_headers, encode_optional};
-use crate::stream_op::{
-    Message, NewMessage, StreamOptions, Worker, dead_letters_of, is_dead_letters, stream_home,
-};
 
 const VERSION: u8 = 1;
 /// A stream or message with the fields of format 3.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::StreamOptions;
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
 use super::consumer::Consumer;
 use super::ids::MessageIds;
 use crate::lock::Step;
-use crate::stream_op::StreamOptions;
 
 /// A stream without its messages.
 #[derive(Debug)]

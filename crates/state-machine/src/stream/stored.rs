@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::Message;
 use atoll_base::codec::DecodeError;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use crate::counters::StreamRules;
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::overlay::{Overlay, Reads};
-use crate::stream_op::Message;
 
 impl StreamTable {
     /// Loads a record from the engine. Must be called in key order.

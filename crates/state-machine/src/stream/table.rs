@@ -3,6 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{
+    DeliveryId, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
+    dead_letters_of, is_dead_letters, stream_home,
+};
 use atoll_base::{Code, Failure, LeaseId, Retry, Timestamp};
 use bytes::Bytes;
 
@@ -13,10 +17,6 @@ use crate::counters::StreamRules;
 use crate::effect::{Effect, StreamEffect};
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream_op::{
-    DeliveryId, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
-    dead_letters_of, is_dead_letters, stream_home,
-};
 
 /// Stream, consumer and worker.
 type Membership = (Bytes, Bytes, Worker);

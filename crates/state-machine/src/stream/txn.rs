@@ -5,6 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::{
+    Appended, DeliveryId, NewMessage, Reply, StreamOp, StreamReply, StreamStep, TxnOp, TxnResult,
+    TxnStep, stream_home,
+};
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
@@ -13,14 +17,9 @@ use super::dead_letters::for_all_consumers;
 use super::publish::Encoded;
 use super::table::{StreamTable, check_length};
 use crate::apply::ApplyBatch;
-use crate::command::{TxnOp, TxnStep};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::reply::{Reply, TxnResult};
-use crate::stream_op::{
-    Appended, DeliveryId, NewMessage, StreamOp, StreamReply, StreamStep, stream_home,
-};
 
 impl ApplyBatch<'_> {
     pub(crate) fn txn(&mut self, txn: TxnOp) -> Result<Reply, Stop> {

@@ -2,6 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::{
+    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, dead_letters_of,
+    is_dead_letters,
+};
 use atoll_base::{Code, LeaseId};
 use bytes::Bytes;
 
@@ -15,10 +19,6 @@ use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
-use crate::stream_op::{
-    DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, dead_letters_of,
-    is_dead_letters,
-};
 
 impl StreamTable {
     pub(super) fn delete_consumer(

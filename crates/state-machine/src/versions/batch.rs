@@ -3,15 +3,15 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::write::{ExpiringWrite, read_writes};
+use atoll_api::{KeyEnd, Replaces, Version, VersionId, Write};
 use atoll_base::{LogIndex, ReplicaId, VersionVector};
 use atoll_storage::{Direction, Engine, ReadView, WriteBatch};
 use bytes::Bytes;
 
-use super::row::{Row, Version, VersionId};
-use super::writes::{ExpiringWrite, Replaces, Write, read_writes};
+use super::row::Row;
 use super::{Kind, SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
-use crate::query::KeyEnd;
 
 /// The position of an update in the local log and in causal order.
 #[derive(Clone, Copy, Debug)]

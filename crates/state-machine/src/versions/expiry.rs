@@ -6,14 +6,14 @@
 //! The index by time consists of rows too. Their versions have the ids of the versions that
 //! expire, so a snapshot merges them by the same rule.
 
+use atoll_api::write::unknown;
+use atoll_api::{KeyEnd, Replaces, Write};
 use atoll_base::Timestamp;
 use atoll_base::ordkey::KeyReader;
 use atoll_storage::{Direction, ReadView};
 
-use super::row::unknown;
-use super::{Kind, Replaces, SHARD_BYTES, VersionStore, Write, bounds};
+use super::{Kind, SHARD_BYTES, VersionStore, bounds};
 use crate::error::MachineError;
-use crate::query::KeyEnd;
 
 /// The cost of the deletes of one update: about 3,000 short keys.
 const DELETE_BYTES_MAX: usize = 256 << 10;

@@ -21,29 +21,27 @@ mod expiry;
 mod row;
 mod snapshot;
 mod state;
-mod writes;
 
 use std::ops::Bound;
 
+use atoll_api::write::unknown;
+pub use atoll_api::write::{ExpiringWrite, read_writes};
+use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery, Record};
+pub use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write, WritesWriter};
 use atoll_base::codec::DecodeError;
 use atoll_base::ordkey::{KeyReader, KeyWriter, successor};
 use atoll_base::{KeyspaceId, Revision, ShardId, Timestamp};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
-pub use batch::{UpdatePlace, VersionBatch};
-pub use row::{Row, Version, VersionId};
-pub use snapshot::{Area, RowChunk};
-pub use state::{Lifecycle, VersionState};
-pub use writes::{ExpiringWrite, Replaces, Write, WritesWriter, read_writes};
-
 use crate::error::MachineError;
-use crate::expiry::Expiries;
 use crate::kv::read::PageBuilder;
 use crate::limits::MachineLimits;
-use crate::query::{KeyEnd, RangePage, RangeQuery};
-use crate::record::Record;
+pub use batch::{UpdatePlace, VersionBatch};
+pub use row::Row;
+pub use snapshot::{Area, RowChunk};
 use state::state_key;
+pub use state::{Lifecycle, VersionState};
 
 /// Stamps count parts of a millisecond, so that updates in one millisecond differ.
 const STAMPS_PER_MS_BITS: u32 = 16;
@@ -62,26 +60,6 @@ enum Kind {
     Set = 2,
     /// The index of values by expiry time. Since format 3.
     Expiry = 3,
-}
-
-/// Selects one page of counters or of set elements.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ListQuery {
-    /// The first key.
-    pub start: Bytes,
-    /// Where the range of keys ends.
-    pub end: KeyEnd,
-    /// [`ListPage::next`] of the previous page; empty for the first one.
-    pub cursor: Bytes,
-}
-
-/// One page of counters or of set elements.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ListPage<T> {
-    /// Keys in order, each with its sum or with one of its elements.
-    pub items: Vec<(Bytes, T)>,
-    /// The cursor of the next page, if there is one.
-    pub next: Option<Bytes>,
 }
 
 /// The state of one replica of a leaderless shard.
@@ -214,7 +192,7 @@ impl VersionStore {
     ) -> Result<ListPage<Bytes>, MachineError> {
         self.list(view, Kind::Set, query, |name, _| {
             let mut reader = KeyReader::new(&name);
-            let key = reader.string().ok_or_else(|| row::unknown("key of a set", 0))?;
+            let key = reader.string().ok_or_else(|| unknown("key of a set", 0))?;
             Ok((Bytes::from(key.into_owned()), Bytes::copy_from_slice(reader.tail())))
         })
     }

@@ -2,62 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::write::{read_amount, unknown, write_amount};
+use atoll_api::{Version, VersionId};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Incarnation, NodeId, ReplicaId, Timestamp, VersionVector, injected_bug};
+use atoll_base::{ReplicaId, Timestamp, VersionVector, injected_bug};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
 /// A row in which a version expires. Since format 3.
 const WITH_EXPIRY: u8 = 2;
-
-/// Identifies a version of a key, the same on every replica.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct VersionId {
-    /// The replica that accepted the put.
-    pub origin: ReplicaId,
-    /// The number of the update that contains the put.
-    pub number: u64,
-    /// The put's position in the update.
-    pub part: u32,
-}
-
-impl VersionId {
-    /// Whether the update that made this version is in `vector`.
-    #[must_use]
-    pub fn is_in(&self, vector: &VersionVector) -> bool {
-        vector.has(self.origin, self.number)
-    }
-
-    /// Appends the id: node, incarnation, number, part.
-    pub fn write(&self, w: &mut Writer) {
-        w.varint(self.origin.node.0).varint(self.origin.incarnation.0);
-        w.varint(self.number).varint(u64::from(self.part));
-    }
-
-    /// Decodes an id from `r`.
-    ///
-    /// # Errors
-    /// [`DecodeError`] if the encoding is malformed.
-    pub fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        let node = NodeId(r.varint("version node")?);
-        let incarnation = Incarnation(r.varint("version incarnation")?);
-        let number = r.varint("version number")?;
-        let part = r.varint("version part")?;
-        let part = u32::try_from(part).map_err(|_| unknown("version part", part))?;
-        Ok(Self { origin: ReplicaId { node, incarnation }, number, part })
-    }
-}
-
-/// One value of a key.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Version {
-    /// Its id.
-    pub id: VersionId,
-    /// Orders concurrent versions: plain reads return the largest. See `versions`.
-    pub stamp: u64,
-    /// The value.
-    pub value: Bytes,
-}
 
 /// The versions of a key, largest stamp first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -200,23 +153,10 @@ impl Row {
     }
 }
 
-/// Zigzag encoding; the low and the high half as varints.
-pub(super) fn write_amount(w: &mut Writer, amount: i128) {
-    let zigzag = ((amount << 1) ^ (amount >> 127)).cast_unsigned();
-    w.varint(zigzag as u64).varint((zigzag >> 64) as u64);
-}
-
-pub(super) fn read_amount(r: &mut Reader) -> Result<i128, DecodeError> {
-    let zigzag = u128::from(r.varint("amount")?) | (u128::from(r.varint("amount")?) << 64);
-    Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
-}
-
-pub(super) fn unknown(what: &'static str, value: u64) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value }
-}
-
 #[cfg(test)]
 mod tests {
+    use atoll_base::{Incarnation, NodeId};
+
     use super::*;
 
     fn version(node: u64, number: u64, stamp: u64) -> Version {

@@ -1,11 +1,10 @@
 //! The persisted state of a leaderless replica.
 
+use atoll_api::write::unknown;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::KeyWriter;
 use atoll_base::{Epoch, Incarnation, LogIndex, NodeId, ReplicaId, ShardId, VersionVector};
 use bytes::Bytes;
-
-use super::row::unknown;
 
 /// The record's tag among those of a shard.
 const TAG: u8 = 64;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use atoll_api::{Event, EventKind, KeyEnd};
 use atoll_base::{Code, Failure, Revision, injected_bug};
 use atoll_storage::{Direction, Engine, Tree};
 use bytes::Bytes;
@@ -9,10 +10,8 @@ use bytes::Bytes;
 use super::index::WatchIndex;
 use super::ring::{EventRing, Previous};
 use crate::error::MachineError;
-use crate::event::{Event, EventKind};
 use crate::keys::{borrowed, parse_change_key};
 use crate::kv::{ChangeKind, ChangeRecord, check_covers, read_version};
-use crate::query::KeyEnd;
 use crate::state_machine::StateMachine;
 
 /// Identifies a watcher within a hub; chosen by its owner.

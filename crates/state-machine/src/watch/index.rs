@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::KeyEnd;
 use bytes::Bytes;
 
 use super::WatchId;
-use crate::query::KeyEnd;
 
 /// Watchers by range. Single keys and prefixes, the common cases, are looked up; other ranges are
 /// scanned linearly, each distinct one once.

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
+use atoll_api::Event;
 use atoll_base::Revision;
 use bytes::Bytes;
-
-use crate::event::Event;
 
 /// Whether any watcher requests previous values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,8 +95,9 @@ impl EventRing {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::EventKind;
+
     use super::*;
-    use crate::event::EventKind;
 
     #[test]
     fn event_ring_shrinks_when_nearly_empty() {

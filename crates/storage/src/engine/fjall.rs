@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
 
-use atoll_base::KeyspaceId;
+use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
@@ -22,8 +22,7 @@ use super::merged::MergedScan;
 use super::tables::{FjallOptions, Tables, TablesView};
 use super::verify::{FileVerifier, TableVerifier};
 use super::{
-    Direction, Engine, EngineError, EngineOp, KeyRange, ReadView, Scan, Tree, WriteBatch,
-    check_keys,
+    Engine, EngineError, EngineOp, KeyRange, ReadView, Scan, Tree, WriteBatch, check_keys,
 };
 
 /// Ordered keys on disk.

@@ -10,13 +10,13 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use atoll_base::{KeyspaceId, Rng};
+use atoll_base::{Direction, KeyspaceId, Rng};
 use bytes::Bytes;
 
 use super::digest::{self, Digest};
 use super::{
-    Direction, Engine, EngineError, EngineOp, KeyRange, Pair, ReadView, Scan, Tree, WriteBatch,
-    as_slice, check_keys, is_empty_range,
+    Engine, EngineError, EngineOp, KeyRange, Pair, ReadView, Scan, Tree, WriteBatch, as_slice,
+    check_keys, is_empty_range,
 };
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.

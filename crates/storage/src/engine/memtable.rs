@@ -15,12 +15,13 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use atoll_base::Direction;
 use bytes::Bytes;
 
 use super::arena::Arena;
 pub(super) use super::sorted::BatchNumber;
 use super::sorted::{KEY_OVERHEAD_BYTES, Sorted, Versions};
-use super::{Direction, EngineOp, KeyRange, Tree, WriteBatch, as_slice, is_empty_range};
+use super::{EngineOp, KeyRange, Tree, WriteBatch, as_slice, is_empty_range};
 
 /// Reads at this number see every batch.
 pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;

@@ -2,10 +2,11 @@
 
 use std::cmp::Ordering;
 
+use atoll_base::Direction;
 use bytes::Bytes;
 
 use super::memtable::{Change, MemtableScan};
-use super::{Direction, EngineError, Pair, Scan};
+use super::{EngineError, Pair, Scan};
 
 /// A source's next change.
 struct Source<'a> {

@@ -39,6 +39,7 @@ mod watermark;
 
 use std::ops::Bound;
 
+pub use atoll_base::Direction;
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
@@ -71,15 +72,6 @@ impl Tree {
     pub fn of_keyspace(keyspace: KeyspaceId) -> [Self; 3] {
         [Self::Current(keyspace), Self::History(keyspace), Self::Messages(keyspace)]
     }
-}
-
-/// Which way a scan goes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Direction {
-    /// Smallest key first.
-    Forward,
-    /// Largest key first.
-    Backward,
 }
 
 /// A range of keys, as a scan takes it.

@@ -19,11 +19,11 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use atoll_base::KeyspaceId;
+use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 
+use super::Tree;
 use super::memtable::{Change, Memtable, NEWEST, Run};
-use super::{Direction, Tree};
 
 /// Memory per cached range besides its rows.
 const RANGE_OVERHEAD_BYTES: usize = 256;

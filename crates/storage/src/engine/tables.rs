@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
+use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 use fjall::compaction::filter::Factory;
 use fjall::config::{CompressionPolicy, FilterPolicy};
@@ -35,7 +35,7 @@ use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
 use super::table_scan::{TableScan, TableSource};
 use super::watermark::Watermark;
-use super::{Direction, EngineError, KeyRange, Pair, Scan, Tree, is_empty_range};
+use super::{EngineError, KeyRange, Pair, Scan, Tree, is_empty_range};
 use crate::disk::{Disk, RealDisk};
 
 /// The fjall keyspace that holds the engine's own records.

@@ -48,7 +48,8 @@ fn some(value: u64) -> Option<u64> {
 }
 
 impl StreamOptions {
-    pub(crate) fn encode(&self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
         w.u8(match self.retention {
             Retention::Limits => 0,
             Retention::Work => 1,
@@ -57,7 +58,8 @@ impl StreamOptions {
         w.varint(self.max_messages.unwrap_or(0));
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             retention: match r.u8("retention")? {
                 0 => Retention::Limits,
@@ -72,17 +74,15 @@ impl StreamOptions {
 }
 
 /// A number that may be 0 or absent.
-pub(crate) fn encode_optional(number: Option<u64>, w: &mut Writer) {
+pub fn encode_optional(number: Option<u64>, w: &mut Writer) {
     match number {
         None => w.u8(0),
         Some(number) => w.u8(1).varint(number),
     };
 }
 
-pub(crate) fn decode_optional(
-    r: &mut Reader,
-    what: &'static str,
-) -> Result<Option<u64>, DecodeError> {
+#[doc(hidden)]
+pub fn decode_optional(r: &mut Reader, what: &'static str) -> Result<Option<u64>, DecodeError> {
     match r.u8(what)? {
         0 => Ok(None),
         1 => r.varint(what).map(Some),
@@ -90,14 +90,16 @@ pub(crate) fn decode_optional(
     }
 }
 
-pub(crate) fn encode_headers(headers: &[Header], w: &mut Writer) {
+#[doc(hidden)]
+pub fn encode_headers(headers: &[Header], w: &mut Writer) {
     w.varint(headers.len() as u64);
     for (name, value) in headers {
         w.bytes(name).bytes(value);
     }
 }
 
-pub(crate) fn decode_headers(r: &mut Reader) -> Result<Vec<Header>, DecodeError> {
+#[doc(hidden)]
+pub fn decode_headers(r: &mut Reader) -> Result<Vec<Header>, DecodeError> {
     let count = count(r, "headers")?;
     (0..count).map(|_| Ok((r.bytes("header name")?, r.bytes("header value")?))).collect()
 }
@@ -123,11 +125,13 @@ impl NewMessage {
 }
 
 impl Worker {
-    pub(crate) fn encode(self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(self, w: &mut Writer) {
         w.varint(self.lease.0).varint(self.number);
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         match r.varint("worker's lease")? {
             0 => Err(unknown("worker's lease", 0_u8)),
             lease => Ok(Self { lease: LeaseId(lease), number: r.varint("worker")? }),

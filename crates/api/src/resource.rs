@@ -10,7 +10,7 @@ use crate::stream_op::{DeliveryId, StreamOp, StreamStep, stream_home};
 
 /// A command conflicts with an intent that holds a resource which the command changes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Resource {
+pub enum Resource {
     /// The existence of a stream and its dead letters.
     Stream(Bytes),
     /// The next offset of a stream.
@@ -25,7 +25,7 @@ pub(crate) enum Resource {
 
 impl Resource {
     /// The resources that a prepared part holds.
-    pub(crate) fn held_by(part: &TxnOp, guards: &[Guard]) -> Vec<Self> {
+    pub fn held_by(part: &TxnOp, guards: &[Guard]) -> Vec<Self> {
         let mut all = Self::changed_by_txn(part);
         all.extend(guards.iter().map(|guard| Self::Lock(guard.lock.clone(), guard.token)));
         for step in &part.then {
@@ -39,7 +39,7 @@ impl Resource {
     }
 
     /// The resources that a command may change.
-    pub(crate) fn changed_by(op: &Op) -> Vec<Self> {
+    pub fn changed_by(op: &Op) -> Vec<Self> {
         vec![match op {
             Op::Txn(txn) => return Self::changed_by_txn(txn),
             Op::Guarded(guarded) => return Self::changed_by(&guarded.op),
@@ -61,7 +61,7 @@ impl Resource {
     }
 
     /// The resources that a transaction may change, in either branch.
-    pub(crate) fn changed_by_txn(txn: &TxnOp) -> Vec<Self> {
+    pub fn changed_by_txn(txn: &TxnOp) -> Vec<Self> {
         let mut all = Vec::new();
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {

@@ -72,7 +72,7 @@ pub enum Reply {
 
 impl Reply {
     /// Whether the command conflicted with a transaction's lock.
-    pub(crate) fn is_conflict(&self) -> bool {
+    pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Failed(failure) if failure.code == Code::Conflict)
     }
 

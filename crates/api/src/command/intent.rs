@@ -95,3 +95,14 @@ pub enum IntentOp {
         key: Bytes,
     },
 }
+
+/// A transaction that still has an intent or a decision in a shard.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Unsettled {
+    /// The transaction.
+    pub txn: TxnId,
+    /// A key of the anchor shard.
+    pub anchor: PartKey,
+    /// A key of the shard that reports it.
+    pub part: PartKey,
+}

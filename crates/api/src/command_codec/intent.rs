@@ -3,8 +3,9 @@
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{ClientId, KeyspaceId, Sequence};
 
-use super::{DEPTH_MAX, decode_list, decode_txn, encode_txn, unknown};
+use super::{DEPTH_MAX, decode_txn, encode_txn};
 use crate::command::{Decision, IntentOp, PartKey, TxnId};
+use crate::list_codec::{decode_list, unknown};
 use crate::lock_op::Guard;
 
 pub(crate) const PREPARE: u8 = 48;
@@ -28,33 +29,39 @@ impl TxnId {
 }
 
 impl PartKey {
-    pub(crate) fn encode(&self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
         w.varint(u64::from(self.keyspace.0)).bytes(&self.key);
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let keyspace = r.varint("part keyspace")?;
         let keyspace = u32::try_from(keyspace).map_err(|_| unknown("part keyspace", keyspace))?;
         Ok(Self { keyspace: KeyspaceId(keyspace), key: r.bytes("part key")? })
     }
 
-    pub(crate) fn encode_all(all: &[Self], w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode_all(all: &[Self], w: &mut Writer) {
         w.varint(all.len() as u64);
         all.iter().for_each(|key| key.encode(w));
     }
 
-    pub(crate) fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
         decode_list(r, "part keys", Self::decode)
     }
 }
 
 impl Guard {
-    pub(crate) fn encode_all(all: &[Self], w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode_all(all: &[Self], w: &mut Writer) {
         w.varint(all.len() as u64);
         all.iter().for_each(|guard| guard.encode(w));
     }
 
-    pub(crate) fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
         decode_list(r, "guards", Self::decode)
     }
 }

@@ -1,7 +1,7 @@
 //! Key ranges, range queries and their results.
 
+use atoll_base::Direction;
 use atoll_base::Revision;
-use atoll_storage::Direction;
 use bytes::Bytes;
 
 use crate::record::KeyValue;
@@ -165,7 +165,7 @@ pub struct RangePage {
 }
 
 /// Whether two ranges have a key in common.
-pub(crate) fn overlap(a: (&[u8], &KeyEnd), b: (&[u8], &KeyEnd)) -> bool {
+pub fn overlap(a: (&[u8], &KeyEnd), b: (&[u8], &KeyEnd)) -> bool {
     let reaches = |(start, end): (&[u8], &KeyEnd), key: &[u8]| match end {
         KeyEnd::Single => key <= start,
         KeyEnd::Until(until) => key < until.as_ref() && start < until.as_ref(),

@@ -3,19 +3,21 @@
 use atoll_base::LeaseId;
 use bytes::Bytes;
 
-use super::resource::Resource;
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::query::{KeyEnd, overlap};
+use crate::resource::Resource;
 
 /// The lock mode for a key: reads are shared, writes exclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Access {
+pub enum Access {
+    /// Shared with other readers.
     Read,
+    /// Exclusive.
     Write,
 }
 
 /// Calls `each` for every key and range that a transaction may touch, in either branch.
-pub(crate) fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
+pub fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     for compare in &txn.compares {
         each(Access::Read, &compare.key, &compare.end);
     }
@@ -33,7 +35,7 @@ pub(crate) fn accesses(txn: &TxnOp, each: &mut impl FnMut(Access, &Bytes, &KeyEn
 }
 
 /// The same for any command on keys.
-pub(crate) fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
+pub fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd)) {
     match op {
         Op::Put(put) | Op::ExpiringPut(put, _) => each(Access::Write, &put.key, &KeyEnd::Single),
         Op::Delete(delete) => each(Access::Write, &delete.key, &delete.end),
@@ -44,7 +46,7 @@ pub(crate) fn accesses_of(op: &Op, each: &mut impl FnMut(Access, &Bytes, &KeyEnd
 }
 
 /// The leases that a part's puts attach keys to.
-pub(crate) fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
+pub fn leases(part: &TxnOp) -> impl Iterator<Item = LeaseId> {
     part.then.iter().filter_map(|step| match step {
         TxnStep::Put(put) => put.lease,
         _ => None,

@@ -149,7 +149,7 @@ pub struct Message {
 
 impl Message {
     /// The key for ordered processing.
-    pub(crate) fn order_key(&self) -> &Bytes {
+    pub fn order_key(&self) -> &Bytes {
         if self.key.is_empty() { &self.subject } else { &self.key }
     }
 
@@ -478,3 +478,6 @@ impl StreamStatus {
         Self { info, messages }
     }
 }
+
+/// The longest delay of a message, milliseconds: a year.
+pub const DELAY_MS_MAX: u64 = 365 * 24 * 3_600_000;

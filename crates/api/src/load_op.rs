@@ -5,7 +5,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Revision, Timestamp};
 use bytes::Bytes;
 
-use crate::command_codec::decode_list;
+use crate::list_codec::decode_list;
 use crate::record::KeyValue;
 use crate::stream_codec::{decode_headers, encode_headers};
 use crate::stream_op::{ConsumerInfo, Message, StreamOptions};
@@ -16,7 +16,7 @@ const MESSAGES: u8 = 3;
 const CONSUMERS: u8 = 4;
 
 /// Revisions, versions and offsets that are loaded leave space to grow in a signed 64-bit integer.
-pub(crate) const NUMBER_MAX: u64 = 1 << 62;
+pub const NUMBER_MAX: u64 = 1 << 62;
 
 /// Bulk-loads data into a shard that has had no other write. Repeating it is harmless.
 #[derive(Clone, PartialEq, Eq, Debug)]

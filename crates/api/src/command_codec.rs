@@ -4,9 +4,10 @@
 mod intent;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{ClientId, LeaseId, Revision, Sequence, Timestamp};
-use atoll_storage::Direction;
+use atoll_base::{ClientId, Direction, LeaseId, Revision, Sequence, Timestamp};
 use bytes::Bytes;
+
+pub(crate) use intent::{COMMIT, FORGET, OUTCOME, PREPARE, RESOLVE};
 
 use crate::command::{
     Command, CommandId, Compare, CompareTarget, DeleteOp, GuardedOp, IntentOp, Op, PutOp, Relation,
@@ -14,16 +15,15 @@ use crate::command::{
 };
 use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
+use crate::list_codec::{decode_list, unknown};
 use crate::load_op::LoadOp;
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
-use crate::shape::{MergeOp, SplitOp};
+use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
 
-pub(crate) use intent::{COMMIT, FORGET, OUTCOME, PREPARE, RESOLVE};
-
 /// Maximum nesting depth of transactions.
-pub(crate) const DEPTH_MAX: u32 = 8;
+pub const DEPTH_MAX: u32 = 8;
 
 const OP_PUT: u8 = 1;
 const OP_DELETE: u8 = 2;
@@ -71,10 +71,6 @@ fn flags(r: &mut Reader, known: u8, what: &'static str) -> Result<u8, DecodeErro
         return Err(unknown(what, u64::from(value)));
     }
     Ok(value)
-}
-
-fn unknown(what: &'static str, value: u64) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value }
 }
 
 impl Command {
@@ -262,7 +258,8 @@ fn decode_delete(r: &mut Reader) -> Result<DeleteOp, DecodeError> {
     Ok(DeleteOp { key: r.bytes("delete key")?, end: decode_end(r)?, prev_kv })
 }
 
-pub(crate) fn encode_txn(txn: &TxnOp, w: &mut Writer) {
+#[doc(hidden)]
+pub fn encode_txn(txn: &TxnOp, w: &mut Writer) {
     w.varint(txn.compares.len() as u64);
     for compare in &txn.compares {
         encode_compare(compare, w);
@@ -275,31 +272,13 @@ pub(crate) fn encode_txn(txn: &TxnOp, w: &mut Writer) {
     }
 }
 
-pub(crate) fn decode_txn(r: &mut Reader, depth: u32) -> Result<TxnOp, DecodeError> {
+#[doc(hidden)]
+pub fn decode_txn(r: &mut Reader, depth: u32) -> Result<TxnOp, DecodeError> {
     let depth = depth.checked_sub(1).ok_or(unknown("txn depth", u64::from(DEPTH_MAX) + 1))?;
     let compares = decode_list(r, "compares", decode_compare)?;
     let then = decode_list(r, "steps", |r| decode_step(r, depth))?;
     let otherwise = decode_list(r, "steps", |r| decode_step(r, depth))?;
     Ok(TxnOp { compares, then, otherwise })
-}
-
-/// Decodes a count and that many items. Each item takes at least one byte, so the allocation is
-/// proportional to the input size.
-pub(crate) fn decode_list<T>(
-    r: &mut Reader,
-    what: &'static str,
-    mut item: impl FnMut(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    let count = r.varint(what)?;
-    if count > r.remaining() as u64 {
-        return Err(unknown(what, count));
-    }
-    // Most lists have one item, and are short.
-    let mut list = Vec::with_capacity(count.min(16) as usize);
-    for _ in 0..count {
-        list.push(item(r)?);
-    }
-    Ok(list)
 }
 
 fn encode_compare(compare: &Compare, w: &mut Writer) {

@@ -3,11 +3,12 @@
 //!
 //! If a timestamp goes backwards, the state machine keeps using the latest one it has seen.
 
-use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Entry, EntryKind, Timestamp};
 use bytes::Bytes;
 
-use crate::command::Command;
+use crate::command::{Command, Op};
+use crate::shape_op::{ABSORB, AbsorbOp, MergeOp};
 
 /// The format written by this build, and the only one it reads.
 const VERSION: u8 = 1;
@@ -108,5 +109,20 @@ impl Iterator for BatchReader {
 
     fn next(&mut self) -> Option<Self::Item> {
         (self.r.remaining() > 0).then(|| Command::decode(&mut self.r))
+    }
+}
+
+impl AbsorbOp {
+    /// The command of an entry that absorbs a shard. Decodes no other command.
+    #[must_use]
+    pub fn of_entry(entry: &Entry) -> Option<Self> {
+        if entry.kind != EntryKind::Commands || BatchReader::first_number(&entry.payload)? != ABSORB
+        {
+            return None;
+        }
+        match BatchReader::new(entry.payload.clone()).ok()?.next()?.ok()?.op {
+            Op::Merge(MergeOp::Absorb(op)) => Some(op),
+            _ => None,
+        }
     }
 }

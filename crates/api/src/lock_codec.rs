@@ -51,7 +51,8 @@ impl LockRequestId {
 }
 
 impl Mode {
-    pub(crate) fn encode(self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(self, w: &mut Writer) {
         match self {
             Self::Exclusive => w.u8(0),
             Self::Shared => w.u8(1),
@@ -59,7 +60,8 @@ impl Mode {
         };
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match r.u8("lock mode")? {
             0 => Self::Exclusive,
             1 => Self::Shared,
@@ -70,7 +72,8 @@ impl Mode {
 }
 
 impl Wait {
-    pub(crate) fn encode(self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(self, w: &mut Writer) {
         match self {
             Self::No => w.u8(0),
             Self::For(ms) => w.u8(1).varint(ms),
@@ -78,7 +81,8 @@ impl Wait {
         };
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match r.u8("lock wait")? {
             0 => Self::No,
             1 => Self::For(r.varint("lock wait")?),

@@ -10,10 +10,9 @@ use crate::lease_op::LeaseOp;
 use crate::load_op::{LoadData, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
-use crate::shape::{MergeOp, SplitOp};
+use crate::shape_op::{MergeOp, SplitOp};
 use crate::stream_op::{StreamOp, StreamStep};
-
-pub use intent::{Decision, IntentOp, PartKey, TxnId};
+pub use intent::{Decision, IntentOp, PartKey, TxnId, Unsettled};
 
 /// Identifies a request, so that retries are detected (RIFL 3).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,7 +84,7 @@ pub enum Op {
     /// Adds a revision without changes and compacts to it, so that not even the values of the last
     /// delete remain. Proposed by the leader on a full disk. Since format 3.
     DropHistory,
-    /// Switches the shard to the [stream rules](crate::stream) of format 3. Proposed by the leader.
+    /// Switches the shard to the stream rules of format 3. Proposed by the leader.
     UpgradeStreams,
 }
 
@@ -294,3 +293,7 @@ impl Relation {
         }
     }
 }
+
+/// Replaces `txn_parts_max` in the catalog's shard, where one transaction may drop or rename every
+/// keyspace. Leaders of format 1 propose no more than 1,024 parts, so their logs apply as before.
+pub const CATALOG_TXN_PARTS_MAX: u64 = 65_536;

@@ -4,8 +4,8 @@ use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
-use super::row::{VersionId, read_amount, unknown, write_amount};
 use crate::query::KeyEnd;
+use crate::version::VersionId;
 
 /// One write to a leaderless shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -255,6 +255,23 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError
         writes.push((write, time.transpose()?.map(Timestamp)));
     }
     Ok((stamp, writes))
+}
+
+/// Zigzag encoding; the low and the high half as varints.
+pub fn write_amount(w: &mut Writer, amount: i128) {
+    let zigzag = ((amount << 1) ^ (amount >> 127)).cast_unsigned();
+    w.varint(zigzag as u64).varint((zigzag >> 64) as u64);
+}
+
+#[doc(hidden)]
+pub fn read_amount(r: &mut Reader) -> Result<i128, DecodeError> {
+    let zigzag = u128::from(r.varint("amount")?) | (u128::from(r.varint("amount")?) << 64);
+    Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+}
+
+#[doc(hidden)]
+pub fn unknown(what: &'static str, value: u64) -> DecodeError {
+    DecodeError::Unknown { what, offset: 0, value }
 }
 
 #[cfg(test)]

@@ -53,22 +53,25 @@ const TOMBSTONE: u8 = 2;
 const WITH_EXPIRY: u8 = 4;
 
 /// The `History` record of a delete.
-pub(crate) const TOMBSTONE_BYTES: &[u8] = &[VERSION | TOMBSTONE];
+pub const TOMBSTONE_BYTES: &[u8] = &[VERSION | TOMBSTONE];
 
 impl Record {
     /// Appends the record's bytes.
-    pub(crate) fn encode(&self, out: Vec<u8>) -> Vec<u8> {
+    #[doc(hidden)]
+    pub fn encode(&self, out: Vec<u8>) -> Vec<u8> {
         self.encode_expiring(None, out)
     }
 
     /// The expiry time in the bytes of a record.
-    pub(crate) fn expires_at(bytes: &[u8]) -> Option<Timestamp> {
+    #[doc(hidden)]
+    pub fn expires_at(bytes: &[u8]) -> Option<Timestamp> {
         let (_, rest) = bytes.split_first().filter(|(head, _)| *head & WITH_EXPIRY != 0)?;
         rest.first_chunk().map(|time| Timestamp(u64::from_le_bytes(*time)))
     }
 
     /// Appends the bytes of a record that may expire.
-    pub(crate) fn encode_expiring(&self, expires_at: Option<Timestamp>, out: Vec<u8>) -> Vec<u8> {
+    #[doc(hidden)]
+    pub fn encode_expiring(&self, expires_at: Option<Timestamp>, out: Vec<u8>) -> Vec<u8> {
         let mut w = Writer::onto(out);
         let head = VERSION | if self.lease.is_some() { WITH_LEASE } else { 0 };
         match expires_at {
@@ -86,7 +89,8 @@ impl Record {
     }
 
     /// `None` for a tombstone. The value shares `bytes`.
-    pub(crate) fn decode(bytes: Bytes) -> Result<Option<Self>, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(bytes: Bytes) -> Result<Option<Self>, DecodeError> {
         let mut r = Reader::new(bytes);
         let head = r.u8("record head")?;
         if head == VERSION | TOMBSTONE {

@@ -1,0 +1,50 @@
+//! When a key with a time to live expires.
+
+use atoll_base::Timestamp;
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use bytes::Bytes;
+
+/// The end of the year 9999. Later times are lowered to it, so that all can be printed as dates.
+const LATEST: u64 = 253_402_300_799_999;
+
+/// When a key expires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Expiry {
+    /// This many milliseconds after the write.
+    After(u64),
+    /// At this time.
+    At(Timestamp),
+}
+
+/// The keys of a page that expire, with their times, in the order of the page.
+pub type Expiries = Vec<(Bytes, Timestamp)>;
+
+impl Expiry {
+    /// The name of the feature in messages.
+    pub const FEATURE: &str = "stored expiry times";
+
+    /// The time for a write that happens at `now`; never zero.
+    #[must_use]
+    pub fn time(self, now: Timestamp) -> Timestamp {
+        let time = match self {
+            Self::After(ms) => now.0.saturating_add(ms),
+            Self::At(time) => time.0,
+        };
+        Timestamp(time.clamp(1, LATEST))
+    }
+
+    pub(crate) fn encode(self, w: &mut Writer) {
+        match self {
+            Self::After(ms) => w.u8(0).varint(ms),
+            Self::At(time) => w.u8(1).varint(time.0),
+        };
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        match r.u8("expiry")? {
+            0 => r.varint("time to live").map(Self::After),
+            1 => r.varint("expiry time").map(|time| Self::At(Timestamp(time))),
+            kind => Err(DecodeError::Unknown { what: "expiry", offset: 0, value: kind.into() }),
+        }
+    }
+}

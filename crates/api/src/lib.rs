@@ -1,0 +1,60 @@
+//! What clients and shards exchange: commands, queries, replies and events, with their encodings.
+//!
+//! Data only, so that a client builds without the state machine and the storage engine. The
+//! encodings are those of the log (`docs/formats/commands.md`).
+//!
+//! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
+//! - [`batch`]: the commands of one log entry.
+//! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`]: one kind of command each.
+//! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
+//! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
+
+pub mod access;
+pub mod batch;
+pub mod command;
+pub mod command_codec;
+pub mod compare;
+pub mod event;
+mod expiry;
+pub mod lease_op;
+mod list_codec;
+pub mod load_op;
+mod lock_codec;
+pub mod lock_op;
+pub mod query;
+pub mod record;
+pub mod refusal;
+pub mod reply;
+mod reply_codec;
+pub mod resource;
+pub mod shape_op;
+pub mod stream_codec;
+pub mod stream_op;
+pub mod version;
+pub mod write;
+
+pub use atoll_base::Direction;
+pub use batch::{BatchReader, BatchWriter};
+pub use command::{
+    CATALOG_TXN_PARTS_MAX, Command, CommandId, Compare, CompareTarget, Decision, DeleteOp,
+    GuardedOp, IntentOp, Op, PartKey, PutOp, Relation, TxnId, TxnOp, TxnStep, Unsettled,
+};
+pub use event::{Event, EventKind};
+pub use expiry::{Expiries, Expiry};
+pub use lease_op::{LeaseOp, LeaseReply};
+pub use load_op::{ConsumerPosition, LoadData, LoadOp};
+pub use lock_op::{
+    AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,
+    LockRequestId, LockRequestState, Mode, Token, Wait,
+};
+pub use query::{KeyEnd, KeyRange, RangePage, RangeQuery};
+pub use record::{KeyValue, Record};
+pub use reply::{IntentReply, Reply, TxnResult};
+pub use shape_op::{AbsorbOp, CHILD_START, MergeOp, SplitOp};
+pub use stream_op::{
+    Appended, ConsumerInfo, Delivery, DeliveryId, DeliveryState, Header, JoinOp, Message,
+    MessagePage, NewMessage, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply,
+    StreamStatus, StreamStep, StreamUpdate, Worker, dead_letters_of, is_dead_letters, stream_home,
+};
+pub use version::{ListPage, ListQuery, Version, VersionId};
+pub use write::{Replaces, Write, WritesWriter};
