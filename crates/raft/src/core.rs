@@ -10,18 +10,14 @@ use crate::counters::Counters;
 use crate::history::History;
 use crate::input::Input;
 use crate::load::load;
-use crate::log_loss::RecoveryProgress;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::output::{HardState, Output, Write};
-use crate::primary_backup::PrimaryBackup;
 use crate::progress::Progress;
 use crate::quorum::{LogLoss, VoteDecision};
 use crate::raft_log::RaftLog;
 use crate::reader::{LogReader, ReadError};
-use crate::reads::{ForwardedReads, Reads};
-use crate::snapshot::StateHealth;
-use crate::transfer::Transfer;
+use crate::state::{ForwardedReads, PrimaryBackup, Reads, RecoveryProgress, StateHealth, Transfer};
 use crate::writes::Writes;
 
 /// A core's role (thesis 3.3).
@@ -588,5 +584,13 @@ impl RaftCore {
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.log_is_lost || self.state == StateHealth::Lost
+    }
+}
+
+impl RaftCore {
+    /// The counts since this core was created.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.counters
     }
 }

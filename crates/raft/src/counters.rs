@@ -4,8 +4,6 @@
 
 use std::ops::AddAssign;
 
-use crate::core::RaftCore;
-
 macro_rules! counters {
     ($($(#[doc = $doc:expr])* $name:ident,)*) => {
         /// Event counts of a core.
@@ -72,14 +70,6 @@ counters! {
     woken,
     /// Logs found damaged (known failure T14).
     log_corruptions,
-}
-
-impl RaftCore {
-    /// The counts since this core was created.
-    #[must_use]
-    pub fn counters(&self) -> Counters {
-        self.counters
-    }
 }
 
 #[cfg(test)]

@@ -14,10 +14,9 @@ use bytes::Bytes;
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::log_loss::RecoveryProgress;
 use crate::message::Body;
-use crate::quorum::LogLoss;
-use crate::quorum::{self, Tally, VoteDecision};
+use crate::quorum::{self, LogLoss, Tally, VoteDecision};
+use crate::state::RecoveryProgress;
 
 /// The first election timeout of a new group's preferred leader. It doubles with each attempt, up
 /// to the normal timeout, because the other replicas may not exist yet.

@@ -10,7 +10,7 @@ use atoll_base::Role;
 
 use crate::core::{RaftCore, StepContext};
 use crate::progress::SendState;
-use crate::snapshot::StateHealth;
+use crate::state::StateHealth;
 
 /// Election timeouts, after the first, that an interim leader has to find a successor.
 const INTERIM_TIMEOUTS: u32 = 3;

@@ -126,11 +126,9 @@ pub(crate) mod tests {
     use crate::input::Input;
     use crate::membership::Membership;
     use crate::output::HardState;
-    use crate::quorum::LogLoss;
-    use crate::quorum::VoteDecision;
+    use crate::quorum::{LogLoss, VoteDecision};
     use crate::reader::{LogReader, ReadError};
-    use crate::snapshot::StateHealth;
-    use crate::transfer::Transfer;
+    use crate::state::{StateHealth, Transfer};
 
     /// The core's own view of the log is enough here.
     struct NoLog;

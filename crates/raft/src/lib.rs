@@ -86,6 +86,7 @@ mod reads;
 mod rebuild_check;
 mod replication;
 mod snapshot;
+mod state;
 mod transfer;
 mod writes;
 

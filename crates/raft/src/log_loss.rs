@@ -42,16 +42,7 @@ use crate::core::{RaftCore, StepContext};
 use crate::message::Body;
 use crate::progress::SendState;
 use crate::quorum::{LogLoss, VoteDecision};
-use crate::snapshot::StateHealth;
-
-/// The progress of a recovery in the current term.
-#[derive(Debug, Default)]
-pub(crate) struct RecoveryProgress {
-    /// The recovery target that the leader sent.
-    pub(crate) recovery_target: Option<LogIndex>,
-    /// The index of an installed snapshot that is not yet reported to the leader.
-    pub(crate) installed: Option<LogIndex>,
-}
+use crate::state::{RecoveryProgress, StateHealth};
 
 impl RaftCore {
     /// Whether this replica may lack entries that it acknowledged. Until it has them again, it does

@@ -11,8 +11,6 @@ use std::collections::VecDeque;
 
 use atoll_base::{LogIndex, Time};
 
-use crate::rebuild_check::RebuildCheck;
-
 /// How a leader sends to a follower (thesis 10.2; the states are those of etcd's raft).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SendState {
@@ -200,4 +198,17 @@ impl Window {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
+}
+
+/// The proof for one loss of one follower.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RebuildCheck {
+    pub(crate) log_generation: u64,
+    /// The first heartbeat round, or request for the record, that counts.
+    pub(crate) first: u64,
+    /// It became a voter in this term, and this is its first report: it is new, not damaged.
+    pub(crate) is_new_voter: bool,
+    /// When the follower last reported the loss.
+    pub(crate) reported_at: Time,
+    pub(crate) has_passed: bool,
 }

@@ -17,77 +17,18 @@
 //! a margin. A leadership transfer disables leases for the rest of the term, because its vote
 //! requests override the leader stickiness that leases rely on.
 
-use std::collections::VecDeque;
-
 use atoll_base::{LogIndex, NodeId, Time};
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::input::ReadContext;
 use crate::message::Body;
+use crate::state::{ForwardedBatch, Reader, Round};
 
 /// The maximum number of rounds with readers in flight.
 const ROUNDS_MAX: usize = 2;
 /// The maximum number of waiting reads per core.
 const WAITING_MAX: usize = 1 << 16;
-
-/// A local or forwarded request for a read index.
-#[derive(Clone, Copy, Debug)]
-enum Reader {
-    Local(ReadContext),
-    Remote { node: NodeId, context: u64 },
-}
-
-/// A heartbeat round and the reads that wait for it.
-#[derive(Debug)]
-struct Round {
-    number: u64,
-    began: Time,
-    index: LogIndex,
-    readers: Vec<Reader>,
-}
-
-/// The leader's reads.
-#[derive(Default, Debug)]
-pub(crate) struct Reads {
-    round: u64,
-    rounds: VecDeque<Round>,
-    waiting: Vec<Reader>,
-    /// When the last confirmed round began.
-    lease_from: Option<Time>,
-    lease_lost: bool,
-}
-
-impl Reads {
-    /// Resets for a new term. Round numbers keep growing across terms.
-    pub(crate) fn begin_term(&mut self) {
-        self.round += 1;
-        self.rounds.clear();
-        self.waiting.clear();
-        self.lease_from = None;
-        self.lease_lost = false;
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.rounds.iter().all(|r| r.readers.is_empty())
-    }
-
-    /// Returns a round number that no earlier heartbeat carried.
-    pub(crate) fn next_round(&mut self) -> u64 {
-        self.round += 1;
-        self.round
-    }
-
-    /// No lease until the next round is confirmed.
-    pub(crate) fn restart_lease(&mut self) {
-        self.lease_from = None;
-    }
-
-    /// No lease for the rest of this term.
-    pub(crate) fn lose_lease(&mut self) {
-        self.lease_lost = true;
-    }
-}
 
 impl RaftCore {
     pub(crate) fn on_reads(&mut self, t: &mut StepContext<'_>, contexts: &[ReadContext]) {
@@ -257,33 +198,6 @@ impl RaftCore {
         for readers in rounds.into_iter().map(|r| r.readers).chain([waiting]) {
             self.refuse(t, readers.into_iter(), leader);
         }
-    }
-}
-
-/// A follower's reads. One `ReadIndex` is in flight at a time, for all reads queued before it.
-#[derive(Debug)]
-pub(crate) struct ForwardedReads {
-    next: u64,
-    in_flight: Option<ForwardedBatch>,
-    waiting: Vec<ReadContext>,
-}
-
-#[derive(Debug)]
-struct ForwardedBatch {
-    context: u64,
-    deadline: Time,
-    readers: Vec<ReadContext>,
-}
-
-impl ForwardedReads {
-    /// `start` must differ between restarts, or a delayed response could match a later request
-    /// (known failure R1).
-    pub(crate) fn new(start: u64) -> Self {
-        Self { next: start, in_flight: None, waiting: Vec::new() }
-    }
-
-    pub(crate) fn deadline(&self) -> Option<Time> {
-        self.in_flight.as_ref().map(|a| a.deadline)
     }
 }
 

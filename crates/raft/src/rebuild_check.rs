@@ -13,20 +13,8 @@
 use atoll_base::{NodeId, Time};
 
 use crate::core::{RaftCore, StepContext};
+use crate::progress::RebuildCheck;
 use crate::quorum::LogLoss;
-
-/// The proof for one loss of one follower.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RebuildCheck {
-    log_generation: u64,
-    /// The first heartbeat round, or request for the record, that counts.
-    first: u64,
-    /// It became a voter in this term, and this is its first report: it is new, not damaged.
-    is_new_voter: bool,
-    /// When the follower last reported the loss.
-    reported_at: Time,
-    has_passed: bool,
-}
 
 impl RaftCore {
     /// Whether the follower at `at`, which reports a loss, may be rebuilt now. It repeats the

@@ -16,17 +16,7 @@ use crate::history::History;
 use crate::membership::Membership;
 use crate::message::{Body, Message};
 use crate::progress::SendState;
-
-/// The condition of the driver's state machine.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum StateHealth {
-    /// It reflects all applied entries.
-    Intact,
-    /// The driver is replacing it with a snapshot.
-    Installing,
-    /// An interrupted installation destroyed it.
-    Lost,
-}
+use crate::state::StateHealth;
 
 impl RaftCore {
     pub(crate) fn want_snapshot(&mut self, t: &mut StepContext<'_>, at: usize) {

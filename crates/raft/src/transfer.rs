@@ -6,21 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::{NodeId, Role, Time};
+use atoll_base::{NodeId, Role};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::election::Cause;
 use crate::message::Body;
 use crate::progress::SendState;
-
-/// A leadership transfer in progress.
-#[derive(Debug)]
-pub(crate) struct Transfer {
-    pub(crate) target: NodeId,
-    pub(crate) deadline: Time,
-    /// Whether `TimeoutNow` was sent.
-    pub(crate) sent_timeout_now: bool,
-}
+use crate::state::Transfer;
 
 impl RaftCore {
     /// Whether a leadership transfer is in progress.

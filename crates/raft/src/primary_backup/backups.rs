@@ -18,47 +18,10 @@ use atoll_base::{LogIndex, NodeId, Role, Time, cov_mark, injected_bug};
 use crate::core::{RaftCore, StepContext};
 use crate::membership::Membership;
 use crate::progress::SendState;
+use crate::state::Health;
 
 /// Election timeouts in which a backup must respond, and must acknowledge an entry.
 const FAILURE_TIMEOUTS: u32 = 2;
-/// The backoff starts at the failure timeout and doubles at most this many times.
-const DOUBLINGS_MAX: u32 = 9;
-/// Failure timeouts without a failure after which the backoff starts over.
-const STABLE_TIMEOUTS: u32 = 60;
-
-/// A backup's health at the last check.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum Health {
-    /// It has what the primary had at most one election timeout ago.
-    KeepsUp,
-    /// It lags further, but has not timed out.
-    #[default]
-    Behind,
-    /// It is silent, too slow, or lost data.
-    Failed,
-}
-
-/// A primary's view of one other member.
-#[derive(Default, Debug)]
-pub(super) struct Backup {
-    health: Health,
-    /// The index that the backup must reach next, and when it was the primary's durable index.
-    goal: Option<(LogIndex, Time)>,
-    is_joining: bool,
-    failures: u32,
-    join_after: Time,
-}
-
-impl Backup {
-    fn back_off(&mut self, now: Time, timeout: Duration) {
-        if now >= self.join_after.after(timeout * STABLE_TIMEOUTS) {
-            self.failures = 0;
-        }
-        self.join_after = now.after(timeout * 2_u32.pow(self.failures));
-        self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
-        self.is_joining = false;
-    }
-}
 
 impl RaftCore {
     /// On a primary with too few working in-sync replicas to serve: how many it has and needs.

@@ -26,39 +26,14 @@
 mod backups;
 mod takeover;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use atoll_base::{InSyncRecord, NodeId, Revision, Term, Time, injected_bug};
+use atoll_base::{InSyncRecord, NodeId, Term, injected_bug};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::message::{Body, Message};
 use crate::quorum::LogLoss;
-use backups::Backup;
-
-/// The state of this mode; unused in a Raft group.
-#[derive(Default, Debug)]
-pub(crate) struct PrimaryBackup {
-    /// The newest record received; empty before the first.
-    record: InSyncRecord,
-    pending: Option<Pending>,
-    /// Primary: the health of the other members.
-    backups: BTreeMap<NodeId, Backup>,
-    /// Candidate: the term that it was given, while an earlier primary's read lease may be valid.
-    appointed: Option<Term>,
-    /// Backup: the term and deadline of a transfer that the primary requested.
-    transfer: Option<(Term, Time)>,
-    /// Requests made so far.
-    pub(crate) requests: u64,
-    /// The number of the last one that succeeded.
-    pub(crate) succeeded: u64,
-}
-
-/// A request whose outcome is unknown.
-#[derive(Debug)]
-struct Pending {
-    record: InSyncRecord,
-    since: Time,
-}
+use crate::state::Pending;
 
 impl RaftCore {
     /// The newest record that this core received; `None` in a Raft group.

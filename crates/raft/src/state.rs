@@ -1,0 +1,187 @@
+//! The parts of a core's state that belong to one feature each. The modules of the features change
+//! them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use atoll_base::{InSyncRecord, LogIndex, NodeId, Term, Time};
+
+use crate::input::ReadContext;
+
+/// The progress of a recovery in the current term.
+#[derive(Debug, Default)]
+pub(crate) struct RecoveryProgress {
+    /// The recovery target that the leader sent.
+    pub(crate) recovery_target: Option<LogIndex>,
+    /// The index of an installed snapshot that is not yet reported to the leader.
+    pub(crate) installed: Option<LogIndex>,
+}
+
+/// The condition of the driver's state machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum StateHealth {
+    /// It reflects all applied entries.
+    Intact,
+    /// The driver is replacing it with a snapshot.
+    Installing,
+    /// An interrupted installation destroyed it.
+    Lost,
+}
+
+/// A leadership transfer in progress.
+#[derive(Debug)]
+pub(crate) struct Transfer {
+    pub(crate) target: NodeId,
+    pub(crate) deadline: Time,
+    /// Whether `TimeoutNow` was sent.
+    pub(crate) sent_timeout_now: bool,
+}
+
+/// A local or forwarded request for a read index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Reader {
+    Local(ReadContext),
+    Remote { node: NodeId, context: u64 },
+}
+
+/// A heartbeat round and the reads that wait for it.
+#[derive(Debug)]
+pub(crate) struct Round {
+    pub(crate) number: u64,
+    pub(crate) began: Time,
+    pub(crate) index: LogIndex,
+    pub(crate) readers: Vec<Reader>,
+}
+
+/// The leader's reads.
+#[derive(Default, Debug)]
+pub(crate) struct Reads {
+    pub(crate) round: u64,
+    pub(crate) rounds: VecDeque<Round>,
+    pub(crate) waiting: Vec<Reader>,
+    /// When the last confirmed round began.
+    pub(crate) lease_from: Option<Time>,
+    pub(crate) lease_lost: bool,
+}
+
+impl Reads {
+    /// Resets for a new term. Round numbers keep growing across terms.
+    pub(crate) fn begin_term(&mut self) {
+        self.round += 1;
+        self.rounds.clear();
+        self.waiting.clear();
+        self.lease_from = None;
+        self.lease_lost = false;
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waiting.is_empty() && self.rounds.iter().all(|r| r.readers.is_empty())
+    }
+
+    /// Returns a round number that no earlier heartbeat carried.
+    pub(crate) fn next_round(&mut self) -> u64 {
+        self.round += 1;
+        self.round
+    }
+
+    /// No lease until the next round is confirmed.
+    pub(crate) fn restart_lease(&mut self) {
+        self.lease_from = None;
+    }
+
+    /// No lease for the rest of this term.
+    pub(crate) fn lose_lease(&mut self) {
+        self.lease_lost = true;
+    }
+}
+
+/// A follower's reads. One `ReadIndex` is in flight at a time, for all reads queued before it.
+#[derive(Debug)]
+pub(crate) struct ForwardedReads {
+    pub(crate) next: u64,
+    pub(crate) in_flight: Option<ForwardedBatch>,
+    pub(crate) waiting: Vec<ReadContext>,
+}
+
+#[derive(Debug)]
+pub(crate) struct ForwardedBatch {
+    pub(crate) context: u64,
+    pub(crate) deadline: Time,
+    pub(crate) readers: Vec<ReadContext>,
+}
+
+impl ForwardedReads {
+    /// `start` must differ between restarts, or a delayed response could match a later request
+    /// (known failure R1).
+    pub(crate) fn new(start: u64) -> Self {
+        Self { next: start, in_flight: None, waiting: Vec::new() }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.in_flight.as_ref().map(|a| a.deadline)
+    }
+}
+
+/// The state of this mode; unused in a Raft group.
+#[derive(Default, Debug)]
+pub(crate) struct PrimaryBackup {
+    /// The newest record received; empty before the first.
+    pub(crate) record: InSyncRecord,
+    pub(crate) pending: Option<Pending>,
+    /// Primary: the health of the other members.
+    pub(crate) backups: BTreeMap<NodeId, Backup>,
+    /// Candidate: the term that it was given, while an earlier primary's read lease may be valid.
+    pub(crate) appointed: Option<Term>,
+    /// Backup: the term and deadline of a transfer that the primary requested.
+    pub(crate) transfer: Option<(Term, Time)>,
+    /// Requests made so far.
+    pub(crate) requests: u64,
+    /// The number of the last one that succeeded.
+    pub(crate) succeeded: u64,
+}
+
+/// A request whose outcome is unknown.
+#[derive(Debug)]
+pub(crate) struct Pending {
+    pub(crate) record: InSyncRecord,
+    pub(crate) since: Time,
+}
+
+/// The backoff starts at the failure timeout and doubles at most this many times.
+const DOUBLINGS_MAX: u32 = 9;
+/// Failure timeouts without a failure after which the backoff starts over.
+const STABLE_TIMEOUTS: u32 = 60;
+
+/// A backup's health at the last check.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Health {
+    /// It has what the primary had at most one election timeout ago.
+    KeepsUp,
+    /// It lags further, but has not timed out.
+    #[default]
+    Behind,
+    /// It is silent, too slow, or lost data.
+    Failed,
+}
+
+/// A primary's view of one other member.
+#[derive(Default, Debug)]
+pub(super) struct Backup {
+    pub(crate) health: Health,
+    /// The index that the backup must reach next, and when it was the primary's durable index.
+    pub(crate) goal: Option<(LogIndex, Time)>,
+    pub(crate) is_joining: bool,
+    failures: u32,
+    pub(crate) join_after: Time,
+}
+
+impl Backup {
+    pub(crate) fn back_off(&mut self, now: Time, timeout: Duration) {
+        if now >= self.join_after.after(timeout * STABLE_TIMEOUTS) {
+            self.failures = 0;
+        }
+        self.join_after = now.after(timeout * 2_u32.pow(self.failures));
+        self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
+        self.is_joining = false;
+    }
+}
