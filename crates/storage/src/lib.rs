@@ -23,11 +23,12 @@ pub mod engine;
 pub mod log;
 
 pub use atoll_base::Direction;
-
 pub use disk::{Disk, DiskFile, MemDisk, OpenMode, RealDisk};
+pub use engine::EngineError;
+pub use engine::Tree;
 pub use engine::{
-    Compression, Digest, Engine, EngineError, EngineOp, FjallEngine, FjallOptions, MemEngine,
-    ReadView, Tree, WriteBatch,
+    Compression, Digest, Engine, EngineOp, FjallEngine, FjallOptions, MemEngine, ReadView,
+    WriteBatch,
 };
 pub use log::{
     Location, LogBatch, LogError, LogHardState, LogOptions, LogReaderHandle, LogRecord, LogWriter,

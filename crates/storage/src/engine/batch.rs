@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Tree;
+use super::tree::Tree;
 
 /// One change of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -11,7 +11,7 @@ pub enum EngineOp {
     Put {
         /// In this tree.
         tree: Tree,
-        /// The key; 1 to [`KEY_BYTES_MAX`](super::KEY_BYTES_MAX) bytes.
+        /// The key; 1 to [`KEY_BYTES_MAX`](super::tree::KEY_BYTES_MAX) bytes.
         key: Bytes,
         /// Its new value.
         value: Bytes,

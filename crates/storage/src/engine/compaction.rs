@@ -13,11 +13,12 @@ use fjall::Keyspace;
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
 use lsm_tree::{AbstractTree, Result, TableId};
 
+use super::error::EngineError;
 use super::fjall_errors::{error, failed};
 use super::free_space::is_abandoned;
 use super::reclaim::{Examined, Rewrite};
 use super::tables::{RUNS_MAX, Tables};
-use super::{EngineError, Tree};
+use super::tree::Tree;
 
 /// How often an idle thread deletes the files that views have released.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);

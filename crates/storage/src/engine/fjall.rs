@@ -15,15 +15,15 @@ use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 use lsm_tree::AbstractTree;
 
+use super::error::{EngineError, Scan};
 use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
 use super::memtable::MemtableScan;
 use super::merged::MergedScan;
 use super::tables::{FjallOptions, Tables, TablesView};
+use super::tree::{KeyRange, Tree};
 use super::verify::{FileVerifier, TableVerifier};
-use super::{
-    Engine, EngineError, EngineOp, KeyRange, ReadView, Scan, Tree, WriteBatch, check_keys,
-};
+use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Ordered keys on disk.
 pub struct FjallEngine {

@@ -1,6 +1,6 @@
 //! Converts the errors of fjall and of the engine's own files.
 
-use super::EngineError;
+use super::error::EngineError;
 
 /// Converts an IO error from a file outside fjall.
 pub(super) fn io_error(during: &'static str, source: std::io::Error) -> EngineError {

@@ -21,10 +21,12 @@ use std::time::Duration;
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
+use super::WriteBatch;
 use super::compaction::Compactor;
+use super::error::EngineError;
 use super::memtable::{BatchNumber, Memtable, NEWEST};
 use super::tables::{Tables, TablesView};
-use super::{EngineError, Tree, WriteBatch};
+use super::tree::Tree;
 
 /// How long after a full disk the flush is tried again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -14,10 +14,9 @@ use atoll_base::{Direction, KeyspaceId, Rng};
 use bytes::Bytes;
 
 use super::digest::{self, Digest};
-use super::{
-    Engine, EngineError, EngineOp, KeyRange, Pair, ReadView, Scan, Tree, WriteBatch, as_slice,
-    check_keys, is_empty_range,
-};
+use super::error::{EngineError, Scan};
+use super::tree::{KeyRange, Pair, Tree, as_slice, is_empty_range};
+use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
 const SCAN_CHUNK_MIN: usize = 4;

@@ -18,10 +18,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 use atoll_base::Direction;
 use bytes::Bytes;
 
-use super::arena::Arena;
 pub(super) use super::sorted::BatchNumber;
+
+use super::arena::Arena;
 use super::sorted::{KEY_OVERHEAD_BYTES, Sorted, Versions};
-use super::{EngineOp, KeyRange, Tree, WriteBatch, as_slice, is_empty_range};
+use super::tree::{KeyRange, Tree, as_slice, is_empty_range};
+use super::{EngineOp, WriteBatch};
 
 /// Reads at this number see every batch.
 pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;

@@ -5,8 +5,9 @@ use std::cmp::Ordering;
 use atoll_base::Direction;
 use bytes::Bytes;
 
+use super::error::{EngineError, Scan};
 use super::memtable::{Change, MemtableScan};
-use super::{EngineError, Pair, Scan};
+use super::tree::Pair;
 
 /// A source's next change.
 struct Source<'a> {

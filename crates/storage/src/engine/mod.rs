@@ -17,6 +17,7 @@ mod arena;
 pub mod batch;
 mod compaction;
 mod digest;
+mod error;
 pub mod fjall;
 mod fjall_errors;
 mod flush;
@@ -34,95 +35,22 @@ mod table_scan;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod tree;
 mod verify;
 mod watermark;
 
-use std::ops::Bound;
-
-pub use atoll_base::Direction;
 use atoll_base::KeyspaceId;
 use bytes::Bytes;
 
 pub use self::fjall::FjallEngine;
+pub use atoll_base::Direction;
 pub use batch::{EngineOp, WriteBatch};
 pub use digest::{Digest, of_pair as hash_pair};
+pub use error::{EngineError, Scan};
 pub use mem::MemEngine;
 pub use tables::{Compression, FjallOptions, cached_files_max};
+pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree};
 pub use verify::{FileVerifier, Verified};
-
-/// The longest key.
-pub const KEY_BYTES_MAX: usize = 65_535;
-
-/// One ordered set of keys.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Tree {
-    /// Records of shards, keyed by `(shard, ...)`.
-    Meta,
-    /// The newest version of each key of a keyspace.
-    Current(KeyspaceId),
-    /// Older versions of a keyspace's keys.
-    History(KeyspaceId),
-    /// The messages of a keyspace's streams.
-    Messages(KeyspaceId),
-}
-
-impl Tree {
-    /// The trees of one keyspace.
-    #[must_use]
-    pub fn of_keyspace(keyspace: KeyspaceId) -> [Self; 3] {
-        [Self::Current(keyspace), Self::History(keyspace), Self::Messages(keyspace)]
-    }
-}
-
-/// A range of keys, as a scan takes it.
-pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
-
-/// A key with its value.
-pub type Pair = (Bytes, Bytes);
-
-/// An iterator over pairs that ends after an error.
-pub type Scan<'a> = Box<dyn Iterator<Item = Result<Pair, EngineError>> + 'a>;
-
-/// An error of the engine.
-#[derive(Debug, thiserror::Error)]
-pub enum EngineError {
-    /// Stored bytes fail their checks. What the engine holds can't be trusted: quarantine and
-    /// rebuild from peers.
-    #[error("engine {during} failed: stored data is damaged: {reason}")]
-    Damaged {
-        /// The operation that failed.
-        during: &'static str,
-        /// The details.
-        reason: String,
-    },
-    /// The disk is full and the batch was not applied. A caller that needs it must reopen the
-    /// engine once there is space; recovery determines what was kept.
-    #[error("engine {during} failed: disk is full")]
-    DiskFull {
-        /// The operation that failed.
-        during: &'static str,
-    },
-    /// A key is empty or too long; nothing was changed.
-    #[error("engine write refused: a key has {bytes} bytes, 1 to {KEY_BYTES_MAX} are allowed")]
-    BadKey {
-        /// The key's length.
-        bytes: usize,
-    },
-    /// An earlier write or sync failed; the engine must be reopened.
-    #[error("engine {during} refused: an earlier write or sync failed")]
-    Poisoned {
-        /// The operation that failed.
-        during: &'static str,
-    },
-    /// The operating system or the library failed in another way.
-    #[error("engine {during} failed: {source}")]
-    Failed {
-        /// The operation that failed.
-        during: &'static str,
-        /// The underlying error.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
-}
 
 /// A consistent view of all trees. Cheap to create, but it pins old versions, so drop it soon.
 pub trait ReadView: Send {
@@ -231,27 +159,4 @@ pub(crate) fn check_keys(batch: &WriteBatch) -> Result<(), EngineError> {
         }
     }
     Ok(())
-}
-
-/// True when `range` holds no key at all, whatever is stored.
-#[must_use]
-pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
-    match *range {
-        (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Included(a), Bound::Excluded(b)) | (Bound::Excluded(a), Bound::Included(b)) => {
-            a >= b
-        }
-        (Bound::Excluded(a), Bound::Excluded(b)) => a >= b,
-        (Bound::Unbounded, Bound::Excluded(b)) => b.is_empty(),
-        _ => false,
-    }
-}
-
-/// Borrows a range bound.
-pub(crate) fn as_slice(bound: &Bound<Bytes>) -> Bound<&[u8]> {
-    match bound {
-        Bound::Included(b) => Bound::Included(b),
-        Bound::Excluded(b) => Bound::Excluded(b),
-        Bound::Unbounded => Bound::Unbounded,
-    }
 }

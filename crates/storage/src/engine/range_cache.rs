@@ -22,8 +22,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use atoll_base::{Direction, KeyspaceId};
 use bytes::Bytes;
 
-use super::Tree;
 use super::memtable::{Change, Memtable, NEWEST, Run};
+use super::tree::Tree;
 
 /// Memory per cached range besides its rows.
 const RANGE_OVERHEAD_BYTES: usize = 256;

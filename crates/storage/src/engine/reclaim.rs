@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lsm_tree::{AbstractTree, AnyTree, KeyRange, Result, SeqNo, Table, TableId, UserKey};
 
-use super::KEY_BYTES_MAX;
 use super::free_space::item_bytes;
+use super::tree::KEY_BYTES_MAX;
 
 /// Bytes that one rewrite copies at most. Flushes wait for it.
 const REWRITE_BYTES_MAX: u64 = 96 << 20;

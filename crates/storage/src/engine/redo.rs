@@ -15,8 +15,9 @@ use atoll_base::checksum::crc32c;
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
+use super::WriteBatch;
 use super::memtable::{Memtable, Run};
-use super::{Tree, WriteBatch};
+use super::tree::Tree;
 
 const FILE_NAME: &str = "redo";
 const UNFINISHED_NAME: &str = "redo.unfinished";

@@ -9,7 +9,8 @@
 //! searched the memtables, and checks that under the same lock as it inserts.
 
 use std::hash::BuildHasher;
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_base::KeyspaceId;
@@ -18,8 +19,8 @@ use foldhash::fast::RandomState;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
 
-use super::Tree;
 use super::memtable::Run;
+use super::tree::Tree;
 
 /// Larger rows are not cached: the lookup is a small part of their cost.
 const ROW_BYTES_MAX: usize = 16 << 10;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
-use super::KeyRange;
+use super::tree::KeyRange;
 
 /// The number of a batch within a memtable, from 1; 0 is before the first.
 pub(super) type BatchNumber = u64;

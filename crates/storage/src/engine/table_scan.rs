@@ -4,8 +4,9 @@ use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
+use super::error::{EngineError, Scan};
 use super::range_cache::{CachedRange, FlushStamp, Next, RangeCache};
-use super::{EngineError, Pair, Scan};
+use super::tree::Pair;
 
 /// The first and the largest number of rows copied from a cached range at a time. Many scans need
 /// only a few rows.

@@ -26,6 +26,7 @@ use fjall::{
 use rustix::process::{Resource, getrlimit};
 
 use super::compaction::Compactions;
+use super::error::{EngineError, Scan};
 use super::fjall_errors::{error, failed, io_error};
 use super::free_space::FreeSpace;
 use super::memtable::{Memtable, Run};
@@ -34,8 +35,8 @@ use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
 use super::table_scan::{TableScan, TableSource};
+use super::tree::{KeyRange, Pair, Tree, is_empty_range};
 use super::watermark::Watermark;
-use super::{EngineError, KeyRange, Pair, Scan, Tree, is_empty_range};
 use crate::disk::{Disk, RealDisk};
 
 /// The fjall keyspace that holds the engine's own records.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use atoll_base::Rng;
 
+use std::ops::Bound;
+
 use super::*;
 
 /// An engine that can be restarted.

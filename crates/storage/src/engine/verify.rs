@@ -11,8 +11,9 @@ use fjall::{AbstractTree, Keyspace};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::error::EngineError;
 use super::tables::Trees;
-use super::{EngineError, Tree};
+use super::tree::Tree;
 
 const STEP_BYTES: u64 = 1 << 20;
 
