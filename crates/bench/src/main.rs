@@ -12,6 +12,7 @@
 //! programs. On a busy host compare CPU time per operation, and only at high rates: at low rates a
 //! server's background work dominates it.
 
+mod arguments;
 mod atoll;
 mod etcd;
 mod fanout;
@@ -31,13 +32,13 @@ mod versus;
 mod workload;
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 
 use crate::report::Report;
 use crate::target::Target;
+use arguments::PlanArgs;
 
 /// The servers' allocator. The system allocator costs a tenth of the load generator's CPU time.
 #[global_allocator]
@@ -124,68 +125,6 @@ enum Peer {
     Atoll,
     /// The binary in `ETCD_BIN`, or `etcd`.
     Etcd,
-}
-
-/// What is measured, for how long.
-#[derive(clap::Args, Clone)]
-pub(crate) struct PlanArgs {
-    /// Numbers of clients, each a closed loop.
-    #[arg(long, global = true, value_delimiter = ',', default_value = "1,16,64,256,1000")]
-    clients: Vec<usize>,
-    /// A fixed total rate in operations per second, to compare latencies at equal load. Not for
-    /// locks and watches.
-    #[arg(long, global = true, value_parser = parse_rate)]
-    rate: Option<f64>,
-    /// Operations to measure.
-    #[arg(long, global = true, value_delimiter = ',', default_value = "put,get,range")]
-    operations: Vec<load::Operation>,
-    /// Seconds that one cell of the table is measured.
-    #[arg(long, global = true, default_value_t = 5.0)]
-    seconds: f64,
-    /// Seconds of load before the measurement begins.
-    #[arg(long, global = true, default_value_t = 1.0)]
-    warmup: f64,
-    /// Keys to load first; keys have 16 bytes.
-    #[arg(long, global = true, default_value_t = 100_000)]
-    keys: u64,
-    /// Bytes of a value.
-    #[arg(long, global = true, default_value_t = 256)]
-    value_bytes: usize,
-    /// Connections, shared by the clients.
-    #[arg(long, global = true, default_value_t = 6)]
-    connections: usize,
-    /// Which servers the clients connect to.
-    #[arg(long, global = true, value_enum, default_value_t = target::Route::All)]
-    route: target::Route,
-    /// The folder below which the servers keep their data, on the disk that is to be measured.
-    #[arg(long, global = true, default_value = "target")]
-    folder: PathBuf,
-    /// A file for the report as JSON; without it the JSON follows the table.
-    #[arg(long, global = true)]
-    json: Option<PathBuf>,
-}
-
-impl PlanArgs {
-    /// Every operation at every number of clients.
-    fn cells(&self) -> Vec<(load::Operation, usize)> {
-        let of = |operation| self.clients.iter().map(move |clients| (operation, *clients));
-        self.operations.iter().copied().flat_map(of).collect()
-    }
-
-    fn seconds(&self) -> Duration {
-        Duration::from_secs_f64(self.seconds)
-    }
-
-    fn warmup(&self) -> Duration {
-        Duration::from_secs_f64(self.warmup)
-    }
-}
-
-fn parse_rate(text: &str) -> Result<f64, String> {
-    match text.parse() {
-        Ok(rate) if (1.0..=1e7).contains(&rate) => Ok(rate),
-        _ => Err("from 1 to 10,000,000 operations per second".to_owned()),
-    }
 }
 
 fn main() -> Result<()> {

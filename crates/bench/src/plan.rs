@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::PlanArgs;
+use crate::arguments::PlanArgs;
 use crate::load::{self, Operation};
 use crate::process::{self, Server};
 use crate::report::{CellReport, Memory, Report};

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use atoll_base::Rng;
 use tokio::task::LocalSet;
 
-use crate::PlanArgs;
+use crate::arguments::PlanArgs;
 use crate::load;
 use crate::process::Server;
 use crate::target::{Client, Target};

@@ -7,7 +7,7 @@ use atoll_base::Histogram;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
-use crate::PlanArgs;
+use crate::arguments::PlanArgs;
 use crate::process::Server;
 
 /// How long the last operations of a row may take.

@@ -11,7 +11,7 @@ use atoll_wire::etcd::etcdserverpb as proto;
 use bytes::Bytes;
 use tokio::task::spawn_local;
 
-use crate::PlanArgs;
+use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
 use crate::etcd::Etcd;
 use crate::grpc::{Call, Connection};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
 
-use crate::PlanArgs;
+use crate::arguments::PlanArgs;
 use crate::atoll::{Atoll, AtollEtcd};
 use crate::etcd::Etcd;
 use crate::load::Operation;

@@ -17,10 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::nats::Nats;
+use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
+use crate::process;
 use crate::rows::{Did, Rows};
 use crate::target::{self, Target};
-use crate::{PlanArgs, process};
 
 /// 128 bytes.
 const PAYLOAD: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\
