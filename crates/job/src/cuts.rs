@@ -2,8 +2,6 @@
 
 use bytes::Bytes;
 
-use crate::function::end_of_fields;
-
 /// Bytes of map results per part.
 const PART_BYTES: u64 = 64 << 20;
 
@@ -42,6 +40,11 @@ pub fn cuts(mut samples: Vec<(Bytes, u64)>, parts: u32, fields: Option<u32>) -> 
         before += u128::from(bytes);
     }
     cuts
+}
+
+/// The position of the tab after the first `fields` fields.
+pub(crate) fn end_of_fields(line: &[u8], fields: u32) -> Option<usize> {
+    memchr::memchr_iter(b'\t', line).nth(fields.saturating_sub(1) as usize)
 }
 
 #[cfg(test)]

@@ -5,12 +5,6 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use crate::JobError;
-use crate::function::Functions;
-use crate::input::{Content, InputFile, Split, SplitSize, expand, split_with};
-use crate::options::{self, Options};
-use crate::shipped::is_below;
-
 /// The most parts that a job may have, and the most map tasks.
 pub const TASKS_MAX: usize = 10_000;
 
@@ -146,102 +140,23 @@ impl Job {
 
     /// Adds an option. Names and values are those of the flags of `atoll job run`: `key`,
     /// `value`, `format`, `encoding`, `quotes`, `spaces`, `decimal`, `env`; and `clean-env` and
-    /// `reduce-tab`, whose value is empty. [`Job::functions`] checks them.
+    /// `reduce-tab`, whose value is empty. `Job::functions` checks them.
     #[must_use]
     pub fn option(mut self, name: &str, value: &str) -> Self {
-        self.files.push((format!("{}{name}", options::PREFIX), value.to_owned().into()));
+        self.files.push((format!("{}{name}", PREFIX), value.to_owned().into()));
         self
     }
 
     /// True if it has options, which need cluster format 3.
     #[must_use]
     pub fn has_options(&self) -> bool {
-        self.files.iter().any(|(name, _)| name.starts_with(options::PREFIX))
-    }
-
-    /// Checks the job and prepares its functions.
-    ///
-    /// # Errors
-    /// [`JobError::Refused`] if the job is invalid.
-    pub fn functions(&self) -> Result<Functions, JobError> {
-        let functions = match &self.work {
-            Work::BuiltIn(name) => Functions::built_in(name)?,
-            Work::Programs { map, reduce } => {
-                Functions::programs(map, reduce.as_deref(), &self.files)?
-            }
-        };
-        let functions = functions.with(self.key_fields, self.combine.as_deref(), &self.files)?;
-        let functions = functions.with_options(Options::of(&self.files)?);
-        functions.input.check(self.inputs.len()).map_err(JobError::Refused)?;
-        let has_files = self.keyspace_inputs().count() < self.inputs.len();
-        if functions.input.has_records() && !has_files {
-            return Err(JobError::Refused("--key, --value and --format need input files".into()));
-        }
-        let (key, part) = (self.key_fields, self.part_fields.unwrap_or(self.key_fields));
-        if !(1..=key).contains(&part) {
-            let refused = format!("{part} part fields; allowed are 1 to {key}, the key fields");
-            return Err(JobError::Refused(refused));
-        }
-        let names = self.files.iter().map(|(name, _)| name);
-        let mut names = names.filter(|name| !name.starts_with(options::PREFIX));
-        if let Some(name) = names.find(|name| !is_below(name)) {
-            return Err(JobError::Refused(format!(
-                "the file {name} is not below the job's folder"
-            )));
-        }
-        if let Some(needed) = functions.inputs().filter(|needed| *needed != self.inputs.len()) {
-            let given = self.inputs.len();
-            let refused = format!("the function needs {needed} inputs, {given} are given");
-            return Err(JobError::Refused(refused));
-        }
-        if let Some(parts) = self.parts {
-            let limit = if functions.needs_one_part() { 1 } else { TASKS_MAX };
-            if parts == 0 || parts as usize > limit {
-                return Err(JobError::Refused(format!("{parts} parts; allowed are 1 to {limit}")));
-            }
-        }
-        Ok(functions)
+        self.files.iter().any(|(name, _)| name.starts_with(PREFIX))
     }
 
     /// The inputs that are keyspaces: number of the input, name of the keyspace.
     pub fn keyspace_inputs(&self) -> impl Iterator<Item = (u32, &str)> {
         let names = (0..).zip(&self.inputs);
         names.filter_map(|(number, input)| Some((number, input.strip_prefix(KEYSPACE_INPUT)?)))
-    }
-
-    /// The files that the inputs name.
-    ///
-    /// # Errors
-    /// [`JobError::Refused`] if there is no input, or one names no file.
-    pub fn input_files(&self) -> Result<Vec<InputFile>, JobError> {
-        if self.inputs.is_empty() {
-            return Err(JobError::Refused("no input is given".into()));
-        }
-        expand(&self.folder, &self.inputs)
-    }
-
-    /// Returns the split size for this number of slots.
-    #[must_use]
-    pub fn split_size(&self, slots: u32) -> SplitSize {
-        if self.whole_files { SplitSize::File } else { SplitSize::Slots(slots) }
-    }
-
-    /// Cuts the input files into splits. A file that has to be converted stays whole.
-    #[must_use]
-    pub fn splits(&self, files: &[InputFile], size: SplitSize) -> Vec<Split> {
-        let options = Options::of(&self.files).unwrap_or_default().input;
-        split_with(files, size, |file| {
-            options.has_records() || Content::is_whole(&self.folder, file, &options)
-        })
-    }
-
-    /// The first file whose content must be converted although its name does not end with `.gz` or
-    /// `.zst`. Builds before cluster format 3 would read it as plain text.
-    #[must_use]
-    pub fn converted_by_content<'f>(&self, files: &'f [InputFile]) -> Option<&'f InputFile> {
-        let options = Options::of(&self.files).unwrap_or_default().input;
-        let mut others = files.iter().filter(|file| !file.is_always_decompressed());
-        others.find(|file| Content::is_whole(&self.folder, file, &options))
     }
 
     /// The output folder, if the output is one.
@@ -257,3 +172,6 @@ impl Job {
         self.output.as_ref()?.strip_prefix(KEYSPACE_INPUT)
     }
 }
+
+/// Begins the name of an option among the files.
+pub(crate) const PREFIX: char = '/';

@@ -14,42 +14,23 @@
 //!   deterministic functions.
 //! - JOB-6 Memory is bounded: the configured bytes per slot, plus buffers for the longest line.
 //!
-//! Reading order: `job`, `local`, `task`; then the data path `input::lines`, `words`, `table`,
+//! Without the feature `engine`, the crate has only the description of a job and of its tasks.
+//!
+//! Reading order: `job`; in `engine`, `local`, `task`; then the data path `input::lines`, `words`, `table`,
 //! `sorter`, `run`, `merge`. Differences to the paper: parts are ranges of keys and not of hashes,
 //! so that the output is sorted as a whole, and map results are merged only once.
 
-mod collector;
 mod cuts;
-mod decimal;
+#[cfg(feature = "engine")]
+mod engine;
 mod error;
-mod escape;
-mod function;
-mod input;
 mod job;
-mod local;
-mod merge;
-mod options;
-mod output;
-mod plain;
-mod progress;
-mod run;
-mod shipped;
-mod sorter;
-mod table;
-mod task;
-mod warnings;
-mod words;
+mod split;
 
 pub use cuts::{cuts, parts};
 pub use error::JobError;
-pub use escape::{escape, unescape};
-pub use function::{BUILT_IN, Emit, Functions, MapFunction, Record, ReduceFunction, Values};
-pub use input::{
-    InputFile, LINE_BYTES_MAX, ShardRange, Split, SplitRange, SplitSize, expand, split,
-};
 pub use job::{Job, KEYSPACE_INPUT, TASKS_MAX, Work};
-pub use local::{Done, LocalOptions, SLOT_MEMORY, local, run_local};
-pub use output::{Output, PartSummary, SUCCESS, Staging, part_name, success};
-pub use progress::{Progress, Report};
-pub use run::{ResultFile, RunSummary};
-pub use task::{Attempt, MapResult, OpenKeyspace, TaskId};
+pub use split::{InputFile, PartSummary, ShardRange, Split, SplitRange};
+
+#[cfg(feature = "engine")]
+pub use engine::*;

@@ -6,10 +6,10 @@
 
 use std::cmp::Ordering;
 
+use super::progress::Progress;
+use super::run::RunCursor;
+use super::sorter::prefix_of;
 use crate::JobError;
-use crate::progress::Progress;
-use crate::run::RunCursor;
-use crate::sorter::prefix_of;
 
 /// Pairs between two checks for cancellation.
 const CHECKED_PAIRS: u32 = 1 << 14;

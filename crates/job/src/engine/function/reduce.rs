@@ -5,15 +5,14 @@ use std::collections::BinaryHeap;
 use std::io::Read;
 use std::path::Path;
 
-use crate::JobError;
-use crate::decimal::{DIGITS_MAX, Decimal};
-use crate::function::Reduce;
-use crate::merge::Merge;
-use crate::output::Output;
-use crate::progress::Progress;
-
+use super::Reduce;
 use super::custom::Values;
 use super::program::Feed;
+use crate::JobError;
+use crate::engine::decimal::{DIGITS_MAX, Decimal};
+use crate::engine::merge::Merge;
+use crate::engine::output::Output;
+use crate::engine::progress::Progress;
 
 /// Bytes of the first input's values for one key that `join` keeps.
 const JOIN_BYTES_MAX: usize = 64 << 20;

@@ -2,7 +2,7 @@
 
 use super::{Call, Sink};
 use crate::JobError;
-use crate::progress::Progress;
+use crate::engine::progress::Progress;
 
 #[derive(Clone)]
 pub(crate) enum Module {}

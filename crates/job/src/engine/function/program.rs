@@ -18,9 +18,9 @@ use bytes::Bytes;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
 use crate::JobError;
-use crate::merge::Merge;
-use crate::options::{self, CommandOptions};
-use crate::progress::Progress;
+use crate::engine::merge::Merge;
+use crate::engine::options::CommandOptions;
+use crate::engine::progress::Progress;
 
 /// A command that neither reads nor writes for this long has failed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -98,7 +98,7 @@ impl Read for Printed<'_> {
 
 impl Program {
     pub(crate) fn new(command: &str, files: &[(String, Bytes)]) -> Self {
-        let files = files.iter().filter(|(name, _)| !name.starts_with(options::PREFIX));
+        let files = files.iter().filter(|(name, _)| !name.starts_with(crate::job::PREFIX));
         let (files, options) = (files.cloned().collect(), CommandOptions::default());
         Self { command: command.to_owned(), files, options }
     }

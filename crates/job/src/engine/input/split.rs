@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use super::InputFile;
+use crate::split::{Split, SplitRange};
 
 const MIB: u64 = 1 << 20;
 /// Splits smaller than this cost more to schedule than they save.
@@ -13,64 +12,6 @@ const SPLIT_BYTES_MIN: u64 = 16 * MIB;
 const SPLIT_BYTES_MAX: u64 = 256 * MIB;
 /// Files that share a split.
 const SHARED_FILES_MAX: usize = 4_096;
-
-/// A part of one file.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SplitRange {
-    /// The file.
-    pub file: InputFile,
-    /// Lines that start in this range of bytes belong to it.
-    pub bytes: Range<u64>,
-}
-
-/// Keys of one shard of a keyspace. Map functions read them as lines `key TAB value`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ShardRange {
-    /// The keyspace.
-    pub keyspace: String,
-    /// Which of the job's inputs it is, from 0.
-    pub input: u32,
-    /// The first key.
-    pub start: Bytes,
-    /// The exclusive end key, if any.
-    pub end: Option<Bytes>,
-    /// The revision of the shard at which it is read.
-    pub revision: u64,
-}
-
-/// The input of one map task, in the order of the job's input: files, or keys.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Split {
-    /// Parts of files.
-    pub ranges: Vec<SplitRange>,
-    /// Parts of keyspaces.
-    pub shards: Vec<ShardRange>,
-}
-
-impl Split {
-    fn of(range: SplitRange) -> Self {
-        Self { ranges: vec![range], ..Self::default() }
-    }
-
-    /// The number of the first input in this split.
-    #[must_use]
-    pub fn input(&self) -> u32 {
-        let files = self.ranges.first().map(|range| range.file.input);
-        files.or(self.shards.first().map(|shard| shard.input)).unwrap_or(0)
-    }
-
-    /// Bytes of files.
-    #[must_use]
-    pub fn len(&self) -> u64 {
-        self.ranges.iter().map(|range| range.bytes.end - range.bytes.start).sum()
-    }
-
-    /// True if all its files are empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-}
 
 /// The size of splits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,6 +80,7 @@ fn range(file: &InputFile, bytes: Range<u64>) -> SplitRange {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn file(name: &str, len: u64) -> InputFile {

@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
+use super::decimal::Decimal;
+use super::input::Lines;
+use super::run::{RunSummary, RunWriter};
+use super::sorter::Sorter;
+use super::table::{Addition, BATCH, Table};
 use crate::JobError;
-use crate::decimal::Decimal;
-use crate::input::Lines;
-use crate::run::{RunSummary, RunWriter};
-use crate::sorter::Sorter;
-use crate::table::{Addition, BATCH, Table};
 
 /// How the pairs of a task are combined before they are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -104,7 +104,7 @@ impl Collector {
         padded.extend_from_slice(key);
         padded.extend(scale);
         let len = padded.len();
-        padded.resize(len + crate::input::PADDING, 0);
+        padded.resize(len + super::input::PADDING, 0);
         let addition = self.table.addition(&padded, 0..len, number);
         self.add(&padded, &[addition], &[])?;
         self.padded = padded;

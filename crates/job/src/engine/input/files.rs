@@ -10,8 +10,9 @@ use atoll_storage::disk::is_system_entry;
 use glob::{MatchOptions, Pattern};
 
 use crate::JobError;
+use crate::engine::output::SUCCESS;
 use crate::job::KEYSPACE_INPUT;
-use crate::output::SUCCESS;
+use crate::split::InputFile;
 
 /// Maximum input files of one job.
 const FILES_MAX: usize = 1_000_000;
@@ -19,19 +20,6 @@ const FILES_MAX: usize = 1_000_000;
 const CHECKED_BYTES: u64 = 4 << 10;
 /// Maximum patterns that the braces of one input stand for.
 const ALTERNATIVES_MAX: usize = 10_000;
-
-/// An input file, as it was when the job was submitted.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct InputFile {
-    /// Its path, relative to the job's folder if the input was.
-    pub name: String,
-    /// Which of the job's inputs it belongs to, from 0.
-    pub input: u32,
-    /// Its length in bytes.
-    pub len: u64,
-    /// When it was last changed, in nanoseconds since 1970.
-    pub modified: i64,
-}
 
 impl InputFile {
     fn new(name: &str, input: u32, metadata: &Metadata) -> Self {

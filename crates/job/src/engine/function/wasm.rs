@@ -8,10 +8,10 @@ use bytes::Bytes;
 pub(crate) use runtime::Module;
 
 use crate::JobError;
-use crate::input::LineReader;
-use crate::merge::Merge;
-use crate::output::Output;
-use crate::progress::Progress;
+use crate::engine::input::LineReader;
+use crate::engine::merge::Merge;
+use crate::engine::output::Output;
+use crate::engine::progress::Progress;
 
 /// Input per call, unless one line or pair is longer.
 const CALL_BYTES: usize = 64 << 10;

@@ -7,8 +7,8 @@
 
 use std::hint::black_box;
 
+use super::run::RunWriter;
 use crate::JobError;
-use crate::run::RunWriter;
 
 const PREFIX: usize = 8;
 /// Lengths of key and value before each pair.

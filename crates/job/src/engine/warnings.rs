@@ -2,10 +2,10 @@
 
 use std::io::Read as _;
 
+use super::decimal::Decimal;
+use super::function::{Functions, Map};
+use super::input::{Content, InputFile};
 use crate::Job;
-use crate::decimal::Decimal;
-use crate::function::{Functions, Map};
-use crate::input::{Content, InputFile};
 
 /// Files of each input, and bytes and lines of each file, that are looked at.
 const FILES: usize = 4;

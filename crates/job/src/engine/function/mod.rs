@@ -17,10 +17,11 @@ pub(crate) use map::Source;
 pub(crate) use program::Program;
 pub(crate) use wasm::{Module, encode_pair};
 
+use super::collector::Combine;
+use super::input::without_return;
+use super::options::{InputOptions, Options};
 use crate::JobError;
-use crate::collector::Combine;
-use crate::input::without_return;
-use crate::options::{InputOptions, Options};
+use crate::cuts::end_of_fields;
 
 /// The most keys that `top:N` keeps.
 const TOP_MAX: usize = 1_000_000;
@@ -254,11 +255,6 @@ fn top_size(number: &str) -> Result<usize, JobError> {
 /// Compiles a pattern that also works on invalid UTF-8.
 fn regex(pattern: &str) -> Result<Regex, JobError> {
     Regex::new(pattern).map_err(|error| JobError::Refused(format!("grep:{pattern}: {error}")))
-}
-
-/// The position of the tab after the first `fields` fields.
-pub(crate) fn end_of_fields(line: &[u8], fields: u32) -> Option<usize> {
-    memchr::memchr_iter(b'\t', line).nth(fields.saturating_sub(1) as usize)
 }
 
 /// Splits a line after its key. A carriage return before the newline belongs to neither part.

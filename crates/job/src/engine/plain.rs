@@ -7,13 +7,13 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 
+use super::decimal::Decimal;
+use super::function::{Functions, Map, Program, Reduce, encode_pair};
+use super::input::{Content, InputFile, Split};
+use super::progress::Progress;
 use crate::JobError;
-use crate::decimal::Decimal;
-use crate::function::{Functions, Map, Program, Reduce, encode_pair};
-use crate::input::{Content, InputFile, Split};
 use crate::job::Job;
-use crate::output::PartSummary;
-use crate::progress::Progress;
+use crate::split::PartSummary;
 
 type Pair = (Vec<u8>, Option<Vec<u8>>);
 

@@ -3,7 +3,7 @@
 //! 64 bytes at a time: a plain loop, which the compiler vectorizes, marks white space with 0 or 1
 //! per byte, multiplications collect the marks in one word, and its set bits are the borders.
 
-use crate::input::PADDING;
+use super::input::PADDING;
 
 const CHUNK: usize = 64;
 const _: () = assert!(PADDING >= CHUNK, "the last chunk is loaded whole");

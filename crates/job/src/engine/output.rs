@@ -8,19 +8,11 @@ use std::path::{Path, PathBuf};
 use atoll_storage::disk::{is_system_entry, own_entries};
 
 use crate::JobError;
+use crate::split::PartSummary;
 
 const BUFFER_BYTES: usize = 1 << 18;
 /// The marker file of a complete output folder.
 pub const SUCCESS: &str = "_SUCCESS";
-
-/// The size of a finished part.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct PartSummary {
-    /// Its length.
-    pub bytes: u64,
-    /// Its lines.
-    pub lines: u64,
-}
 
 /// One output file of a job while it is written.
 pub struct Output {

@@ -8,7 +8,7 @@ use wasmi::{
 
 use super::{Call, Sink};
 use crate::JobError;
-use crate::progress::Progress;
+use crate::engine::progress::Progress;
 
 const MEMORY_BYTES_MAX: usize = 256 << 20;
 const TABLE_ELEMENTS_MAX: usize = 1 << 20;

@@ -6,9 +6,10 @@ mod lines;
 mod records;
 mod split;
 
+pub(crate) use crate::split::{InputFile, ShardRange, Split, SplitRange};
 pub(crate) use content::Content;
-pub use files::{InputFile, expand};
+pub use files::expand;
 pub use lines::LINE_BYTES_MAX;
 pub(crate) use lines::{LineReader, Lines, PADDING, without_return};
 pub(crate) use split::split_with;
-pub use split::{ShardRange, Split, SplitRange, SplitSize, split};
+pub use split::{SplitSize, split};

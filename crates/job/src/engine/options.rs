@@ -10,9 +10,8 @@ use atoll_text::record::{FileFormat, Quotes, Spaces};
 use bytes::Bytes;
 
 use crate::JobError;
+use crate::job::PREFIX;
 
-/// Begins the name of an option among the files.
-pub(crate) const PREFIX: char = '/';
 /// The variables that commands inherit with `clean-env`.
 const BASIC_VARIABLES: [&str; 6] = ["PATH", "HOME", "LANG", "LC_*", "TZ", "TMPDIR"];
 

@@ -9,7 +9,7 @@
 use std::hint::black_box;
 use std::ops::Range;
 
-use crate::input::PADDING;
+use super::input::PADDING;
 
 /// Keys added at a time.
 pub(crate) const BATCH: usize = 64;

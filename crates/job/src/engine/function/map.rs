@@ -1,17 +1,16 @@
 //! Runs the map functions.
 
-use crate::JobError;
-use crate::collector::{Collector, Combine, number};
-use crate::function::{Map, split_pair};
-use crate::input::{LineReader, Lines, without_return};
-use crate::merge::Merge;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::words::for_each_word;
-
 use super::custom::{Emit, Record};
 use super::program::{Feed, Program};
 use super::wasm::{Module, Sink};
+use super::{Map, split_pair};
+use crate::JobError;
+use crate::engine::collector::{Collector, Combine, number};
+use crate::engine::input::{LineReader, Lines, without_return};
+use crate::engine::merge::Merge;
+use crate::engine::output::Output;
+use crate::engine::progress::Progress;
+use crate::engine::words::for_each_word;
 
 /// A file of a split, as a map function sees it.
 pub(crate) struct Source<'a> {

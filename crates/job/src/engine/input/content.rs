@@ -9,7 +9,7 @@ use atoll_text::Text;
 use super::records::RecordLines;
 use super::{InputFile, LINE_BYTES_MAX};
 use crate::JobError;
-use crate::options::InputOptions;
+use crate::engine::options::InputOptions;
 
 /// The text of an input file.
 pub(crate) enum Content {

@@ -11,14 +11,15 @@ use std::sync::Arc;
 use atoll_storage::Disk;
 use bytes::Bytes;
 
+use super::collector::Collector;
+use super::function::{Functions, Program, Source};
+use super::input::{Content, LineReader, ShardRange, Split, SplitRange};
+use super::merge::Merge;
+use super::output::Output;
+use super::progress::Progress;
+use super::run::{ResultFile, RunCursor, RunFile, RunSummary, RunWriter};
 use crate::JobError;
-use crate::collector::Collector;
-use crate::function::{Functions, Program, Source};
-use crate::input::{Content, LineReader, ShardRange, Split, SplitRange};
-use crate::merge::Merge;
-use crate::output::{Output, PartSummary};
-use crate::progress::Progress;
-use crate::run::{ResultFile, RunCursor, RunFile, RunSummary, RunWriter};
+use crate::split::PartSummary;
 
 /// Merging may use this much memory even in a smaller slot.
 const MERGE_BYTES_MIN: usize = 16 << 20;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::JobError;
-use crate::collector::Collector;
-use crate::merge::Merge;
-use crate::output::Output;
+use crate::engine::collector::Collector;
+use crate::engine::merge::Merge;
+use crate::engine::output::Output;
 
 /// One line of input.
 #[derive(Clone, Copy, Debug)]

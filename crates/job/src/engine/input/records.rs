@@ -6,9 +6,10 @@ use std::path::Path;
 use atoll_text::record::{Fields, FileFormat, Pair, RecordReader};
 
 use super::InputFile;
-use crate::decimal::Decimal;
-use crate::options::InputOptions;
-use crate::{JobError, escape};
+use crate::JobError;
+use crate::engine::decimal::Decimal;
+use crate::engine::escape;
+use crate::engine::options::InputOptions;
 
 /// The records of one file.
 pub(crate) struct RecordLines {

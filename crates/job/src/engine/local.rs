@@ -9,16 +9,18 @@ use std::sync::{Arc, Mutex};
 use atoll_storage::RealDisk;
 use bytes::Bytes;
 
+use super::function::Functions;
+use super::input::{Split, SplitSize};
+use super::options::Options;
+use super::output::{Staging, success};
+use super::plain;
+use super::progress::Progress;
+use super::run::RunSummary;
+use super::task::{Attempt, MapResult, TaskId};
+use crate::JobError;
 use crate::cuts::{cuts, parts};
-use crate::function::Functions;
-use crate::input::{Split, SplitSize};
 use crate::job::{Job, TASKS_MAX};
-use crate::options::Options;
-use crate::output::{PartSummary, Staging, success};
-use crate::progress::Progress;
-use crate::run::RunSummary;
-use crate::task::{Attempt, MapResult, TaskId};
-use crate::{JobError, plain};
+use crate::split::PartSummary;
 
 /// Memory of a slot, for sorting and combining.
 pub const SLOT_MEMORY: usize = 128 << 20;

@@ -5,10 +5,10 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::Path;
 
+use super::{Content, SplitRange};
 use crate::JobError;
-use crate::input::{Content, SplitRange};
-use crate::options::InputOptions;
-use crate::progress::Progress;
+use crate::engine::options::InputOptions;
+use crate::engine::progress::Progress;
 
 /// Bytes read at a time.
 const BLOCK_BYTES: usize = 1 << 20;
@@ -259,7 +259,7 @@ impl<'p> LineReader<'p> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::input::InputFile;
+    use crate::engine::input::InputFile;
 
     fn part(path: &Path, bytes: Range<u64>) -> SplitRange {
         let name = path.to_str().unwrap().to_owned();

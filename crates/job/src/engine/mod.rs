@@ -1,0 +1,30 @@
+//! Runs tasks: reads files, maps, sorts, merges, reduces and writes parts.
+
+mod collector;
+mod decimal;
+mod escape;
+mod function;
+pub(crate) mod input;
+mod local;
+mod merge;
+mod options;
+mod output;
+mod plain;
+mod prepare;
+mod progress;
+mod run;
+mod shipped;
+mod sorter;
+mod table;
+mod task;
+mod warnings;
+mod words;
+
+pub use escape::{escape, unescape};
+pub use function::{BUILT_IN, Emit, Functions, MapFunction, Record, ReduceFunction, Values};
+pub use input::{LINE_BYTES_MAX, SplitSize, expand, split};
+pub use local::{Done, LocalOptions, SLOT_MEMORY, local, run_local};
+pub use output::{Output, SUCCESS, Staging, part_name, success};
+pub use progress::{Progress, Report};
+pub use run::{ResultFile, RunSummary};
+pub use task::{Attempt, MapResult, OpenKeyspace, TaskId};
