@@ -37,66 +37,40 @@
 //!
 //! # Map
 //!
-//! | Area | Modules |
-//! |---|---|
-//! | Event loop | `lane`, `turn`, `replica` |
-//! | Requests | `requests` (admission), `writes`, `reads`, `watches` |
-//! | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries` |
-//! | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
-//! | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
-//! | Changing members and ranges | `members`, `reshape`, `split`, `merge` |
-//! | Raft snapshots | `snapshot_sender`, `snapshot_receiver`, `staged_snapshot` |
-//! | Other modes of a replica | `witness`, `quiesce`, `primary_backup`, `leaderless` |
-//! | Persistence and compaction | `maintenance`, `records` |
-//! | Reading the replicas of stopped nodes | `offline` |
-//! | Reports for the balancer and for status | `report`, `usage`, `inspect` |
+//! A folder imports only those below it.
+//!
+//! | Folder | Area | Modules |
+//! |---|---|---|
+//! | `offline` | Reading the replicas of stopped nodes | |
+//! | `lane` | The event loop | `mod`, `leaderless`, `primary_backup` |
+//! | | Creating and deleting replicas | `catalog`, `bootstrap`, `retire`, `keyspace_drops` |
+//! | | Changing ranges | `split`, `merge` |
+//! | | Persistence and compaction | `maintenance`, `full_disks` |
+//! | | Reports for the balancer and for status | `report`, `inspect` |
+//! | `leaderless` | A replica of a leaderless shard | |
+//! | `strict` | A replica of a Raft or primary-backup shard | `replica`, `members`, `reshape` |
+//! | | Requests | `requests` (admission), `writes`, `reads`, `watches` |
+//! | | Leader's timers and long polls | `leases`, `lock_waiters`, `deliveries`, `key_expiry` |
+//! | | Cross-shard transactions and snapshots | `unsettled`, `delay`, `history` |
+//! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
+//! | `records` | A replica's records in the engine | |
 
-mod bootstrap;
-pub mod catalog;
-mod catalog_writes;
 pub mod config;
-mod delay;
-mod deliveries;
 mod error_text;
-mod full_disks;
-mod history;
 pub mod input;
-mod inspect;
-mod key_expiry;
-mod keyspace_drops;
 pub mod lane;
 mod leaderless;
-mod leases;
-mod lock_waiters;
-mod maintenance;
-mod members;
-mod merge;
 pub mod offline;
 pub mod output;
 mod pending_request;
-mod primary_backup;
-mod quiesce;
-mod reads;
 pub mod records;
-mod replica;
-mod report;
-mod requests;
-mod reshape;
-mod retire;
-mod snapshot_receiver;
-mod snapshot_sender;
-mod split;
-mod staged_snapshot;
+mod scrubs;
+mod strict;
 mod turn;
-mod unsettled;
-mod usage;
-mod watches;
-mod witness;
-mod writes;
 
-pub use catalog::{LaneStart, OpenError};
 pub use config::{LaneConfig, Limits, Maintenance, RaftSettings};
 pub use input::Input;
-pub use inspect::StreamReport;
-pub use lane::Lane;
+pub use lane::catalog::{LaneStart, OpenError};
+pub use lane::inspect::StreamReport;
+pub use lane::{Lane, catalog};
 pub use output::{LogWrite, Output};

@@ -1,6 +1,6 @@
 //! A request that awaits its response.
 
-use atoll_base::{Failure, Time};
+use atoll_base::{Code, Failure, Time};
 use atoll_cluster::{CallerId, ResponseBody, ShardRequest, ShardResponse};
 
 /// The response address and deadline of an admitted request.
@@ -19,4 +19,18 @@ impl PendingRequest {
     pub(crate) fn answer(self, body: Result<ResponseBody, Failure>) -> ShardResponse {
         ShardResponse { origin: self.origin, id: self.id, body }
     }
+}
+
+pub(crate) fn limit(
+    what: &str,
+    unit: &str,
+    has: u64,
+    max: u64,
+    setting: &str,
+) -> Result<(), Failure> {
+    if has <= max {
+        return Ok(());
+    }
+    let text = format!("{what} has {has} {unit}, limit {max} ({setting})");
+    Err(Failure::new(Code::TooLarge, text))
 }

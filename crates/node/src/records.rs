@@ -402,6 +402,15 @@ pub(crate) fn has_lost_section(engine: &dyn Engine) -> Result<bool, RecordsError
     Ok(engine.get(Tree::Meta, &key(ShardId(0), LOST_SECTION))?.is_some())
 }
 
+/// Deletes the shard's metadata. The keyspace's trees are dropped separately.
+pub(crate) fn erase_shard_records(shard: ShardId, batch: &mut WriteBatch) {
+    let (from, to) = (shard.0.to_be_bytes(), (shard.0 + 1).to_be_bytes());
+    batch.delete_range(Tree::Meta, from.to_vec(), Some(Bytes::copy_from_slice(&to)));
+}
+
+/// The epoch of a shard's first descriptor.
+pub(crate) const INITIAL_EPOCH: Epoch = Epoch(1);
+
 #[cfg(test)]
 mod tests {
     use super::*;

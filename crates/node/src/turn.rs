@@ -12,8 +12,8 @@ use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
 use crate::config::LaneConfig;
-use crate::maintenance::scrub::Scrubs;
 use crate::pending_request::PendingRequest;
+use crate::scrubs::Scrubs;
 
 /// The environment and the accumulated output of a turn.
 pub(crate) struct TurnContext {
@@ -89,4 +89,14 @@ impl TurnContext {
     pub(crate) fn refuse(&mut self, caller: PendingRequest, failure: Failure) {
         self.answers.push(caller.answer(Err(failure)));
     }
+}
+
+/// The time between two batches, unless the first one left expired keys.
+pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// The wall clock is read at least this often while keys wait, since it may be set.
+pub(crate) const CLOCK_POLL: Duration = Duration::from_secs(5);
+
+/// When to compare the wall clock with `time` next; now if it has come.
+pub(crate) fn wake_for(time: Timestamp, turn: &TurnContext) -> Time {
+    turn.now.after(Duration::from_millis(time.0.saturating_sub(turn.wall.0)).min(CLOCK_POLL))
 }

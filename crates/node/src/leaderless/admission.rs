@@ -6,7 +6,7 @@ use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessRequ
 use atoll_state_machine::{Expiry, KeyEnd, Write};
 use bytes::Bytes;
 
-use crate::requests::limit;
+use crate::pending_request::limit;
 use crate::turn::TurnContext;
 
 /// Bytes of the writes of one request: the largest value fits, and the update fits a log record.

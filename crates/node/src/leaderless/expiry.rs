@@ -1,25 +1,15 @@
 //! Deletes the expired versions of a leaderless replica, one update at a time. Reads skip them
 //! before that, so this only frees space.
 
-use atoll_base::{Time, Timestamp};
+use atoll_base::Timestamp;
 use atoll_state_machine::WritesWriter;
 
 use super::running::Running;
 use crate::error_text::text_of;
-use crate::key_expiry::{BATCH_PAUSE, wake_for};
-use crate::turn::TurnContext;
+use crate::turn::{BATCH_PAUSE, TurnContext, wake_for};
 
 /// Each voter waits this much longer than the one before it, so that usually one writes the delete.
 const STAGGER_MS: u64 = 2000;
-
-/// The expiry timer of a replica.
-#[derive(Default)]
-pub(super) struct VersionExpiry {
-    pub(super) wake_at: Option<Time>,
-    paused_until: Time,
-    /// The number of the last update, and the time up to which it deletes.
-    last: Option<(u64, Timestamp)>,
-}
 
 impl Running {
     /// Appends an update if one is due. Runs after the turn's engine write.

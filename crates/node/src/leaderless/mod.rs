@@ -14,12 +14,13 @@
 
 mod admission;
 mod expiry;
-mod open;
-mod replica;
+pub(crate) mod open;
+pub(crate) mod replica;
 mod requests;
 mod running;
 mod scrub;
 mod snapshot;
+pub(crate) mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,73 +33,17 @@ use atoll_storage::{Engine, WrittenEntry};
 pub(crate) use open::create_initial;
 
 use crate::error_text::panic_text;
-use crate::lane::Lane;
-use crate::records;
 use crate::turn::TurnContext;
-use replica::{Phase, Replica};
+use open::Phase;
+use replica::Replica;
 
 /// The leaderless replicas of one lane.
 #[derive(Default)]
 pub(crate) struct LeaderlessReplicas {
-    replicas: BTreeMap<ShardId, Replica>,
+    pub(crate) replicas: BTreeMap<ShardId, Replica>,
     /// Replicas that had input in this turn.
-    touched: BTreeSet<ShardId>,
-    timers: BTreeSet<(Time, ShardId)>,
-}
-
-impl Lane {
-    /// Creates the replica for `descriptor` from its state in the log and the engine.
-    pub(crate) fn open_leaderless(&mut self, descriptor: Descriptor) {
-        let shard = descriptor.shard;
-        let (recovered, _) = self.log_of(shard);
-        records::put_descriptor(&mut self.turn.applied, &descriptor);
-        let replica = Replica::open(descriptor, recovered, &mut self.turn);
-        self.leaderless.replicas.insert(shard, replica);
-        self.leaderless.touched.insert(shard);
-    }
-
-    /// Wakes the replicas that are due, and removes those whose data is deleted.
-    pub(crate) fn step_leaderless(&mut self) {
-        let all = &mut self.leaderless;
-        let due = all.timers.iter().take_while(|(at, _)| *at <= self.turn.now);
-        all.touched.extend(due.map(|(_, shard)| *shard));
-        let is_deleted = |s: &ShardId| matches!(all.replicas[s].phase, Phase::Deleted);
-        for shard in all.touched.iter().copied().filter(is_deleted).collect::<Vec<_>>() {
-            let Some(mut replica) = self.leaderless.take(shard) else { continue };
-            if replica.is_member(&self.turn) {
-                replica.refuse_waiting(&mut self.turn);
-                self.open_leaderless(replica.descriptor);
-                continue;
-            }
-            let epoch = replica.descriptor.epoch;
-            records::remove(&mut self.turn.applied, shard);
-            records::put_replica_tombstone(&mut self.turn.applied, shard, epoch);
-            // Responds when the replica tombstone is persisted.
-            replica.retire_requests.into_iter().for_each(|request| {
-                self.retire(shard, request, epoch, LogIndex::ZERO);
-            });
-        }
-    }
-
-    /// The last part of the turn, after the engine write.
-    pub(crate) fn serve_leaderless(&mut self) {
-        let all = &mut self.leaderless;
-        while let Some(shard) = all.touched.first().copied() {
-            all.guarded(shard, &mut self.turn, Replica::serve);
-            all.touched.remove(&shard);
-            let Some(replica) = all.replicas.get_mut(&shard) else { continue };
-            if replica.needs_persist() {
-                self.maintenance.persist_soon();
-            }
-            let wanted = replica.next_deadline(self.turn.now);
-            if wanted != replica.timer {
-                if let Some(old) = std::mem::replace(&mut replica.timer, wanted) {
-                    all.timers.remove(&(old, shard));
-                }
-                all.timers.extend(wanted.map(|at| (at, shard)));
-            }
-        }
-    }
+    pub(crate) touched: BTreeSet<ShardId>,
+    pub(crate) timers: BTreeSet<(Time, ShardId)>,
 }
 
 impl LeaderlessReplicas {
@@ -121,14 +66,14 @@ impl LeaderlessReplicas {
         self.take(shard).map(|mut replica| replica.refuse_waiting(turn)).is_some()
     }
 
-    fn take(&mut self, shard: ShardId) -> Option<Replica> {
+    pub(crate) fn take(&mut self, shard: ShardId) -> Option<Replica> {
         self.touched.remove(&shard);
         self.timers.retain(|(_, s)| *s != shard);
         self.replicas.remove(&shard)
     }
 
     /// Runs `f` on a replica. A failed assertion stops that replica alone.
-    fn guarded(
+    pub(crate) fn guarded(
         &mut self,
         shard: ShardId,
         turn: &mut TurnContext,

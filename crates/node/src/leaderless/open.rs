@@ -5,18 +5,18 @@
 //! (LEADERLESS-3). The incarnation is persisted before the log is reset, so that a crash in between
 //! can't hide the loss.
 
-use atoll_base::{Incarnation, LogIndex, ReplicaId, Rng, ShardId, injected_bug};
+use atoll_base::{Incarnation, LogIndex, ReplicaId, ShardId, injected_bug};
 use atoll_cluster::Descriptor;
-use atoll_raft::Role;
-use atoll_replica::leaderless::{Members, TERM, Update, UpdateLog};
-use atoll_state_machine::versions::{Lifecycle, VersionState};
+use atoll_replica::leaderless::{TERM, Update, UpdateLog};
+use atoll_state_machine::versions::{Area, Lifecycle, VersionState};
 use atoll_state_machine::{UpdatePlace, VersionStore};
 use atoll_storage::{LogRecord, RecoveredShard, ShardLog, StartReason};
+use bytes::Bytes;
 
-use super::replica::Phase;
 use super::running::Running;
-use crate::bootstrap::INITIAL_EPOCH;
+use super::state::{members_of, random};
 use crate::error_text::text_of;
+use crate::records::INITIAL_EPOCH;
 use crate::turn::TurnContext;
 
 /// Writes the state of an initial member.
@@ -125,14 +125,17 @@ fn new_id(shard: ShardId, turn: &TurnContext) -> ReplicaId {
     ReplicaId { node: turn.config.node, incarnation }
 }
 
-/// A number that differs between processes, shards and turns.
-pub(super) fn random(shard: ShardId, turn: &TurnContext) -> u64 {
-    let time = turn.now.0.rotate_left(16) ^ turn.wall.0;
-    Rng::new(turn.config.seed ^ shard.0.rotate_left(32) ^ time).next_u64()
-}
-
-pub(super) fn members_of(descriptor: &Descriptor) -> Members {
-    let nodes = |role| descriptor.members.iter().filter(move |m| m.role == role).map(|m| m.node);
-    let (voters, learners) = (nodes(Role::Voter).collect(), nodes(Role::Learner).collect());
-    Members { epoch: descriptor.epoch, voters, learners }
+pub(crate) enum Phase {
+    /// Waits until its state is persisted; then these records go to the log.
+    Opening(Box<Running>, Vec<LogRecord>),
+    Running(Box<Running>),
+    /// Waits until its retirement is persisted.
+    Retiring(VersionStore),
+    /// Waits until the log has dropped the shard.
+    Unlogging(VersionStore),
+    /// Deletes the rows after this name.
+    Deleting(VersionStore, Area, Bytes),
+    Deleted,
+    /// Does nothing until it is retired or its node restarts, for this reason.
+    Stopped(String),
 }

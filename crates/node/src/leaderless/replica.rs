@@ -12,56 +12,41 @@ use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody, ShardR
 use atoll_raft::Member;
 use atoll_replica::CoreWrite;
 use atoll_replica::leaderless::{Members, TERM};
-use atoll_state_machine::VersionStore;
 use atoll_state_machine::versions::{Area, Lifecycle};
 use atoll_storage::{LogRecord, RecoveredShard};
 use bytes::Bytes;
 
 use super::admission::admit;
-use super::open::{empty_store, first_phase, members_of};
+use super::open::{Phase, empty_store, first_phase};
 use super::running::Running;
 use super::snapshot::discard_some;
-use crate::catalog::erase_shard_records;
+use super::state::members_of;
 use crate::pending_request::PendingRequest;
+use crate::records::erase_shard_records;
 use crate::turn::TurnContext;
-
-pub(super) enum Phase {
-    /// Waits until its state is persisted; then these records go to the log.
-    Opening(Box<Running>, Vec<LogRecord>),
-    Running(Box<Running>),
-    /// Waits until its retirement is persisted.
-    Retiring(VersionStore),
-    /// Waits until the log has dropped the shard.
-    Unlogging(VersionStore),
-    /// Deletes the rows after this name.
-    Deleting(VersionStore, Area, Bytes),
-    Deleted,
-    /// Does nothing until it is retired or its node restarts, for this reason.
-    Stopped(String),
-}
 
 /// What the persist that is in progress covers.
 struct Persisting {
     members: Members,
-    applied: LogIndex,
+    pub(crate) applied: LogIndex,
     /// The change that the replica waits for.
     is_awaited: bool,
 }
 
 /// A replica of a leaderless shard.
-pub(super) struct Replica {
+pub(crate) struct Replica {
     /// The newest one, persisted or not.
-    pub(super) descriptor: Descriptor,
-    pub(super) phase: Phase,
-    pub(super) timer: Option<Time>,
-    pub(super) retire_requests: Vec<PendingRequest>,
+    pub(crate) descriptor: Descriptor,
+    pub(crate) phase: Phase,
+    pub(crate) timer: Option<Time>,
+    pub(crate) retire_requests: Vec<PendingRequest>,
     /// Set while it has paused for a rebuild (`scrub`).
     pub(super) handover_until: Option<Time>,
     persisting: Option<Persisting>,
 }
 
 impl Replica {
-    pub(super) fn open(
+    pub(crate) fn open(
         descriptor: Descriptor,
         log: RecoveredShard,
         turn: &mut TurnContext,
@@ -80,7 +65,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn is_member(&self, turn: &TurnContext) -> bool {
+    pub(crate) fn is_member(&self, turn: &TurnContext) -> bool {
         self.descriptor.members.iter().any(|member| member.node == turn.config.node)
     }
 
@@ -194,7 +179,7 @@ impl Replica {
         Ok(())
     }
 
-    pub(super) fn serve(&mut self, turn: &mut TurnContext) {
+    pub(crate) fn serve(&mut self, turn: &mut TurnContext) {
         if let Phase::Running(running) = &mut self.phase
             && let Err(reason) = running.serve(turn)
         {
@@ -202,7 +187,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         match &self.phase {
             Phase::Running(it) => Time::earliest([it.next_deadline(now), self.handover_until]),
             Phase::Deleting(..) | Phase::Deleted => Some(now),
@@ -211,7 +196,7 @@ impl Replica {
     }
 
     /// Whether to persist the engine now. After a persist in progress this is evaluated again.
-    pub(super) fn needs_persist(&self) -> bool {
+    pub(crate) fn needs_persist(&self) -> bool {
         let is_behind = |it: &Running| it.group.members().epoch < self.descriptor.epoch;
         self.persisting.is_none()
             && (self.awaits_persist() || matches!(&self.phase, Phase::Running(it) if is_behind(it)))
@@ -269,7 +254,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn refuse_waiting(&mut self, turn: &mut TurnContext) {
+    pub(crate) fn refuse_waiting(&mut self, turn: &mut TurnContext) {
         let mut waiting = std::mem::take(&mut self.retire_requests);
         if let Phase::Running(running) = &mut self.phase {
             waiting.extend(std::mem::take(&mut running.requests).into_pending());

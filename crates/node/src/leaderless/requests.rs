@@ -13,18 +13,18 @@
 //!   A quorum write that replaces versions passes through `Confirming` too, so that it replaces
 //!   all that such a read would return.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, Time, VersionVector, injected_bug};
+use atoll_base::{Code, Epoch, Failure, Happened, LogIndex, VersionVector, injected_bug};
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     ResponseBody,
 };
 use atoll_replica::SyncState;
-use atoll_state_machine::{Expiry, MachineError, Replaces, Write, WritesWriter};
+use atoll_state_machine::{MachineError, Replaces, Write, WritesWriter};
 
 use super::running::Running;
+use super::state::{Caller, Stage};
 use crate::error_text::text_of;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
@@ -36,60 +36,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Versions that a put with a context may leave in place.
 const VERSIONS_MAX: usize = 100;
 
-struct Caller {
-    request: PendingRequest,
-    form: AnswerForm,
-    copies: Copies,
-    expiry: Option<Expiry>,
-}
-
-/// What a request waits for.
-enum Stage {
-    /// These updates, until this time.
-    Session(LeaderlessOp, VersionVector, Time),
-    /// The confirmation of this round.
-    Confirming(LeaderlessOp, u64),
-    /// Copies of what was read.
-    Read(LeaderlessResponse),
-    /// Copies of this replica's update.
-    Written { number: u64, replaced: u64 },
-    /// The completion of the change to this epoch.
-    Members(Epoch),
-}
-
 enum Next {
     Wait(Stage),
     Write(Vec<Write>),
     Respond(ResponseBody),
-}
-
-/// The requests that a replica has admitted.
-#[derive(Default)]
-pub(super) struct Requests {
-    waiting: Vec<(Caller, Stage)>,
-    /// Those in updates that are not applied yet: the update's number, and how many writes.
-    appended: VecDeque<(Caller, u64, usize)>,
-    poll_at: Time,
-}
-
-impl Requests {
-    /// This replica's update is applied; `replaced` has a count for each of its writes.
-    pub(super) fn applied(&mut self, number: u64, replaced: Vec<u64>) {
-        let mut counts = replaced.into_iter();
-        while let Some((caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
-            let replaced = counts.by_ref().take(writes).sum();
-            self.waiting.push((caller, Stage::Written { number, replaced }));
-        }
-    }
-
-    pub(super) fn next_deadline(&self) -> Option<Time> {
-        (!self.waiting.is_empty()).then_some(self.poll_at)
-    }
-
-    pub(super) fn into_pending(self) -> impl Iterator<Item = PendingRequest> {
-        let waiting = self.waiting.into_iter().map(|(caller, _)| caller.request);
-        waiting.chain(self.appended.into_iter().map(|(caller, ..)| caller.request))
-    }
 }
 
 impl Running {

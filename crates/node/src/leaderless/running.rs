@@ -9,10 +9,7 @@ use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{Lifecycle, VersionState};
 use atoll_state_machine::{UpdatePlace, VersionStore};
 
-use super::expiry::VersionExpiry;
-use super::open::{members_of, random};
-use super::requests::Requests;
-use super::snapshot::Snapshots;
+use super::state::{Requests, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -21,7 +18,7 @@ const KEEP_FACTOR: u64 = 16;
 /// How long entries that a replica lacks may pin the oldest log segment.
 const PINNED_MAX: Duration = Duration::from_secs(30);
 
-pub(super) struct Running {
+pub(crate) struct Running {
     pub(super) shard: ShardId,
     pub(super) group: LeaderlessGroup,
     pub(super) store: VersionStore,

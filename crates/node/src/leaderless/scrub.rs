@@ -14,11 +14,11 @@ use atoll_storage::Tree;
 use atoll_storage::engine::EngineOp;
 
 use super::LeaderlessReplicas;
-use super::open::store_of;
-use super::replica::{Phase, Replica};
+use super::open::{Phase, store_of};
+use super::replica::Replica;
 use super::running::Running;
-use crate::maintenance::scrub::ReplicaHash;
 use crate::records::shard_span;
+use crate::scrubs::ReplicaHash;
 use crate::turn::TurnContext;
 
 /// Reads of the log, of about a mebibyte each, by which a view may be behind the others.

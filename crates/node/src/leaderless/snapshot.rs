@@ -9,19 +9,17 @@
 //! no updates, and needs only its own disk. It reports the new vector once that is persisted
 //! (LEADERLESS-2).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::checksum::crc32c;
-use atoll_base::{LogIndex, NodeId, Rng, Time, VersionVector};
-use atoll_replica::{ExchangeBody, LeaderlessGroup, SnapshotChunk};
+use atoll_base::{NodeId, Rng, Time};
+use atoll_replica::{ExchangeBody, SnapshotChunk};
 use atoll_state_machine::VersionStore;
 use atoll_state_machine::versions::{Area, RowChunk, VersionState};
-use atoll_storage::ReadView;
 use bytes::Bytes;
 
-use super::open::random;
 use super::running::Running;
+use super::state::{Fetch, Incoming, Outgoing, random};
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -29,69 +27,6 @@ use crate::turn::TurnContext;
 const PULL_INTERVAL: Duration = Duration::from_millis(500);
 /// Both sides abort a transfer that makes no progress for this long.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A replica's transfers.
-pub(super) struct Snapshots {
-    incoming: Incoming,
-    outgoing: BTreeMap<NodeId, Outgoing>,
-}
-
-enum Incoming {
-    Idle,
-    Fetching(Fetch),
-    /// Deletes the staged rows after this name.
-    Discarding(Bytes),
-    /// The snapshot with this vector and stamp is staged; the log is applied first.
-    Draining(VersionVector, u64),
-    Merging,
-    Merged,
-}
-
-struct Fetch {
-    from: NodeId,
-    transfer: u64,
-    after: Bytes,
-    /// From the first chunk.
-    vector: Option<VersionVector>,
-    pull_at: Time,
-    expires: Time,
-}
-
-struct Outgoing {
-    transfer: u64,
-    view: Box<dyn ReadView>,
-    vector: VersionVector,
-    stamp: u64,
-    applied: LogIndex,
-    expires: Time,
-}
-
-impl Snapshots {
-    /// Continues the merge that a restart interrupted, or deletes what was staged.
-    pub(super) fn resume(store: &VersionStore, group: &mut LeaderlessGroup) -> Self {
-        let mut incoming = Incoming::Discarding(Bytes::new());
-        if store.state().merge.is_some() {
-            group.pause();
-            incoming = Incoming::Merging;
-        }
-        Self { incoming, outgoing: BTreeMap::new() }
-    }
-
-    /// Receivers of this replica's snapshots will need the entries after this one.
-    pub(super) fn oldest_sent(&self) -> Option<LogIndex> {
-        self.outgoing.values().map(|outgoing| outgoing.applied).min()
-    }
-
-    /// Whether no snapshot is being received.
-    pub(super) fn is_idle(&self) -> bool {
-        matches!(self.incoming, Incoming::Idle)
-    }
-
-    /// Whether a merge waits to be persisted.
-    pub(super) fn is_merged(&self) -> bool {
-        matches!(self.incoming, Incoming::Merged)
-    }
-}
 
 impl Running {
     pub(super) fn on_pull(

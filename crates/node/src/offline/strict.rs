@@ -10,8 +10,9 @@ use atoll_state_machine::{
 use atoll_storage::Engine;
 
 use super::{Cause, NodeData, OfflineCluster, Stored};
-use crate::witness::is_blank;
-use crate::{records, staged_snapshot};
+use crate::records;
+use crate::strict::snapshot::staged as staged_snapshot;
+use crate::strict::state::is_blank;
 
 /// The replicas of a node that are not absorbed.
 struct Replay<'a> {

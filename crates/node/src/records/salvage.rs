@@ -18,8 +18,7 @@ use atoll_storage::engine::KeyRange;
 use atoll_storage::{Engine, EngineError, Tree, WriteBatch};
 use bytes::Bytes;
 
-use super::{PREFIX, RecordsCopy, RecordsError, all_held, descriptor, held};
-use crate::bootstrap::INITIAL_EPOCH;
+use super::{INITIAL_EPOCH, PREFIX, RecordsCopy, RecordsError, all_held, descriptor, held};
 
 const BATCH_BYTES: u64 = 1 << 20;
 /// Bytes that are copied between two checkpoints, at least.

@@ -1,0 +1,174 @@
+//! Shards with members whose disks are full.
+//!
+//! A full node says so to the other members of its shards, and leadership moves to one with space.
+//! When too few have space to commit, the shard takes only commands that free some. A delete moves
+//! values into the history, so the leader then drops the history after each.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
+use atoll_raft::{Input, Role};
+use atoll_replica::{PeerBody, PeerMessage};
+use atoll_state_machine::{BatchWriter, IntentOp, LeaseOp, LockOp, Op, StreamOp, TxnOp, TxnStep};
+
+use crate::lane::Lane;
+use crate::strict::replica::Replica;
+use crate::turn::TurnContext;
+
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node counts as full for this long after it has said so.
+const ANNOUNCEMENT_LIFE: Duration = Duration::from_secs(3);
+/// Empty entries proposed at once to collect compacted history; each collects a fixed amount.
+const COLLECTING_ENTRIES: usize = 64;
+
+impl Lane {
+    pub(crate) fn update_full_disks(&mut self) {
+        let (me, now, disks) = (self.turn.config.node, self.turn.now, &mut self.full_disks);
+        let is_full = self.turn.disk_full.is_some() && self.turn.format >= ClusterFormat::V3;
+        if is_full {
+            disks.on_announcement(me, now);
+        }
+        if disks.update_at.is_none_or(|at| at > now) {
+            return;
+        }
+        disks.announced.retain(|_, at| now.since(*at) < ANNOUNCEMENT_LIFE);
+        let full: BTreeSet<NodeId> = disks.announced.keys().copied().collect();
+        disks.update_at = (!full.is_empty()).then(|| now.after(ANNOUNCE_INTERVAL));
+        for shard in self.replicas.keys().copied().collect::<Vec<_>>() {
+            self.guarded(shard, |replica, turn| {
+                let members: BTreeSet<_> =
+                    replica.descriptor.members.iter().map(|m| m.node).collect();
+                for node in members.iter().filter(|node| is_full && **node != me) {
+                    let epoch = replica.descriptor.epoch;
+                    turn.sink.send(*node, PeerMessage { shard, epoch, body: PeerBody::DiskFull });
+                }
+                replica.set_full_members(&members & &full, turn);
+            });
+        }
+    }
+}
+
+impl Replica {
+    fn full_members(&self) -> &BTreeSet<NodeId> {
+        self.group.core().avoided_as_leaders()
+    }
+
+    fn set_full_members(&mut self, full: BTreeSet<NodeId>, turn: &mut TurnContext) {
+        let must_wake = self.leads() && *self.full_members() != full;
+        self.group.avoid_as_leaders(full);
+        if must_wake {
+            self.step(Input::Wake, turn);
+            self.drain_output(turn);
+        }
+    }
+
+    /// Why the members with space can't commit new data, if they can't.
+    fn lack_of_space(&self, turn: &TurnContext) -> Option<Failure> {
+        let (core, full) = (self.group.core(), self.full_members());
+        let is_full = |node: &NodeId| match *node == turn.config.node {
+            true => turn.disk_full.is_some(),
+            false => full.contains(node),
+        };
+        let voters =
+            || core.membership().members.iter().filter(|(_, role)| **role != Role::Learner);
+        let (first_full, _) = voters().find(|(node, _)| is_full(node))?;
+        let is_up = |node: &NodeId| turn.peers.get(node) != Some(&false);
+        let with_space = voters().filter(|(node, _)| is_up(node) && !is_full(node)).count();
+        let needed = core.in_sync().map_or(voters().count() / 2 + 1, |it| it.min_in_sync as usize);
+        (with_space < needed.max(1)).then(|| {
+            let text = format!(
+                "disk of node {first_full} is nearly full: shard {} needs {needed} replicas with \
+                 space beyond disk_reserve_bytes, and has {with_space}",
+                self.shard()
+            );
+            Failure::new(Code::DiskFull, text)
+        })
+    }
+
+    /// Refuses a command that adds data while this node or the shard lacks space.
+    pub(crate) fn check_space(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
+        // The catalog is small, and drops, drains and failovers need it.
+        let is_catalog = self.shard() == ShardId::SYSTEM && !matches!(op, Op::Stream(_));
+        if !self.has_full_member(turn) || is_catalog || frees_space(op) {
+            return Ok(());
+        }
+        turn.disk_full.clone().or_else(|| self.lack_of_space(turn)).map_or(Ok(()), Err)
+    }
+
+    fn has_full_member(&self, turn: &TurnContext) -> bool {
+        turn.disk_full.is_some() || !self.full_members().is_empty()
+    }
+
+    /// Notes a command that is about to be proposed.
+    pub(crate) fn note_delete(&mut self, op: &Op, turn: &TurnContext) {
+        let ends_keys = matches!(
+            op,
+            Op::ExpireKeys | Op::Lease(LeaseOp::Revoke { .. } | LeaseOp::Expire { .. })
+        );
+        if (ends_keys || is_delete(op))
+            && self.shard() != ShardId::SYSTEM
+            && turn.format >= ClusterFormat::V3
+            && self.lack_of_space(turn).is_some()
+        {
+            self.deleting_since = self.deleting_since.or(Some(self.revision()));
+        }
+    }
+
+    /// Proposes what frees the space of deleted keys. Called after the turn's proposals.
+    pub(crate) fn free_space(&mut self, turn: &mut TurnContext) {
+        if !self.leads() || !self.has_full_member(turn) {
+            self.deleting_since = None;
+            return;
+        }
+        self.deleting_since = self.deleting_since.filter(|_| self.lack_of_space(turn).is_some());
+        let Some(state_machine) = self.state_machine().filter(|it| !it.is_closed()) else { return };
+        // Holds that only the previous leader knew don't count: after a restart, deletes would
+        // fill the disk further for a minute.
+        let holds = self.leases.history.check(self.shard(), self.revision().next(), turn.now);
+        if self.deleting_since.is_some_and(|before| self.revision() > before) && holds.is_ok() {
+            if self.propose_cleanup(Op::DropHistory, turn) {
+                self.deleting_since = None;
+            }
+        } else if state_machine.must_collect() && self.applied == self.group.last_index() {
+            let empty = BatchWriter::new(turn.wall).finish();
+            // A rejected proposal is retried in the next turn.
+            let _ = self.propose(vec![empty; COLLECTING_ENTRIES], turn);
+        }
+    }
+}
+
+/// Whether the command deletes keys and writes none.
+fn is_delete(op: &Op) -> bool {
+    fn only_deletes(txn: &TxnOp) -> bool {
+        let steps = txn.then.iter().chain(&txn.otherwise);
+        let mut writes = steps.filter(|step| !matches!(step, TxnStep::Range(_))).peekable();
+        writes.peek().is_some() && writes.all(|step| matches!(step, TxnStep::Delete(_)))
+    }
+    match op {
+        Op::Guarded(guarded) => is_delete(&guarded.op),
+        Op::Txn(txn) => only_deletes(txn),
+        op => matches!(op, Op::Delete(_)),
+    }
+}
+
+fn frees_space(op: &Op) -> bool {
+    is_delete(op)
+        || matches!(
+            op,
+            Op::Compact { .. }
+                | Op::Lease(LeaseOp::Revoke { .. })
+                | Op::Lock(LockOp::Release { .. } | LockOp::Cancel(_))
+                | Op::Intent(
+                    IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. }
+                )
+                | Op::Stream(
+                    StreamOp::Ack(_)
+                        | StreamOp::Nak { .. }
+                        | StreamOp::Leave { .. }
+                        | StreamOp::Delete { .. }
+                        | StreamOp::Update { .. }
+                        | StreamOp::DeleteConsumer { .. }
+                )
+        )
+}

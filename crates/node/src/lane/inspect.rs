@@ -1,0 +1,150 @@
+//! Read-only inspection of a lane, for the simulator, status pages and tests.
+
+use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, VersionVector};
+use atoll_cluster::ReplicaStatus;
+use atoll_raft::Counters;
+use atoll_state_machine::{KeyRange, StreamInfo, StreamStatus};
+use bytes::Bytes;
+
+use crate::lane::Lane;
+use crate::strict::replica::ReplicaState;
+
+/// A stream as its leader sees it.
+#[derive(Clone, Debug)]
+pub struct StreamReport {
+    /// Its keyspace.
+    pub keyspace: KeyspaceId,
+    /// Its name.
+    pub name: Bytes,
+    /// Its state.
+    pub info: StreamInfo,
+    /// The number of its messages.
+    pub messages: u64,
+}
+
+impl Lane {
+    /// Returns the status of every replica of this lane.
+    #[must_use]
+    pub fn statuses(&self) -> Vec<ReplicaStatus> {
+        let node = self.turn.config.node;
+        let replicas = self.replicas.values().map(|replica| replica.status(node));
+        replicas.chain(self.leaderless.statuses(&self.turn)).collect()
+    }
+
+    /// Sums the Raft counters since the lane opened, including those of removed replicas. Takes
+    /// time linear in the number of replicas.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        let mut sum = self.counted;
+        for replica in self.replicas.values() {
+            sum += replica.group.core().counters();
+        }
+        sum
+    }
+
+    /// Reports the streams of the shards that this lane leads. Scans all unacknowledged messages.
+    #[must_use]
+    pub fn streams(&self) -> Vec<StreamReport> {
+        let leading = self.replicas.values().filter(|replica| replica.leads());
+        let leading = leading.filter_map(|r| Some((r.descriptor.keyspace, r.state_machine()?)));
+        let reports = leading.flat_map(|(keyspace, machine)| {
+            machine.stream_names().filter_map(move |name| {
+                let StreamStatus { info, messages, .. } = machine.stream_status(name).ok()?;
+                Some(StreamReport { keyspace, name: name.clone(), info, messages })
+            })
+        });
+        reports.collect()
+    }
+
+    /// Every replica's shard and applied index, and `true` unless it is quarantined.
+    pub fn conditions(&self) -> impl Iterator<Item = (ShardId, LogIndex, bool)> {
+        let all = self.replicas.iter();
+        all.map(|(shard, replica)| (*shard, replica.applied, !replica.is_quarantined()))
+    }
+
+    /// The key range of each replica, even if its data is incomplete.
+    pub fn ranges(&self) -> impl Iterator<Item = (ShardId, KeyspaceId, &KeyRange)> {
+        let all = self.replicas.iter().filter(|(_, replica)| !replica.is_quarantined());
+        let all = all.filter(|(_, replica)| !replica.held.range.is_empty());
+        all.map(|(shard, replica)| (*shard, replica.held.keyspace, &replica.held.range))
+    }
+
+    /// The revision of the replica's state; `None` when it has none.
+    #[must_use]
+    pub fn revision(&self, shard: ShardId) -> Option<Revision> {
+        Some(self.replicas.get(&shard)?.state_machine()?.revision())
+    }
+
+    /// Whether the replica here leads its group.
+    #[must_use]
+    pub fn leads(&self, shard: ShardId) -> bool {
+        self.replicas.get(&shard).is_some_and(crate::strict::replica::Replica::leads)
+    }
+
+    /// Returns a leaderless replica's version vector and the hash of its rows, or `None` if it is
+    /// not running. Equal vectors imply equal hashes.
+    ///
+    /// Scans the whole shard: not for production use.
+    ///
+    /// # Errors
+    /// When the engine can't be read.
+    ///
+    /// # Panics
+    /// When an invariant of the replica does not hold.
+    #[must_use]
+    pub fn leaderless_digest(
+        &self,
+        shard: ShardId,
+    ) -> Option<Result<(VersionVector, u64), String>> {
+        self.leaderless.digest(shard, self.turn.engine.as_ref())
+    }
+
+    /// Why a replica does not serve, if it does not.
+    #[must_use]
+    pub fn trouble(&self, shard: ShardId) -> Option<String> {
+        if self.leaderless.is_here(shard) {
+            return self.leaderless.trouble(shard);
+        }
+        match &self.replicas.get(&shard)?.condition {
+            ReplicaState::Serving(_) | ReplicaState::Witness => None,
+            ReplicaState::Rebuilding { reason } | ReplicaState::Quarantined { reason } => {
+                Some(reason.clone())
+            }
+        }
+    }
+
+    /// Checks the invariants of a replica's core and state machine, and returns
+    /// [`Lane::state_hash`].
+    ///
+    /// Scans the whole shard: not for production use.
+    ///
+    /// # Errors
+    /// The first invariant of the state machine that does not hold.
+    ///
+    /// # Panics
+    /// When an invariant of the core does not hold.
+    #[must_use]
+    pub fn check(&self, shard: ShardId) -> Option<Result<u64, String>> {
+        let replica = self.replicas.get(&shard)?;
+        replica.group.core().validate();
+        let checked = replica.state_machine()?.check(self.turn.engine.as_ref());
+        match checked {
+            Ok(()) => self.state_hash(shard),
+            Err(error) => Some(Err(error.to_string())),
+        }
+    }
+
+    /// The hash of a replica's whole state, equal on all replicas that applied the same entries;
+    /// `None` when there is no state.
+    ///
+    /// Scans the whole shard: not for production use.
+    ///
+    /// # Errors
+    /// When the engine can't be read.
+    #[must_use]
+    pub fn state_hash(&self, shard: ShardId) -> Option<Result<u64, String>> {
+        let state_machine = self.replicas.get(&shard)?.state_machine()?;
+        let hash = state_machine.state_hash(self.turn.engine.as_ref());
+        Some(hash.map_err(|error| error.to_string()))
+    }
+}

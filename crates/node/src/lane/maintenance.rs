@@ -1,0 +1,220 @@
+//! Background work of a lane: persists the engine, and compacts logs and history.
+//!
+//! A log is compacted only up to the index that the engine has persisted. A leader also retains
+//! entries for followers that lag slightly.
+
+pub(crate) mod scrub;
+
+use std::time::Duration;
+
+use atoll_base::{LogIndex, Revision, ShardId, Timestamp, injected_bug};
+use atoll_cluster::ResponseBody;
+use atoll_state_machine::{BatchWriter, Command, Op};
+
+use super::state::Persisting;
+use crate::lane::Lane;
+use crate::output::Output;
+use crate::strict::replica::{Replica, ReplicaState};
+use crate::strict::snapshot::state::SnapshotReceiver;
+use crate::turn::TurnContext;
+
+/// Sessions expire when unused for this long, by log timestamps.
+const SESSION_TTL: Duration = Duration::from_secs(3600);
+/// How often a leader proposes to expire sessions.
+const SESSION_SWEEP: Duration = Duration::from_secs(300);
+
+impl Lane {
+    pub(crate) fn run_lane_maintenance(&mut self, output: &mut Output) {
+        self.maintenance.pinned |= std::mem::take(&mut self.turn.wants_persist);
+        self.request_persist(output);
+        self.sweep_sessions();
+        let catalog = self.replicas.get_mut(&ShardId::SYSTEM);
+        if catalog.is_some_and(|r| std::mem::take(&mut r.catalog_changed)) {
+            self.emit_catalog();
+        }
+        output.release.append(&mut self.maintenance.release);
+    }
+
+    fn request_persist(&mut self, output: &mut Output) {
+        let settings = &self.turn.config.maintenance;
+        let maintenance = &mut self.maintenance;
+        if !maintenance.persisting.is_empty() {
+            return;
+        }
+        let installed = maintenance.may_have_installed
+            && self.replicas.values().any(Replica::has_complete_snapshot);
+        maintenance.may_have_installed = installed;
+        if maintenance.applied_bytes == 0 && !installed && !maintenance.pinned {
+            return;
+        }
+        let due = installed
+            || maintenance.pinned
+            || maintenance.applied_bytes >= settings.persist_bytes
+            || self.turn.now >= maintenance.due_at();
+        if !due {
+            return;
+        }
+        (maintenance.applied_bytes, maintenance.grown_to) = (0, 0);
+        maintenance.pinned = false;
+        maintenance.requested_at = self.turn.now;
+        maintenance.last_request += 1;
+        let applies = |r: &Replica| {
+            r.state_machine().is_some() || matches!(r.condition, ReplicaState::Witness)
+        };
+        let serving = self.replicas.iter().filter(|(_, r)| applies(r));
+        let applied = serving.map(|(shard, r)| (*shard, r.applied)).collect();
+        self.leaderless.begin_persist();
+        let complete = self.replicas.iter().filter(|(_, r)| r.has_complete_snapshot());
+        let installed = complete.map(|(shard, _)| *shard).collect();
+        let request = maintenance.last_request;
+        let retired = self.retirements.take_unpersisted();
+        let pending_retirements = self.retirements.take_pending();
+        let (bootstrapped, dropped) =
+            (self.bootstrap_replicas.take_unpersisted(), self.keyspace_drops.take_begun());
+        let merged = std::mem::take(&mut self.merges.stopped);
+        let asked = Persisting {
+            request,
+            applied,
+            installed,
+            retired,
+            pending_retirements,
+            bootstrapped,
+            dropped,
+            merged,
+        };
+        maintenance.persisting.push_back(asked);
+        output.persist = Some(request);
+    }
+
+    pub(crate) fn on_persisted(&mut self, request: u64) {
+        while let Some(front) = self.maintenance.persisting.front() {
+            if front.request > request {
+                break;
+            }
+            let done = self.maintenance.persisting.pop_front().expect("it was just seen");
+            for caller in done.retired {
+                self.turn.answer(caller, ResponseBody::Retired);
+            }
+            for retirement in done.pending_retirements {
+                self.retire_persisted(retirement);
+            }
+            self.finish_bootstrap(done.bootstrapped);
+            self.forget_logs(done.dropped);
+            self.drop_merged_logs(done.merged);
+            for shard in done.installed {
+                self.guarded(shard, |replica, turn| replica.finish_incoming(turn));
+            }
+            self.maintenance.release.extend(self.leaderless.end_persist(&mut self.turn));
+            for (shard, applied) in done.applied {
+                let cut = self.guarded(shard, |replica, turn| replica.compact_log(applied, turn));
+                if let Some(Some(first)) = cut {
+                    self.maintenance.release.push((shard, first));
+                }
+            }
+        }
+    }
+
+    /// Requests a persist, after which the logs that pin a segment are compacted.
+    pub(crate) fn on_log_pinned(&mut self, pins: &[(ShardId, LogIndex)]) {
+        for (shard, through) in pins {
+            if let Some(replica) = self.replicas.get_mut(shard) {
+                replica.pinned_through = *through;
+                self.maintenance.pinned = true;
+            }
+            self.maintenance.pinned |= self.leaderless.pins_log(*shard, self.turn.now);
+        }
+    }
+
+    fn sweep_sessions(&mut self) {
+        if self.turn.now.since(self.maintenance.sessions_at) < SESSION_SWEEP {
+            return;
+        }
+        self.maintenance.sessions_at = self.turn.now;
+        let leading = self.replicas.iter().filter(|(_, replica)| replica.leads());
+        let leading: Vec<ShardId> = leading.map(|(shard, _)| *shard).collect();
+        for shard in leading {
+            self.guarded(shard, Replica::expire_sessions);
+        }
+    }
+}
+
+impl Replica {
+    /// Compacts the log, at most through `persisted`. Returns the new first index if it changed.
+    fn compact_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
+        let persisted = if injected_bug!(LogCutTooFar) { self.applied } else { persisted };
+        self.persisted = self.persisted.max(persisted);
+        if self.keeps_log_for_child() {
+            return None;
+        }
+        let keep = match self.condition {
+            // A witness never sends entries.
+            ReplicaState::Witness => 0,
+            _ => turn.config.maintenance.log_keep_entries,
+        };
+        let mut first = LogIndex(self.persisted.0.saturating_sub(keep)).next();
+        if self.leads() {
+            // Retain entries for a lagging follower, up to a limit beyond which it gets a snapshot.
+            let reach = LogIndex(self.persisted.0.saturating_sub(keep.saturating_mul(4))).next();
+            let behind = self.group.core().progress().iter().map(|(_, p)| p.matched.next()).min();
+            first = first.min(behind.unwrap_or(first)).max(reach);
+        }
+        first = first.max(self.pinned_through.min(self.persisted).next());
+        let before = self.group.first_index();
+        self.group.compact(turn.now, first, &mut turn.sink);
+        self.drain_output(turn);
+        (self.group.first_index() > before).then(|| self.group.first_index())
+    }
+
+    fn has_complete_snapshot(&self) -> bool {
+        self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete)
+    }
+
+    /// As leader, proposes compaction of history when due. Returns whether an incoming snapshot is
+    /// complete.
+    pub(crate) fn run_maintenance(&mut self, turn: &mut TurnContext) -> bool {
+        if self.leads() {
+            self.trim_history(turn);
+        }
+        self.has_complete_snapshot()
+    }
+
+    fn trim_history(&mut self, turn: &mut TurnContext) {
+        let Some(state_machine) = self.state_machine() else { return };
+        let keep = match self.descriptor.options.history_revisions {
+            0 => turn.config.maintenance.history_revisions,
+            n => n,
+        };
+        let (now, oldest) = (state_machine.revision().0, state_machine.compact_revision());
+        if now.saturating_sub(oldest.0) > keep + keep / 4 + 1
+            && self.trimmed_to < Revision(now - keep)
+        {
+            let revision = self.leases.history.limit(Revision(now - keep), turn.now);
+            if revision <= oldest {
+                return;
+            }
+            self.trimmed_to = Revision(now - keep / 2);
+            atoll_base::cov_mark!("a leader trimmed history");
+            self.propose_cleanup(Op::Compact { revision }, turn);
+        }
+    }
+
+    /// Proposes to expire idle sessions.
+    fn expire_sessions(&mut self, turn: &mut TurnContext) {
+        if self.state_machine().is_some() && turn.wall.0 > 0 {
+            let ttl = u64::try_from(SESSION_TTL.as_millis()).unwrap_or(u64::MAX);
+            let unused_since = Timestamp(turn.wall.0.saturating_sub(ttl));
+            self.propose_cleanup(Op::ExpireSessions { unused_since }, turn);
+        }
+    }
+
+    /// Returns whether the command was proposed.
+    pub(crate) fn propose_cleanup(&mut self, op: Op, turn: &mut TurnContext) -> bool {
+        let mut batch = BatchWriter::new(turn.wall);
+        batch.push(&Command::anonymous(op));
+        if let Err(failure) = self.propose(vec![batch.finish()], turn) {
+            tracing::debug!(shard = self.shard().0, %failure, "cleanup proposal rejected");
+            return false;
+        }
+        true
+    }
+}

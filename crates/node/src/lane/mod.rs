@@ -1,0 +1,558 @@
+//! The lane: a single-threaded event loop over many replicas.
+
+mod bootstrap;
+pub mod catalog;
+mod full_disks;
+pub(crate) mod inspect;
+mod keyspace_drops;
+mod leaderless;
+mod maintenance;
+mod merge;
+mod primary_backup;
+mod report;
+mod retire;
+mod split;
+mod state;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use atoll_base::{
+    Code, Failure, LogIndex, LogWriteId, NodeId, ShardId, Time, Timestamp, injected_bug,
+};
+use atoll_cluster::{Descriptor, RequestBody, ResponseBody, ShardRequest};
+use atoll_raft::Counters;
+use atoll_replica::{CoreWrite, PeerBody, PeerMessage};
+use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard, WrittenEntry};
+use state::{
+    BootstrapReplicas, FullDisks, KeyspaceDrops, LaneMaintenance, Merges, Reporting, Retirements,
+    Splits,
+};
+
+use crate::config::LaneConfig;
+use crate::error_text::panic_text;
+use crate::input::Input;
+use crate::leaderless::LeaderlessReplicas;
+use crate::output::{LogWrite, Output};
+use crate::strict::replica::{Replica, ReplicaState};
+use crate::turn::TurnContext;
+
+/// A log write that is not yet durable.
+struct InFlight {
+    ticket: LogWriteId,
+    writes: Vec<CoreWrite>,
+}
+
+/// Owns the replicas of its shards and steps them, a turn at a time.
+pub struct Lane {
+    pub(crate) turn: TurnContext,
+    pub(crate) log: LogReaderHandle,
+    pub(crate) replicas: BTreeMap<ShardId, Replica>,
+    pub(crate) leaderless: LeaderlessReplicas,
+    /// Recovered logs of shards without a descriptor. They are kept until the catalog supplies one
+    /// (known failure T15).
+    pub(crate) undescribed: BTreeMap<ShardId, RecoveredShard>,
+    pub(crate) maintenance: LaneMaintenance,
+    pub(crate) leaders: BTreeMap<ShardId, Option<NodeId>>,
+    pub(crate) retirements: Retirements,
+    pub(crate) merges: Merges,
+    pub(crate) splits: Splits,
+    pub(crate) keyspace_drops: KeyspaceDrops,
+    pub(crate) bootstrap_replicas: BootstrapReplicas,
+    /// Replicas to create once no other local replica overlaps their range.
+    pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
+    /// `LaneStart::lost`, while the lane opens.
+    pub(crate) lost: Option<String>,
+    /// Whether `LaneStart::lost` was set.
+    pub(crate) opened_with_loss: bool,
+    /// The Raft counters of removed replicas.
+    pub(crate) counted: Counters,
+    pub(crate) full_disks: FullDisks,
+    pub(crate) reporting: Reporting,
+    touched: Vec<ShardId>,
+    /// The replicas of the turn in progress.
+    turning: Vec<ShardId>,
+    timers: BTreeSet<(Time, ShardId)>,
+    in_flight: VecDeque<InFlight>,
+    last_ticket: LogWriteId,
+    work_left: bool,
+}
+
+impl Lane {
+    /// A lane without replicas; `open` fills it.
+    pub(crate) fn empty(
+        config: LaneConfig,
+        engine: Arc<dyn Engine>,
+        log: LogReaderHandle,
+        now: Time,
+    ) -> Self {
+        let mut turn = TurnContext::new(config, engine);
+        turn.now = now;
+        Self {
+            maintenance: LaneMaintenance::new(now, turn.config.maintenance.persist_interval),
+            turn,
+            log,
+            replicas: BTreeMap::new(),
+            leaderless: LeaderlessReplicas::default(),
+            undescribed: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            retirements: Retirements::default(),
+            merges: Merges::default(),
+            splits: Splits::default(),
+            keyspace_drops: KeyspaceDrops::default(),
+            bootstrap_replicas: BootstrapReplicas::default(),
+            waiting: BTreeMap::new(),
+            lost: None,
+            opened_with_loss: false,
+            counted: Counters::default(),
+            full_disks: FullDisks::default(),
+            reporting: Reporting::default(),
+            touched: Vec::new(),
+            turning: Vec::new(),
+            timers: BTreeSet::new(),
+            in_flight: VecDeque::new(),
+            last_ticket: LogWriteId::ZERO,
+            work_left: true,
+        }
+    }
+
+    /// Processes a batch of inputs with [`Lane::step`], [`Lane::apply`] and [`Lane::serve`]. To
+    /// time the phases, call them separately in this order.
+    ///
+    /// # Panics
+    /// As [`Lane::step`].
+    pub fn turn(
+        &mut self,
+        now: Time,
+        wall: Timestamp,
+        inputs: &mut Vec<Input>,
+        output: &mut Output,
+    ) {
+        self.step(now, wall, inputs, output);
+        self.apply();
+        self.serve(output);
+    }
+
+    /// The first phase of a turn: handles inputs and timers, and proposes queued commands.
+    ///
+    /// Drains `inputs`. `wall` timestamps log entries; timeouts use `now`.
+    ///
+    /// # Panics
+    /// When a log write completes that was never issued.
+    pub fn step(
+        &mut self,
+        now: Time,
+        wall: Timestamp,
+        inputs: &mut Vec<Input>,
+        output: &mut Output,
+    ) {
+        self.turn.now = self.turn.now.max(now);
+        // It may go back: a clock that was ahead once must not stop until that time.
+        self.turn.wall = wall;
+        for input in inputs.drain(..) {
+            self.on_input(input, output);
+        }
+        self.update_full_disks();
+        self.fire_timers();
+        self.work_left = false;
+        let mut empty = std::mem::take(&mut self.turning);
+        empty.clear();
+        let turning = std::mem::replace(&mut self.touched, empty);
+        for shard in &turning {
+            self.guarded(*shard, |replica, turn| {
+                replica.reconcile(turn);
+                replica.flush(turn);
+                replica.free_space(turn);
+            });
+        }
+        self.turning = turning;
+        self.step_leaderless();
+    }
+
+    /// The second phase: applies committed entries. Returns whether it wrote to the engine.
+    pub fn apply(&mut self) -> bool {
+        let turning = std::mem::take(&mut self.turning);
+        for shard in &turning {
+            let more = self.guarded(*shard, |replica, turn| replica.apply(turn));
+            if more == Some(true) {
+                self.work_left = true;
+                self.touched.push(*shard);
+            }
+        }
+        self.turning = turning;
+        self.leaderless.apply(&mut self.turn);
+        self.write_engine()
+    }
+
+    /// The last phase: serves reads and watches, runs maintenance and fills `output`.
+    pub fn serve(&mut self, output: &mut Output) {
+        let mut touched = std::mem::take(&mut self.turning);
+        for shard in &touched {
+            let served = self.guarded(*shard, |replica, turn| {
+                replica.sweep(turn);
+                (replica.serve(turn), replica.run_maintenance(turn))
+            });
+            let (more, has_snapshot) = served.unwrap_or_default();
+            if more {
+                self.work_left = true;
+                self.touched.push(*shard);
+            }
+            self.maintenance.may_have_installed |= has_snapshot;
+        }
+        self.serve_leaderless();
+        self.sweep_remnants();
+        self.run_retirements();
+        self.run_lane_maintenance(output);
+        self.count_sizes();
+        self.serve_scrubs();
+        for shard in touched.drain(..) {
+            self.settle(shard);
+        }
+        self.turning = touched;
+        self.finish(output);
+    }
+
+    /// When to call `turn` at the latest; `None` when the lane waits for inputs only.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        if self.work_left || !self.retirements.is_idle() {
+            return Some(self.turn.now);
+        }
+        let timer = self.timers.first().map(|(at, _)| *at);
+        Time::earliest([
+            timer,
+            self.maintenance.next_deadline(),
+            self.leaderless.next_deadline(),
+            self.reporting.next_deadline(),
+            self.full_disks.update_at,
+            self.turn.scrubs.next_deadline(),
+        ])
+    }
+
+    /// The leader of `shard` according to the local replica. A witness or rebuilding replica of the
+    /// catalog reports none, so that its node reads the catalog remotely.
+    #[must_use]
+    pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.replicas.get(&shard)?.reported_leader()
+    }
+
+    /// The applied index of the local replica of `shard`.
+    #[must_use]
+    pub fn applied(&self, shard: ShardId) -> Option<LogIndex> {
+        Some(self.replicas.get(&shard)?.applied)
+    }
+
+    fn on_input(&mut self, input: Input, output: &mut Output) {
+        match input {
+            Input::Peer { from, messages } => self.on_peer(from, messages),
+            Input::Requests(requests) => self.on_requests(requests),
+            Input::CallerGone(origin) => {
+                for replica in self.replicas.values_mut() {
+                    replica.watches.caller_gone(origin);
+                    replica.leases.lock_waiters.caller_gone(origin);
+                    replica.leases.deliveries.caller_gone(origin);
+                }
+            }
+            Input::Written { ticket, entries } => {
+                self.on_written(ticket, &entries);
+                self.finish_drops(ticket, output);
+                self.retirements.note_durable(ticket);
+            }
+            Input::DiskFull(failure) => self.turn.disk_full = failure,
+            Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
+            Input::Catalog(descriptors) => self.on_catalog(descriptors, output),
+            Input::InSync(records) => self.on_in_sync(records),
+            Input::Format(format) => self.turn.format = self.turn.format.max(format),
+            Input::CatalogSummary { format, jobs } => {
+                (self.turn.catalog_format, self.turn.jobs_keyspace) = (format, jobs);
+            }
+            Input::Persisted { request } => self.on_persisted(request),
+            Input::LogPinned(shards) => self.on_log_pinned(&shards),
+            Input::PeerLiveness { node, alive } => self.on_liveness(node, alive),
+            Input::Damaged { shard, reason } => {
+                self.guarded(shard, |replica, turn| replica.damaged(reason, turn));
+            }
+        }
+    }
+
+    fn on_peer(&mut self, from: NodeId, messages: Vec<PeerMessage>) {
+        for message in messages {
+            let PeerMessage { shard, epoch, body } = message;
+            let body = match body {
+                PeerBody::Leaderless(message) => {
+                    self.leaderless.on_message((from, epoch), shard, message, &mut self.turn);
+                    continue;
+                }
+                PeerBody::DiskFull => {
+                    self.full_disks.on_announcement(from, self.turn.now);
+                    continue;
+                }
+                body => body,
+            };
+            self.guarded(shard, |replica, turn| {
+                if epoch > replica.descriptor.epoch {
+                    // The newer descriptor will arrive from the catalog. Terms and log matching
+                    // keep consensus safe meanwhile.
+                    tracing::debug!(shard = shard.0, epoch = epoch.0, "peer is at a newer epoch");
+                }
+                match body {
+                    PeerBody::Raft(message) if message.from == from => {
+                        replica.on_raft(message, turn);
+                    }
+                    PeerBody::Raft(message) => {
+                        tracing::warn!(from = from.0, claimed = message.from.0, "forged sender");
+                    }
+                    PeerBody::Leaderless(_) | PeerBody::DiskFull => {}
+                    PeerBody::SnapshotPull { index, term, chunk } => {
+                        replica.on_snapshot_pull(from, index, term, chunk, turn);
+                    }
+                    PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end } => {
+                        let piece =
+                            crate::strict::snapshot::receiver::Piece { chunk, data, crc32c, end };
+                        replica.on_snapshot_chunk(from, (index, term), piece, turn);
+                    }
+                }
+            });
+        }
+    }
+
+    fn on_requests(&mut self, requests: Vec<ShardRequest>) {
+        for request in requests {
+            if let RequestBody::Report = request.body {
+                self.report(crate::pending_request::PendingRequest::of(&request));
+                continue;
+            }
+            let shard = request.shard;
+            let caller = crate::pending_request::PendingRequest::of(&request);
+            if let RequestBody::Scrub(step) = request.body {
+                let response = self.scrub(shard, step).map(ResponseBody::Scrub);
+                self.turn.answers.push(caller.answer(response));
+                continue;
+            }
+            if self.leaderless.is_here(shard) {
+                self.leaderless.on_request(request, &mut self.turn);
+                continue;
+            }
+            if let RequestBody::Retire { epoch, index } = request.body {
+                self.retire(shard, caller, epoch, index);
+                continue;
+            }
+            let mut request = Some(request);
+            let taken = self.guarded(shard, |replica, turn| {
+                if let Some(request) = request.take() {
+                    replica.on_request(request, turn);
+                }
+            });
+            let has_response =
+                |it: ShardRequest| !matches!(it.body, RequestBody::WatchCredit { .. });
+            if taken.is_none() && request.is_some_and(has_response) {
+                let node = self.turn.config.node;
+                let text = format!("node {node} has no working replica of shard {shard}");
+                self.turn.refuse(caller, Failure::new(Code::NotLeader, text));
+            }
+        }
+    }
+
+    fn on_written(&mut self, ticket: LogWriteId, entries: &[WrittenEntry]) {
+        let done = self.in_flight.pop_front().expect("a completed write was issued");
+        assert_eq!(done.ticket, ticket, "log writes complete in order");
+        for entry in entries.iter().filter(|e| !self.retirements.is_gone(e.shard, ticket)) {
+            if let Some(replica) = self.replicas.get_mut(&entry.shard) {
+                replica.group.located(entry);
+            } else {
+                self.leaderless.located(entry);
+            }
+        }
+        for write in done.writes {
+            if self.retirements.is_gone(write.shard, ticket) {
+                continue;
+            }
+            if self.leaderless.is_here(write.shard) {
+                self.leaderless.written(write, &mut self.turn);
+                continue;
+            }
+            self.guarded(write.shard, |replica, turn| {
+                replica.group.written(turn.now, write, &mut turn.sink);
+                replica.drain_output(turn);
+            });
+        }
+    }
+
+    fn on_liveness(&mut self, node: NodeId, alive: bool) {
+        self.turn.peers.insert(node, alive);
+        let shards: Vec<ShardId> = self.replicas.keys().copied().collect();
+        for shard in shards {
+            self.guarded(shard, |replica, turn| replica.on_peer_liveness(node, alive, turn));
+        }
+        if alive {
+            self.leaderless.reached(node, &mut self.turn);
+        }
+    }
+
+    fn fire_timers(&mut self) {
+        while let Some((at, shard)) = self.timers.first().copied() {
+            if at > self.turn.now {
+                break;
+            }
+            self.timers.pop_first();
+            if let Some(replica) = self.replicas.get_mut(&shard) {
+                replica.timer = None;
+            }
+            self.guarded(shard, |replica, turn| {
+                replica.step(atoll_raft::Input::Tick, turn);
+                replica.drain_output(turn);
+                replica.retry_incoming(turn);
+                replica.campaign_first(turn);
+            });
+        }
+    }
+
+    /// Runs `f` on a replica and marks it touched. A panic quarantines only that replica. Returns
+    /// `None` if the replica is missing or quarantined.
+    pub(crate) fn guarded<R>(
+        &mut self,
+        shard: ShardId,
+        f: impl FnOnce(&mut Replica, &mut TurnContext) -> R,
+    ) -> Option<R> {
+        let replica = self.replicas.get_mut(&shard)?;
+        if replica.is_quarantined() {
+            return None;
+        }
+        if !replica.touched {
+            replica.touched = true;
+            self.touched.push(shard);
+        }
+        let turn = &mut self.turn;
+        match catch_unwind(AssertUnwindSafe(|| f(replica, turn))) {
+            Ok(result) => Some(result),
+            Err(panic) => {
+                atoll_base::cov_mark!("a failed assertion quarantined a replica");
+                replica.quarantine(panic_text(panic.as_ref()), turn);
+                None
+            }
+        }
+    }
+
+    /// Removes a replica from the lane and from the log.
+    pub(crate) fn remove_replica(&mut self, shard: ShardId, why: &str) {
+        self.take_out(shard, why);
+        self.turn.sink.batch.records.push(LogRecord::ShardRemoved { shard });
+    }
+
+    /// The id that this turn's log write will have.
+    pub(crate) fn next_ticket(&self) -> LogWriteId {
+        self.last_ticket.next()
+    }
+
+    /// Removes a replica and its pending output from the lane. The caller deletes its stored data.
+    pub(crate) fn take_out(&mut self, shard: ShardId, why: &str) {
+        let Some(mut replica) = self.replicas.remove(&shard) else { return };
+        replica.abandon(why.to_owned(), &mut self.turn);
+        self.counted += replica.group.core().counters();
+        if let Some(at) = replica.timer {
+            self.timers.remove(&(at, shard));
+        }
+        if self.leaders.remove(&shard).is_some() {
+            self.maintenance.leaders_changed.push((shard, None));
+        }
+        self.touched.retain(|s| *s != shard);
+        self.forget_turn_of(shard);
+    }
+
+    /// Discards the messages and log records that a removed replica produced in this turn.
+    pub(crate) fn forget_turn_of(&mut self, shard: ShardId) {
+        let sink = &mut self.turn.sink;
+        sink.writes.retain(|w| w.shard != shard);
+        sink.batch.records.retain(|r| r.shard() != shard);
+        for messages in sink.messages.values_mut().chain(sink.after.values_mut()) {
+            messages.retain(|m| m.shard != shard);
+        }
+        self.retirements.note_gone(shard, self.last_ticket);
+    }
+
+    /// Writes the turn's batch and releases its responses. Returns `false` if the batch was empty.
+    pub(crate) fn write_engine(&mut self) -> bool {
+        let batch = std::mem::take(&mut self.turn.applied);
+        let is_something = !batch.is_empty();
+        if is_something {
+            self.maintenance.note_applied(batch.byte_size() as u64, self.turn.now);
+            if let Err(e) = self.turn.engine.write(batch) {
+                self.engine_failed(&e.to_string());
+            }
+        }
+        self.turn.answers.append(&mut self.turn.held);
+        is_something
+    }
+
+    /// Quarantines the lane's replicas: their memory may be ahead of the engine, which accepts no
+    /// more writes. A restart recovers them from the log.
+    fn engine_failed(&mut self, reason: &str) {
+        let text = format!("engine write failed: {reason}; free disk space and restart the node");
+        let failure = Failure::new(Code::Indeterminate, text.clone());
+        for answer in &mut self.turn.held {
+            answer.body = Err(failure.clone());
+        }
+        self.leaderless.engine_failed(&text, &mut self.turn);
+        let shards: Vec<ShardId> = self.replicas.keys().copied().collect();
+        for shard in shards {
+            self.guarded(shard, |replica, turn| {
+                if let ReplicaState::Serving(_) | ReplicaState::Witness = replica.condition {
+                    replica.quarantine(text.clone(), turn);
+                }
+            });
+        }
+    }
+
+    /// Reschedules the replica's timer and reports a leader change.
+    fn settle(&mut self, shard: ShardId) {
+        let Some(replica) = self.replicas.get_mut(&shard) else { return };
+        let stays = self.touched.contains(&shard);
+        replica.touched = stays;
+        let wanted = replica.next_deadline();
+        if wanted != replica.timer {
+            if let Some(old) = replica.timer {
+                self.timers.remove(&(old, shard));
+            }
+            if let Some(at) = wanted {
+                self.timers.insert((at, shard));
+            }
+            replica.timer = wanted;
+        }
+        let leader = replica.reported_leader();
+        if self.leaders.insert(shard, leader) != Some(leader) {
+            self.maintenance.leaders_changed.push((shard, leader));
+        }
+    }
+
+    fn finish(&mut self, output: &mut Output) {
+        let sink = &mut self.turn.sink;
+        if output.messages.is_empty() {
+            std::mem::swap(&mut output.messages, &mut sink.messages);
+        }
+        while let Some((to, messages)) = sink.messages.pop_first() {
+            output.messages.entry(to).or_default().extend(messages);
+        }
+        output.answers.append(&mut self.turn.answers);
+        output.replicated.append(&mut self.turn.replicated);
+        output.catalog.append(&mut self.turn.catalog);
+        output.unsettled.append(&mut self.turn.unsettled);
+        output.in_sync.append(&mut self.turn.in_sync_requests);
+        output.described.append(&mut self.turn.described);
+        output.leaders.append(&mut self.maintenance.leaders_changed);
+        output.replace_engine = self.turn.scrubs.replace_engine.take();
+        if sink.has_no_write() {
+            return;
+        }
+        self.last_ticket = self.last_ticket.next();
+        let ticket = self.last_ticket;
+        self.in_flight.push_back(InFlight { ticket, writes: std::mem::take(&mut sink.writes) });
+        let mut after = std::mem::take(&mut sink.after);
+        if injected_bug!(AcknowledgedUnsynced) {
+            for (to, messages) in std::mem::take(&mut after) {
+                output.messages.entry(to).or_default().extend(messages);
+            }
+        }
+        output.write = Some(LogWrite { ticket, batch: std::mem::take(&mut sink.batch), after });
+    }
+}

@@ -1,0 +1,78 @@
+//! A lane's report to the balancer. It wakes no group and changes no replicated state.
+
+use atoll_cluster::ResponseBody;
+use atoll_cluster::balance::{LaneReport, ReplicaReport, ShardSize};
+
+use crate::lane::Lane;
+use crate::pending_request::PendingRequest;
+use crate::strict::replica::{Replica, ReplicaState};
+use crate::strict::usage::{COUNT_BYTES, COUNT_PAUSE, SizeCount};
+
+impl Lane {
+    pub(crate) fn report(&mut self, request: PendingRequest) {
+        let mut replicas: Vec<_> = self.replicas.values().map(Replica::report).collect();
+        let uncounted = replicas.iter().filter(|it| it.is_leader && it.size.is_none());
+        self.reporting.uncounted = uncounted.map(|it| it.shard).collect();
+        replicas.extend(self.leaderless.statuses(&self.turn).map(|it| ReplicaReport {
+            shard: it.shard,
+            epoch: it.epoch,
+            is_ready: !matches!(it.state, "quarantined" | "joining" | "rebuilding" | "installing"),
+            waiting_for: it.waits_for,
+            ..ReplicaReport::default()
+        }));
+        let is_disk_low = self.reporting.is_disk_low || self.turn.disk_full.is_some();
+        let report = LaneReport {
+            node: self.turn.config.node,
+            lanes: self.turn.config.lanes,
+            is_disk_low,
+            replicas,
+        };
+        self.turn.answer(request, ResponseBody::Report(report));
+    }
+
+    /// Continues to count the keys of leaders. Called after the turn's engine write.
+    pub(crate) fn count_sizes(&mut self) {
+        if self.reporting.next_deadline().is_none_or(|at| at > self.turn.now) {
+            return;
+        }
+        self.reporting.count_at = self.turn.now.after(COUNT_PAUSE);
+        let mut spent = 0;
+        while let Some(shard) = self.reporting.uncounted.last().filter(|_| spent < COUNT_BYTES) {
+            let replica = self.replicas.get_mut(shard).filter(|it| it.size().is_none());
+            match replica.and_then(|it| it.count_page(self.turn.engine.as_ref())) {
+                Some(cost) => spent += cost,
+                None => drop(self.reporting.uncounted.pop()),
+            }
+        }
+    }
+}
+
+impl Replica {
+    fn report(&self) -> ReplicaReport {
+        let has_state = matches!(self.condition, ReplicaState::Serving(_) | ReplicaState::Witness);
+        ReplicaReport {
+            shard: self.shard(),
+            epoch: self.descriptor.epoch,
+            is_leader: self.leads() && has_state,
+            is_ready: has_state && self.incoming.is_none(),
+            waiting_for: self.members.waits_for().to_owned(),
+            size: self.size(),
+            requests: self.load.requests,
+            load_key: self.leads().then(|| self.load.split_key()).flatten(),
+            snapshot_bytes: self.outgoing.values().map(|it| it.sent_bytes).max().unwrap_or(0),
+        }
+    }
+
+    fn size(&self) -> Option<ShardSize> {
+        self.size.as_ref().filter(|it| it.is_current(&self.held.range, self.revision()))?.size()
+    }
+
+    /// The cost of the page; `None` when the state cannot be read.
+    fn count_page(&mut self, engine: &dyn atoll_storage::Engine) -> Option<u64> {
+        let ReplicaState::Serving(state_machine) = &self.condition else { return None };
+        let (range, revision) = (&self.held.range, state_machine.revision());
+        self.size.take_if(|it| !it.is_current(range, revision));
+        let count = self.size.get_or_insert_with(|| SizeCount::new(range.clone(), revision));
+        count.count_page(state_machine, engine).ok()
+    }
+}

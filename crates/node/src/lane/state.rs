@@ -1,0 +1,313 @@
+//! The parts of a lane's state that belong to one feature each. The modules of the features change
+//! them.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use atoll_base::{Epoch, KeyspaceId, LogIndex, LogWriteId, NodeId, ShardId, Time};
+use atoll_cluster::Descriptor;
+use atoll_state_machine::SnapshotWriter;
+
+use crate::pending_request::PendingRequest;
+use crate::records::Held;
+
+/// Initial replicas that wait for their configuration to be persisted.
+#[derive(Default)]
+pub(crate) struct BootstrapReplicas {
+    pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
+    /// Shards that no persist request covers yet.
+    pub(crate) unpersisted: Vec<ShardId>,
+    /// Shards whose initial range is recorded, because a later descriptor has a different one.
+    pub(crate) reshaped: BTreeSet<ShardId>,
+}
+
+impl BootstrapReplicas {
+    pub(crate) fn is_waiting(&self, shard: ShardId) -> bool {
+        self.waiting.contains_key(&shard)
+    }
+
+    /// Cancels a bootstrap. Returns whether one was pending.
+    pub(crate) fn cancel(&mut self, shard: ShardId) -> bool {
+        self.waiting.remove(&shard).is_some()
+    }
+
+    /// Takes the shards that the next persist request covers.
+    pub(crate) fn take_unpersisted(&mut self) -> Vec<ShardId> {
+        std::mem::take(&mut self.unpersisted)
+    }
+}
+
+/// What a lane knows of full disks.
+#[derive(Default)]
+pub(crate) struct FullDisks {
+    /// When each node, also this one, last said that it is full.
+    pub(crate) announced: BTreeMap<NodeId, Time>,
+    /// When to announce and to update the replicas; `None` while no node is full.
+    pub(crate) update_at: Option<Time>,
+}
+
+impl FullDisks {
+    pub(crate) fn on_announcement(&mut self, node: NodeId, now: Time) {
+        if self.announced.insert(node, now).is_none() {
+            self.update_at = Some(now);
+        }
+    }
+}
+
+/// A shard of a dropped keyspace.
+#[derive(Clone, Copy)]
+pub(crate) struct Dropped {
+    pub(crate) shard: ShardId,
+    pub(crate) keyspace: KeyspaceId,
+}
+
+/// The keyspace deletions in progress on one lane.
+#[derive(Default)]
+pub(crate) struct KeyspaceDrops {
+    /// Shards that wait for the next persist request.
+    pub(crate) begun: Vec<Dropped>,
+    /// Shards that wait for the log write that removes them.
+    pub(crate) logged: VecDeque<(LogWriteId, Dropped)>,
+    pub(crate) in_progress: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
+}
+
+impl KeyspaceDrops {
+    /// Whether this lane may still hold data of the keyspace.
+    pub(crate) fn is_in_progress(&self, keyspace: KeyspaceId) -> bool {
+        self.in_progress.contains_key(&keyspace)
+    }
+
+    /// Takes the shards whose tombstones the next persist request covers.
+    pub(crate) fn take_begun(&mut self) -> Vec<Dropped> {
+        std::mem::take(&mut self.begun)
+    }
+
+    /// Marks a shard as deleted. Returns whether it was the keyspace's last one in this lane.
+    pub(crate) fn end(&mut self, Dropped { shard, keyspace }: Dropped) -> bool {
+        let Some(shards) = self.in_progress.get_mut(&keyspace) else { return false };
+        shards.remove(&shard);
+        let is_last = shards.is_empty();
+        if is_last {
+            self.in_progress.remove(&keyspace);
+        }
+        is_last
+    }
+}
+
+/// The engine is persisted early when it has been nearly idle for this long.
+const PAUSE: Duration = Duration::from_millis(500);
+/// The minimum of unpersisted bytes for an early persist, which frees memory and speeds up reads
+/// and restarts. Fewer bytes are not worth new tables.
+const PAUSE_BYTES: u64 = 1 << 20;
+/// The idle timer restarts when the unpersisted bytes grow by one part in this many, so a few
+/// writes after a burst don't keep the burst in memory. A steady load looks idle only after twelve
+/// seconds, which is beyond the default interval.
+const PAUSE_ENDS_AT: u64 = 24;
+
+/// A request to persist the engine that is in progress.
+pub(crate) struct Persisting {
+    pub(crate) request: u64,
+    pub(crate) applied: Vec<(ShardId, LogIndex)>,
+    /// Replicas whose snapshot was complete when the request was made.
+    pub(crate) installed: Vec<ShardId>,
+    /// Retire requests to acknowledge afterwards.
+    pub(crate) retired: Vec<PendingRequest>,
+    /// Replicas to delete once their tombstones are persisted.
+    pub(crate) pending_retirements: Vec<PendingRetirement>,
+    /// Initial replicas to start once their configuration is persisted.
+    pub(crate) bootstrapped: Vec<ShardId>,
+    /// Shards of dropped keyspaces whose tombstones this persist covers.
+    pub(crate) dropped: Vec<Dropped>,
+    /// Merged shards whose tombstones this persist covers.
+    pub(crate) merged: Vec<ShardId>,
+}
+
+/// The state of a lane's background work.
+pub(crate) struct LaneMaintenance {
+    /// Bytes written to the engine since the last persist request.
+    pub(crate) applied_bytes: u64,
+    /// `applied_bytes` and the time when the idle timer last restarted.
+    pub(crate) grown_to: u64,
+    grown_at: Time,
+    pub(crate) leaders_changed: Vec<(ShardId, Option<NodeId>)>,
+    pub(crate) last_request: u64,
+    pub(crate) requested_at: Time,
+    pub(crate) persisting: VecDeque<Persisting>,
+    pub(crate) release: Vec<(ShardId, LogIndex)>,
+    pub(crate) sessions_at: Time,
+    /// Persist without delay, for example because a shard's log pins a segment.
+    pub(crate) pinned: bool,
+    /// Some replica may have a snapshot that is complete.
+    pub(crate) may_have_installed: bool,
+    interval: Duration,
+}
+
+impl LaneMaintenance {
+    pub(crate) fn new(now: Time, interval: Duration) -> Self {
+        Self {
+            applied_bytes: 0,
+            grown_to: 0,
+            grown_at: now,
+            leaders_changed: Vec::new(),
+            last_request: 0,
+            requested_at: now,
+            persisting: VecDeque::new(),
+            release: Vec::new(),
+            sessions_at: now,
+            pinned: false,
+            may_have_installed: false,
+            interval,
+        }
+    }
+
+    /// Requests a persist at the next opportunity.
+    pub(crate) fn persist_soon(&mut self) {
+        self.pinned = true;
+    }
+
+    /// Counts bytes written to the engine.
+    pub(crate) fn note_applied(&mut self, bytes: u64, now: Time) {
+        self.applied_bytes += bytes;
+        if (self.applied_bytes - self.grown_to) * PAUSE_ENDS_AT >= self.applied_bytes {
+            (self.grown_to, self.grown_at) = (self.applied_bytes, now);
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let waits = self.applied_bytes > 0 && self.persisting.is_empty();
+        waits.then(|| self.due_at())
+    }
+
+    /// The deadline for the next persist.
+    pub(crate) fn due_at(&self) -> Time {
+        let due = self.requested_at.after(self.interval);
+        match self.applied_bytes >= PAUSE_BYTES {
+            true => due.min(self.grown_at.after(PAUSE)),
+            false => due,
+        }
+    }
+}
+
+/// Merged shards that await cleanup.
+#[derive(Default)]
+pub(crate) struct Merges {
+    /// Stopped here; the log drops them after the next persist.
+    pub(crate) stopped: Vec<ShardId>,
+    /// Stopped in any lane, and merged into a shard of this one.
+    pub(crate) remnants: BTreeMap<ShardId, (Descriptor, Held)>,
+}
+
+/// The newest epoch and unfinished child of each shard, in any lane, that was seen splitting.
+#[derive(Default)]
+pub(crate) struct Splits(pub(super) BTreeMap<ShardId, (Epoch, Option<ShardId>)>);
+
+impl Splits {
+    pub(crate) fn update(&mut self, parent: &Descriptor) {
+        let known = self.0.get(&parent.shard);
+        if parent.dropped {
+            self.0.remove(&parent.shard);
+        } else if known.map_or(parent.child.is_some(), |(epoch, _)| *epoch < parent.epoch) {
+            self.0.insert(parent.shard, (parent.epoch, parent.child));
+        }
+    }
+}
+
+/// What a lane keeps between reports.
+#[derive(Default)]
+pub(crate) struct Reporting {
+    pub(crate) is_disk_low: bool,
+    /// Leaders whose size the last report lacked.
+    pub(crate) uncounted: Vec<ShardId>,
+    pub(crate) count_at: Time,
+}
+
+impl Reporting {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        (!self.uncounted.is_empty()).then_some(self.count_at)
+    }
+}
+
+/// A replica whose data is being deleted.
+pub(crate) struct Retiring {
+    /// The log write that removes the shard.
+    pub(crate) logged: LogWriteId,
+    pub(crate) writer: Option<SnapshotWriter>,
+    pub(crate) callers: Vec<PendingRequest>,
+    /// Its last descriptor, emitted afterwards to wake replicas that wait for its range.
+    pub(crate) descriptor: Descriptor,
+    /// A descriptor that arrived during the deletion.
+    pub(crate) later: Option<Descriptor>,
+}
+
+/// A retire request that waits for its replica tombstone to be persisted.
+pub(crate) struct PendingRetirement {
+    pub(crate) shard: ShardId,
+    pub(crate) caller: PendingRequest,
+    pub(crate) epoch: Epoch,
+    pub(crate) index: LogIndex,
+    /// The tombstone's epoch.
+    pub(crate) tombstone: Epoch,
+}
+
+/// The retirements in progress on one lane.
+#[derive(Default)]
+pub(crate) struct Retirements {
+    pub(crate) pending_retirements: Vec<PendingRetirement>,
+    pub(crate) in_progress: BTreeMap<ShardId, Retiring>,
+    /// Requests to acknowledge after the next persist.
+    pub(crate) unpersisted: Vec<PendingRequest>,
+    /// Per shard, the last log write that may belong to a removed replica.
+    gone: BTreeMap<ShardId, LogWriteId>,
+    /// The newest log write that is durable.
+    pub(crate) durable: LogWriteId,
+}
+
+impl Retirements {
+    /// Whether all deletions have finished or only wait for a log write.
+    pub(crate) fn is_idle(&self) -> bool {
+        let waits =
+            |retiring: &Retiring| retiring.writer.is_none() && self.durable < retiring.logged;
+        self.in_progress.values().all(waits)
+    }
+
+    /// Notes that all log writes up to `ticket` are durable.
+    pub(crate) fn note_durable(&mut self, ticket: LogWriteId) {
+        self.durable = self.durable.max(ticket);
+    }
+
+    /// Defers a descriptor while its shard's old replica is being deleted. Returns whether it did.
+    pub(crate) fn postpone(&mut self, descriptor: &Descriptor) -> bool {
+        match self.in_progress.get_mut(&descriptor.shard) {
+            Some(retiring) => {
+                retiring.later = Some(descriptor.clone());
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Drops the deferred descriptor of a merged shard. Returns whether a deletion is in progress.
+    pub(crate) fn cancel_return(&mut self, shard: ShardId) -> bool {
+        self.in_progress.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
+    }
+
+    /// Takes the retirements to start after the next persist.
+    pub(crate) fn take_pending(&mut self) -> Vec<PendingRetirement> {
+        std::mem::take(&mut self.pending_retirements)
+    }
+
+    /// Takes the requests to acknowledge after the next persist.
+    pub(crate) fn take_unpersisted(&mut self) -> Vec<PendingRequest> {
+        std::mem::take(&mut self.unpersisted)
+    }
+
+    /// Notes a removal, so that a new replica of `shard` ignores log writes up to `last`.
+    pub(crate) fn note_gone(&mut self, shard: ShardId, last: LogWriteId) {
+        self.gone.insert(shard, last);
+    }
+
+    /// Whether a log write belongs to a removed replica.
+    pub(crate) fn is_gone(&self, shard: ShardId, ticket: LogWriteId) -> bool {
+        self.gone.get(&shard).is_some_and(|last| ticket <= *last)
+    }
+}

@@ -1,0 +1,149 @@
+//! The parts of a running replica's state, which the modules of the features change.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use atoll_base::{Epoch, LogIndex, NodeId, Rng, ShardId, Time, Timestamp, VersionVector};
+use atoll_cluster::{AnswerForm, Copies, Descriptor, LeaderlessOp, LeaderlessResponse};
+use atoll_raft::Role;
+use atoll_replica::LeaderlessGroup;
+use atoll_replica::leaderless::Members;
+use atoll_state_machine::{Expiry, VersionStore};
+use atoll_storage::ReadView;
+use bytes::Bytes;
+
+use crate::pending_request::PendingRequest;
+use crate::turn::TurnContext;
+
+/// A number that differs between processes, shards and turns.
+pub(super) fn random(shard: ShardId, turn: &TurnContext) -> u64 {
+    let time = turn.now.0.rotate_left(16) ^ turn.wall.0;
+    Rng::new(turn.config.seed ^ shard.0.rotate_left(32) ^ time).next_u64()
+}
+
+pub(super) fn members_of(descriptor: &Descriptor) -> Members {
+    let nodes = |role| descriptor.members.iter().filter(move |m| m.role == role).map(|m| m.node);
+    let (voters, learners) = (nodes(Role::Voter).collect(), nodes(Role::Learner).collect());
+    Members { epoch: descriptor.epoch, voters, learners }
+}
+
+/// The expiry timer of a replica.
+#[derive(Default)]
+pub(super) struct VersionExpiry {
+    pub(super) wake_at: Option<Time>,
+    pub(crate) paused_until: Time,
+    /// The number of the last update, and the time up to which it deletes.
+    pub(crate) last: Option<(u64, Timestamp)>,
+}
+
+pub(crate) struct Caller {
+    pub(crate) request: PendingRequest,
+    pub(crate) form: AnswerForm,
+    pub(crate) copies: Copies,
+    pub(crate) expiry: Option<Expiry>,
+}
+
+/// What a request waits for.
+pub(crate) enum Stage {
+    /// These updates, until this time.
+    Session(LeaderlessOp, VersionVector, Time),
+    /// The confirmation of this round.
+    Confirming(LeaderlessOp, u64),
+    /// Copies of what was read.
+    Read(LeaderlessResponse),
+    /// Copies of this replica's update.
+    Written { number: u64, replaced: u64 },
+    /// The completion of the change to this epoch.
+    Members(Epoch),
+}
+
+/// The requests that a replica has admitted.
+#[derive(Default)]
+pub(super) struct Requests {
+    pub(crate) waiting: Vec<(Caller, Stage)>,
+    /// Those in updates that are not applied yet: the update's number, and how many writes.
+    pub(crate) appended: VecDeque<(Caller, u64, usize)>,
+    pub(crate) poll_at: Time,
+}
+
+impl Requests {
+    /// This replica's update is applied; `replaced` has a count for each of its writes.
+    pub(super) fn applied(&mut self, number: u64, replaced: Vec<u64>) {
+        let mut counts = replaced.into_iter();
+        while let Some((caller, _, writes)) = self.appended.pop_front_if(|it| it.1 == number) {
+            let replaced = counts.by_ref().take(writes).sum();
+            self.waiting.push((caller, Stage::Written { number, replaced }));
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        (!self.waiting.is_empty()).then_some(self.poll_at)
+    }
+
+    pub(super) fn into_pending(self) -> impl Iterator<Item = PendingRequest> {
+        let waiting = self.waiting.into_iter().map(|(caller, _)| caller.request);
+        waiting.chain(self.appended.into_iter().map(|(caller, ..)| caller.request))
+    }
+}
+
+/// A replica's transfers.
+pub(super) struct Snapshots {
+    pub(crate) incoming: Incoming,
+    pub(crate) outgoing: BTreeMap<NodeId, Outgoing>,
+}
+
+pub(crate) enum Incoming {
+    Idle,
+    Fetching(Fetch),
+    /// Deletes the staged rows after this name.
+    Discarding(Bytes),
+    /// The snapshot with this vector and stamp is staged; the log is applied first.
+    Draining(VersionVector, u64),
+    Merging,
+    Merged,
+}
+
+pub(crate) struct Fetch {
+    pub(crate) from: NodeId,
+    pub(crate) transfer: u64,
+    pub(crate) after: Bytes,
+    /// From the first chunk.
+    pub(crate) vector: Option<VersionVector>,
+    pub(crate) pull_at: Time,
+    pub(crate) expires: Time,
+}
+
+pub(crate) struct Outgoing {
+    pub(crate) transfer: u64,
+    pub(crate) view: Box<dyn ReadView>,
+    pub(crate) vector: VersionVector,
+    pub(crate) stamp: u64,
+    pub(crate) applied: LogIndex,
+    pub(crate) expires: Time,
+}
+
+impl Snapshots {
+    /// Continues the merge that a restart interrupted, or deletes what was staged.
+    pub(super) fn resume(store: &VersionStore, group: &mut LeaderlessGroup) -> Self {
+        let mut incoming = Incoming::Discarding(Bytes::new());
+        if store.state().merge.is_some() {
+            group.pause();
+            incoming = Incoming::Merging;
+        }
+        Self { incoming, outgoing: BTreeMap::new() }
+    }
+
+    /// Receivers of this replica's snapshots will need the entries after this one.
+    pub(super) fn oldest_sent(&self) -> Option<LogIndex> {
+        self.outgoing.values().map(|outgoing| outgoing.applied).min()
+    }
+
+    /// Whether no snapshot is being received.
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.incoming, Incoming::Idle)
+    }
+
+    /// Whether a merge waits to be persisted.
+    pub(super) fn is_merged(&self) -> bool {
+        matches!(self.incoming, Incoming::Merged)
+    }
+}

@@ -1,0 +1,73 @@
+//! Validates writes of the cluster's own keyspaces on their leader, before they are proposed.
+//!
+//! Whether a change of the catalog is valid depends on the state that it is applied to. So it waits
+//! until the whole log is applied, and is then proposed before any other command. Followers check
+//! nothing, so all builds apply the log alike.
+
+use atoll_base::{Code, Failure, ShardId};
+use atoll_cluster::catalog::check::{change_of, check_change, check_form};
+use atoll_cluster::{Catalog, job};
+use atoll_state_machine::{KeyEnd, Op, RangeQuery, StateMachine, TxnOp};
+use atoll_storage::Engine;
+use bytes::Bytes;
+
+use super::replica::{Replica, ReplicaState};
+use crate::turn::TurnContext;
+
+impl Replica {
+    /// The checks at admission, which need no stored records.
+    pub(crate) fn check_against_catalog(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
+        if turn.format < turn.catalog_format {
+            // A check of the format would refuse for good what the cluster allows already.
+            let (node, format) = (turn.config.node, turn.catalog_format);
+            let text = format!("node {node} is switching to cluster format {format}");
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        match self.shard() {
+            ShardId::SYSTEM => check_form(op),
+            _ if turn.jobs_keyspace == Some(self.descriptor.keyspace) => job::check_write(op),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a waiting write of the catalog can be validated now.
+    pub(crate) fn can_validate(&self) -> bool {
+        self.writes.next_unchecked().is_some_and(|op| {
+            change_of(op).is_none()
+                || self.applied == self.group.last_index() && !self.writes.has_unproposed()
+        })
+    }
+
+    /// Queues or refuses the waiting writes of the catalog.
+    pub(crate) fn validate_catalog_writes(&mut self, turn: &mut TurnContext) {
+        let ReplicaState::Serving(state_machine) = &self.condition else { return };
+        while self.can_validate() {
+            let change = self.writes.next_unchecked().and_then(change_of);
+            let checked = change.map_or(Ok(()), |txn| check(state_machine, &*turn.engine, txn));
+            self.writes.on_checked(checked, turn);
+        }
+        // A failover must not wait for a queue of changes. Alone, these would starve that queue.
+        if self.writes.has_unproposed() {
+            self.writes.pass_unchecked(|op| change_of(op).is_none());
+        }
+    }
+}
+
+fn check(state_machine: &StateMachine, engine: &dyn Engine, txn: &TxnOp) -> Result<(), Failure> {
+    // The loser of a conflict writes nothing.
+    if txn.otherwise.is_empty() && !state_machine.check_compares(engine, &txn.compares)? {
+        return Ok(());
+    }
+    let (mut catalog, view) = (Catalog::new(), engine.view());
+    let mut next = Some(Bytes::new());
+    while let Some(start) = next {
+        let page = state_machine.range(view.as_ref(), &RangeQuery::new(start, KeyEnd::ToEnd))?;
+        for kv in &page.kvs {
+            // Every view skips an unreadable record.
+            let _ = catalog.put(&kv.key, &kv.value, kv.mod_revision);
+        }
+        next = page.more;
+    }
+    catalog.advance(state_machine.revision());
+    check_change(&catalog, txn, &|compares| state_machine.check_compares(engine, compares))
+}

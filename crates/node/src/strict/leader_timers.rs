@@ -1,0 +1,53 @@
+//! Proposes the commands whose time has come on the leader: ends of leases, waits and deliveries.
+
+use atoll_state_machine::{BatchWriter, Command};
+
+use super::leases::{Due, RETRY_AFTER};
+use super::replica::Replica;
+use crate::turn::{TurnContext, wake_for};
+
+impl Replica {
+    /// Updates timers, waiters and observers after a leader change or an apply.
+    pub(crate) fn follow_leases(&mut self, turn: &mut TurnContext) {
+        let (led, applied) = (self.led(), self.applied);
+        let state_machine = match &self.condition {
+            super::replica::ReplicaState::Serving(state_machine) => Some(&**state_machine),
+            _ => None,
+        };
+        self.leases.follow(led, applied, state_machine, turn);
+    }
+
+    /// Proposes due expiries, only in the term that started their timers (TIMER-1).
+    pub(crate) fn propose_expiries(&mut self, turn: &mut TurnContext) {
+        let Some(term) = self.led().filter(|term| self.leases.term == Some(*term)) else { return };
+        let Some(state_machine) = self.state_machine() else { return };
+        let mut all = self.leases.due(state_machine, turn.now);
+        if all.contains(&Due::Clean)
+            && turn.wall >= state_machine.stream_clock()
+            && let Some(at) = state_machine.next_stream_cleaning().filter(|at| *at > turn.wall)
+        {
+            // The timer was only for reading the wall clock, which may have been set.
+            all.retain(|due| *due != Due::Clean);
+            self.leases.rearm(&Due::Clean, Some(wake_for(at, turn)), turn.now);
+        }
+        if all.is_empty() {
+            return;
+        }
+        let mut batch = BatchWriter::new(turn.wall);
+        for due in &all {
+            if let Some(op) = due.op(term) {
+                self.note_delete(&op, turn);
+                batch.push(&Command::anonymous(op));
+            }
+        }
+        match self.propose(vec![batch.finish()], turn) {
+            Ok((_, index)) => self.leases.proposed(all, index),
+            Err(failure) => {
+                atoll_base::cov_mark!("expiries could not be proposed");
+                tracing::debug!(shard = self.shard().0, %failure, "expiry proposal rejected");
+                let at = turn.now.after(RETRY_AFTER);
+                all.iter().for_each(|due| self.leases.rearm(due, Some(at), turn.now));
+            }
+        }
+    }
+}

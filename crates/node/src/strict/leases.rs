@@ -1,0 +1,488 @@
+//! The leader's timers for leases, lock waits, lock delays and message redelivery.
+//!
+//! The state machine stores durations. This module keeps the deadlines in memory, on the lane's
+//! monotonic clock, for one term. When one passes, the leader proposes an expiry, and the state
+//! machine checks at apply time whether it is still valid.
+//!
+//! * **TIMER-1** Deadlines belong to a term. A new leader restarts every timer in full (known
+//!   failure T29). A deposed leader drops its timers, and neither proposes nor forwards expiries
+//!   (T28).
+//! * **TIMER-2** A keep-alive is a linearizable read: it succeeds only after leadership is
+//!   confirmed. So no successor was elected before it arrived, and the client's deadline is earlier
+//!   than any successor's.
+//! * **TIMER-3** A lease can't be renewed once its expiry is proposed: that may be committed.
+//! * **TIMER-4** A timer whose proposed expiry had no effect, as when a transaction locks a key of
+//!   the lease, fires again shortly.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_base::{
+    Code, Epoch, Failure, LeaseId, LogIndex, Revision, Term, Time, Timestamp, injected_bug,
+};
+use atoll_cluster::lease_walk::LeaseExtent;
+use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, ResponseBody};
+use atoll_state_machine::refusal::LEASE_NOT_FOUND;
+use atoll_state_machine::{
+    DeliveryId, DeliveryState, Effect, KeyRange, Lease, LeaseOp, LockOp, Op, StateMachine,
+    StreamEffect, StreamOp,
+};
+use bytes::Bytes;
+
+use super::deliveries::Deliveries;
+use super::history::HistoryHolds;
+use super::lock_waiters::LockWaiters;
+use crate::pending_request::PendingRequest;
+use crate::turn::{CLOCK_POLL, TurnContext};
+
+/// Expiries in one entry.
+const EXPIRIES_PER_ENTRY: usize = 256;
+/// Soft limit on the keys attached to the leases that one entry expires.
+const KEYS_PER_ENTRY: u64 = 100_000;
+/// The delay before a rejected proposal is retried.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// The minimum interval between entries that trigger stream retention.
+const CLEANING_PAUSE_MS: u64 = 1000;
+/// Leases in one page of a list, at most.
+const LEASES_PER_PAGE: usize = 10_000;
+/// Locks in one response.
+const LOCKS_PER_PAGE: u32 = 1000;
+/// The maximum number of keys in a lease's status.
+const LISTED_KEYS_MAX: usize = 10_000;
+
+/// Identifies a timer. Its numbers are never reused, so a recreated lease or lock gets a new timer.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Due {
+    Lease {
+        id: LeaseId,
+        birth: u64,
+    },
+    Wait {
+        lock: Bytes,
+        place: u64,
+    },
+    Delay {
+        lock: Bytes,
+        number: u64,
+    },
+    Pause(DeliveryId),
+    Hold(DeliveryId),
+    /// Stream retention is due.
+    Clean,
+}
+
+impl Due {
+    /// The expiry command. Stream retention needs only an empty entry.
+    pub(crate) fn op(&self, term: Term) -> Option<Op> {
+        Some(match self.clone() {
+            Self::Lease { id, birth } => Op::Lease(LeaseOp::Expire { id, birth, term }),
+            Self::Wait { lock, place } => Op::Lock(LockOp::ExpireWait { lock, place, term }),
+            Self::Delay { lock, number } => Op::Lock(LockOp::EndDelay { lock, number, term }),
+            Self::Pause(delivery) => Op::Stream(StreamOp::EndPause { delivery, term }),
+            Self::Hold(delivery) => Op::Stream(StreamOp::EndHold { delivery, term }),
+            Self::Clean => return None,
+        })
+    }
+
+    /// Whether the timer is still needed. Timers of leases and locks are removed by effects
+    /// instead.
+    fn is_live(&self, state_machine: &StateMachine) -> bool {
+        match self {
+            Self::Pause(delivery) => {
+                state_machine.delivery_state(delivery) == DeliveryState::Paused
+            }
+            Self::Hold(delivery) => state_machine.delivery_state(delivery) == DeliveryState::Held,
+            Self::Lease { .. } | Self::Wait { .. } | Self::Delay { .. } => true,
+            Self::Clean => false,
+        }
+    }
+}
+
+struct Timer {
+    length: Duration,
+    /// The deadline; `None` once the expiry is proposed.
+    at: Option<Time>,
+}
+
+/// A request about leases, locks or history holds that needs no log entry.
+pub(crate) enum CoordinationQuery {
+    KeepAlive(Vec<LeaseId>),
+    Lease { id: LeaseId, keys: Include },
+    LeaseOutside { id: LeaseId, ranges: Vec<KeyRange> },
+    Leases { after: Option<LeaseId>, limit: usize },
+    Lock(Bytes),
+    Locks { from: Bytes, limit: u32 },
+    Observe(Bytes),
+    KeepHistory(Revision),
+}
+
+/// Deadlines of one replica while it leads.
+#[derive(Default)]
+pub(crate) struct Leases {
+    pub(crate) lock_waiters: LockWaiters,
+    pub(crate) history: HistoryHolds,
+    pub(crate) deliveries: Deliveries,
+    /// The term that the timers belong to (TIMER-1).
+    pub(crate) term: Option<Term>,
+    timers: BTreeMap<Due, Timer>,
+    order: BTreeSet<(Time, Due)>,
+    /// Proposed expiries, by log index.
+    proposed: BTreeMap<LogIndex, Vec<Due>>,
+    /// Applied, but not yet in the engine.
+    held: Vec<Effect>,
+    /// The time of the log's clock for which [`Due::Clean`] is set.
+    cleaning_at: Option<Timestamp>,
+    /// A split or a step of a merge was applied in this turn.
+    is_reshaped: bool,
+}
+
+impl Leases {
+    /// Buffers the effects of applied commands until after the turn's engine write.
+    pub(crate) fn hold(&mut self, effects: Vec<Effect>) {
+        self.held.extend(effects);
+    }
+
+    pub(crate) fn note_reshaped(&mut self) {
+        self.is_reshaped = true;
+    }
+
+    /// Rebuilds the timers after a split or merge. Existing ones keep their deadline or stay
+    /// proposed (TIMER-3); new ones get their full duration.
+    fn recount(&mut self, state_machine: &StateMachine, now: Time) {
+        let before = std::mem::take(&mut self.timers);
+        for effect in state_machine.timed() {
+            self.count(&effect, now);
+        }
+        self.order.clear();
+        for (due, timer) in &mut self.timers {
+            let kept = before.get(due).filter(|old| old.at.is_none() || old.length == timer.length);
+            timer.at = kept.map_or(timer.at, |old| old.at);
+            self.order.extend(timer.at.map(|at| (at, due.clone())));
+        }
+    }
+
+    fn set(&mut self, due: Due, length_ms: u64, now: Time) {
+        self.unset(&due);
+        let length = Duration::from_millis(length_ms);
+        let at = now.after(if injected_bug!(LeasesCutShort) { length / 4 } else { length });
+        self.order.insert((at, due.clone()));
+        self.timers.insert(due, Timer { length, at: Some(at) });
+    }
+
+    fn unset(&mut self, due: &Due) {
+        if let Some(Timer { at: Some(at), .. }) = self.timers.remove(due) {
+            self.order.remove(&(at, due.clone()));
+        }
+    }
+
+    /// Resets a timer to `at`, or to its full duration.
+    pub(crate) fn rearm(&mut self, due: &Due, at: Option<Time>, now: Time) {
+        let Some(timer) = self.timers.get_mut(due) else { return };
+        if let Some(at) = timer.at {
+            self.order.remove(&(at, due.clone()));
+        }
+        let at = at.unwrap_or(now.after(timer.length));
+        timer.at = Some(at);
+        self.order.insert((at, due.clone()));
+    }
+
+    /// Handles leader changes and applied effects. Called after the turn's engine write.
+    pub(crate) fn follow(
+        &mut self,
+        led: Option<Term>,
+        applied: LogIndex,
+        state_machine: Option<&StateMachine>,
+        turn: &mut TurnContext,
+    ) {
+        let (Some(term), Some(state_machine)) = (led, state_machine) else {
+            return self.stop(turn);
+        };
+        let held = std::mem::take(&mut self.held);
+        if self.term != Some(term) {
+            self.stop(turn);
+            self.term = Some(term);
+            self.history.begin(turn.now, turn.config.maintenance.history_hold);
+            for effect in state_machine.timed() {
+                atoll_base::cov_mark!("a new leader started a deadline in full");
+                self.count(&effect, turn.now);
+            }
+        } else {
+            for effect in held {
+                self.count(&effect, turn.now);
+                match effect {
+                    Effect::Stream(effect) => self.deliveries.note(effect),
+                    effect => self.lock_waiters.notify(effect, turn),
+                }
+            }
+        }
+        if std::mem::take(&mut self.is_reshaped) {
+            self.recount(state_machine, turn.now);
+            self.lock_waiters.on_reshaped(state_machine, turn);
+            self.deliveries.note_reshaped();
+        }
+        self.lock_waiters.look_up(state_machine, turn);
+        self.deliveries.serve(state_machine, turn);
+        self.rearm_applied(applied, state_machine, turn.now);
+        self.set_cleaning(state_machine, turn);
+    }
+
+    /// Restarts the timers whose proposed expiry had no effect (TIMER-4).
+    fn rearm_applied(&mut self, applied: LogIndex, state_machine: &StateMachine, now: Time) {
+        if self.proposed.first_key_value().is_none_or(|(index, _)| *index > applied) {
+            return;
+        }
+        let later = self.proposed.split_off(&applied.next());
+        for due in std::mem::replace(&mut self.proposed, later).into_values().flatten() {
+            if self.timers.get(&due).is_none_or(|timer| timer.at.is_some()) {
+                continue;
+            }
+            if due.is_live(state_machine) {
+                atoll_base::cov_mark!("an expiry had no effect and its timer restarted");
+                // A closed shard rejects every expiry until its merge ends.
+                let at = (!state_machine.is_closed()).then(|| now.after(RETRY_AFTER));
+                self.rearm(&due, at, now);
+            } else {
+                self.unset(&due);
+            }
+        }
+    }
+
+    /// Schedules the next run of stream retention.
+    fn set_cleaning(&mut self, state_machine: &StateMachine, turn: &TurnContext) {
+        let at = state_machine.next_stream_cleaning();
+        if at == self.cleaning_at && self.timers.contains_key(&Due::Clean) == at.is_some() {
+            return;
+        }
+        self.cleaning_at = at;
+        match at {
+            None => self.unset(&Due::Clean),
+            // Work is left.
+            Some(Timestamp(0)) => self.set(Due::Clean, 0, turn.now),
+            // The minimum prevents a busy loop under clock skew.
+            Some(at) => {
+                let wait = at.0.saturating_sub(turn.wall.0).min(CLOCK_POLL.as_secs() * 1000);
+                self.set(Due::Clean, wait.max(CLEANING_PAUSE_MS), turn.now);
+            }
+        }
+    }
+
+    /// Drops all timers and fails the pending requests.
+    pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
+        self.held.clear();
+        self.lock_waiters.leadership_lost(turn);
+        self.deliveries.leadership_lost(turn);
+        // Timers exist only while `term` is set.
+        if self.term.take().is_some() {
+            self.timers.clear();
+            self.order.clear();
+            self.proposed.clear();
+        }
+    }
+
+    fn count(&mut self, effect: &Effect, now: Time) {
+        match effect {
+            Effect::LeaseGranted { id, birth, ttl_ms } => {
+                self.set(Due::Lease { id: *id, birth: *birth }, *ttl_ms, now);
+            }
+            Effect::LeaseEnded { id } => {
+                let all =
+                    Due::Lease { id: *id, birth: 0 }..=Due::Lease { id: *id, birth: u64::MAX };
+                let gone: Vec<Due> = self.timers.range(all).map(|(due, _)| due.clone()).collect();
+                gone.iter().for_each(|due| self.unset(due));
+            }
+            Effect::Waits { claim, place, wait_ms: Some(ms) } => {
+                self.set(Due::Wait { lock: claim.lock.clone(), place: *place }, *ms, now);
+            }
+            Effect::Granted { claim, place, .. } | Effect::LeftQueue { claim, place, .. } => {
+                self.unset(&Due::Wait { lock: claim.lock.clone(), place: *place });
+            }
+            Effect::Delayed { lock, number, delay_ms } => {
+                let all = Due::Delay { lock: lock.clone(), number: 0 };
+                let all = all..=Due::Delay { lock: lock.clone(), number: u64::MAX };
+                let old: Vec<Due> = self.timers.range(all).map(|(due, _)| due.clone()).collect();
+                old.iter().for_each(|due| self.unset(due));
+                self.set(Due::Delay { lock: lock.clone(), number: *number }, *delay_ms, now);
+            }
+            Effect::DelayEnded { lock, number } => {
+                self.unset(&Due::Delay { lock: lock.clone(), number: *number });
+            }
+            Effect::Stream(StreamEffect::Paused { delivery, pause_ms }) => {
+                self.set(Due::Pause(delivery.clone()), *pause_ms, now);
+            }
+            Effect::Stream(StreamEffect::Held { delivery, hold_ms }) => {
+                self.set(Due::Hold(delivery.clone()), *hold_ms, now);
+            }
+            Effect::Stream(StreamEffect::HoldEnded { delivery }) => {
+                self.unset(&Due::Hold(delivery.clone()));
+            }
+            Effect::Waits { wait_ms: None, .. } | Effect::Leads { .. } | Effect::Stream(_) => {}
+        }
+    }
+
+    /// Returns the expired timers, as many as fit one entry.
+    pub(crate) fn due(&self, state_machine: &StateMachine, now: Time) -> Vec<Due> {
+        let mut keys = 0;
+        let mut all = Vec::new();
+        for (_, due) in self.order.iter().take_while(|(at, _)| *at <= now) {
+            if let Due::Lease { id, .. } = due {
+                keys += state_machine.lease(*id).map_or(0, |lease| lease.keys);
+            }
+            if all.len() >= EXPIRIES_PER_ENTRY || (keys > KEYS_PER_ENTRY && !all.is_empty()) {
+                break;
+            }
+            all.push(due.clone());
+        }
+        all
+    }
+
+    pub(crate) fn proposed(&mut self, all: Vec<Due>, index: LogIndex) {
+        for due in &all {
+            if let Some(timer) = self.timers.get_mut(due)
+                && let Some(at) = timer.at.take()
+            {
+                self.order.remove(&(at, due.clone()));
+            }
+        }
+        self.proposed.insert(index, all);
+    }
+
+    /// The number of requests that wait for locks or messages.
+    pub(crate) fn waiting(&self) -> usize {
+        self.lock_waiters.len() + self.deliveries.len()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.order.first().map(|(at, _)| *at)
+    }
+
+    /// Serves a query whose read index is confirmed and applied (TIMER-2).
+    pub(crate) fn answer(
+        &mut self,
+        caller: PendingRequest,
+        question: CoordinationQuery,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+    ) -> Result<ResponseBody, Failure> {
+        if self.term.is_none() {
+            atoll_base::cov_mark!("leadership ended during a lease query");
+            // Leadership was lost after the confirmation, and the timers with it.
+            let text = "leadership changed before the request was served";
+            return Err(Failure::new(Code::NotLeader, text));
+        }
+        Ok(match question {
+            CoordinationQuery::KeepAlive(leases) => {
+                let kept = leases.iter().map(|id| self.keep_alive(*id, state_machine, turn.now));
+                with_extent(ResponseBody::KeptAlive(kept.collect()), &leases, state_machine)
+            }
+            CoordinationQuery::Lease { id, keys } => {
+                let status = self.lease_status(id, keys, state_machine, turn)?;
+                with_extent(ResponseBody::Lease(status), &[id], state_machine)
+            }
+            CoordinationQuery::LeaseOutside { id, ranges } => {
+                let mut status = self.lease_status(id, Include::No, state_machine, turn)?;
+                let engine = turn.engine.as_ref();
+                status.keys.extend(state_machine.lease_name_outside(engine, id, &ranges)?);
+                with_extent(ResponseBody::Lease(status), &[id], state_machine)
+            }
+            CoordinationQuery::Leases { after, limit } => {
+                let limit = limit.min(LEASES_PER_PAGE);
+                let leases = state_machine.leases_after(after, limit).map(|(id, _)| id).collect();
+                ResponseBody::Leases(leases)
+            }
+            CoordinationQuery::Lock(lock) => ResponseBody::Lock(state_machine.lock(&lock)),
+            CoordinationQuery::Locks { from, limit } => {
+                let limit = limit.min(LOCKS_PER_PAGE) as usize;
+                ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
+            }
+            CoordinationQuery::Observe(lock) => {
+                let max = turn.config.limits.watches_per_shard_max;
+                self.lock_waiters.observe(caller, &lock, max)?;
+                let info = state_machine.lock(&lock);
+                ResponseBody::Observed(info.and_then(|info| info.leadership))
+            }
+            CoordinationQuery::KeepHistory(from) => {
+                let from = if from == Revision::ZERO { state_machine.revision() } else { from };
+                if from < state_machine.compact_revision() {
+                    let oldest = state_machine.compact_revision();
+                    let text = format!("revision {from} is compacted, the oldest kept is {oldest}");
+                    return Err(Failure::new(Code::Compacted, text));
+                }
+                self.history.keep(from, turn.now, turn.config.maintenance.history_hold);
+                ResponseBody::HistoryKept { from }
+            }
+        })
+    }
+
+    fn timer_of(&self, id: LeaseId, state_machine: &StateMachine) -> Option<(Due, &Timer)> {
+        let birth = state_machine.lease(id).filter(|lease| !lease.is_lost)?.birth;
+        let due = Due::Lease { id, birth };
+        let timer = self.timers.get(&due)?;
+        Some((due, timer))
+    }
+
+    /// Renews a lease for its TTL, unless it has ended or its expiry is proposed (TIMER-3).
+    fn keep_alive(
+        &mut self,
+        id: LeaseId,
+        state_machine: &StateMachine,
+        now: Time,
+    ) -> KeepAliveResponse {
+        let found = self
+            .timer_of(id, state_machine)
+            .filter(|(_, timer)| timer.at.is_some() || injected_bug!(KeptAliveTooLate));
+        let found = found.map(|(due, timer)| (due, timer.length));
+        if found.is_none() && state_machine.lease(id).is_some() {
+            atoll_base::cov_mark!("a keep-alive came after the expiry was proposed");
+        }
+        if let Some((due, _)) = &found {
+            self.rearm(due, None, now);
+        }
+        KeepAliveResponse { id, ttl: found.map(|(_, length)| length) }
+    }
+
+    fn lease_status(
+        &self,
+        id: LeaseId,
+        keys: Include,
+        state_machine: &StateMachine,
+        turn: &TurnContext,
+    ) -> Result<LeaseStatus, Failure> {
+        let Some(lease) = state_machine.lease(id) else {
+            let text = format!("{LEASE_NOT_FOUND}: lease {id}");
+            return Err(Failure::new(Code::NotFound, text));
+        };
+        let at = self.timer_of(id, state_machine).and_then(|(_, timer)| timer.at);
+        let keys = match keys {
+            Include::Yes => {
+                state_machine.lease_keys(turn.engine.as_ref(), id, None, LISTED_KEYS_MAX)?
+            }
+            Include::No => Vec::new(),
+        };
+        Ok(LeaseStatus {
+            id,
+            ttl: Duration::from_millis(lease.ttl_ms),
+            left: at.map_or(Duration::ZERO, |at| at.since(turn.now)),
+            attached: lease.keys,
+            keys,
+        })
+    }
+}
+
+/// Adds to a response where these leases have other copies.
+fn with_extent(body: ResponseBody, ids: &[LeaseId], state_machine: &StateMachine) -> ResponseBody {
+    let mut leases = ids.iter().filter_map(|id| state_machine.lease(*id));
+    if state_machine.shape_epoch() == Epoch::ZERO
+        && !leases.any(|lease| lease.has_copy_before || lease.has_copy_after)
+    {
+        return body;
+    }
+    let those = |has: fn(Lease) -> bool| {
+        ids.iter().copied().filter(|id| state_machine.lease(*id).is_some_and(has)).collect()
+    };
+    let extent = LeaseExtent {
+        keys: state_machine.key_range().clone(),
+        before: those(|lease| lease.has_copy_before),
+        after: those(|lease| lease.has_copy_after),
+    };
+    ResponseBody::LeaseCopies(Box::new((body, extent)))
+}

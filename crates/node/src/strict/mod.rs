@@ -1,0 +1,25 @@
+//! A replica of a strict shard, replicated by Raft or by primary-backup.
+//!
+//! `replica` has the state and the turn; the other modules add one feature each.
+
+pub(crate) mod catalog_writes;
+pub(crate) mod delay;
+pub(crate) mod deliveries;
+pub(crate) mod history;
+pub(crate) mod key_expiry;
+pub(crate) mod leader_timers;
+pub(crate) mod leases;
+pub(crate) mod lock_waiters;
+pub(crate) mod members;
+pub(crate) mod quiesce;
+pub(crate) mod reads;
+pub(crate) mod replica;
+pub(crate) mod requests;
+pub(crate) mod reshape;
+pub(crate) mod snapshot;
+pub(crate) mod state;
+pub(crate) mod unsettled;
+pub(crate) mod usage;
+pub(crate) mod watches;
+pub(crate) mod witness;
+pub(crate) mod writes;

@@ -1,0 +1,367 @@
+//! The read path: reads are batched, confirmed by a read index, then served.
+//!
+//! All linearizable reads that reach a shard in one turn share one confirmation of leadership
+//! (Raft thesis 6.4). Each is served as soon as its read index is applied.
+//!
+//! A confirmation also bounds staleness: once its index is applied, the replica has every write
+//! that was acknowledged before the confirmation was *requested*, by the local clock. The time of
+//! the last message from the leader gives no bound: the message may have been delayed, the leader
+//! may be deposed, and the commit index that it sends is capped at the follower's log. So a stale
+//! read refreshes an old confirmation, and waits for the new one only if its bound requires that.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, LogIndex, NodeId, Revision, Time, injected_bug};
+use atoll_cluster::{MessagesQuery, ResponseBody, StreamQuery};
+use atoll_state_machine::{Compare, KeyEnd, KeyRange, RangeQuery, StateMachine, TxnId, TxnOp};
+use bytes::Bytes;
+
+use super::leases::{CoordinationQuery, Leases};
+use crate::pending_request::PendingRequest;
+use crate::turn::TurnContext;
+
+/// A read operation.
+pub(crate) enum ReadOp {
+    Get {
+        key: Bytes,
+        at: Option<Revision>,
+    },
+    Range(RangeQuery),
+    ExpiringRange(RangeQuery),
+    /// About leases and locks.
+    Coordination(CoordinationQuery),
+    /// Whether conditions hold.
+    Check(Vec<Compare>),
+    /// The shard's revision, after the transactions are resolved that had intents in the range when
+    /// the read was confirmed.
+    Revision {
+        range: KeyRange,
+        writers: Option<Vec<TxnId>>,
+    },
+    /// About streams; may wait for messages.
+    Stream(StreamQuery),
+    /// The revision, once the decisions are deleted that existed when the read was confirmed.
+    Resolved(Option<Vec<TxnId>>),
+}
+
+/// A request that has waited this long for intents takes priority over new transactions.
+pub(crate) const LOCKED_MAX: Duration = Duration::from_millis(50);
+
+impl ReadOp {
+    /// The shard may have been split or closed since the read was admitted.
+    fn check_served(&self, state_machine: &StateMachine) -> Result<(), Failure> {
+        match self {
+            Self::Revision { range, .. } => {
+                state_machine.check_serves(&range.start, &range.key_end())
+            }
+            _ => state_machine.check_open(),
+        }
+    }
+
+    fn is_stopped_by(&self, part: &TxnOp) -> bool {
+        match self {
+            Self::Get { key, .. } => part.would_stop_reads(key, &KeyEnd::Single),
+            Self::Range(query) | Self::ExpiringRange(query) => {
+                part.would_stop_reads(&query.start, &query.end)
+            }
+            Self::Check(compares) => compares.iter().any(|c| part.would_stop_reads(&c.key, &c.end)),
+            Self::Stream(
+                StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
+            ) => part.publishes_to(stream),
+            // A revision read waits only for the intents that it found at first.
+            Self::Revision { .. } | Self::Resolved(_) | Self::Coordination(_) | Self::Stream(_) => {
+                false
+            }
+        }
+    }
+
+    /// Whether the intent of a cross-shard transaction blocks this read. Reads of past revisions
+    /// are never blocked.
+    pub(crate) fn is_locked(&mut self, state_machine: &StateMachine) -> bool {
+        match self {
+            Self::Get { key, at: None } => state_machine.is_locked(key, &KeyEnd::Single),
+            Self::Range(query) | Self::ExpiringRange(query) if query.at.is_none() => {
+                state_machine.is_locked(&query.start, &query.end)
+            }
+            Self::Check(compares) => {
+                compares.iter().any(|c| state_machine.is_locked(&c.key, &c.end))
+            }
+            Self::Stream(
+                StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
+            ) => state_machine.is_stream_locked(stream),
+            Self::Resolved(decided) => {
+                let all = || state_machine.unsettled().map(|found| found.txn).collect();
+                let decided = decided.get_or_insert_with(all);
+                decided.retain(|txn| state_machine.has_decision(*txn));
+                !decided.is_empty()
+            }
+            Self::Revision { range, writers } => {
+                let all = || state_machine.writers(&range.start, &range.key_end());
+                let writers = writers.get_or_insert_with(all);
+                writers.retain(|txn| state_machine.has_intent(*txn));
+                !writers.is_empty()
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Reads that share a confirmation.
+struct Group {
+    /// When the confirmation was requested.
+    asked_at: Time,
+    reads: Vec<(PendingRequest, ReadOp)>,
+}
+
+/// A shard's pending reads.
+#[derive(Default)]
+pub(crate) struct Reads {
+    queued: Vec<(PendingRequest, ReadOp)>,
+    asked: BTreeMap<u64, Group>,
+    confirmed: VecDeque<(LogIndex, Group)>,
+    /// Reads that are confirmed and applied, but blocked by intents.
+    locked: Vec<(PendingRequest, ReadOp)>,
+    /// When `locked` became non-empty.
+    locked_since: Option<Time>,
+    context: u64,
+    count: usize,
+    /// A confirmation is wanted although no read waits for it.
+    wants_refresh: bool,
+    /// The local state includes every write acknowledged before this time.
+    complete_at: Option<Time>,
+}
+
+impl Reads {
+    pub(crate) fn len(&self) -> usize {
+        self.count
+    }
+
+    pub(crate) fn push(&mut self, caller: PendingRequest, what: ReadOp) {
+        self.count += 1;
+        self.queued.push((caller, what));
+    }
+
+    /// An upper bound on the staleness of the local state; `None` before the first confirmation.
+    pub(crate) fn age(&self, now: Time) -> Option<Duration> {
+        self.complete_at.map(|at| now.since(at))
+    }
+
+    /// Requests a confirmation with the next batch, unless one is in progress.
+    pub(crate) fn request_refresh(&mut self) {
+        self.wants_refresh = self.asked.is_empty();
+    }
+
+    /// Invalidates the staleness bound, because the state may be replaced by an older one.
+    pub(crate) fn forget_age(&mut self) {
+        self.complete_at = None;
+        for group in self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g)) {
+            // `serve_confirmed` derives no bound from this value.
+            group.asked_at = Time::ZERO;
+        }
+    }
+
+    /// Batches the queued reads and returns the context to confirm, if one is needed.
+    pub(crate) fn take_queued(&mut self, now: Time) -> Option<u64> {
+        if self.queued.is_empty() && !self.wants_refresh {
+            return None;
+        }
+        self.wants_refresh = false;
+        self.context += 1;
+        let group = Group { asked_at: now, reads: std::mem::take(&mut self.queued) };
+        self.asked.insert(self.context, group);
+        Some(self.context)
+    }
+
+    /// The reads of `context` may be served once `index` is applied.
+    pub(crate) fn confirmed(&mut self, context: u64, index: LogIndex) {
+        if let Some(group) = self.asked.remove(&context) {
+            self.confirmed.push_back((index, group));
+        }
+    }
+
+    /// Fails the reads of `context`, which could not be confirmed.
+    pub(crate) fn failed(&mut self, context: u64, leader: Option<NodeId>, turn: &mut TurnContext) {
+        let reads = self.asked.remove(&context).map(|group| group.reads);
+        self.refuse_all(reads.unwrap_or_default(), leader, turn);
+    }
+
+    /// Fails the reads that are unconfirmed or blocked by intents.
+    pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
+        let mut reads = std::mem::take(&mut self.queued);
+        reads.append(&mut self.locked);
+        reads.extend(std::mem::take(&mut self.asked).into_values().flat_map(|g| g.reads));
+        self.refuse_all(reads, leader, turn);
+    }
+
+    /// Fails all reads, because the replica applies nothing more.
+    pub(crate) fn stop(&mut self, turn: &mut TurnContext) {
+        self.queued.extend(self.confirmed.drain(..).flat_map(|(_, group)| group.reads));
+        self.leadership_lost(None, turn);
+    }
+
+    /// The shard's range changed: refuses the reads whose keys are not checked when they are
+    /// served.
+    pub(crate) fn refuse_keyless(&mut self, failure: &Failure, turn: &mut TurnContext) {
+        let is_keyless = |what: &ReadOp| {
+            matches!(what, ReadOp::Coordination(_) | ReadOp::Stream(StreamQuery::List))
+        };
+        let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
+        for reads in groups.map(|group| &mut group.reads).chain([&mut self.queued]) {
+            for (caller, _) in reads.extract_if(.., |(_, what)| is_keyless(what)) {
+                self.count -= 1;
+                turn.refuse(caller, failure.clone());
+            }
+        }
+    }
+
+    fn refuse_all(
+        &mut self,
+        reads: Vec<(PendingRequest, ReadOp)>,
+        leader: Option<NodeId>,
+        turn: &mut TurnContext,
+    ) {
+        let failure = Failure::new(Code::NotLeader, "leadership could not be confirmed for a read")
+            .with_leader(leader);
+        self.count -= reads.len();
+        for (caller, _) in reads {
+            turn.refuse(caller, failure.clone());
+        }
+    }
+
+    /// Serves every read whose index is applied.
+    pub(crate) fn serve(
+        &mut self,
+        applied: LogIndex,
+        state_machine: &StateMachine,
+        leases: &mut Leases,
+        turn: &mut TurnContext,
+    ) {
+        for (caller, what) in std::mem::take(&mut self.locked) {
+            self.serve_one(caller, what, state_machine, leases, turn);
+        }
+        self.serve_confirmed(applied, state_machine, leases, turn);
+        let since = self.locked_since.unwrap_or(turn.now);
+        self.locked_since = (!self.locked.is_empty()).then_some(since);
+    }
+
+    /// Whether `part` must yield to reads that have waited too long for intents.
+    pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
+        self.locked_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
+            && self.locked.iter().any(|(_, what)| what.is_stopped_by(part))
+    }
+
+    fn serve_confirmed(
+        &mut self,
+        applied: LogIndex,
+        state_machine: &StateMachine,
+        leases: &mut Leases,
+        turn: &mut TurnContext,
+    ) {
+        if self.confirmed.is_empty() {
+            return;
+        }
+        let mut waiting = VecDeque::new();
+        for (index, group) in std::mem::take(&mut self.confirmed) {
+            if index > applied && !injected_bug!(ReadUnapplied) {
+                atoll_base::cov_mark!("a read waited for its index to be applied");
+                waiting.push_back((index, group));
+                continue;
+            }
+            if group.asked_at > Time::ZERO {
+                self.complete_at = self.complete_at.max(Some(group.asked_at));
+            }
+            for (caller, what) in group.reads {
+                self.serve_one(caller, what, state_machine, leases, turn);
+            }
+        }
+        self.confirmed = waiting;
+    }
+
+    /// Serves a read, or parks it behind an intent, whose transaction may already be committed.
+    fn serve_one(
+        &mut self,
+        caller: PendingRequest,
+        mut what: ReadOp,
+        state_machine: &StateMachine,
+        leases: &mut Leases,
+        turn: &mut TurnContext,
+    ) {
+        if what.is_locked(state_machine) {
+            atoll_base::cov_mark!("a read waited for the lock of a transaction");
+            self.locked.push((caller, what));
+            return;
+        }
+        self.count -= 1;
+        read(caller, state_machine, leases, what, Duration::ZERO, turn);
+    }
+
+    /// Fails reads past their deadline.
+    pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
+        let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the read waited")
+            .with_happened(atoll_base::Happened::No);
+        let now = turn.now;
+        let mut expired = Vec::new();
+        let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
+        for group in groups {
+            group.reads.retain(|(caller, _)| {
+                let live = caller.deadline > now;
+                if !live {
+                    expired.push(*caller);
+                }
+                live
+            });
+        }
+        let locked = self.locked.extract_if(.., |(caller, _)| caller.deadline <= now);
+        expired.extend(locked.map(|(caller, _)| caller));
+        self.count -= expired.len();
+        for caller in expired {
+            atoll_base::cov_mark!("a read's deadline passed while it waited");
+            turn.refuse(caller, late.clone());
+        }
+    }
+}
+
+/// Serves a read from the current state.
+pub(crate) fn read(
+    caller: PendingRequest,
+    state_machine: &StateMachine,
+    leases: &mut Leases,
+    what: ReadOp,
+    staleness: Duration,
+    turn: &mut TurnContext,
+) {
+    if let Err(failure) = what.check_served(state_machine) {
+        return turn.refuse(caller, failure);
+    }
+    let engine = turn.engine.as_ref();
+    let body = match what {
+        ReadOp::Get { key, at } => state_machine.get(engine, &key, at).map(|kv| {
+            let revision = at.unwrap_or(state_machine.revision());
+            ResponseBody::Get { kv, revision, staleness }
+        }),
+        ReadOp::Range(query) => state_machine
+            .range(engine.view().as_ref(), &query)
+            .map(|page| ResponseBody::Range { page, newest: state_machine.revision(), staleness }),
+        ReadOp::ExpiringRange(query) => {
+            state_machine.expiring_range(engine.view().as_ref(), &query).map(|(page, expiries)| {
+                if expiries.is_empty() {
+                    ResponseBody::Range { page, newest: state_machine.revision(), staleness }
+                } else {
+                    ResponseBody::ExpiringRange { page, expiries, staleness }
+                }
+            })
+        }
+        ReadOp::Coordination(question) => leases.answer(caller, question, state_machine, turn),
+        ReadOp::Check(compares) => {
+            state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)
+        }
+        ReadOp::Revision { .. } | ReadOp::Resolved(_) => {
+            Ok(ResponseBody::Revision(state_machine.revision()))
+        }
+        ReadOp::Stream(query) => {
+            return leases.deliveries.on_request(caller, query, state_machine, turn);
+        }
+    };
+    turn.answers.push(caller.answer(body));
+}

@@ -1,0 +1,560 @@
+//! One replica: its replication group, its state machine and its pending requests.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{
+    Code, Entry, EntryKind, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time, injected_bug,
+};
+use atoll_cluster::Descriptor;
+use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
+use atoll_replica::RaftGroup;
+use atoll_state_machine::{Applied, KeyRange, MachineError, StateMachine};
+use bytes::Bytes;
+
+use super::leases::Leases;
+use super::reads::Reads;
+use super::snapshot::state::{SnapshotReceiver, SnapshotSender};
+use super::state::{FirstCampaigns, KeyExpiry, Members, Reshaping, Unfinished, is_blank};
+use super::usage::{LoadSample, SizeCount};
+use super::watches::Watches;
+use super::writes::{Writes, hold_replies};
+use crate::config::Limits;
+use crate::pending_request::PendingRequest;
+use crate::records::{self, Held};
+use crate::turn::TurnContext;
+
+/// How often the deadlines of pending requests are checked.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a replica can do at the moment.
+pub(crate) enum ReplicaState {
+    /// It applies and serves.
+    Serving(Box<StateMachine>),
+    /// It votes, acknowledges and holds no data (`witness`).
+    Witness,
+    /// Its state is missing or damaged, and it waits for a snapshot.
+    Rebuilding {
+        /// The cause.
+        reason: String,
+    },
+    /// Its core failed an assertion: it does nothing until the node is restarted.
+    Quarantined {
+        /// The panic message.
+        reason: String,
+    },
+}
+
+/// A replica of this lane.
+pub(crate) struct Replica {
+    pub(crate) descriptor: Descriptor,
+    /// The keys that it holds; changed by the log and by snapshots only.
+    pub(crate) held: Held,
+    pub(crate) reshaping: Reshaping,
+    pub(crate) first_campaigns: Option<FirstCampaigns>,
+    pub(crate) group: RaftGroup,
+    pub(crate) condition: ReplicaState,
+    pub(crate) writes: Writes,
+    pub(crate) reads: Reads,
+    pub(crate) size: Option<SizeCount>,
+    pub(crate) load: LoadSample,
+    pub(crate) watches: Watches,
+    pub(crate) leases: Leases,
+    pub(crate) key_expiry: KeyExpiry,
+    pub(crate) unfinished: Unfinished,
+    pub(crate) outgoing: BTreeMap<NodeId, SnapshotSender>,
+    /// Followers for which the core requested a snapshot in this turn.
+    outgoing_wanted: Vec<NodeId>,
+    pub(crate) incoming: Option<SnapshotReceiver>,
+    /// A snapshot replaced the catalog, so the lane must emit all of it again.
+    pub(crate) catalog_changed: bool,
+    /// The applied index, and the last index that is durable in the engine.
+    pub(crate) applied: LogIndex,
+    pub(crate) persisted: LogIndex,
+    commit: LogIndex,
+    /// The current term, while this replica is the leader.
+    led: Option<Term>,
+    pub(crate) transfer: Option<(PendingRequest, NodeId)>,
+    pub(crate) members: Members,
+    /// The index before the first entry, if no applied configuration was stored at startup.
+    unrecorded: Option<LogIndex>,
+    /// It joined an existing group and awaits its first snapshot.
+    pub(crate) is_uninitialized: bool,
+    sweep_at: Option<Time>,
+    /// Its deadline in the lane's timer set.
+    pub(crate) timer: Option<Time>,
+    pub(crate) touched: bool,
+    /// Entries through this index pin an old segment and are compacted once persisted.
+    pub(crate) pinned_through: LogIndex,
+    /// Limits how often history compaction is proposed: the next target must exceed this.
+    pub(crate) trimmed_to: Revision,
+    /// The revision before a command that may delete keys while the shard lacks space.
+    pub(crate) deleting_since: Option<Revision>,
+}
+
+impl Replica {
+    pub(crate) fn new(
+        (descriptor, held): (Descriptor, Held),
+        group: RaftGroup,
+        condition: ReplicaState,
+        limits: &Limits,
+    ) -> Self {
+        let applied = group.core().applied();
+        let revision = match &condition {
+            ReplicaState::Serving(state_machine) => state_machine.revision(),
+            _ => Revision::ZERO,
+        };
+        let watches = Watches::new(revision, limits.watches_per_shard_max);
+        Self {
+            descriptor,
+            held,
+            reshaping: Reshaping::default(),
+            first_campaigns: None,
+            group,
+            condition,
+            writes: Writes::default(),
+            reads: Reads::default(),
+            size: None,
+            load: LoadSample::default(),
+            watches,
+            leases: Leases::default(),
+            key_expiry: KeyExpiry::default(),
+            unfinished: Unfinished::default(),
+            outgoing: BTreeMap::new(),
+            outgoing_wanted: Vec::new(),
+            incoming: None,
+            catalog_changed: false,
+            applied,
+            persisted: applied,
+            commit: applied,
+            led: None,
+            transfer: None,
+            members: Members::default(),
+            unrecorded: None,
+            is_uninitialized: false,
+            sweep_at: None,
+            timer: None,
+            touched: false,
+            pinned_through: LogIndex::ZERO,
+            trimmed_to: Revision::ZERO,
+            deleting_since: None,
+        }
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.descriptor.shard
+    }
+
+    pub(crate) fn key_range(&self) -> KeyRange {
+        self.held.range.clone()
+    }
+
+    pub(crate) fn state_machine(&self) -> Option<&StateMachine> {
+        match &self.condition {
+            ReplicaState::Serving(state_machine) => Some(state_machine),
+            _ => None,
+        }
+    }
+
+    /// The revision that readers see here.
+    pub(crate) fn revision(&self) -> Revision {
+        self.state_machine().map_or(Revision::ZERO, StateMachine::revision)
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        matches!(self.condition, ReplicaState::Quarantined { .. })
+    }
+
+    pub(crate) fn step(&mut self, input: Input, turn: &mut TurnContext) {
+        self.group.step(turn.now, input, &mut turn.sink);
+    }
+
+    /// Handles the core's output other than messages and log writes.
+    pub(crate) fn drain_output(&mut self, turn: &mut TurnContext) {
+        let output = self.group.output();
+        if let Some(commit) = output.commit.take() {
+            self.commit = commit;
+        }
+        let reads = std::mem::take(&mut output.reads);
+        let failed = std::mem::take(&mut output.reads_failed);
+        let wanted = std::mem::take(&mut output.snapshots_wanted);
+        let offered = output.snapshot_offered.take();
+        output.role_changed = false;
+        let members_changed = output.membership.take().is_some();
+        if members_changed {
+            self.members.unsettle();
+        }
+        for (context, index) in reads {
+            self.reads.confirmed(context.0, index);
+        }
+        for (context, leader) in failed {
+            self.reads.failed(context.0, leader, turn);
+        }
+        self.follow_leadership(turn);
+        self.request_in_sync(turn);
+        self.outgoing_wanted.extend(wanted);
+        if let Some(offer) = offered {
+            self.start_incoming(offer, turn);
+        }
+        if members_changed {
+            self.follow_role(turn);
+        }
+    }
+
+    fn follow_leadership(&mut self, turn: &mut TurnContext) {
+        let core = self.group.core();
+        let leads = (core.is_leader() && !core.is_interim()).then(|| core.term());
+        let leader = core.leader();
+        if leads != self.led {
+            if self.led.is_some() {
+                self.writes.leadership_lost(leader, turn);
+                self.reads.leadership_lost(leader, turn);
+                self.outgoing.clear();
+                self.stop_awaiting_members(leader, turn);
+                if !self.is_member(turn.config.node) {
+                    self.watches.end_all(turn);
+                }
+            }
+            self.members.unsettle();
+            self.led = leads;
+        }
+        self.follow_transfer(turn);
+    }
+
+    /// Proposes the turn's queued writes and requests a read index for its reads.
+    pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
+        self.propose_expiries(turn);
+        self.propose_key_expiry(turn);
+        self.writes.expire_delay(turn.now);
+        self.validate_catalog_writes(turn);
+        if let ReplicaState::Serving(state_machine) = &self.condition {
+            self.writes.set_aside(state_machine, turn.now);
+        }
+        if self.writes.is_batch_due(turn.now) {
+            if injected_bug!(AnsweredUnapplied) {
+                self.writes.answer_puts(self.revision().next(), turn);
+            }
+            let (payloads, callers) = self.writes.take_queued(turn).split();
+            match self.propose(payloads, turn) {
+                Ok(place) => self.writes.appended(callers, place, turn.now),
+                Err(failure) => self.writes.refused(callers, &failure, turn),
+            }
+        }
+        if let Some(context) = self.reads.take_queued(turn.now) {
+            self.step(Input::Read(ReadContext(context)), turn);
+            self.drain_output(turn);
+        }
+    }
+
+    /// Proposes one entry per payload. Returns the term and index of the first.
+    pub(crate) fn propose(
+        &mut self,
+        payloads: Vec<Bytes>,
+        turn: &mut TurnContext,
+    ) -> Result<(Term, LogIndex), Failure> {
+        self.step(Input::Propose(payloads), turn);
+        let shard = self.shard();
+        let outcome = self.group.output().proposal.take();
+        self.drain_output(turn);
+        match outcome {
+            Some(ProposalOutcome::Appended { term, first }) => Ok((term, first)),
+            Some(ProposalOutcome::NotLeader { leader }) => Err(not_leader(shard, leader)),
+            Some(ProposalOutcome::Refused) | None => {
+                let limit = turn.config.raft.uncommitted_bytes_max;
+                let text = format!(
+                    "shard {shard} rejects writes for now: {limit} bytes are uncommitted, or \
+                     leadership is being transferred"
+                );
+                Err(Failure::new(Code::Overloaded, text))
+            }
+        }
+    }
+
+    /// Applies committed entries within the turn's budget. Returns whether more remain.
+    pub(crate) fn apply(&mut self, turn: &mut TurnContext) -> bool {
+        self.reshaping.retry_at.take_if(|at| *at <= turn.now);
+        let is_witness = matches!(self.condition, ReplicaState::Witness);
+        if self.applied >= self.commit || self.state_machine().is_none() && !is_witness {
+            return false;
+        }
+        if self.delays_apply(self.commit, turn.now) {
+            return false;
+        }
+        let budget = turn.config.limits.apply_bytes_per_turn;
+        let mut entries = Vec::new();
+        if let Err(e) = self.group.committed(self.applied.next(), self.commit, budget, &mut entries)
+        {
+            self.damaged(format!("committed entries can't be read: {e}"), turn);
+            return false;
+        }
+        turn.scrubs.cut_at_marker(self.shard(), &mut entries);
+        let absorbed = self.gate_absorb(&mut entries, turn);
+        if entries.is_empty() {
+            return false;
+        }
+        if is_witness {
+            self.witness_entries(&entries, turn);
+        } else if let Some(blank) = entries.iter().find(|entry| is_blank(entry)) {
+            self.give_up_data(blank.index, turn);
+            return false;
+        } else if let Err(e) = self.apply_entries(&entries, turn) {
+            self.damaged(format!("committed entries can't be applied: {e}"), turn);
+            return false;
+        }
+        if let Some(op) = absorbed {
+            self.on_absorbed(op, turn);
+        }
+        self.step(Input::Applied(self.applied), turn);
+        self.drain_output(turn);
+        self.applied < self.commit
+    }
+
+    fn apply_entries(
+        &mut self,
+        entries: &[Entry],
+        turn: &mut TurnContext,
+    ) -> Result<(), MachineError> {
+        let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
+        let engine = turn.engine.clone();
+        let recoveries = state_machine.applied_term().recoveries();
+        let mut batch = state_machine.begin(engine.as_ref());
+        for entry in entries {
+            let mut replies = Vec::new();
+            batch.apply(entry, &mut replies)?;
+            let callers = self.writes.applied(entry.term, entry.index, turn);
+            hold_replies(callers, replies, &mut self.leases.lock_waiters, turn);
+            if entry.kind == EntryKind::Membership {
+                records::put_membership(&mut turn.applied, self.descriptor.shard, &entry.payload);
+            }
+        }
+        let Applied { writes, events, effects, splits } = batch.finish()?;
+        let is_reshaped = state_machine.shape_index() > self.applied;
+        self.leases.hold(effects);
+        turn.applied.append(writes);
+        if let Some(count) = &mut self.size {
+            count.on_applied(&events);
+        }
+        if self.descriptor.shard == ShardId::SYSTEM {
+            turn.catalog.extend(events.iter().cloned());
+        }
+        self.watches.hold(events);
+        if state_machine.applied_term().recoveries() > recoveries {
+            // A forced recovery compacted all history: running watches must see that too.
+            self.watches.reset(state_machine.revision());
+        }
+        if is_reshaped {
+            self.on_reshaped(turn);
+        }
+        for split in splits {
+            self.on_split(split, turn)?;
+        }
+        if let Some(last) = entries.last() {
+            self.applied = last.index;
+        }
+        Ok(())
+    }
+
+    /// Advances to an installed snapshot. If it replaced the log, the commit index drops to the
+    /// core's until the entries are replicated again.
+    pub(crate) fn jump_to(&mut self, index: LogIndex) {
+        self.applied = index;
+        self.persisted = index;
+        self.commit = self.commit.min(self.group.core().commit()).max(index);
+    }
+
+    /// Serves reads and watches after the turn's engine write. Returns whether work remains.
+    pub(crate) fn serve(&mut self, turn: &mut TurnContext) -> bool {
+        for to in std::mem::take(&mut self.outgoing_wanted) {
+            self.start_outgoing(to, turn);
+        }
+        self.sweep_outgoing(turn);
+        self.follow_leases(turn);
+        self.key_expiry.wake_at = self.next_key_expiry(turn);
+        self.report_unsettled(turn);
+        let ReplicaState::Serving(state_machine) = &self.condition else { return false };
+        let has_released = self.writes.release(state_machine, turn.now);
+        self.reads.serve(self.applied, state_machine, &mut self.leases, turn);
+        match self.watches.serve(state_machine, turn) {
+            Ok(more) => more || has_released || self.can_validate(),
+            Err(e) => {
+                self.damaged(format!("history can't be read: {e}"), turn);
+                false
+            }
+        }
+    }
+
+    /// Logs corruption and starts a rebuild.
+    pub(crate) fn damaged(&mut self, reason: String, turn: &mut TurnContext) {
+        tracing::error!(
+            shard = self.shard().0,
+            reason,
+            "replica is damaged, rebuilding from peers"
+        );
+        self.start_rebuild(reason, turn);
+    }
+
+    /// Discards the state, treats the log as lost and waits for a snapshot.
+    pub(crate) fn start_rebuild(&mut self, reason: String, turn: &mut TurnContext) {
+        self.condition = ReplicaState::Rebuilding { reason };
+        self.reads.forget_age();
+        self.drop_incoming(turn);
+        self.step(Input::Damaged(LogLoss::Entries), turn);
+        self.drain_output(turn);
+    }
+
+    /// Discards the state and waits for a snapshot. The log and the hard state stay valid.
+    pub(crate) fn state_lost(&mut self, reason: String, turn: &mut TurnContext) {
+        tracing::warn!(shard = self.shard().0, reason, "replica waits for another snapshot");
+        self.condition = ReplicaState::Rebuilding { reason };
+        self.reads.forget_age();
+        self.step(Input::StateLost, turn);
+        self.drain_output(turn);
+    }
+
+    /// Fails requests past their deadline.
+    pub(crate) fn sweep(&mut self, turn: &mut TurnContext) {
+        let due = self.sweep_at.is_some_and(|at| at <= turn.now);
+        if due {
+            self.writes.expire(turn);
+            self.reads.expire(turn);
+            self.leases.lock_waiters.expire(turn);
+            self.leases.deliveries.expire(turn);
+            self.expire_admin(turn);
+        }
+        let waits = self.writes.len() + self.reads.len() + self.leases.waiting() > 0
+            || self.transfer.is_some()
+            || self.members.has_callers();
+        if !waits {
+            self.sweep_at = None;
+        } else if due || self.sweep_at.is_none() {
+            self.sweep_at = Some(turn.now.after(SWEEP_INTERVAL));
+        }
+    }
+
+    fn expire_admin(&mut self, turn: &mut TurnContext) {
+        let now = turn.now;
+        let transfer =
+            self.transfer.take_if(|(caller, _)| caller.deadline <= now).map(|(caller, _)| caller);
+        if let Some(caller) = transfer {
+            let text = format!("shard {} did not change its leader in time", self.descriptor.shard);
+            turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
+        }
+        self.expire_members(turn);
+    }
+
+    /// The earliest of this replica's timers.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        if self.is_quarantined() {
+            return None;
+        }
+        let incoming = self.incoming.as_ref().map(SnapshotReceiver::retry_at);
+        let watches = self.state_machine().and_then(|_| self.watches.next_deadline());
+        let leases = self.leases.next_deadline();
+        let campaigns = self.first_campaigns.as_ref().map(FirstCampaigns::next_at);
+        Time::earliest([
+            self.group.core().next_deadline(),
+            self.sweep_at,
+            campaigns,
+            self.reshaping.retry_at,
+            incoming,
+            watches,
+            leases,
+            self.key_expiry.wake_at,
+            self.unfinished.next_deadline(),
+            self.writes.next_deadline(),
+        ])
+    }
+
+    /// Adopts a newer descriptor from the catalog.
+    pub(crate) fn describe(&mut self, descriptor: Descriptor, turn: &mut TurnContext) {
+        self.group.advance_epoch(descriptor.epoch);
+        let (start, end) = (&descriptor.start, &descriptor.end);
+        if (start, end) != (&self.held.range.start, &self.held.range.end) {
+            // The range can no longer be derived from the descriptor.
+            records::put_held(&mut turn.applied, self.shard(), &self.held);
+        }
+        self.descriptor = descriptor;
+        // A merge waits until this replica has state on disk.
+        turn.wants_persist |= self.descriptor.merge.is_some() && self.persisted == LogIndex::ZERO;
+        self.release_keys_as_witness(turn);
+        self.members.unsettle();
+        let (shard, epoch) = (self.descriptor.shard, self.descriptor.epoch);
+        let text = format!("shard {shard} went to epoch {epoch} meanwhile");
+        self.members.refuse_all(&Failure::new(Code::StaleEpoch, text), turn);
+        if !self.leads() && !self.is_member(turn.config.node) {
+            // A removed replica receives no more events.
+            self.watches.end_all(turn);
+        }
+    }
+
+    /// Whether the descriptor names `node`.
+    pub(crate) fn is_member(&self, node: NodeId) -> bool {
+        self.descriptor.members.iter().any(|m| m.node == node)
+    }
+
+    /// Notes that the configuration at `start` is the initial one, which no entry recorded.
+    pub(crate) fn mark_unrecorded(&mut self, start: LogIndex) {
+        self.unrecorded = Some(start);
+    }
+
+    /// Whether the current configuration came from a log entry or a snapshot.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.unrecorded.is_none_or(|start| self.group.core().membership_index() > start)
+    }
+
+    /// The current term, if this replica is the leader.
+    pub(crate) fn led(&self) -> Option<Term> {
+        self.led
+    }
+
+    pub(crate) fn leads(&self) -> bool {
+        self.led.is_some()
+    }
+
+    /// The state shown in status output.
+    pub(crate) fn state_name(&self, node: NodeId) -> &'static str {
+        let core = self.group.core();
+        match (&self.condition, &self.incoming, core.role()) {
+            (ReplicaState::Quarantined { .. }, _, _) => "quarantined",
+            (_, Some(_), _) => "installing",
+            (_, _, CoreRole::Leader) => "leader",
+            _ if !self.is_member(node) => "removed",
+            _ if self.is_uninitialized => "joining",
+            (ReplicaState::Witness, _, _) => "witness",
+            (ReplicaState::Rebuilding { .. }, _, _) => "rebuilding",
+            _ if core.membership().role(node) == Some(Role::Learner) => "learner",
+            (_, _, CoreRole::Follower) => "follower",
+            (_, _, CoreRole::PreCandidate | CoreRole::Candidate) => "candidate",
+        }
+    }
+
+    /// Stops the replica after a failed assertion and wakes its group.
+    pub(crate) fn quarantine(&mut self, reason: String, turn: &mut TurnContext) {
+        tracing::error!(shard = self.shard().0, reason, "replica is quarantined");
+        self.wake_peers(turn);
+        self.abandon(reason, turn);
+    }
+
+    /// Stops the replica, discards the core's output and fails pending requests.
+    pub(crate) fn abandon(&mut self, reason: String, turn: &mut TurnContext) {
+        *self.group.output() = Output::default();
+        self.condition = ReplicaState::Quarantined { reason };
+        let gone = not_leader(self.shard(), None);
+        if let Some((caller, _)) = self.transfer.take() {
+            turn.refuse(caller, gone.clone());
+        }
+        self.members.refuse_all(&gone, turn);
+        self.writes.leadership_lost(None, turn);
+        self.reads.stop(turn);
+        self.leases.stop(turn);
+        self.watches.end_all(turn);
+    }
+}
+
+pub(crate) fn not_leader(shard: ShardId, leader: Option<NodeId>) -> Failure {
+    match leader {
+        Some(node) => Failure::new(Code::NotLeader, format!("shard {shard} is led by node {node}"))
+            .with_leader(leader),
+        None => Failure::new(Code::NoLeader, format!("shard {shard} has no known leader")),
+    }
+}

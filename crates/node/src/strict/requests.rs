@@ -1,0 +1,524 @@
+//! Admission and dispatch of client requests.
+//!
+//! Admission rejects a request before it has any effect: wrong epoch, key outside the shard, not
+//! the leader, queue full, disk full, or replica rebuilding. An admitted request gets exactly one
+//! response.
+
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, LeaseId, NodeId, Rng, ShardId};
+use atoll_cluster::leaderless::only_leaderless;
+use atoll_cluster::{
+    Consistency, FollowerStatus, ReplicaStatus, RequestBody, ResponseBody, ShardRequest, WatchSpec,
+};
+use atoll_raft::progress::SendState;
+use atoll_raft::{Input, Member, Message};
+use atoll_state_machine::{
+    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp,
+    NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp, TxnStep, stream_home,
+};
+use bytes::Bytes;
+
+use super::leases::CoordinationQuery;
+use super::reads::{ReadOp, read};
+use super::replica::{Replica, ReplicaState, not_leader};
+use crate::pending_request::{PendingRequest, limit};
+use crate::turn::TurnContext;
+
+impl Replica {
+    pub(crate) fn on_raft(&mut self, message: Message, turn: &mut TurnContext) {
+        if self.rejects_quiesce(&message, turn) {
+            return;
+        }
+        self.discard_if_superseded(&message, turn);
+        self.step(Input::Message(message), turn);
+        self.drain_output(turn);
+    }
+
+    /// Admits and dispatches a request, or rejects it.
+    pub(crate) fn on_request(&mut self, request: ShardRequest, turn: &mut TurnContext) {
+        let caller = PendingRequest::of(&request);
+        if let RequestBody::Status = request.body {
+            turn.answer(caller, ResponseBody::Status(self.status(turn.config.node)));
+            return;
+        }
+        if let RequestBody::Leaderless(_) = request.body {
+            return turn.refuse(caller, only_leaderless(format!("shard {}", self.shard())));
+        }
+        if let RequestBody::WatchCredit { watch } = request.body {
+            // Never refused: it has the id of its watch, which would end twice.
+            self.watches.credit(caller.origin, watch);
+            return self.leases.lock_waiters.credit(caller.origin, watch, turn);
+        }
+        if let Err(failure) = self.admit(&request, turn) {
+            self.wake_if_needed(&failure, turn);
+            let stored = self.stored_response(&request.body, &failure);
+            turn.answers.push(caller.answer(stored.unwrap_or(Err(failure))));
+            return;
+        }
+        self.load.on_request(&request.body);
+        self.dispatch(caller, request.body, turn);
+    }
+
+    fn dispatch(&mut self, caller: PendingRequest, body: RequestBody, turn: &mut TurnContext) {
+        match body {
+            RequestBody::Command(mut command) => {
+                if let Op::Lease(
+                    LeaseOp::Grant { id: id @ None, .. } | LeaseOp::GrantCopy { id: id @ None, .. },
+                ) = &mut command.op
+                {
+                    *id = Some(new_lease_id(&caller, turn));
+                }
+                self.note_delete(&command.op, turn);
+                self.upgrade_streams(&command.op, turn);
+                match self.shard() {
+                    ShardId::SYSTEM => self.writes.push_unchecked(caller, command),
+                    _ => self.writes.push(caller, command),
+                }
+            }
+            RequestBody::Get { key, at, consistency } => {
+                self.start_read(caller, ReadOp::Get { key, at }, consistency, turn);
+            }
+            RequestBody::Range { query, consistency } => {
+                self.start_read(caller, ReadOp::Range(query), consistency, turn);
+            }
+            RequestBody::ExpiringRange { query, consistency } => {
+                self.start_read(caller, ReadOp::ExpiringRange(query), consistency, turn);
+            }
+            RequestBody::Watch(watch) => self.start_watch(caller, watch, turn),
+            RequestBody::CancelWatch { watch } => {
+                self.watches.cancel(caller.origin, watch);
+                self.leases.lock_waiters.cancel(caller.origin, watch);
+                turn.answer(caller, ResponseBody::WatchCancelled);
+            }
+            RequestBody::KeepAlive { leases } => {
+                self.question(caller, CoordinationQuery::KeepAlive(leases))
+            }
+            RequestBody::Lease { id, keys } => {
+                self.question(caller, CoordinationQuery::Lease { id, keys })
+            }
+            RequestBody::LeaseOutside { id, ranges } => {
+                self.question(caller, CoordinationQuery::LeaseOutside { id, ranges })
+            }
+            RequestBody::Leases { after, limit } => {
+                self.question(caller, CoordinationQuery::Leases { after, limit });
+            }
+            RequestBody::Lock { lock } => self.question(caller, CoordinationQuery::Lock(lock)),
+            RequestBody::Locks { from, limit } => {
+                self.question(caller, CoordinationQuery::Locks { from, limit })
+            }
+            RequestBody::Observe { lock } => {
+                self.question(caller, CoordinationQuery::Observe(lock))
+            }
+            RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
+            RequestBody::Transfer(to) => self.transfer(caller, to, turn),
+            RequestBody::Members(members) => self.await_members(caller, &members, turn),
+            RequestBody::Check { compares } => self.reads.push(caller, ReadOp::Check(compares)),
+            RequestBody::Revision { range } => {
+                self.reads.push(caller, ReadOp::Revision { range, writers: None });
+            }
+            RequestBody::AwaitResolved => self.reads.push(caller, ReadOp::Resolved(None)),
+            RequestBody::KeepHistory { from, .. } => {
+                self.question(caller, CoordinationQuery::KeepHistory(from))
+            }
+            RequestBody::DelayWrites { time } => match self.writes.delay(time, turn.now) {
+                Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
+                Err(failure) => turn.refuse(caller, failure),
+            },
+            // The lane handles this, because the response outlives the replica.
+            RequestBody::Retire { .. } => {}
+            RequestBody::Status
+            | RequestBody::WatchCredit { .. }
+            | RequestBody::Report
+            | RequestBody::Scrub(_)
+            | RequestBody::Leaderless(_) => {}
+        }
+    }
+
+    /// Proposes the stream rules of format 3, ahead of a command that is about to be queued.
+    fn upgrade_streams(&mut self, next: &Op, turn: &mut TurnContext) {
+        if turn.format >= ClusterFormat::V3
+            && next.has_streams()
+            && self.state_machine().is_some_and(|state| !state.has_upgraded_streams())
+        {
+            self.propose_cleanup(Op::UpgradeStreams, turn);
+        }
+    }
+
+    /// Queues a query as a linearizable read.
+    fn question(&mut self, caller: PendingRequest, question: CoordinationQuery) {
+        self.reads.push(caller, ReadOp::Coordination(question));
+    }
+
+    fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
+        let shard = self.descriptor.shard;
+        let epoch = self.descriptor.epoch;
+        if request.epoch != Epoch::ZERO && request.epoch != epoch {
+            let text = format!("shard {shard} is at epoch {epoch}, request has {}", request.epoch);
+            return Err(Failure::new(Code::StaleEpoch, text));
+        }
+        if let ReplicaState::Rebuilding { reason } | ReplicaState::Quarantined { reason } =
+            &self.condition
+        {
+            let text = format!("this replica of shard {shard} serves nothing: {reason}");
+            let leader = self.group.core().leader();
+            return Err(Failure::new(Code::Damaged, text).with_leader(leader));
+        }
+        if let ReplicaState::Witness = self.condition {
+            return Err(self.refuse_as_witness(turn.config.node));
+        }
+        let core = self.group.core();
+        let stale = matches!(
+            &request.body,
+            RequestBody::Get { consistency: Consistency::Stale { .. }, .. }
+                | RequestBody::Range { consistency: Consistency::Stale { .. }, .. }
+                | RequestBody::ExpiringRange { consistency: Consistency::Stale { .. }, .. }
+                | RequestBody::Watch(_)
+                | RequestBody::CancelWatch { .. }
+        );
+        if !stale {
+            self.check_in_sync(&request.body)?;
+        }
+        if !stale && !core.is_leader() {
+            return Err(not_leader(shard, core.leader()));
+        }
+        if !core.is_leader() && !self.is_member(turn.config.node) {
+            let node = turn.config.node;
+            let text = format!("node {node} is no longer a member of shard {shard}");
+            return Err(Failure::new(Code::NotLeader, text).with_leader(core.leader()));
+        }
+        self.check_reshaping(&request.body, turn.now)?;
+        self.admit_sizes(request, turn)?;
+        let max = turn.config.limits.requests_per_shard_max;
+        let waiting = self.writes.len().max(self.reads.len());
+        if waiting >= max {
+            let text = format!("shard {shard} has {waiting} requests waiting, limit {max}");
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        Ok(())
+    }
+
+    fn admit_sizes(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
+        match &request.body {
+            RequestBody::Command(command) => {
+                command.id.map_or(Ok(()), |id| check_id(&id))?;
+                self.check_against_catalog(&command.op, turn)?;
+                self.check_space(&command.op, turn)?;
+                if let Some(what) = command.op.needs_format_2() {
+                    turn.format.require(ClusterFormat::V2, what)?;
+                }
+                self.check_op(&command.op, turn)
+            }
+            RequestBody::Get { key, .. } => self.check_range(key, &KeyEnd::Single),
+            RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+                self.check_range(&query.start, &query.end)
+            }
+            RequestBody::Watch(watch) => self.check_range(&watch.start, &watch.end),
+            RequestBody::Lock { lock } | RequestBody::Observe { lock } => {
+                self.check_range(lock, &KeyEnd::Single)
+            }
+            RequestBody::Check { compares } => {
+                compares.iter().try_for_each(|c| self.check_range(&c.key, &c.end))
+            }
+            RequestBody::Revision { range } | RequestBody::KeepHistory { range, .. } => {
+                self.check_range(&range.start, &range.key_end())
+            }
+            RequestBody::Stream(query) => {
+                query.stream().map_or(Ok(()), |stream| self.check_stream(stream))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_op(&self, op: &Op, turn: &TurnContext) -> Result<(), Failure> {
+        if has_zero_lease(op) {
+            // The log entry could not be decoded.
+            let text = "the request names lease 0, which is not a valid id";
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
+        match op {
+            Op::Put(put) => {
+                self.check_range(&put.key, &KeyEnd::Single)?;
+                check_pair(put, turn)
+            }
+            Op::ExpiringPut(put, _) => self.check_expiring_put(put, turn),
+            Op::Delete(delete) => self.check_range(&delete.key, &delete.end),
+            Op::Txn(txn) => self.check_whole_txn(txn, turn),
+            Op::Intent(IntentOp::Prepare { part, .. })
+                if self.reads.have_waited_for(part, turn.now)
+                    || self.writes.have_waited_for(part, turn.now) =>
+            {
+                atoll_base::cov_mark!("a transaction had to wait for those before it");
+                let text = "earlier requests are waiting for keys of the transaction";
+                Err(Failure::new(Code::Conflict, text))
+            }
+            Op::Intent(IntentOp::Prepare { .. }) if self.writes.is_delayed(turn.now) => {
+                let text = "writes are paused briefly while a snapshot is taken";
+                Err(Failure::new(Code::Conflict, text))
+            }
+            Op::Intent(IntentOp::Prepare { part, .. } | IntentOp::Commit { part, .. }) => {
+                if self.shard() == ShardId::SYSTEM {
+                    let text = "keyspace system takes no transaction over several shards";
+                    return Err(Failure::new(Code::Unsupported, text));
+                }
+                self.check_whole_txn(part, turn)
+            }
+            Op::Intent(_) | Op::Load(_) => Ok(()),
+            Op::Lease(LeaseOp::Expire { .. })
+            | Op::ExpireKeys
+            | Op::DropHistory
+            | Op::UpgradeStreams
+            | Op::Lock(LockOp::ExpireWait { .. } | LockOp::EndDelay { .. })
+            | Op::Stream(StreamOp::EndPause { .. } | StreamOp::EndHold { .. }) => {
+                // Only the leader has the timers; a client could end a live lease (known failure
+                // T28).
+                let text = "only a shard's leader proposes expiries";
+                Err(Failure::new(Code::Unsupported, text))
+            }
+            Op::Lock(LockOp::Acquire(_))
+                if self.leases.lock_waiters.len() >= turn.config.limits.requests_per_shard_max =>
+            {
+                let (shard, max) = (self.shard(), turn.config.limits.requests_per_shard_max);
+                let text = format!("shard {shard} has {max} calls waiting for locks, the limit");
+                Err(Failure::new(Code::Overloaded, text))
+            }
+            Op::Split(_) | Op::Merge(_) => {
+                let text = "only a shard's leader proposes splits and merges";
+                Err(Failure::new(Code::Unsupported, text))
+            }
+            Op::Lock(LockOp::RaiseFence { .. }) => {
+                let text = "only a shard's leader raises the minimum fencing token";
+                Err(Failure::new(Code::Unsupported, text))
+            }
+            Op::Lock(op) => {
+                op.lock().map_or(Ok(()), |lock| self.check_range(lock, &KeyEnd::Single))
+            }
+            Op::Stream(op) => self.check_stream_op(op, turn),
+            Op::Guarded(guarded) => self.check_op(&guarded.op, turn),
+            Op::Compact { revision } if turn.disk_full.is_none() => {
+                self.leases.history.check(self.shard(), *revision, turn.now)
+            }
+            Op::Lease(LeaseOp::GrantCopy { start, .. }) => self.check_range(start, &KeyEnd::Single),
+            Op::Lease(_) | Op::Compact { .. } | Op::ExpireSessions { .. } => Ok(()),
+        }
+    }
+
+    fn check_expiring_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
+        turn.format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+        if self.shard() == ShardId::SYSTEM {
+            return Err(Failure::new(Code::Unsupported, "keys of keyspace system take no TTL"));
+        }
+        self.check_range(&put.key, &KeyEnd::Single)?;
+        check_pair(put, turn)
+    }
+
+    fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
+        let (max, setting) = if self.shard() == ShardId::SYSTEM && turn.format >= ClusterFormat::V2
+        {
+            (CATALOG_TXN_PARTS_MAX, "keyspace system")
+        } else {
+            (turn.config.limits.txn_parts_max, "txn_ops_max")
+        };
+        limit("transaction", "compares and steps", parts(txn), max, setting)?;
+        self.check_txn(txn, turn)
+    }
+
+    fn check_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
+        for compare in &txn.compares {
+            self.check_range(&compare.key, &compare.end)?;
+        }
+        for step in txn.then.iter().chain(&txn.otherwise) {
+            match step {
+                TxnStep::Put(put) => {
+                    self.check_range(&put.key, &KeyEnd::Single)?;
+                    check_pair(put, turn)?;
+                }
+                TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
+                TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
+                TxnStep::Txn(inner) => self.check_txn(inner, turn)?,
+                TxnStep::Stream(StreamStep::Publish { stream, message }) => {
+                    self.check_stream(stream)?;
+                    message.check_key()?;
+                }
+                TxnStep::Stream(StreamStep::Ack(id)) => self.check_stream(&id.stream)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn check_stream_op(&self, op: &StreamOp, turn: &TurnContext) -> Result<(), Failure> {
+        if let Some(what) = op.needs_format_3() {
+            turn.format.require(ClusterFormat::V3, what)?;
+        }
+        if let StreamOp::Publish { messages, .. } = op {
+            messages.iter().try_for_each(NewMessage::check_key)?;
+        }
+        self.check_stream(op.stream())
+    }
+
+    /// A stream is in the shard that holds its name as a key.
+    fn check_stream(&self, stream: &Bytes) -> Result<(), Failure> {
+        self.check_range(&stream_home(stream), &KeyEnd::Single)
+    }
+
+    fn check_range(&self, start: &[u8], end: &KeyEnd) -> Result<(), Failure> {
+        if self.key_range().covers(start, end) {
+            return Ok(());
+        }
+        let shard = self.descriptor.shard;
+        let epoch = self.descriptor.epoch;
+        let text = format!("shard {shard} at epoch {epoch} does not hold all keys of the request");
+        Err(Failure::new(Code::StaleEpoch, text))
+    }
+
+    fn start_read(
+        &mut self,
+        caller: PendingRequest,
+        mut what: ReadOp,
+        consistency: Consistency,
+        turn: &mut TurnContext,
+    ) {
+        let Consistency::Stale { max } = consistency else {
+            self.reads.push(caller, what);
+            return;
+        };
+        let age = self.reads.age(turn.now);
+        // No earlier confirmation satisfies a bound of zero.
+        if max.is_some_and(|max| age.is_none_or(|age| age > max || max.is_zero())) {
+            atoll_base::cov_mark!("a stale read was too old and asked for a confirmation");
+            // Serve it as a linearizable read, which fails without a confirmation.
+            self.reads.push(caller, what);
+            return;
+        }
+        if age.is_none_or(|age| age > turn.config.raft.heartbeat_interval) {
+            self.reads.request_refresh();
+        }
+        if let ReplicaState::Serving(state_machine) = &self.condition {
+            if max.is_some() && what.is_locked(state_machine) {
+                // The transaction may have committed longer ago than the bound.
+                self.reads.push(caller, what);
+                return;
+            }
+            let age = age.unwrap_or(Duration::MAX);
+            read(caller, state_machine, &mut self.leases, what, age, turn);
+        }
+    }
+
+    pub(crate) fn status(&self, node: NodeId) -> ReplicaStatus {
+        let core = self.group.core();
+        let members = core.membership().members.iter();
+        let progress = core.progress().iter().map(|(node, progress)| FollowerStatus {
+            node: *node,
+            matched: progress.matched,
+            state: send_state(progress.state),
+        });
+        ReplicaStatus {
+            node,
+            shard: self.shard(),
+            epoch: self.descriptor.epoch,
+            term: core.term(),
+            leader: core.leader(),
+            state: self.state_name(node),
+            first_index: self.group.first_index(),
+            last_index: self.group.last_index(),
+            commit_index: core.commit(),
+            applied_index: self.applied,
+            persisted_index: self.persisted,
+            shape_epoch: self.persisted_shape(),
+            revision: self.state_machine().map_or(atoll_base::Revision::ZERO, |m| m.revision()),
+            compacted: self
+                .state_machine()
+                .map_or(atoll_base::Revision::ZERO, |m| m.compact_revision()),
+            members: members.map(|(node, role)| Member { node: *node, role: *role }).collect(),
+            waits_for: self.members.waits_for().to_owned(),
+            progress: progress.collect(),
+        }
+    }
+}
+
+fn send_state(state: SendState) -> &'static str {
+    match state {
+        SendState::Probe { .. } => "probe",
+        SendState::Replicate => "replicate",
+        SendState::Snapshot => "snapshot",
+    }
+}
+
+/// Rejects an id that could not be decoded from the log.
+fn check_id(id: &CommandId) -> Result<(), Failure> {
+    let (sequence, first) = (id.sequence, id.first_unacknowledged);
+    if first.0 > 0 && first <= sequence {
+        return Ok(());
+    }
+    let text = format!(
+        "request id refused: sequence {sequence}, first unacknowledged {first}; both begin at 1, \
+         and the second is not larger"
+    );
+    Err(Failure::new(Code::InvalidArgument, text))
+}
+
+/// Returns a random id, so that a client of a previous cluster at the same address can't renew an
+/// unrelated lease.
+fn new_lease_id(caller: &PendingRequest, turn: &TurnContext) -> LeaseId {
+    let place = caller.origin.0.rotate_left(32) ^ caller.id;
+    let seed = turn.config.seed ^ turn.wall.0.rotate_left(8) ^ turn.now.0;
+    LeaseId((Rng::new(seed ^ place).next_u64() >> 1).max(1))
+}
+
+/// Whether `op` uses the invalid lease or session id 0.
+fn has_zero_lease(op: &Op) -> bool {
+    let id = match op {
+        Op::Put(put) => put.lease,
+        Op::Lease(LeaseOp::Grant { id, .. } | LeaseOp::GrantCopy { id, .. }) => *id,
+        Op::Lease(LeaseOp::Revoke { id } | LeaseOp::Expire { id, .. }) => Some(*id),
+        Op::Lock(LockOp::Acquire(AcquireOp { claim, .. }) | LockOp::Cancel(claim)) => {
+            Some(claim.session)
+        }
+        Op::Lock(LockOp::Release { session, .. } | LockOp::Proclaim { session, .. }) => {
+            Some(*session)
+        }
+        Op::Stream(StreamOp::Join(JoinOp { worker, .. }) | StreamOp::Leave { worker, .. }) => {
+            Some(worker.lease)
+        }
+        _ => None,
+    };
+    id.is_some_and(|id| id.0 == 0)
+}
+
+fn check_pair(put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
+    let limits = &turn.config.limits;
+    let (key, value) = (put.key.len() as u64, put.value.len() as u64);
+    limit("key", "bytes", key, limits.key_bytes_max, "key_bytes_max")?;
+    limit("value", "bytes", value, limits.value_bytes_max, "value_bytes_max")
+}
+
+/// Compares and steps of a transaction, nested ones included.
+fn parts(txn: &TxnOp) -> u64 {
+    let steps = txn.then.iter().chain(&txn.otherwise);
+    let inner = steps.map(|step| match step {
+        TxnStep::Txn(inner) => 1 + parts(inner),
+        _ => 1,
+    });
+    txn.compares.len() as u64 + inner.sum::<u64>()
+}
+
+impl Replica {
+    /// Starts a watch. Without a start revision it needs the leader, which has the latest one.
+    pub(crate) fn start_watch(
+        &mut self,
+        caller: PendingRequest,
+        spec: WatchSpec,
+        turn: &mut TurnContext,
+    ) {
+        if spec.from.is_none() && !self.leads() {
+            let leader = self.group.core().leader();
+            turn.refuse(caller, super::replica::not_leader(self.shard(), leader));
+            return;
+        }
+        let ReplicaState::Serving(state_machine) = &self.condition else { return };
+        match self.watches.start(caller, spec, state_machine) {
+            Ok(answer) => turn.answers.push(answer),
+            Err(failure) => turn.refuse(caller, failure),
+        }
+    }
+}

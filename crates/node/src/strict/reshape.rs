@@ -1,0 +1,131 @@
+//! Logic shared by splits and merges. The leader proposes the step that its descriptor requires,
+//! and every replica takes its range from the log or a snapshot.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Epoch, Failure, LogIndex, Time, injected_bug};
+use atoll_cluster::balance::WAITING_FOR_RESIZE;
+use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
+use atoll_state_machine::{BatchWriter, Command, IntentOp, MergeOp, Op, Reply};
+
+use super::replica::Replica;
+use crate::turn::TurnContext;
+
+/// A split or merge that waits for transactions refuses new ones for one second in this many.
+const DRAIN_PERIOD_SECS: u64 = 10;
+/// How often a replica checks whether the shard that it absorbs has stopped.
+pub(crate) const STOP_POLL: Duration = Duration::from_millis(5);
+/// How long a leader waits between committing and applying a split or a step of a merge.
+const APPLY_DELAY: Duration = Duration::from_millis(5);
+
+impl Replica {
+    /// Proposes the split or merge step that the descriptor requires. Returns `false` if none.
+    pub(crate) fn follow_range(&mut self, turn: &mut TurnContext) -> bool {
+        let draining_since = self.reshaping.draining_since.take();
+        let Some(state_machine) = self.state_machine() else { return false };
+        if state_machine.shape_epoch() >= self.descriptor.epoch {
+            return false;
+        }
+        let merge = self.ordered_merge(state_machine).map(Op::Merge);
+        let Some(op) = merge.or_else(|| self.ordered_split().map(Op::Split)) else { return false };
+        if matches!(op, Op::Split(_) | Op::Merge(MergeOp::Close(_))) {
+            let must_wait = state_machine.has_open_transactions();
+            self.reshaping.draining_since = draining_since.or(Some(turn.now));
+            if must_wait {
+                self.members.wait_for("open transactions, before a split or merge".to_owned());
+                return true;
+            }
+        }
+        self.members.wait_for(WAITING_FOR_RESIZE.to_owned());
+        let is_pending = |(term, index)| Some(term) == self.led() && index > self.applied;
+        if !self.reshaping.proposed.is_some_and(is_pending) {
+            let mut batch = BatchWriter::new(turn.wall);
+            batch.push(&Command::anonymous(op));
+            // A rejected proposal is retried in the next turn.
+            self.reshaping.proposed = self.propose(vec![batch.finish()], turn).ok();
+            self.reshaping.apply_at = None;
+        }
+        true
+    }
+
+    /// Whether the leader first lets the commit index of its split or merge reach the followers.
+    /// Applying moves the shard's change records and blocks the lane, which sends nothing meanwhile.
+    /// Without the delay, followers would start when the leader is done, doubling the pause.
+    pub(crate) fn delays_apply(&mut self, commit: LogIndex, now: Time) -> bool {
+        let is_next = |(_, index)| self.applied < index && index <= commit;
+        if !self.reshaping.proposed.is_some_and(is_next) {
+            return false;
+        }
+        let at = *self.reshaping.apply_at.get_or_insert(now.after(APPLY_DELAY));
+        if now < at {
+            self.reshaping.retry_at = Some(at);
+        }
+        now < at
+    }
+
+    /// Refuses requests that have to wait for a split or merge.
+    pub(crate) fn check_reshaping(&self, body: &RequestBody, now: Time) -> Result<(), Failure> {
+        let (shard, described) = (self.shard(), &self.descriptor.end);
+        // Requests without a key rely on the descriptor's range. A keep-alive continues while a
+        // split waits: its response reports the range.
+        let is_misrouted = match body {
+            RequestBody::Command(Command { op: Op::Lease(_), .. })
+            | RequestBody::Lease { .. }
+            | RequestBody::Leases { .. }
+            | RequestBody::Locks { .. }
+            | RequestBody::Stream(StreamQuery::List) => self.held.range.end != *described,
+            RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
+                !self.held.range.includes(&self.descriptor.range())
+            }
+            _ => false,
+        };
+        if is_misrouted {
+            let text = format!("shard {shard} is being split or merged");
+            return Err(Failure::new(Code::StaleEpoch, text));
+        }
+        let RequestBody::Command(command) = body else { return Ok(()) };
+        let drains = |since| now.since(since).as_secs().is_multiple_of(DRAIN_PERIOD_SECS);
+        if matches!(command.op, Op::Intent(IntentOp::Prepare { .. }))
+            && self.reshaping.draining_since.is_some_and(drains)
+        {
+            let text = format!("shard {shard} prepares no transaction until it is split or merged");
+            return Err(Failure::new(Code::Overloaded, text));
+        }
+        let state_machine = self.state_machine().filter(|_| !injected_bug!(ClosedShardWrites));
+        state_machine.map_or(Ok(()), |state_machine| state_machine.check_open())
+    }
+
+    /// The cached response to a retried command whose keys a split has since divided.
+    pub(crate) fn stored_response(
+        &self,
+        body: &RequestBody,
+        refusal: &Failure,
+    ) -> Option<Result<ResponseBody, Failure>> {
+        let RequestBody::Command(Command { id: Some(id), op }) = body else { return None };
+        let has_many_keys = matches!(op, Op::Txn(_) | Op::Delete(_) | Op::Guarded(_));
+        if refusal.code != Code::StaleEpoch || !has_many_keys {
+            return None;
+        }
+        Some(match self.state_machine()?.stored_reply(id)? {
+            Reply::Failed(failure) => Err(failure),
+            reply => Ok(ResponseBody::Command(reply)),
+        })
+    }
+
+    /// A split or a step of a merge was applied in this turn.
+    pub(crate) fn on_reshaped(&mut self, turn: &mut TurnContext) {
+        self.members.unsettle();
+        self.leases.note_reshaped();
+        let text = format!("shard {} was split or merged during the request", self.shard());
+        self.reads.refuse_keyless(&Failure::new(Code::StaleEpoch, text), turn);
+        // The next step waits until this one is on disk.
+        turn.wants_persist = true;
+    }
+
+    /// The epoch of the last split or step of a merge; zero until that survives a power loss.
+    pub(crate) fn persisted_shape(&self) -> Epoch {
+        let is_persisted = |index| index <= self.persisted || injected_bug!(MergedUnpersisted);
+        let persisted = self.state_machine().filter(|it| is_persisted(it.shape_index()));
+        persisted.map_or(Epoch::ZERO, |it| it.shape_epoch())
+    }
+}

@@ -1,0 +1,175 @@
+//! Sends snapshots: the leader serves the chunks that a follower requests.
+//!
+//! Pulling bounds memory on both sides to a chunk or two, tolerates lost messages, and lets the
+//! follower set the pace. All chunks come from one read view.
+
+use std::time::Duration;
+
+use atoll_base::{LogIndex, NodeId, Term, checksum};
+use atoll_raft::Input;
+use atoll_replica::{ChunkEnd, PeerBody, PeerMessage};
+use atoll_state_machine::SnapshotReader;
+use bytes::Bytes;
+
+use super::state::SnapshotSender;
+use crate::strict::replica::Replica;
+use crate::turn::TurnContext;
+
+/// An idle snapshot is aborted after this time, because its read view pins old data.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+
+/// An idle snapshot is offered again after this time.
+const ANNOUNCE_AGAIN: Duration = Duration::from_secs(1);
+
+impl Replica {
+    /// Offers a snapshot to a follower that can't catch up from the log. Called after the turn's
+    /// engine write, so that the read view matches the applied index.
+    pub(crate) fn start_outgoing(&mut self, to: NodeId, turn: &mut TurnContext) {
+        let index = self.applied;
+        if self.is_sent_nothing(to) {
+            return self.announce_to_witness(to, index, turn);
+        }
+        let Some(reader) = self.snapshot_reader(index, turn) else {
+            atoll_base::cov_mark!("a snapshot could not be made");
+            // Report the failure, so that the core retries.
+            self.step(Input::SnapshotSent { to, index, ok: false }, turn);
+            self.drain_output(turn);
+            return;
+        };
+        let Some(offer) = self.group.core().snapshot_message(to, index) else { return };
+        let term = reader.applied_term();
+        tracing::info!(shard = self.shard().0, to = to.0, index = index.0, "snapshot offered");
+        let (used_at, announced_at) = (turn.now, turn.now);
+        let (to, envelope) = self.group.envelope(offer);
+        let offer = envelope.clone();
+        let outgoing = SnapshotSender {
+            index,
+            term,
+            reader,
+            range: self.key_range(),
+            offer,
+            last: None,
+            used_at,
+            announced_at,
+            sent_bytes: 0,
+        };
+        self.outgoing.insert(to, outgoing);
+        turn.sink.send(to, envelope);
+    }
+
+    fn is_sent_nothing(&self, to: NodeId) -> bool {
+        self.group.core().progress().iter().any(|(node, p)| *node == to && p.is_witness)
+    }
+
+    /// Sends a witness its snapshot, which is only the offer. If that is lost, the witness's next
+    /// request or heartbeat response triggers another one.
+    fn announce_to_witness(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
+        let known = self.group.core().membership_at(index).is_some_and(|m| !m.members.is_empty());
+        let offer = self.group.core().snapshot_message(to, index).filter(|_| known);
+        let ok = offer.is_some();
+        if let Some(offer) = offer {
+            let (to, envelope) = self.group.envelope(offer);
+            turn.sink.send(to, envelope);
+        }
+        self.step(Input::SnapshotSent { to, index, ok }, turn);
+        self.drain_output(turn);
+    }
+
+    fn snapshot_reader(&self, index: LogIndex, turn: &TurnContext) -> Option<SnapshotReader> {
+        // A replica that replayed its log from the start may lack the configuration at `index`.
+        self.group.core().membership_at(index).filter(|m| !m.members.is_empty())?;
+        let chunk_bytes = turn.config.limits.snapshot_chunk_bytes;
+        match self.state_machine()?.snapshot_chunks(turn.engine.view(), chunk_bytes) {
+            Ok(reader) => (reader.applied() == index).then_some(reader),
+            Err(e) => {
+                tracing::error!(shard = self.shard().0, error = %e, "snapshot can't be read");
+                None
+            }
+        }
+    }
+
+    pub(crate) fn on_snapshot_pull(
+        &mut self,
+        from: NodeId,
+        index: LogIndex,
+        term: Term,
+        chunk: u64,
+        turn: &mut TurnContext,
+    ) {
+        let mut starts_over = false;
+        let found = match self.outgoing.get_mut(&from) {
+            Some(out) if out.index == index && out.term == term => {
+                let found = out.chunk(chunk);
+                if let Ok(Some(_)) = found {
+                    out.used_at = turn.now;
+                } else {
+                    // Too late for a duplicate pull: the follower lost its chunks and has
+                    // restarted.
+                    starts_over = turn.now.since(out.used_at) >= ANNOUNCE_AGAIN;
+                }
+                found
+            }
+            _ => Ok(None),
+        };
+        if starts_over {
+            atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
+            self.outgoing.remove(&from);
+            self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
+            self.drain_output(turn);
+        }
+        let (data, end) = match found {
+            Ok(Some(found)) => found,
+            Ok(None) => (Bytes::new(), ChunkEnd::Gone),
+            Err(reason) => {
+                self.outgoing.remove(&from);
+                self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
+                self.drain_output(turn);
+                tracing::error!(shard = self.shard().0, reason, "snapshot can't be read");
+                (Bytes::new(), ChunkEnd::Gone)
+            }
+        };
+        let crc32c = checksum::crc32c(&data);
+        let body = PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end };
+        let message = PeerMessage { shard: self.shard(), epoch: self.group.epoch(), body };
+        turn.sink.send(from, message);
+    }
+
+    /// Ends installed and abandoned snapshots, and repeats idle offers.
+    pub(crate) fn sweep_outgoing(&mut self, turn: &mut TurnContext) {
+        if self.outgoing.is_empty() {
+            return;
+        }
+        let (mut over, mut to_repeat) = (Vec::new(), Vec::new());
+        let core = self.group.core();
+        self.outgoing.retain(|to, out| {
+            // Every follower matches index 0, also before it has installed an empty snapshot.
+            let end = out.index.max(LogIndex(1));
+            let arrived = core
+                .progress()
+                .iter()
+                .any(|(node, p)| node == to && p.matched >= end && !p.is_stateless);
+            // The follower may never be able to take keys that the shard has lost since.
+            let idle_max = if out.range == self.held.range { IDLE_MAX } else { ANNOUNCE_AGAIN };
+            if arrived || turn.now.since(out.used_at) > idle_max {
+                over.push((*to, out.index, arrived));
+                return false;
+            }
+            if turn.now.since(out.used_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
+                // The offer may have been lost.
+                out.announced_at = turn.now;
+                to_repeat.push((*to, out.offer.clone()));
+            }
+            true
+        });
+        for (to, offer) in to_repeat {
+            atoll_base::cov_mark!("a snapshot was announced again");
+            turn.sink.send(to, offer);
+        }
+        // Report successes too: if the log was compacted past the snapshot meanwhile, the core must
+        // request another one.
+        for (to, index, ok) in over {
+            self.step(Input::SnapshotSent { to, index, ok }, turn);
+            self.drain_output(turn);
+        }
+    }
+}

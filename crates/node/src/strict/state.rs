@@ -1,0 +1,148 @@
+//! The parts of a replica's state that belong to one feature each. The modules of the features change
+//! them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{Entry, EntryKind, Failure, LogIndex, Revision, Term, Time, Timestamp};
+use atoll_state_machine::{KeyRange, StateMachine, TxnId, Unsettled};
+
+use crate::pending_request::PendingRequest;
+use crate::turn::TurnContext;
+
+/// The progress of membership reconciliation.
+#[derive(Default)]
+pub(crate) struct Members {
+    /// The configuration matches the descriptor that this leader has.
+    pub(crate) is_settled: bool,
+    /// What blocks the next step, as status text.
+    pub(crate) waits_for: String,
+    pub(crate) callers: Vec<PendingRequest>,
+}
+
+impl Members {
+    /// Restarts reconciliation after a change of descriptor, configuration or leader.
+    pub(crate) fn unsettle(&mut self) {
+        self.is_settled = false;
+    }
+
+    /// Records what blocks the next step.
+    pub(crate) fn wait_for(&mut self, what: String) {
+        self.waits_for = what;
+    }
+
+    /// What the next step waits for; empty when nothing is to be done.
+    pub(crate) fn waits_for(&self) -> &str {
+        &self.waits_for
+    }
+
+    pub(crate) fn has_callers(&self) -> bool {
+        !self.callers.is_empty()
+    }
+
+    /// Fails all pending requests.
+    pub(crate) fn refuse_all(&mut self, failure: &Failure, turn: &mut TurnContext) {
+        for caller in self.callers.drain(..) {
+            turn.refuse(caller, failure.clone());
+        }
+    }
+}
+
+/// The expiry timer of a leader.
+#[derive(Default)]
+pub(crate) struct KeyExpiry {
+    pub(crate) wake_at: Option<Time>,
+    pub(crate) last: Option<Batch>,
+}
+
+/// The batch that was proposed last.
+pub(crate) struct Batch {
+    /// `None` if the proposal was rejected.
+    pub(crate) entry: Option<(Term, LogIndex)>,
+    pub(crate) at: Time,
+    pub(crate) stamp: Timestamp,
+    pub(crate) revision_before: Revision,
+}
+
+/// A replica's progress in a split or merge.
+#[derive(Default)]
+pub(crate) struct Reshaping {
+    /// The entry that it proposed last.
+    pub(crate) proposed: Option<(Term, LogIndex)>,
+    /// When to apply that entry; set once it is committed.
+    pub(crate) apply_at: Option<Time>,
+    /// Since when it waits for prepared transactions.
+    pub(crate) draining_since: Option<Time>,
+    /// When to try again to apply a split or merge.
+    pub(crate) retry_at: Option<Time>,
+    /// The range of a snapshot that was rejected because it overlaps another local shard.
+    pub(crate) wanted: Option<KeyRange>,
+    /// The children of splits up to this entry may have had records in a lost section of the log.
+    pub(crate) suspect_through: LogIndex,
+}
+
+/// The first campaigns of a child.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FirstCampaigns {
+    pub(crate) next_at: Time,
+    pub(crate) left: u32,
+}
+
+impl FirstCampaigns {
+    pub(crate) fn next_at(&self) -> Time {
+        self.next_at
+    }
+}
+
+/// A live coordinator needs only a few round trips.
+const ABANDONED_AFTER: Duration = Duration::from_millis(900);
+/// How often a leader scans its intents and decisions.
+const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+/// The maximum number of transactions reported per scan.
+const REPORTED_MAX: usize = 256;
+
+/// The transactions that a leader has seen unfinished.
+#[derive(Default)]
+pub(crate) struct Unfinished {
+    /// When each was first seen or last reported.
+    since: BTreeMap<TxnId, Time>,
+    look_at: Option<Time>,
+}
+
+impl Unfinished {
+    /// The time of the next scan.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.look_at
+    }
+
+    pub(crate) fn clear(&mut self) {
+        if self.look_at.take().is_some() {
+            self.since.clear();
+        }
+    }
+
+    /// Returns the transactions that have been unfinished for too long.
+    pub(crate) fn look(&mut self, state_machine: &StateMachine, now: Time) -> Vec<Unsettled> {
+        if self.look_at.is_some_and(|at| at > now) {
+            return Vec::new();
+        }
+        self.look_at = Some(now.after(LOOK_INTERVAL));
+        let known = std::mem::take(&mut self.since);
+        let mut abandoned = Vec::new();
+        for found in state_machine.unsettled() {
+            let mut since = known.get(&found.txn).copied().unwrap_or(now);
+            let txn = found.txn;
+            if now.since(since) >= ABANDONED_AFTER && abandoned.len() < REPORTED_MAX {
+                since = now;
+                abandoned.push(found);
+            }
+            self.since.insert(txn, since);
+        }
+        abandoned
+    }
+}
+
+/// Whether the entry's payload was stripped for a witness. Leaders never propose empty payloads.
+pub(crate) fn is_blank(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Commands && entry.payload.is_empty()
+}

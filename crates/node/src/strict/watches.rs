@@ -1,0 +1,339 @@
+//! The watches of one shard, with their callers and flow control.
+//!
+//! The state machine's hub keeps the events and one cursor per watch. This module adds flow
+//! control: a watch may be `WATCH_CREDIT` batches ahead of its reader, then pauses and later
+//! resumes from history. Nothing is buffered per watch, so a slow reader does not affect the others
+//! (known failure T43).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_base::ordkey::successor;
+use atoll_base::{Code, Failure, Revision, Time};
+use atoll_cluster::{
+    CallerId, Include, ResponseBody, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
+};
+use atoll_state_machine::watch::{PollLimits, WatchLimits};
+use atoll_state_machine::{
+    Event, EventKind, KeyEnd, KeyRange, MachineError, Poll, StateMachine, WatchEnd, WatchHub,
+    WatchId, WatchRequest,
+};
+
+use crate::pending_request::PendingRequest;
+use crate::turn::TurnContext;
+
+/// Batches per turn, for all watches of a shard together.
+const POLLS_PER_TURN: usize = 2_000;
+/// The interval of progress notifications to idle watches that requested them.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for watches without values: a cache waits for that.
+const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
+
+struct Watcher {
+    origin: CallerId,
+    call: u64,
+    credit: u32,
+    progress: Include,
+    values: Include,
+    /// The last revision sent.
+    through: Revision,
+    keys: KeyRange,
+}
+
+/// The watches of one shard.
+pub(crate) struct Watches {
+    hub: WatchHub,
+    watchers: BTreeMap<WatchId, Watcher>,
+    calls: BTreeMap<(CallerId, u64), WatchId>,
+    /// Ready, but without credit.
+    parked: BTreeSet<WatchId>,
+    /// Applied, but not yet in the engine.
+    held: Vec<Event>,
+    last_id: u64,
+    /// The number of watchers with progress notifications, to avoid a scan per turn.
+    progress_watchers: usize,
+    progress_at: Option<Time>,
+    /// Watchers with progress and without values, and when their progress is sent next.
+    caches: BTreeSet<WatchId>,
+    caches_at: Option<Time>,
+}
+
+impl Watches {
+    pub(crate) fn new(through: Revision, watchers_max: usize) -> Self {
+        let limits = WatchLimits { watchers_max, ..WatchLimits::default() };
+        Self {
+            hub: WatchHub::new(through, limits),
+            watchers: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            parked: BTreeSet::new(),
+            held: Vec::new(),
+            last_id: 0,
+            progress_watchers: 0,
+            progress_at: None,
+            caches: BTreeSet::new(),
+            caches_at: None,
+        }
+    }
+
+    /// Buffers applied events until after the turn's engine write.
+    pub(crate) fn hold(&mut self, events: Vec<Event>) {
+        self.held.extend(events);
+    }
+
+    /// Discards buffered events after a snapshot, merge or forced recovery.
+    pub(crate) fn reset(&mut self, through: Revision) {
+        self.held.clear();
+        self.hub.reset(through);
+    }
+
+    pub(crate) fn start(
+        &mut self,
+        caller: PendingRequest,
+        spec: WatchSpec,
+        state_machine: &StateMachine,
+    ) -> Result<ShardResponse, Failure> {
+        if self.calls.contains_key(&(caller.origin, caller.id)) {
+            let text = format!("call {} is a watch already", caller.id);
+            return Err(Failure::new(Code::AlreadyExists, text));
+        }
+        self.last_id += 1;
+        let id = WatchId(self.last_id);
+        let from = spec.from.unwrap_or(state_machine.revision().next());
+        let end = match &spec.end {
+            KeyEnd::Single => Some(successor(&spec.start)),
+            KeyEnd::Until(end) => Some(end.clone()),
+            KeyEnd::ToEnd => None,
+        };
+        let keys = KeyRange { start: spec.start.clone(), end };
+        let request = WatchRequest {
+            start: spec.start,
+            end: spec.end,
+            from: Some(from),
+            no_put: spec.puts == Include::No,
+            no_delete: spec.deletes == Include::No,
+            prev_kv: spec.previous == Include::Yes,
+            fragment: false,
+        };
+        self.hub.register(id, request, state_machine)?;
+        let watcher = Watcher {
+            origin: caller.origin,
+            call: caller.id,
+            credit: WATCH_CREDIT,
+            progress: spec.progress,
+            values: spec.values,
+            through: from.prev(),
+            keys,
+        };
+        self.progress_watchers += usize::from(watcher.progress == Include::Yes);
+        if (spec.progress, spec.values) == (Include::Yes, Include::No) {
+            self.caches.insert(id);
+        }
+        self.watchers.insert(id, watcher);
+        self.calls.insert((caller.origin, caller.id), id);
+        Ok(caller.answer(Ok(ResponseBody::WatchStarted { from })))
+    }
+
+    pub(crate) fn cancel(&mut self, origin: CallerId, call: u64) {
+        if let Some(id) = self.calls.get(&(origin, call)).copied() {
+            self.forget(id);
+        }
+    }
+
+    fn forget(&mut self, id: WatchId) {
+        self.hub.cancel(id);
+        self.caches.remove(&id);
+        self.parked.remove(&id);
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.progress_watchers -= usize::from(watcher.progress == Include::Yes);
+            self.calls.remove(&(watcher.origin, watcher.call));
+        }
+    }
+
+    /// Ends the watches that extend beyond `range`. Those keys moved to another shard with their
+    /// history, so clients resume in both shards.
+    pub(crate) fn narrow(&mut self, range: &KeyRange, turn: &mut TurnContext) {
+        let beyond = self.watchers.iter().filter(|(_, watcher)| !range.includes(&watcher.keys));
+        let beyond: Vec<WatchId> = beyond.map(|(id, _)| *id).collect();
+        for id in beyond {
+            if let Some(watcher) = self.watchers.get(&id) {
+                let (caller, mut through) = (watcher.caller(), watcher.through);
+                if self.hub.is_caught_up(id) && watcher.credit > 0 && through < self.hub.through() {
+                    // An idle watch would resume from its last event, which may be compacted.
+                    through = self.hub.through();
+                    let progress = WatchEvents { events: Vec::new(), through };
+                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(progress))));
+                }
+                // Nothing that it needs is compacted, so it resumes. Clients of format 1 stop.
+                let compacted = through.next();
+                turn.answers.push(caller.answer(Ok(ResponseBody::WatchCompacted { compacted })));
+            }
+            self.forget(id);
+        }
+    }
+
+    /// Cancels the watches of a disconnected caller.
+    pub(crate) fn caller_gone(&mut self, origin: CallerId) {
+        let calls = self.calls.range((origin, 0)..=(origin, u64::MAX));
+        let gone: Vec<WatchId> = calls.map(|(_, id)| *id).collect();
+        for id in gone {
+            self.forget(id);
+        }
+    }
+
+    /// Returns one credit after the reader has consumed a batch.
+    pub(crate) fn credit(&mut self, origin: CallerId, call: u64) {
+        let Some(id) = self.calls.get(&(origin, call)) else { return };
+        if let Some(watcher) = self.watchers.get_mut(id) {
+            watcher.credit = (watcher.credit + 1).min(WATCH_CREDIT);
+        }
+    }
+
+    /// Sends events to watchers that have credit. Returns whether more remain.
+    pub(crate) fn serve(
+        &mut self,
+        state_machine: &StateMachine,
+        turn: &mut TurnContext,
+    ) -> Result<bool, MachineError> {
+        let held = std::mem::take(&mut self.held);
+        self.hub.feed(held, state_machine.revision());
+        if self.watchers.is_empty() {
+            self.progress_at = None;
+            return Ok(false);
+        }
+        let mut budget = POLLS_PER_TURN;
+        let funded = |w: &BTreeMap<WatchId, Watcher>, id| w.get(id).is_some_and(|w| w.credit > 0);
+        let ready: Vec<WatchId> =
+            self.parked.iter().filter(|id| funded(&self.watchers, id)).copied().collect();
+        for id in ready {
+            self.parked.remove(&id);
+            self.poll(id, state_machine, turn)?;
+            budget = budget.saturating_sub(1);
+        }
+        while budget > 0 {
+            let Some(id) = self.hub.next_ready() else {
+                self.send_progress(turn);
+                self.send_cache_progress(turn);
+                return Ok(false);
+            };
+            self.poll(id, state_machine, turn)?;
+            budget -= 1;
+        }
+        Ok(true)
+    }
+
+    fn poll(
+        &mut self,
+        id: WatchId,
+        state_machine: &StateMachine,
+        turn: &mut TurnContext,
+    ) -> Result<(), MachineError> {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
+        if watcher.credit == 0 {
+            atoll_base::cov_mark!("a watch waited for its reader");
+            self.parked.insert(id);
+            return Ok(());
+        }
+        let engine = turn.engine.clone();
+        let caller = watcher.caller();
+        match self.hub.poll(id, state_machine, engine.as_ref(), PollLimits::default())? {
+            Poll::Batch(mut batch) => {
+                if watcher.values == Include::No {
+                    batch.events.iter_mut().for_each(drop_value);
+                }
+                // An empty batch is not sent, so `through` stays until the next progress
+                // notification.
+                if !batch.events.is_empty() {
+                    watcher.through = watcher.through.max(batch.through);
+                    watcher.credit -= 1;
+                    let response = WatchEvents { events: batch.events, through: batch.through };
+                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(response))));
+                }
+            }
+            Poll::Ended(end) => {
+                let body = match end {
+                    WatchEnd::Compacted { compact_revision } => {
+                        atoll_base::cov_mark!("a watch ended because its history is gone");
+                        Ok(ResponseBody::WatchCompacted { compacted: compact_revision })
+                    }
+                    WatchEnd::Unknown => {
+                        Err(Failure::new(Code::Internal, "watch is not registered"))
+                    }
+                };
+                turn.answers.push(caller.answer(body));
+                self.forget(id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends progress to idle watchers. Queued or parked watchers are not idle, so progress never
+    /// overtakes events (known failure T41).
+    fn send_progress(&mut self, turn: &mut TurnContext) {
+        let due = self.progress_at.is_none_or(|at| at <= turn.now);
+        if self.progress_watchers == 0 {
+            self.progress_at = None;
+            return;
+        }
+        if !due {
+            return;
+        }
+        self.progress_at = Some(turn.now.after(PROGRESS_INTERVAL));
+        let through = self.hub.through();
+        for (id, watcher) in &mut self.watchers {
+            let idle = !self.parked.contains(id) && watcher.credit > 0;
+            if watcher.progress == Include::Yes && idle && watcher.through < through {
+                watcher.through = through;
+                watcher.credit -= 1;
+                let response = WatchEvents { events: Vec::new(), through };
+                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(response))));
+            }
+        }
+    }
+
+    /// The same for caches: at once, but at most once per interval.
+    fn send_cache_progress(&mut self, turn: &mut TurnContext) {
+        self.caches_at.take_if(|at| *at <= turn.now);
+        if self.caches_at.is_some() {
+            return;
+        }
+        let through = self.hub.through();
+        for id in self.caches.difference(&self.parked) {
+            let watcher = self.watchers.get_mut(id);
+            if let Some(watcher) = watcher.filter(|it| it.credit > 0 && it.through < through) {
+                watcher.through = through;
+                watcher.credit -= 1;
+                let progress = WatchEvents { events: Vec::new(), through };
+                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(progress))));
+                self.caches_at = Some(turn.now.after(CACHE_PROGRESS_INTERVAL));
+            }
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        Time::earliest([self.progress_at, self.caches_at.filter(|_| !self.caches.is_empty())])
+    }
+
+    /// Ends all watches, so that clients resume at another replica.
+    pub(crate) fn end_all(&mut self, turn: &mut TurnContext) {
+        let ids: Vec<WatchId> = self.watchers.keys().copied().collect();
+        for id in ids {
+            if let Some(watcher) = self.watchers.get(&id) {
+                let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
+                turn.answers.push(watcher.caller().answer(Err(gone)));
+            }
+            self.forget(id);
+        }
+    }
+}
+
+fn drop_value(event: &mut Event) {
+    if let EventKind::Put(record) = &mut event.kind {
+        record.value.clear();
+    }
+}
+
+impl Watcher {
+    fn caller(&self) -> PendingRequest {
+        PendingRequest { origin: self.origin, id: self.call, deadline: Time::MAX }
+    }
+}

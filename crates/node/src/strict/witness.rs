@@ -1,0 +1,112 @@
+//! Replicas that vote and hold no data.
+//!
+//! A witness stores terms, votes and a log without command payloads. Two data replicas and a
+//! witness thus tolerate the loss of any one node. A witness has no state machine, never leads, and
+//! serves only status requests. It applies only configurations, and compacts its log up to the
+//! applied position that it stores in the engine (`records`).
+//!
+//! Like any new member it does not vote until it receives a snapshot, which for a witness has no
+//! chunks. From then on it denies its vote to candidates that lack entries it acknowledged.
+//!
+//! * **WITNESS-1** A witness's entries are never applied to data. A replica that switches between
+//!   witness and data replica treats its log as lost and is rebuilt. The leader removes it before
+//!   adding it again (`members`).
+//! * **WITNESS-2** A replica's role comes from the configuration in its log, and from the
+//!   descriptor only while it has none.
+
+use atoll_base::{Code, Entry, EntryKind, Failure, LogIndex, NodeId, ShardId, injected_bug};
+use atoll_raft::{Membership, Role};
+
+use super::replica::{Replica, ReplicaState, not_leader};
+use crate::records;
+use crate::turn::TurnContext;
+
+impl Replica {
+    /// The role of `node` in `membership`, or else in the descriptor (WITNESS-2).
+    pub(crate) fn role_by(&self, membership: &Membership, node: NodeId) -> Role {
+        let described = || self.descriptor.members.iter().find(|m| m.node == node).map(|m| m.role);
+        membership.role(node).or_else(described).unwrap_or(Role::Learner)
+    }
+
+    /// The leader this replica reports. For the catalog's shard only while it serves data: a
+    /// witness or a rebuilding replica can't supply the catalog and may not learn of its own
+    /// removal.
+    pub(crate) fn reported_leader(&self) -> Option<NodeId> {
+        let mut serves = matches!(self.condition, ReplicaState::Serving(_));
+        if injected_bug!(CatalogHeardRebuilding) {
+            serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
+        }
+        self.group.core().leader().filter(|_| serves || self.shard() != ShardId::SYSTEM)
+    }
+
+    /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
+    pub(crate) fn follow_role(&mut self, turn: &mut TurnContext) {
+        if let Some(reason) = self.role_mismatch(turn.config.node) {
+            atoll_base::cov_mark!("a replica switched between witness and data replica");
+            tracing::info!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
+            self.watches.end_all(turn);
+            self.start_rebuild(reason, turn);
+        }
+    }
+
+    /// Rebuilds a data replica whose entry at `index` has no payload: it missed its removal and its
+    /// return as a witness (WITNESS-1).
+    pub(crate) fn give_up_data(&mut self, index: LogIndex, turn: &mut TurnContext) {
+        atoll_base::cov_mark!("a data replica received entries for a witness");
+        let reason = format!("entry {index} has no payload: it was meant for a witness");
+        tracing::warn!(shard = self.shard().0, reason, "replica is rebuilt for its new role");
+        self.watches.end_all(turn);
+        self.start_rebuild(reason, turn);
+    }
+
+    /// Describes a mismatch between the replica's state and its role, if any.
+    pub(crate) fn role_mismatch(&self, node: NodeId) -> Option<String> {
+        let role = self.group.core().membership().role(node)?;
+        match (&self.condition, role) {
+            (ReplicaState::Serving(_), Role::Witness) => {
+                Some("it held data and is to be a witness".to_owned())
+            }
+            (ReplicaState::Witness, Role::Voter | Role::Learner) => {
+                Some("it was a witness and is to hold data".to_owned())
+            }
+            _ => None,
+        }
+    }
+
+    /// Applies entries as a witness: stores only configurations and the applied position.
+    pub(crate) fn witness_entries(&mut self, entries: &[Entry], turn: &mut TurnContext) {
+        let shard = self.shard();
+        for entry in entries.iter().filter(|e| e.kind == EntryKind::Membership) {
+            records::put_membership(&mut turn.applied, shard, &entry.payload);
+        }
+        if let Some(last) = entries.last() {
+            records::put_witness(&mut turn.applied, shard, last.index, last.term);
+            self.applied = last.index;
+        }
+    }
+
+    /// A witness can't read splits and merges in its log. Once its shard's range changes it holds
+    /// no keys, so that other replicas of this node can have them.
+    pub(crate) fn release_keys_as_witness(&mut self, turn: &mut TurnContext) {
+        let range = &self.held.range;
+        if matches!(self.condition, ReplicaState::Witness)
+            && !range.is_empty()
+            && *range != self.descriptor.range()
+        {
+            self.held = self.held.emptied();
+            records::put_held(&mut turn.applied, self.shard(), &self.held);
+            turn.described.push(self.descriptor.clone());
+        }
+    }
+
+    /// The error that a witness returns to requests for data.
+    pub(crate) fn refuse_as_witness(&self, node: NodeId) -> Failure {
+        let (shard, leader) = (self.shard(), self.group.core().leader());
+        let Some(leader) = leader else { return not_leader(shard, None) };
+        let text = format!(
+            "node {node} is a witness of shard {shard} and holds no data, ask node {leader}, \
+             which leads"
+        );
+        Failure::new(Code::NotLeader, text).with_leader(Some(leader))
+    }
+}

@@ -1,0 +1,357 @@
+//! The write path: commands are batched, proposed, applied and acknowledged.
+//!
+//! The commands that reach a shard in one turn are packed into as few entries as possible. When an
+//! entry is applied, the leader matches the replies to its pending requests in order. If leadership
+//! is lost before that, callers get `Indeterminate` at once and may retry with their idempotency
+//! keys.
+//!
+//! A command that conflicts with the intent of a cross-shard transaction waits here, and is
+//! proposed first once the intent is resolved. If the intent was still unapplied in the log, the
+//! command is rejected at apply time and its caller retries.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened, LogIndex, NodeId, Revision, Term, Time};
+use atoll_cluster::ResponseBody;
+use atoll_state_machine::{
+    BatchWriter, Command, IntentOp, LockReply, Op, Reply, StateMachine, TxnOp,
+};
+use bytes::Bytes;
+
+use super::delay::WriteDelay;
+use super::lock_waiters::LockWaiters;
+use super::reads::LOCKED_MAX;
+use crate::pending_request::PendingRequest;
+use crate::turn::TurnContext;
+
+/// How long a `Forget` waits for another command, to save a log write. It holds no locks.
+const FORGET_LINGER: Duration = Duration::from_millis(5);
+
+/// The requests of one proposed entry.
+struct Pending {
+    term: Term,
+    index: LogIndex,
+    proposed_at: Time,
+    callers: Vec<PendingRequest>,
+}
+
+/// A shard's pending commands.
+#[derive(Default)]
+pub(crate) struct Writes {
+    queued: Vec<(PendingRequest, Command)>,
+    /// Commands of shard 1 that are not validated yet (`catalog_writes`).
+    unchecked: VecDeque<(PendingRequest, Command)>,
+    /// Commands that wait for locks of transactions, or while writes are delayed.
+    aside: Vec<(PendingRequest, Command)>,
+    /// When `aside` became non-empty.
+    aside_since: Option<Time>,
+    delay: WriteDelay,
+    /// When `queued` is proposed even though it has only `Forget` commands.
+    linger_until: Option<Time>,
+    pending: VecDeque<Pending>,
+    count: usize,
+}
+
+/// Entry payloads, and the requests in each.
+pub(crate) struct Proposal {
+    pub(crate) payloads: Vec<Bytes>,
+    callers: Vec<Vec<PendingRequest>>,
+}
+
+impl Writes {
+    pub(crate) fn len(&self) -> usize {
+        self.count
+    }
+
+    pub(crate) fn push(&mut self, caller: PendingRequest, command: Command) {
+        self.count += 1;
+        self.queued.push((caller, command));
+    }
+
+    pub(crate) fn push_unchecked(&mut self, caller: PendingRequest, command: Command) {
+        self.count += 1;
+        self.unchecked.push_back((caller, command));
+    }
+
+    pub(crate) fn next_unchecked(&self) -> Option<&Op> {
+        self.unchecked.front().map(|(_, command)| &command.op)
+    }
+
+    /// Queues or refuses the command of `next_unchecked`.
+    pub(crate) fn on_checked(&mut self, checked: Result<(), Failure>, turn: &mut TurnContext) {
+        let Some((caller, command)) = self.unchecked.pop_front() else { return };
+        self.count -= 1;
+        match checked {
+            Ok(()) => self.push(caller, command),
+            Err(failure) => turn.refuse(caller, failure),
+        }
+    }
+
+    /// Queues the commands that need no validation, ahead of those that wait for it.
+    pub(crate) fn pass_unchecked(&mut self, is_valid: impl Fn(&Op) -> bool) {
+        for entry in std::mem::take(&mut self.unchecked) {
+            if is_valid(&entry.1.op) {
+                self.queued.push(entry)
+            } else {
+                self.unchecked.push_back(entry)
+            }
+        }
+    }
+
+    pub(crate) fn has_unproposed(&self) -> bool {
+        !self.queued.is_empty() || !self.aside.is_empty()
+    }
+
+    /// Whether the queued commands are proposed in this turn.
+    pub(crate) fn is_batch_due(&mut self, now: Time) -> bool {
+        let until = self.linger_until.take().unwrap_or(now.after(FORGET_LINGER));
+        if self.queued.is_empty() {
+            return false;
+        }
+        let mut ops = self.queued.iter().map(|(_, command)| &command.op);
+        let lingers =
+            now < until && ops.all(|op| matches!(op, Op::Intent(IntentOp::Forget { .. })));
+        self.linger_until = lingers.then_some(until);
+        !lingers
+    }
+
+    /// Delays new writes for `time`. Zero ends the delay.
+    pub(crate) fn delay(&mut self, time: Duration, now: Time) -> Result<(), Failure> {
+        self.delay.set(time, now)
+    }
+
+    /// Clears the timer of a delay that has passed.
+    pub(crate) fn expire_delay(&mut self, now: Time) {
+        self.delay.end_old(now);
+    }
+
+    pub(crate) fn is_delayed(&self, now: Time) -> bool {
+        self.delay.is_on(now)
+    }
+
+    /// When commands that are held back become due.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        Time::earliest([self.delay.until(), self.linger_until])
+    }
+
+    /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of
+    /// transactions over several shards never do.
+    fn must_wait(&self, op: &Op, state_machine: &StateMachine, now: Time) -> bool {
+        match op {
+            Op::Intent(_) => false,
+            op => self.delay.is_on(now) || state_machine.is_locked_for(op),
+        }
+    }
+
+    /// Sets queued commands aside that have to wait.
+    pub(crate) fn set_aside(&mut self, state_machine: &StateMachine, now: Time) {
+        if self.delay.until().is_none() && !state_machine.has_unsettled() {
+            return;
+        }
+        let (aside, queued): (Vec<_>, Vec<_>) = std::mem::take(&mut self.queued)
+            .into_iter()
+            .partition(|(_, command)| self.must_wait(&command.op, state_machine, now));
+        self.queued = queued;
+        if !aside.is_empty() {
+            atoll_base::cov_mark!("a command waited for the lock of a transaction");
+            self.aside.extend(aside);
+            self.aside_since = self.aside_since.or(Some(now));
+        }
+    }
+
+    /// Whether `part` must yield to commands that have waited too long.
+    pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
+        self.aside_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
+            && self.aside.iter().any(|(_, command)| part.would_stop(&command.op))
+    }
+
+    /// Moves unblocked commands to the front of the queue. Returns whether there were any.
+    pub(crate) fn release(&mut self, state_machine: &StateMachine, now: Time) -> bool {
+        if self.aside.is_empty() {
+            return false;
+        }
+        let (aside, mut free): (Vec<_>, Vec<_>) = std::mem::take(&mut self.aside)
+            .into_iter()
+            .partition(|(_, command)| self.must_wait(&command.op, state_machine, now));
+        self.aside = aside;
+        self.aside_since.take_if(|_| self.aside.is_empty());
+        let has_free = !free.is_empty();
+        free.append(&mut self.queued);
+        self.queued = free;
+        has_free
+    }
+
+    /// Injected bug: acknowledges puts before they are applied, with a guessed revision.
+    pub(crate) fn answer_puts(&mut self, revision: Revision, turn: &mut TurnContext) {
+        for (caller, command) in &mut self.queued {
+            if let Op::Put(_) = command.op {
+                turn.answer(
+                    *caller,
+                    ResponseBody::Command(Reply::Put { revision, previous: None }),
+                );
+                caller.id = EXPIRED;
+            }
+        }
+    }
+
+    /// The queued commands as entry payloads of about `entry_bytes_max` each.
+    pub(crate) fn take_queued(&mut self, turn: &TurnContext) -> Proposal {
+        let limit = turn.config.limits.entry_bytes_max;
+        let mut proposal = Proposal { payloads: Vec::new(), callers: Vec::new() };
+        let mut batch = BatchWriter::new(turn.wall);
+        let mut callers = Vec::with_capacity(self.queued.len());
+        for (caller, command) in self.queued.drain(..) {
+            batch.push(&command);
+            callers.push(caller);
+            if batch.len() >= limit {
+                atoll_base::cov_mark!("a turn's commands took several entries");
+                let full = std::mem::replace(&mut batch, BatchWriter::new(turn.wall));
+                proposal.payloads.push(full.finish());
+                proposal.callers.push(std::mem::take(&mut callers));
+            }
+        }
+        if !callers.is_empty() {
+            proposal.payloads.push(batch.finish());
+            proposal.callers.push(callers);
+        }
+        proposal
+    }
+
+    /// Tracks a proposal whose entries start at `first`.
+    pub(crate) fn appended(
+        &mut self,
+        proposal: Vec<Vec<PendingRequest>>,
+        (term, first): (Term, LogIndex),
+        proposed_at: Time,
+    ) {
+        for (offset, callers) in proposal.into_iter().enumerate() {
+            let index = first.plus(offset as u64);
+            self.pending.push_back(Pending { term, index, proposed_at, callers });
+        }
+    }
+
+    /// Fails the requests of a rejected proposal, which had no effect.
+    pub(crate) fn refused(
+        &mut self,
+        callers: Vec<Vec<PendingRequest>>,
+        failure: &Failure,
+        turn: &mut TurnContext,
+    ) {
+        for caller in callers.into_iter().flatten() {
+            self.count -= 1;
+            turn.refuse(caller, failure.clone());
+        }
+    }
+
+    /// Takes the requests of the entry at `(term, index)`, and fails those of overwritten entries.
+    pub(crate) fn applied(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        turn: &mut TurnContext,
+    ) -> Vec<PendingRequest> {
+        while let Some(front) = self.pending.front() {
+            if front.index > index {
+                break;
+            }
+            let front = self.pending.pop_front().expect("it was just seen");
+            self.count -= front.callers.len();
+            if front.index == index && front.term == term {
+                turn.replicated.push(turn.now.since(front.proposed_at));
+                return front.callers;
+            }
+            atoll_base::cov_mark!("a proposed entry was replaced by another leader's");
+            let lost = Failure::new(Code::Indeterminate, "entry was replaced by another leader's");
+            for caller in front.callers.into_iter().filter(|caller| caller.id != EXPIRED) {
+                turn.refuse(caller, lost.clone().with_happened(Happened::No));
+            }
+        }
+        Vec::new()
+    }
+
+    /// Fails all requests. The outcome of those already proposed is unknown.
+    pub(crate) fn leadership_lost(&mut self, leader: Option<NodeId>, turn: &mut TurnContext) {
+        let maybe = Failure::new(Code::Indeterminate, "leadership changed before the outcome")
+            .with_leader(leader);
+        for pending in std::mem::take(&mut self.pending) {
+            atoll_base::cov_mark!("leadership ended under proposed writes");
+            self.count -= pending.callers.len();
+            for caller in pending.callers.into_iter().filter(|caller| caller.id != EXPIRED) {
+                turn.refuse(caller, maybe.clone());
+            }
+        }
+        let not_leader =
+            Failure::new(Code::NotLeader, "this replica does not lead").with_leader(leader);
+        let waiting = self.aside.drain(..).chain(self.unchecked.drain(..));
+        for (caller, _) in std::mem::take(&mut self.queued).into_iter().chain(waiting) {
+            self.count -= 1;
+            turn.refuse(caller, not_leader.clone());
+        }
+    }
+
+    /// Fails requests past their deadline. Proposed commands may still be applied.
+    pub(crate) fn expire(&mut self, turn: &mut TurnContext) {
+        let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the write waited");
+        let now = turn.now;
+        for (caller, _) in self.aside.extract_if(.., |(caller, _)| caller.deadline <= now) {
+            self.count -= 1;
+            let text = "deadline passed while the write waited for the lock of a transaction";
+            let late = Failure::new(Code::DeadlineExceeded, text);
+            turn.refuse(caller, late.with_happened(Happened::No));
+        }
+        self.unchecked.retain(|(caller, _)| {
+            if caller.deadline <= now {
+                self.count -= 1;
+                turn.refuse(*caller, late.clone().with_happened(Happened::No));
+            }
+            caller.deadline > now
+        });
+        for pending in &mut self.pending {
+            for caller in &mut pending.callers {
+                if caller.deadline <= now && caller.id != EXPIRED {
+                    atoll_base::cov_mark!("a write's deadline passed while it waited");
+                    turn.refuse(*caller, late.clone());
+                    caller.id = EXPIRED;
+                }
+            }
+        }
+    }
+}
+
+/// Replaces the id of a request that timed out. The request keeps its slot, so that the entry's
+/// replies still line up.
+const EXPIRED: u64 = u64::MAX;
+
+impl Proposal {
+    pub(crate) fn split(self) -> (Vec<Bytes>, Vec<Vec<PendingRequest>>) {
+        (self.payloads, self.callers)
+    }
+}
+
+/// Matches replies to requests, and buffers the responses until after the turn's engine write.
+pub(crate) fn hold_replies(
+    callers: Vec<PendingRequest>,
+    replies: Vec<Reply>,
+    lock_waiters: &mut LockWaiters,
+    turn: &mut TurnContext,
+) {
+    if callers.is_empty() {
+        return;
+    }
+    assert_eq!(callers.len(), replies.len(), "one reply per command");
+    for (caller, reply) in callers.into_iter().zip(replies) {
+        if caller.id == EXPIRED {
+            continue;
+        }
+        let body = match reply {
+            Reply::Failed(failure) => Err(failure),
+            Reply::Lock(LockReply::Queued { claim }) => {
+                lock_waiters.wait(claim, caller);
+                continue;
+            }
+            reply => Ok(ResponseBody::Command(reply)),
+        };
+        turn.held.push(caller.answer(body));
+    }
+}
