@@ -85,7 +85,7 @@ impl Instance {
             nats: listeners.nats.as_ref().map(address),
         };
         let (node, mut registry) = Node::start(config, listeners.peer).await?;
-        gateway::register(&mut registry, node.ctx());
+        crate::gateway::metrics::register(&mut registry, node.ctx());
         let ctx = node.ctx().clone();
         let Listeners { client, http, nats, .. } = listeners;
         let own = gateway::own_client(config, &ctx).map_err(InstanceError::Client)?;

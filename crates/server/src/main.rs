@@ -12,6 +12,7 @@ mod job;
 mod open_files;
 mod remote_catalog;
 mod restart;
+mod rpc;
 mod serve;
 mod systemd;
 mod tasks;

@@ -19,19 +19,19 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::access::Access;
-use super::admin::Admin;
-use super::coordination::Coordination;
+use super::atoll::admin::Admin;
+use super::atoll::coordination::Coordination;
+use super::atoll::kv::Kv;
+use super::atoll::session::Sessions;
+use super::atoll::streams::Streams;
+use super::atoll::subjects::SubjectsService;
 use super::etcd::Etcd;
-use super::etcd::fast_path::FastPath;
-use super::in_flight::InFlight;
 use super::in_process_endpoint::InProcessEndpoint;
-use super::kv::Kv;
-use super::session::Sessions;
-use super::streams::Streams;
-use super::subjects::SubjectsService;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::rpc::access::Access;
+use crate::rpc::in_flight::InFlight;
+use crate::rpc::service::Service;
 use crate::tasks::Tasks;
 
 /// Service names for gRPC health checks. The empty name means the whole node.
@@ -64,7 +64,7 @@ pub(super) fn serve(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
         .expect("the schema was compiled by this build");
-    let old_clients = super::old_clients::OldClients::new(ctx.clone(), client.clone());
+    let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
     let sessions = Sessions {
         old_clients: old_clients.clone(),
         ctx: ctx.clone(),
@@ -82,7 +82,7 @@ pub(super) fn serve(
     let coordination = Coordination { client: client.clone(), stop: stop.clone() };
     let subjects = SubjectsService { ctx: ctx.clone(), stop: stop.clone() };
     let streams = Streams { client: client.clone(), stop: stop.clone() };
-    let jobs = super::jobs::service(&config, client.clone());
+    let jobs = super::atoll::jobs::service(&config, client.clone());
     let admin = Admin { ctx: ctx.clone(), client, stop: stop.clone() };
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let bytes_max = config.message_bytes_max;
@@ -115,11 +115,11 @@ pub(super) fn serve(
         .add_service(reflection);
     etcd.add_to(&mut routes);
     let router = routes.routes().into_axum_router().merge(site);
-    let all = flight.over(router.fallback(super::etcd::http::not_found).into());
-    let service = FastPath::new(etcd, flight, all, access);
+    let routes = router.fallback(super::etcd::http::not_found).into();
+    let service = Service::new(routes, etcd.fast_paths(), flight, access);
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
-    super::serving::serve(limits, incoming, service, stop)
+    crate::rpc::serving::serve(limits, incoming, service, stop)
 }
 
 fn wire_limits(config: &NodeConfig) -> WireLimits {

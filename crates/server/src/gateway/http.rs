@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use atoll_transport::{Callers, Tls, TlsIdentity};
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
+use hyper::body::Body as _;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -20,9 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::VERSION;
-use super::access::http::HttpPeer;
-use crate::driver::NodeContext;
+use super::console::ApiError;
+use super::metrics::VERSION;
+use crate::driver::{NodeContext, Pool, RequestBudget};
+use crate::rpc::access::http::HttpPeer;
 
 /// Timeout for reading the headers of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +62,7 @@ pub(crate) async fn serve(
 ) {
     let places = Arc::new(Semaphore::new(connections_max));
     let mut connections = tokio::task::JoinSet::new();
-    let stopped = super::stopped(stop.clone());
+    let stopped = crate::rpc::deadline::stopped(stop.clone());
     tokio::pin!(stopped);
     loop {
         let accepted = tokio::select! {
@@ -129,7 +132,7 @@ async fn serve_connection(
     tokio::select! {
         // Protocol errors and disconnects are routine and not logged.
         _ = connection.as_mut() => return,
-        () = super::stopped(stop) => {}
+        () = crate::rpc::deadline::stopped(stop) => {}
         () = tokio::time::sleep(LIFE_MAX) => {}
     }
     connection.as_mut().graceful_shutdown();
@@ -196,4 +199,17 @@ fn prometheus_text(open_metrics: &str) -> String {
 
 async fn version() -> Json<serde_json::Value> {
     Json(serde_json::json!({ "version": VERSION }))
+}
+
+/// The middleware of the HTTP port. A body of unknown length counts as the largest message.
+pub(super) async fn limit_http(
+    State(budget): State<Arc<RequestBudget>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let bytes = request.body().size_hint().upper().map_or(usize::MAX, |bytes| bytes as usize);
+    match (bytes > 0).then(|| budget.reserve(Pool::Calls, bytes)).transpose() {
+        Ok(_reservation) => next.run(request).await,
+        Err(failure) => ApiError::from(failure).into_response(),
+    }
 }

@@ -12,7 +12,7 @@ use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, Task, plan};
 use atoll_job::{Functions, Job, SUCCESS, ShardRange, Split, SplitRange};
 use bytes::BytesMut;
 
-use super::JobLimits;
+use super::limits::JobLimits;
 
 /// A job, ready to run its tasks here.
 pub(super) struct PreparedJob {

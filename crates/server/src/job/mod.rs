@@ -16,41 +16,26 @@ mod cleanup;
 mod collect;
 mod input;
 mod keyspace;
+pub(crate) mod limits;
 mod results;
 mod slot;
 mod worker;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_client::Client;
 use atoll_cluster::job::KEYSPACE;
 
+pub(crate) use results::{read_result, results_folder};
+
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
-
-pub(crate) use results::{read_result, results_folder};
+use limits::JobLimits;
 use worker::Worker;
 
 /// The pause after the keyspace of jobs was dropped.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// This node's settings for jobs.
-#[derive(Clone, Debug)]
-struct JobLimits {
-    slots: usize,
-    /// Bytes per slot.
-    memory: usize,
-    /// The local folder for results of jobs without a shared folder.
-    results: PathBuf,
-    /// Folders that jobs may read and write.
-    folders: Vec<PathBuf>,
-    /// Whether jobs may run commands.
-    allows_programs: bool,
-    /// The environment variables that commands inherit.
-    variables: Vec<String>,
-}
 
 /// Runs tasks until it is dropped.
 pub(crate) async fn run(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {

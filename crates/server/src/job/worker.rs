@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 use atoll_base::NodeId;
 use atoll_client::{Client, Code, Failure, JobsFeed, Keyspace, Lease, LeaseState};
-use atoll_cluster::job::plan::Outcome;
+use atoll_cluster::job::plan::{self, Outcome};
 use atoll_cluster::job::{
-    ClaimRecord, DoneRecord, FailRecord, Fit, JobId, KEYSPACE, Phase, Step, Task, choose, plan,
+    ClaimRecord, DoneRecord, FailRecord, Fit, JobId, KEYSPACE, Phase, Step, Task, choose,
 };
 use atoll_job::{JobError, Progress};
 use atoll_state_machine::TxnOp;
 use tokio::task::JoinSet;
 
-use super::JobLimits;
 use super::cleanup::sweep;
 use super::input::{PreparedJob, log_text};
+use super::limits::JobLimits;
 use super::slot::{Slot, remove_file};
 
 /// How long the claims of a node outlive it.

@@ -1,5 +1,6 @@
 //! The background tasks of a node. Each has a name, and its panic aborts the node (FATAL-2).
 
+pub(crate) mod register_node;
 pub(crate) mod scrub;
 
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::Live;
 use super::error::ApiError;
-use crate::gateway::access::Login;
+use crate::rpc::access::Login;
 
 /// The name of the console's requests in the audit log.
 const CALL: &str = "console";

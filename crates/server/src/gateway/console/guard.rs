@@ -14,7 +14,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::Live;
-use crate::gateway::access::Login;
+use crate::rpc::access::Login;
 
 /// The header that only the console's own page sends.
 const OWN_HEADER: &str = "atoll-console";

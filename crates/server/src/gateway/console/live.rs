@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use atoll_cli::cluster_json::status_json;
 use atoll_client::{Client, Code, KeyspaceInfo};
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
@@ -18,8 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
-use crate::gateway::stopped;
-use atoll_cli::cluster_json::status_json;
+use crate::rpc::deadline::stopped;
 
 /// Limit on concurrent live views per node.
 const VIEWS_MAX: usize = 64;

@@ -12,8 +12,9 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
-use super::{Etcd, refusal, translate};
-use crate::gateway::access::grpc::login_of;
+use super::Etcd;
+use crate::rpc::access::grpc::login_of;
+use crate::rpc::etcd::{refusal, translate};
 
 /// As a first key and as an end: no bound.
 const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
@@ -234,7 +235,7 @@ impl Etcd {
 
     /// Returns the name of the keyspace that a call is for.
     pub(super) fn keyspace_name<T>(&self, request: &Request<T>) -> String {
-        match request.metadata().get(super::KEYSPACE_METADATA) {
+        match request.metadata().get(crate::rpc::etcd::translate::KEYSPACE_METADATA) {
             Some(name) => name.to_str().unwrap_or_default().to_owned(),
             None => self.shared.keyspace.clone(),
         }

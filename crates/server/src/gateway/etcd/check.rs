@@ -1,11 +1,11 @@
 //! Request validation, in the same order as etcd's.
 
+use atoll_wire::etcd::etcdserverpb as pb;
+use pb::request_op::Request;
 use prost::Message;
 use tonic::Status;
 
-use super::refusal;
-use atoll_wire::etcd::etcdserverpb as pb;
-use pb::request_op::Request;
+use crate::rpc::etcd::refusal;
 
 /// Bounds of one request.
 #[derive(Clone, Copy, Debug)]

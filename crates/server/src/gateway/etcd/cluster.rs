@@ -13,8 +13,8 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::refusal::{self, refused};
 use super::{Call, Etcd};
+use crate::rpc::etcd::refusal::{self, refused};
 
 /// How long a call waits for a membership change, which continues after a timeout.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);

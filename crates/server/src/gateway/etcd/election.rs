@@ -17,9 +17,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::queue::{QueueEntry, created_at, prefix};
-use super::refusal::{self, refused, unexpected};
-use super::{Call, Etcd, translate};
+use super::lock_queues::prefix;
+use super::queue::{QueueEntry, created_at};
+use super::{Call, Etcd};
+use crate::rpc::etcd::refusal::{self, refused, unexpected};
+use crate::rpc::etcd::translate;
 
 /// Buffered responses per call.
 const STREAM_QUEUE: usize = 16;

@@ -5,7 +5,8 @@
 //! nodes, and the leader's lane stays free for writes. If the local replica fails, reads go to the
 //! leader for a while.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,7 +14,6 @@ use atoll_base::{Code, Failure, Revision, ShardId, Time};
 use atoll_cluster::{Consistency, ReplicaStatus, RequestBody, ResponseBody};
 use atoll_wire::etcd::etcdserverpb::ResponseHeader;
 
-use super::Call;
 use crate::driver::{Caller, NodeContext};
 
 /// How often the leader and term are refreshed.
@@ -130,23 +130,6 @@ pub(super) fn as_follower_read(body: &RequestBody) -> Option<RequestBody> {
             Some(RequestBody::Range { query: query.clone(), consistency })
         }
         _ => None,
-    }
-}
-
-impl Call {
-    /// Sends a read-only request. Cancel safe: yes.
-    pub(super) async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
-        if let Some(body) = as_follower_read(&body)
-            && self.store.reads_locally()
-        {
-            let (node, shard) = (self.store.ctx.node, self.store.shard);
-            let timeout = self.timeout.min(LOCAL_READ_TIMEOUT);
-            match self.client.ask_node(node, shard, body, timeout).await {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => self.store.on_local_failure(&failure),
-            }
-        }
-        self.keyspace.ask(body).await
     }
 }
 

@@ -9,8 +9,9 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::range::Plan;
-use super::refusal::{self, refused, unexpected};
-use super::{Call, Etcd, check, translate, txn};
+use super::{Call, Etcd, check, txn};
+use crate::rpc::etcd::refusal::{self, refused, unexpected};
+use crate::rpc::etcd::translate;
 
 /// The key for reads that only need the response's revision.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);

@@ -14,10 +14,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::refusal::{self, refused, unexpected};
-use super::{Call, Etcd, translate};
-use crate::gateway::access::Login;
-use crate::gateway::access::grpc::login_of;
+use super::{Call, Etcd};
+use crate::rpc::access::Login;
+use crate::rpc::access::grpc::login_of;
+use crate::rpc::etcd::refusal::{self, refused, unexpected};
+use crate::rpc::etcd::translate;
 
 /// Maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;

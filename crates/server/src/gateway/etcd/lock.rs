@@ -8,9 +8,10 @@ use atoll_wire::etcd::v3lockpb as pb;
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
+use super::Etcd;
 use super::queue::QueueEntry;
-use super::refusal::{self, unexpected};
-use super::{Etcd, translate};
+use crate::rpc::etcd::refusal::{self, unexpected};
+use crate::rpc::etcd::translate;
 
 #[tonic::async_trait]
 impl lock_server::Lock for Etcd {

@@ -25,9 +25,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::queue::prefix;
-use super::refusal::{refused, stopped};
 use super::{Call, TIMEOUT};
+use crate::rpc::etcd::refusal::{refused, stopped};
 
 /// A queue's watch ends after this long without local waiters.
 const LINGER: Duration = Duration::from_secs(10);
@@ -222,6 +221,14 @@ impl Call {
             timeout: TIMEOUT,
         }
     }
+}
+
+/// The first key of the queue for `name`.
+pub(super) fn prefix(name: &[u8]) -> Bytes {
+    let mut key = Vec::with_capacity(name.len() + 1);
+    key.extend_from_slice(name);
+    key.push(b'/');
+    Bytes::from(key)
 }
 
 #[cfg(test)]

@@ -17,8 +17,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::refusal::{self, refused};
-use super::{Call, Etcd, VERSION, translate};
+use super::{Call, Etcd, VERSION};
+use crate::rpc::etcd::refusal::{self, refused};
+use crate::rpc::etcd::translate;
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);

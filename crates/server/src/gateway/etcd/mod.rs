@@ -7,10 +7,10 @@
 //!
 //! ```text
 //!   kv, watch, lease, lock, election, cluster, maintenance, auth     one file per service
-//!       check (request validation)           refusal (codes and texts)
-//!       range, txn, translate                etcd_store (status, routing of reads)
+//!       check (request validation)
+//!       range, txn                           etcd_store (status, routing of reads)
 //!       queue, lock_queues (for locks, elections)   http (`/version`, `/health`)
-//!       fast_path, reads (fast paths of kv and lock)   stream (one HTTP/2 call)
+//!       fast_path, reads (fast paths of kv and lock)
 //!   client library -> node
 //! ```
 //!
@@ -32,10 +32,7 @@ mod maintenance;
 mod queue;
 mod range;
 pub(super) mod reads;
-pub(super) mod refusal;
 mod snapshot;
-pub(super) mod stream;
-pub(super) mod translate;
 mod txn;
 mod watch;
 
@@ -45,7 +42,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_client::{Client, Keyspace, KeyspaceSpec, ShardOptions};
-use atoll_cluster::{Consistency, RequestBody};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_transport::stub::etcdserverpb as stub;
 use atoll_transport::stub::v3electionpb::election_server::ElectionServer;
 use atoll_transport::stub::v3lockpb::lock_server::LockServer;
@@ -58,14 +55,14 @@ use tonic::{Request, Status};
 use self::etcd_store::EtcdStore;
 use self::lock_queues::LockQueues;
 use self::watch::Feed;
-use super::request_timeout;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::gateway::etcd::etcd_store::{LOCAL_READ_TIMEOUT, as_follower_read};
+use crate::rpc::deadline::request_timeout;
+use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 
 /// The reported etcd version. Clients use it to detect features.
 const VERSION: &str = "3.5.13";
-/// Selects a keyspace other than the default.
-pub(super) const KEYSPACE_METADATA: &str = "atoll-keyspace";
 /// Set to `true` by clients that want to fail fast without a leader.
 const LEADER_METADATA: &str = "hasleader";
 /// The request timeout, as in etcd.
@@ -166,7 +163,7 @@ impl Etcd {
     ) -> Result<T, Status> {
         tokio::select! {
             done = waited_for => done,
-            () = super::stopped(self.shared.stop.clone()) => Err(refusal::stopped()),
+            () = crate::rpc::deadline::stopped(self.shared.stop.clone()) => Err(crate::rpc::etcd::refusal::stopped()),
         }
     }
 
@@ -193,11 +190,13 @@ impl Etcd {
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
         let OpenStore { store, feed, lock_queues, keyspace } = match known {
             Some(known) if !known.store.is_dropped() => known,
-            _ => self.find(name).await.map_err(|f| refusal::while_starting(&f))?,
+            _ => {
+                self.find(name).await.map_err(|f| crate::rpc::etcd::refusal::while_starting(&f))?
+            }
         };
 
         if wants_leader && !store.has_leader() && !finds_leader(&store).await {
-            return Err(refusal::no_leader());
+            return Err(crate::rpc::etcd::refusal::no_leader());
         }
         let keyspace = keyspace.with_timeout(timeout);
         let client = self.shared.client.clone();
@@ -263,5 +262,22 @@ impl Call {
     fn header(&self, revision: atoll_base::Revision) -> Option<pb::ResponseHeader> {
         self.store.observe_revision(revision);
         Some(self.store.header(revision))
+    }
+}
+
+impl Call {
+    /// Sends a read-only request. Cancel safe: yes.
+    pub(super) async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
+        if let Some(body) = as_follower_read(&body)
+            && self.store.reads_locally()
+        {
+            let (node, shard) = (self.store.ctx.node, self.store.shard);
+            let timeout = self.timeout.min(LOCAL_READ_TIMEOUT);
+            match self.client.ask_node(node, shard, body, timeout).await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => self.store.on_local_failure(&failure),
+            }
+        }
+        self.keyspace.ask(body).await
     }
 }

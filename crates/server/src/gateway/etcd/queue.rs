@@ -17,8 +17,8 @@ use bytes::Bytes;
 use tonic::Status;
 
 use super::Call;
-use super::lock_queues::{self, WaitResult};
-use super::refusal::{refused, unexpected};
+use super::lock_queues::{self, WaitResult, prefix};
+use crate::rpc::etcd::refusal::{refused, unexpected};
 
 /// An entry in a queue. Dropping it without `keep` deletes its key.
 pub(super) struct QueueEntry {
@@ -29,14 +29,6 @@ pub(super) struct QueueEntry {
     /// The revision at which it was the only entry, if known.
     alone_at: Option<Revision>,
     is_kept: bool,
-}
-
-/// The first key of the queue for `name`.
-pub(super) fn prefix(name: &[u8]) -> Bytes {
-    let mut key = Vec::with_capacity(name.len() + 1);
-    key.extend_from_slice(name);
-    key.push(b'/');
-    Bytes::from(key)
 }
 
 fn key_of(name: &[u8], lease: LeaseId) -> Bytes {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use pb::range_request::{SortOrder, SortTarget};
 
 use super::Call;
-use super::translate::{key_value, range_end, revision};
+use crate::rpc::etcd::translate::{key_value, range_end, revision};
 
 /// Size limit of a response. A page in key order ends there, other ranges are refused.
 const RESPONSE_BYTES_MAX: u64 = 256 << 20;

@@ -9,7 +9,8 @@
 //! responds by the deadline, and if the response queue closes, all pending reads fall back.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,20 +23,24 @@ use tokio::sync::mpsc;
 use tonic::codegen::http;
 
 use super::etcd_store::{EtcdStore, LOCAL_READ_TIMEOUT, as_follower_read};
-use super::fast_path::{FastPath, Method, Whole, grpc_head, is_plain, one_message};
 use super::range::Plan;
-use super::stream::{self, IncomingCall};
-use super::{Etcd, KEYSPACE_METADATA, LEADER_METADATA, check, translate};
+use super::{Etcd, LEADER_METADATA, check};
 use crate::driver::{Attached, Batch, NodeContext, observe};
-use crate::gateway::access::Remote;
-use crate::gateway::in_flight::InFlightGuard;
-use crate::gateway::{GRPC_TIMEOUT, timeout_in};
+use crate::rpc::access::Remote;
+use crate::rpc::deadline::{GRPC_TIMEOUT, timeout_in};
+use crate::rpc::etcd::translate::{self, KEYSPACE_METADATA};
+use crate::rpc::frames::{is_plain, one_message};
+use crate::rpc::in_flight::InFlightGuard;
+use crate::rpc::response::{Whole, grpc_head};
+use crate::rpc::service::{CallBatch, Service};
+use crate::rpc::stream::IncomingCall;
 
+pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 /// Limit on batched reads per node. Further ones take the general path, which queues them.
 const READS_MAX: usize = 4096;
 
 /// The reads of one connection.
-pub(in crate::gateway) struct Reads {
+pub(super) struct Reads {
     etcd: Etcd,
     remote: Arc<Remote>,
     /// The default store, once it is open.
@@ -107,26 +112,89 @@ impl<T> Slots<T> {
 }
 
 impl Reads {
-    pub(in crate::gateway) fn new(service: &FastPath) -> Self {
+    pub(super) fn new(etcd: &Etcd, service: &Service, count: &Arc<AtomicUsize>) -> Self {
         Self {
-            etcd: service.etcd.clone(),
+            etcd: etcd.clone(),
             remote: service.remote.clone(),
             store: None,
             queue: None,
             batch: Vec::new(),
             waiting: Slots::default(),
-            count: service.reads.clone(),
+            count: count.clone(),
             flight_guard: None,
         }
     }
 
-    /// Starts a batched read, or returns the call if it is not eligible.
-    pub(in crate::gateway) fn begin(
+    /// Plans the read, if it is eligible for batching.
+    fn plan(
         &mut self,
-        mut call: IncomingCall,
-        cx: &mut Context<'_>,
-    ) -> Option<IncomingCall> {
-        if Method::named(call.head.uri.path()) != Some(Method::Range) || !is_plain(&call.head) {
+        head: &http::request::Parts,
+        message: Bytes,
+    ) -> Option<(Arc<EtcdStore>, Plan, RequestBody)> {
+        // Scanning the few headers is faster than two lookups.
+        let mut names = head.headers.keys().map(http::HeaderName::as_str);
+        if names.any(|name| matches!(name, KEYSPACE_METADATA | LEADER_METADATA)) {
+            return None;
+        }
+        let wire = pb::RangeRequest::decode(message).ok()?;
+        check::range(&wire).ok()?;
+        let end = translate::range_end(&wire.key, wire.range_end.clone());
+        if !self.remote.may_read(&head.headers, &wire.key, &end) {
+            return None;
+        }
+        if self.store.is_none() {
+            self.store = self.etcd.default_store();
+        }
+        let store = self.store.clone().filter(|store| store.reads_locally())?;
+        let plan = Plan::new(wire);
+        let body = as_follower_read(&plan.single_request()?)?;
+        Some((store, plan, body))
+    }
+
+    fn submit(&mut self, service: &Service) {
+        let Some(store) = &self.store else { return };
+        let batch = std::mem::take(&mut self.batch);
+        let numbers: Vec<u64> = batch.iter().map(|request| request.id).collect();
+        if store.ctx.submit(batch).is_err() {
+            numbers.into_iter().for_each(|number| self.fall_back(number, service));
+        }
+    }
+
+    fn take(&mut self, number: u64) -> Option<Waiting> {
+        let waiting = self.waiting.take(number)?;
+        self.count.fetch_sub(1, Relaxed);
+        Some(waiting)
+    }
+
+    /// Falls back to the general path.
+    fn fall_back(&mut self, number: u64, service: &Service) {
+        if let Some(waiting) = self.take(number) {
+            service.spawn(waiting.call, ());
+        }
+    }
+
+    fn finish(&mut self, answer: ShardResponse, service: &Service) {
+        let Some(Waiting { call, plan }) = self.take(answer.id) else { return };
+        let Some(store) = &self.store else { return };
+        match response(store, &plan, answer.body) {
+            Some(response) => {
+                // Fails only if the client has cancelled the call.
+                let _ = Whole::new(&response).send(grpc_head(), call.respond);
+            }
+            None => service.spawn(call, ()),
+        }
+    }
+
+    fn detach(&mut self) {
+        if let (Some(queue), Some(store)) = (self.queue.take(), &self.store) {
+            store.ctx.detach(queue.origin);
+        }
+    }
+}
+
+impl CallBatch for Reads {
+    fn begin(&mut self, mut call: IncomingCall, cx: &mut Context<'_>) -> Option<IncomingCall> {
+        if call.head.uri.path() != RANGE || !is_plain(&call.head) {
             return Some(call);
         }
         let Poll::Ready(Some(Ok(piece))) = call.body.rest.poll_data(cx) else {
@@ -159,38 +227,7 @@ impl Reads {
         None
     }
 
-    /// Plans the read, if it is eligible for batching.
-    fn plan(
-        &mut self,
-        head: &http::request::Parts,
-        message: Bytes,
-    ) -> Option<(Arc<EtcdStore>, Plan, RequestBody)> {
-        // Scanning the few headers is faster than two lookups.
-        let mut names = head.headers.keys().map(http::HeaderName::as_str);
-        if names.any(|name| matches!(name, KEYSPACE_METADATA | LEADER_METADATA)) {
-            return None;
-        }
-        let wire = pb::RangeRequest::decode(message).ok()?;
-        check::range(&wire).ok()?;
-        let end = translate::range_end(&wire.key, wire.range_end.clone());
-        if !self.remote.may_read(&head.headers, &wire.key, &end) {
-            return None;
-        }
-        if self.store.is_none() {
-            self.store = self.etcd.default_store();
-        }
-        let store = self.store.clone().filter(|store| store.reads_locally())?;
-        let plan = Plan::new(wire);
-        let body = as_follower_read(&plan.single_request()?)?;
-        Some((store, plan, body))
-    }
-
-    /// Submits new reads and sends finished ones. Returns `Ready` if any finished.
-    pub(in crate::gateway) fn poll(
-        &mut self,
-        service: &FastPath,
-        cx: &mut Context<'_>,
-    ) -> Poll<()> {
+    fn poll(&mut self, service: &Service, cx: &mut Context<'_>) -> Poll<()> {
         if !self.batch.is_empty() {
             self.flight_guard.get_or_insert_with(|| service.flight.begin());
             self.submit(service);
@@ -218,46 +255,6 @@ impl Reads {
             self.flight_guard = None;
         }
         answered
-    }
-
-    fn submit(&mut self, service: &FastPath) {
-        let Some(store) = &self.store else { return };
-        let batch = std::mem::take(&mut self.batch);
-        let numbers: Vec<u64> = batch.iter().map(|request| request.id).collect();
-        if store.ctx.submit(batch).is_err() {
-            numbers.into_iter().for_each(|number| self.fall_back(number, service));
-        }
-    }
-
-    fn take(&mut self, number: u64) -> Option<Waiting> {
-        let waiting = self.waiting.take(number)?;
-        self.count.fetch_sub(1, Relaxed);
-        Some(waiting)
-    }
-
-    /// Falls back to the general path.
-    fn fall_back(&mut self, number: u64, service: &FastPath) {
-        if let Some(waiting) = self.take(number) {
-            stream::spawn(service, waiting.call);
-        }
-    }
-
-    fn finish(&mut self, answer: ShardResponse, service: &FastPath) {
-        let Some(Waiting { call, plan }) = self.take(answer.id) else { return };
-        let Some(store) = &self.store else { return };
-        match response(store, &plan, answer.body) {
-            Some(response) => {
-                // Fails only if the client has cancelled the call.
-                let _ = Whole::new(&response).send(grpc_head(), call.respond);
-            }
-            None => stream::spawn(service, call),
-        }
-    }
-
-    fn detach(&mut self) {
-        if let (Some(queue), Some(store)) = (self.queue.take(), &self.store) {
-            store.ctx.detach(queue.origin);
-        }
     }
 }
 

@@ -22,8 +22,9 @@ use tonic::Status;
 
 use super::bbolt::BoltWriter;
 use super::maintenance::everything;
-use super::refusal::refused;
-use super::{Call, VERSION, translate};
+use super::{Call, VERSION};
+use crate::rpc::etcd::refusal::refused;
+use crate::rpc::etcd::translate;
 
 const CHUNK_BYTES: u64 = 256 << 10;
 /// In seconds.

@@ -9,7 +9,7 @@ use pb::response_op::Response;
 use tonic::{Code, Status};
 
 use super::range::Plan;
-use super::translate;
+use crate::rpc::etcd::translate;
 
 /// The shape of both branches, needed to encode the response.
 pub(super) struct Outline {
@@ -170,7 +170,7 @@ fn encode_side(
                     ..encode_side(inner, succeeded, results, seen)?
                 })
             }
-            _ => return Err(super::refusal::unexpected("a step of a transaction")),
+            _ => return Err(crate::rpc::etcd::refusal::unexpected("a step of a transaction")),
         };
         responses.push(pb::ResponseOp { response: Some(response) });
     }

@@ -1,6 +1,7 @@
 //! Encodes and buffers messages for a NATS subscriber.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_cluster::auth::Protection;
@@ -9,7 +10,7 @@ use atoll_transport::outbox::{Appended, Fill, Outbox};
 use tokio::sync::Notify;
 
 use crate::driver::Subscriber;
-use crate::gateway::access::Login;
+use crate::rpc::access::Login;
 
 /// The buffer of a client's connection.
 pub(super) struct NatsClient {

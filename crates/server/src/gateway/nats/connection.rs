@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::str::from_utf8;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -26,7 +27,7 @@ use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{
     NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
 };
-use crate::gateway::access::Login;
+use crate::rpc::access::Login;
 
 const PING_INTERVAL: Duration = Duration::from_secs(120);
 /// Unanswered PINGs that end a connection.
@@ -169,7 +170,7 @@ impl Connection {
             error = client.outbox.carry() => Err(error.into()),
             () = client.is_too_slow.notified() => Err(Ended::TooSlow),
             () = ping(&client, &pings) => Err(Ended::Stale),
-            () = crate::gateway::stopped(stop) => {
+            () = crate::rpc::deadline::stopped(stop) => {
                 if reader.takes_info {
                     let line = reader.info.last_line();
                     reader.send(&line);

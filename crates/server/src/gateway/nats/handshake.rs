@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use super::HANDSHAKE_TIMEOUT;
 use super::info::Info;
-use crate::gateway::access::{Access, Login, Remote, Stage};
+use crate::rpc::access::{Access, Login, Remote, Stage};
 
 /// The version of nats-server whose protocol this is.
 const NATS_VERSION: &str = "2.10.0";

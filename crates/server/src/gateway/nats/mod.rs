@@ -15,16 +15,18 @@ mod parser;
 
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use self::connection::Connection;
 pub(super) use self::handshake::Handshake;
 pub(super) use self::info::advertised;
+
+use self::connection::Connection;
 
 /// How long a client may take for TLS, and then for its login.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +42,7 @@ pub(super) async fn serve(
     let handshake = Arc::new(handshake);
     let numbers = AtomicU64::new(1);
     let mut connections = JoinSet::new();
-    let mut stopped = std::pin::pin!(super::stopped(stop.clone()));
+    let mut stopped = std::pin::pin!(crate::rpc::deadline::stopped(stop.clone()));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,

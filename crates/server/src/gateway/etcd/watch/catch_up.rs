@@ -10,10 +10,11 @@ use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::super::refusal::refused;
-use super::super::{Call, translate};
+use super::super::Call;
 use super::feed::{Feed, PROGRESS_INTERVAL, WatchParams, event};
 use super::outbox::StreamClosed;
+use crate::rpc::etcd::refusal::refused;
+use crate::rpc::etcd::translate;
 
 /// Builds the underlying watch, from a revision or from now.
 pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>) -> WatchBuilder {

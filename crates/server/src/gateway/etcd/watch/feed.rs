@@ -32,9 +32,10 @@ use prost::Message;
 use tokio::sync::watch as signal;
 use tokio::time::{Instant, interval};
 
+use super::super::Call;
 use super::super::etcd_store::EtcdStore;
-use super::super::{Call, translate};
 use super::outbox::{Outbox, QueuedEvent, Refused};
+use crate::rpc::etcd::translate;
 
 /// Bytes of recent events kept for joining watches.
 const RING_BYTES_MAX: usize = 1 << 20;

@@ -28,14 +28,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
-use self::catch_up::{CatchUpWatch, builder, ended, keys};
 pub(super) use self::feed::Feed;
+
+use self::catch_up::{CatchUpWatch, builder, ended, keys};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
-use super::refusal::{self, refused};
 use super::{Call, Etcd, LEADER_METADATA};
-use crate::gateway::access::Login;
-use crate::gateway::access::grpc::login_of;
+use crate::rpc::access::Login;
+use crate::rpc::access::grpc::login_of;
+use crate::rpc::etcd::refusal::{self, refused};
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;

@@ -1,0 +1,338 @@
+//! Keyspaces and the cluster, for clients in any language.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
+use atoll_client::{Bytes, Client, Descriptor, KeyspaceInfo, NodeInfo, NodeStatus, Role};
+use atoll_cluster::{auth, plan};
+use atoll_state_machine::{Command, Op, Reply};
+use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
+use atoll_transport::status::to_status;
+use atoll_transport::stub::v1::admin_server;
+use atoll_wire::v1 as pb;
+use tonic::{Request, Response, Status};
+
+use super::balance;
+use super::kv::{keyspace_of, mismatch};
+use crate::driver::NodeContext;
+use crate::gateway::metrics::{VERSION, resident_bytes};
+use crate::rpc::access::grpc::login_of;
+
+/// How long a call waits for a membership change. A retry continues to wait for it.
+const MEMBERS_WAIT: Duration = Duration::from_secs(60);
+
+/// `atoll.v1.Admin`.
+#[derive(Clone)]
+pub(crate) struct Admin {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) client: Client,
+    pub(crate) stop: tokio::sync::watch::Receiver<bool>,
+}
+
+fn refused(failure: Failure) -> Status {
+    to_status(&failure)
+}
+
+fn encode_keyspace(info: KeyspaceInfo, client: &Client) -> pb::Keyspace {
+    let in_sync = |shard: &Descriptor| client.in_sync(shard.shard).unwrap_or_default();
+    let with_in_sync = |shard: Descriptor| {
+        let record = in_sync(&shard);
+        pb::Shard {
+            primary: record.primary.map_or(0, |node| node.0),
+            in_sync: record.nodes.iter().map(|node| node.0).collect(),
+            ..encode_shard(shard)
+        }
+    };
+    let record = info.keyspace;
+    let starts = info.shards.iter().skip(1).map(|s| s.start.clone());
+    let splits = if record.protocol.is_hashed() { Vec::new() } else { starts.collect() };
+    pb::Keyspace {
+        id: record.id.0,
+        spec: Some(pb::KeyspaceSpec {
+            name: record.name,
+            protocol: record.protocol.name().to_owned(),
+            replicas: record.replicas,
+            shards: info.shards.len() as u32,
+            split_keys: splits,
+            lease_reads: record.options.lease_reads,
+            history_revisions: record.options.history_revisions,
+            min_in_sync: info.shards.first().map_or(0, |shard| in_sync(shard).min_in_sync),
+        }),
+        shards: info.shards.into_iter().map(with_in_sync).collect(),
+    }
+}
+
+fn encode_shard(shard: Descriptor) -> pb::Shard {
+    let member = |m: atoll_client::ReplicaMember| atoll_raft::Member { node: m.node, role: m.role };
+    pb::Shard {
+        id: shard.shard.0,
+        start: shard.start,
+        end: shard.end,
+        epoch: shard.epoch.0,
+        members: shard.members.into_iter().map(|m| encode_member(member(m))).collect(),
+        ..Default::default()
+    }
+}
+
+fn encode_node(status: NodeStatus) -> pb::NodeStatus {
+    let mut wire = pb::NodeStatus {
+        id: status.node.id.0,
+        client_address: status.node.client_address,
+        peer_address: status.node.peer_address,
+        http_address: status.node.http_address,
+        ..Default::default()
+    };
+    if let Ok(facts) = status.facts {
+        wire.version = facts.version;
+        wire.format = facts.format.0 as u32;
+        wire.format_max = facts.format_max.0 as u32;
+        wire.uptime_ms = u64::try_from(facts.uptime.as_millis()).unwrap_or(u64::MAX);
+        let now_ms = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64);
+        wire.clock_ms = facts.clock_offset_ms.map_or(0, |offset| now_ms.saturating_add(offset));
+        wire.disk_used_bytes = facts.disk_used_bytes;
+        wire.disk_free_bytes = facts.disk_free_bytes;
+        wire.memory_bytes = facts.memory_bytes;
+    }
+    match status.replicas {
+        Ok(replicas) => wire.shards = replicas.into_iter().map(encode_status).collect(),
+        Err(failure) => wire.error = failure.to_string(),
+    }
+    wire
+}
+
+impl Admin {
+    /// This node's own status.
+    async fn own_status(&self) -> Result<NodeStatus, Failure> {
+        let ctx = &self.ctx;
+        let known = ctx.catalog.with(|c| c.node(ctx.node).cloned());
+        let node = known.ok_or_else(|| {
+            let text = format!("node {} has no catalog yet that lists it", ctx.node);
+            Failure::new(Code::NoLeader, text)
+        })?;
+        let facts = NodeInfo {
+            version: VERSION.to_owned(),
+            format_max: ClusterFormat::NEWEST,
+            format: ctx.format(),
+            uptime: ctx.now().since(Time::ZERO),
+            clock_offset_ms: Some(0),
+            disk_used_bytes: ctx.disk_used_bytes(),
+            disk_free_bytes: ctx.metrics.disk_free.get(),
+            memory_bytes: resident_bytes(),
+        };
+        Ok(NodeStatus { node, replicas: self.client.replicas_of(ctx.node).await, facts: Ok(facts) })
+    }
+}
+
+#[tonic::async_trait]
+impl admin_server::Admin for Admin {
+    type MovesStream = balance::MovesStream;
+
+    async fn create_keyspace(
+        &self,
+        request: Request<pb::CreateKeyspaceRequest>,
+    ) -> Result<Response<pb::CreateKeyspaceResponse>, Status> {
+        let wire = request.into_inner().spec.unwrap_or_default();
+        let (min_in_sync, spec) = (wire.min_in_sync, decode_spec(wire).map_err(refused)?);
+        let created = match min_in_sync {
+            0 => self.client.create_keyspace(&spec).await,
+            min => self.client.create_keyspace_with_min_in_sync(&spec, min).await,
+        };
+        let created = created.map_err(refused)?;
+        let keyspace = Some(encode_keyspace(created, &self.client));
+        Ok(Response::new(pb::CreateKeyspaceResponse { keyspace }))
+    }
+
+    async fn change_catalog(
+        &self,
+        request: Request<pb::CatalogChange>,
+    ) -> Result<Response<pb::CatalogChangeResponse>, Status> {
+        const CALL: &str = "/atoll.v1.Admin/ChangeCatalog";
+        let (login, system) = (login_of(&request)?, keyspace_of(&self.client, &request, "system"));
+        let wire = request.into_inner();
+        let change = decode_change(wire.change).map_err(refused)?;
+        let is_for_users = matches!(change, plan::Change::Users(_));
+        if is_for_users {
+            login.check_users(CALL).map_err(refused)?;
+        }
+        let catalog = self.client.newest_catalog().await.map_err(refused)?;
+        let (txn, more) = change.plan(&catalog).map_err(refused)?;
+        if is_for_users {
+            login.audit_change(CALL, &catalog.auth().describe(&txn.then));
+        }
+        let reply = match wire.id.map(command_id) {
+            None => system.apply(Op::Txn(txn)).await,
+            id => system.carry_out(&Bytes::new(), Command { id, op: Op::Txn(txn) }).await,
+        };
+        let Reply::Txn { succeeded, revision, results } = reply.map_err(refused)? else {
+            return Err(mismatch());
+        };
+        let (revision, records) = (if succeeded { revision.0 } else { 0 }, results.len() as u64);
+        Ok(Response::new(pb::CatalogChangeResponse { revision, records, more }))
+    }
+
+    async fn change_password(
+        &self,
+        request: Request<pb::ChangePasswordRequest>,
+    ) -> Result<Response<pb::ChangePasswordResponse>, Status> {
+        let (login, wire) = (login_of(&request)?, request.into_inner());
+        let [old, new] = [wire.old_password, wire.new_password].map(auth::Secret::new);
+        let done = login.change_password(old, new).await.map_err(refused)?;
+        let [applied, pending] =
+            [done.applied, done.pending].map(|all| all.iter().map(|it| it.0).collect());
+        Ok(Response::new(pb::ChangePasswordResponse { applied, pending }))
+    }
+
+    async fn list_keyspaces(
+        &self,
+        _: Request<pb::ListKeyspacesRequest>,
+    ) -> Result<Response<pb::ListKeyspacesResponse>, Status> {
+        let keyspaces = self.client.keyspaces().await.map_err(refused)?;
+        let keyspaces = keyspaces.into_iter().map(|it| encode_keyspace(it, &self.client)).collect();
+        Ok(Response::new(pb::ListKeyspacesResponse { keyspaces }))
+    }
+
+    async fn describe_keyspace(
+        &self,
+        request: Request<pb::DescribeKeyspaceRequest>,
+    ) -> Result<Response<pb::DescribeKeyspaceResponse>, Status> {
+        let name = request.into_inner().name;
+        let info = self.client.describe_keyspace(&name).await.map_err(refused)?;
+        let keyspace = Some(encode_keyspace(info, &self.client));
+        Ok(Response::new(pb::DescribeKeyspaceResponse { keyspace }))
+    }
+
+    async fn split(
+        &self,
+        request: Request<pb::SplitRequest>,
+    ) -> Result<Response<pb::SplitResponse>, Status> {
+        let pb::SplitRequest { keyspace, key } = request.into_inner();
+        self.client.split(&keyspace, key).await.map_err(refused)?;
+        let info = self.client.describe_keyspace(&keyspace).await.map_err(refused)?;
+        Ok(Response::new(pb::SplitResponse { keyspace: Some(encode_keyspace(info, &self.client)) }))
+    }
+
+    async fn merge(
+        &self,
+        request: Request<pb::MergeRequest>,
+    ) -> Result<Response<pb::MergeResponse>, Status> {
+        let pb::MergeRequest { keyspace, key } = request.into_inner();
+        self.client.merge(&keyspace, key).await.map_err(refused)?;
+        let info = self.client.describe_keyspace(&keyspace).await.map_err(refused)?;
+        Ok(Response::new(pb::MergeResponse { keyspace: Some(encode_keyspace(info, &self.client)) }))
+    }
+
+    async fn drop_keyspace(
+        &self,
+        request: Request<pb::DropKeyspaceRequest>,
+    ) -> Result<Response<pb::DropKeyspaceResponse>, Status> {
+        let name = request.into_inner().name;
+        self.client.drop_keyspace(&name).await.map_err(refused)?;
+        Ok(Response::new(pb::DropKeyspaceResponse {}))
+    }
+
+    async fn cluster_status(
+        &self,
+        request: Request<pb::ClusterStatusRequest>,
+    ) -> Result<Response<pb::ClusterStatusResponse>, Status> {
+        let (nodes, cluster_id) = match request.into_inner().all {
+            true => {
+                let status = self.client.cluster_status().await.map_err(refused)?;
+                (status.nodes, status.cluster_id)
+            }
+            false => (vec![self.own_status().await.map_err(refused)?], self.ctx.cluster),
+        };
+        let nodes = nodes.into_iter().map(encode_node).collect();
+        Ok(Response::new(pb::ClusterStatusResponse { nodes, cluster_id }))
+    }
+
+    async fn drain(
+        &self,
+        request: Request<pb::DrainRequest>,
+    ) -> Result<Response<pb::DrainResponse>, Status> {
+        let response = balance::drain(&self.client, request.into_inner()).await;
+        response.map(Response::new).map_err(refused)
+    }
+
+    async fn balance(
+        &self,
+        request: Request<pb::BalanceSettings>,
+    ) -> Result<Response<pb::BalanceSettings>, Status> {
+        let response = balance::settings(&self.client, request.into_inner()).await;
+        response.map(Response::new).map_err(refused)
+    }
+
+    async fn balance_keyspace(
+        &self,
+        request: Request<pb::KeyspacePolicy>,
+    ) -> Result<Response<pb::KeyspacePolicy>, Status> {
+        let response = balance::keyspace(&self.client, request.into_inner()).await;
+        response.map(Response::new).map_err(refused)
+    }
+
+    async fn moves(
+        &self,
+        request: Request<pb::MovesRequest>,
+    ) -> Result<Response<Self::MovesStream>, Status> {
+        let response = balance::moves(&self.client, request.into_inner(), self.stop.clone()).await;
+        response.map(Response::new).map_err(refused)
+    }
+
+    async fn check_cluster(
+        &self,
+        request: Request<pb::CheckClusterRequest>,
+    ) -> Result<Response<pb::CheckClusterResponse>, Status> {
+        let pb::CheckClusterRequest { no_repair, shard, trust } = request.into_inner();
+        let mut check = self.client.check_cluster();
+        if no_repair {
+            check = check.no_repair();
+        }
+        if let Some(shard) = shard {
+            check = check.shard(ShardId(shard), trust.map(NodeId));
+        } else if trust.is_some() {
+            return Err(refused(Failure::new(Code::InvalidArgument, "trust needs a shard")));
+        }
+        let report = check.run().await.map_err(refused)?;
+        let findings = report.findings.into_iter().map(|it| pb::check_cluster_response::Finding {
+            outcome: it.outcome.name().to_owned(),
+            shard: it.shard.map(|id| id.0),
+            node: it.node.map(|id| id.0),
+            message: it.message,
+        });
+        let (shards, bytes, findings) = (report.shards, report.bytes, findings.collect());
+        Ok(Response::new(pb::CheckClusterResponse { shards, bytes, findings }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<pb::TransferLeaderRequest>,
+    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
+        let pb::TransferLeaderRequest { shard, to } = request.into_inner();
+        self.client.transfer_leader(ShardId(shard), NodeId(to)).await.map_err(refused)?;
+        Ok(Response::new(pb::TransferLeaderResponse {}))
+    }
+
+    async fn change_members(
+        &self,
+        request: Request<pb::ChangeMembersRequest>,
+    ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
+        use pb::change_members_request::Change;
+        let request = request.into_inner();
+        let mut change = self.client.change_members(NodeId(request.node)).wait(MEMBERS_WAIT);
+        if request.shard != 0 {
+            change = change.shard(ShardId(request.shard));
+        }
+        let changed = match Change::try_from(request.change) {
+            Ok(Change::AddLearner) => change.add(Role::Learner).await,
+            Ok(Change::AddWitness) => change.add(Role::Witness).await,
+            Ok(Change::Promote) => change.promote().await,
+            Ok(Change::Remove) => change.remove().await,
+            Err(_) => {
+                let text = format!("change {} of members is not known", request.change);
+                Err(Failure::new(Code::InvalidArgument, text))
+            }
+        };
+        let shards = changed.map_err(refused)?.into_iter().map(encode_shard).collect();
+        Ok(Response::new(pb::ChangeMembersResponse { shards }))
+    }
+}

@@ -1,0 +1,535 @@
+//! The gRPC service for keys, ranges and transactions. Any node accepts a call and routes it
+//! through the client library.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Revision, ShardId};
+use atoll_client::{
+    Bytes, Client, Guard, Keys, Keyspace, KeyspaceId, Previous, ReadOptions, Scan, SessionToken,
+    Token, TxnOutcome, TxnTicket, Watch, WatchBuilder,
+};
+use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::{Consistency, WatchEvents};
+use atoll_state_machine::{
+    Command, CommandId, DeleteOp, KeyEnd, Op, RangePage, Reply, TxnOp, TxnStep, stream_home,
+};
+use atoll_transport::call::{
+    check_steps, command_id, decode_delete, decode_leaderless, decode_put_op, decode_range,
+    decode_txn, encode_leaderless, encode_page, encode_reply, encode_watch_events, key_value,
+    range_end,
+};
+use atoll_transport::status::to_status;
+use atoll_transport::stub::v1::kv_server;
+use atoll_wire::v1 as pb;
+use pb::response::Body;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use super::expiry::{self, expires_at_ms};
+use super::old_clients::{OldClients, has_several_keys};
+use crate::rpc::access::Login;
+use crate::rpc::deadline::request_timeout;
+use crate::rpc::in_flight::InFlight;
+
+/// Buffered responses per streaming call.
+pub(super) const STREAM_QUEUE: usize = 4;
+/// Upper bound on a caller's timeout.
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Bounds of the part of a caller's timeout that is left for sending it an error.
+const RESPONSE_TIME_MIN: Duration = Duration::from_millis(40);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
+/// The trailer with the ticket of a transaction whose outcome is unknown.
+const TICKET_METADATA: &str = "atoll-ticket";
+/// Common clients accept 8 KiB of trailers, and the failure takes up to 5.
+const TICKET_BYTES_MAX: usize = 2560;
+/// Default number of keys per page.
+const PAGE_KEYS: u64 = 1000;
+
+/// `atoll.v1.Kv`.
+#[derive(Clone)]
+pub(crate) struct Kv {
+    pub(crate) client: Client,
+    pub(crate) old_clients: OldClients,
+    pub(crate) flight: InFlight,
+    pub(crate) stop: watch::Receiver<bool>,
+}
+
+pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+impl Kv {
+    fn keyspace<T>(&self, request: &Request<T>, name: &str) -> Keyspace {
+        keyspace_of(&self.client, request, name)
+    }
+
+    /// Builds the scan for a request that reads or counts its whole range.
+    async fn whole_scan(
+        &self,
+        keyspace: &Keyspace,
+        wire: &pb::RangeRequest,
+    ) -> Result<Scan, Status> {
+        let scan = scan_of(keyspace.clone(), wire.clone()).map_err(refused)?;
+        if wire.at_revision != 0 && wire.end.is_some() {
+            self.old_clients.on_single_shard_call(keyspace);
+        }
+        scan.check_revision().await.map_err(refused)?;
+        Ok(scan)
+    }
+}
+
+/// Opens a request's keyspace with the caller's timeout.
+pub(super) fn keyspace_of<T>(client: &Client, request: &Request<T>, name: &str) -> Keyspace {
+    let name = if name.is_empty() { "default" } else { name };
+    let keyspace = client.keyspace(name);
+    match time_to_serve(request) {
+        Some(timeout) => keyspace.with_timeout(timeout),
+        None => keyspace,
+    }
+}
+
+/// Less than the caller's timeout, so that it still learns whether its request took effect.
+pub(super) fn time_to_serve<T>(request: &Request<T>) -> Option<Duration> {
+    let timeout = request_timeout(request)?;
+    let reserved = (timeout / 10).clamp(RESPONSE_TIME_MIN, RESPONSE_TIME_MAX).min(timeout / 4);
+    Some((timeout - reserved).min(TIMEOUT_MAX))
+}
+
+/// Applies a request's guards, which identify their keyspaces by name or id.
+async fn guarded(mut keyspace: Keyspace, guards: Vec<pb::Guard>) -> Result<Keyspace, Status> {
+    for guard in guards {
+        let id = match (guard.keyspace_id, guard.keyspace.as_str()) {
+            (0, "") => keyspace.id().await.map_err(refused)?,
+            (id, "") => KeyspaceId(id),
+            (_, name) => keyspace.client().keyspace(name).id().await.map_err(refused)?,
+        };
+        if ![0, id.0].contains(&guard.keyspace_id) {
+            return Err(invalid("guard refused: keyspace and keyspace_id differ"));
+        }
+        let (lock, token) = (guard.lock, Token(guard.token));
+        keyspace = keyspace.guarded_by(Guard { keyspace: id, lock, token });
+    }
+    Ok(keyspace)
+}
+
+pub(super) fn refused(failure: Failure) -> Status {
+    let mut status = to_status(&failure);
+    let ticket = TxnTicket::of(&failure).map(|it| it.to_string());
+    if let Some(Ok(ticket)) = ticket.filter(|it| it.len() <= TICKET_BYTES_MAX).map(|it| it.parse())
+    {
+        status.metadata_mut().insert(TICKET_METADATA, ticket);
+    }
+    status
+}
+
+fn invalid(text: &str) -> Status {
+    refused(Failure::new(Code::InvalidArgument, text))
+}
+
+fn keys_of(start: Bytes, end: KeyEnd) -> Keys {
+    match end {
+        KeyEnd::Single => Keys::one(start),
+        KeyEnd::Until(end) => Keys::between(start, end),
+        KeyEnd::ToEnd => Keys::from(start),
+    }
+}
+
+/// Executes the command of a unary call. With an `id` it goes unchanged to the shard of `key`, so
+/// that the caller's retries are deduplicated; without one the client library assigns its own.
+pub(super) async fn execute(
+    keyspace: &Keyspace,
+    key: Bytes,
+    id: Option<CommandId>,
+    op: Op,
+) -> Result<Body, Status> {
+    let reply = match (id, op) {
+        (None, Op::Put(op)) => {
+            let done = keyspace.put_with(op).await;
+            done.map(|done| Reply::Put { revision: done.revision, previous: done.previous })
+        }
+        (None, Op::ExpiringPut(op, time)) => Box::pin(expiry::put(keyspace, op, time)).await,
+        (None, Op::Delete(op)) => delete(keyspace, op).await,
+        (None, Op::Txn(op)) => keyspace.transact(op).await.map(|done| Reply::Txn {
+            revision: done.revision,
+            succeeded: done.succeeded,
+            results: done.results,
+        }),
+        (None, Op::Lease(op)) => keyspace.lease_command(&key, op).await.map(Reply::Lease),
+        (None, Op::Lock(op)) => keyspace.lock_command(op).await.map(Reply::Lock),
+        (Some(_), Op::Put(_) | Op::ExpiringPut(..) | Op::Delete(_))
+            if keyspace.protocol().await.map_err(refused)?.is_hashed() =>
+        {
+            Err(unsupported(format!("keyspace {}", keyspace.name()), "command ids"))
+        }
+        (id, op) => keyspace.carry_out(&key, Command { id, op }).await,
+    };
+    reply.and_then(encode_reply).map_err(refused)
+}
+
+/// The error for a response of the wrong kind.
+pub(super) fn mismatch() -> Status {
+    refused(Failure::new(
+        Code::InvalidArgument,
+        "the request's id belongs to an earlier request of another kind",
+    ))
+}
+
+async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
+    let previous = if op.prev_kv { Previous::Return } else { Previous::Drop };
+    let done = match op.end {
+        KeyEnd::Single => keyspace.delete_with(op.key, previous).await?,
+        end => keyspace.delete_range(keys_of(op.key, end), previous).await?,
+    };
+    // Revisions of several shards are not comparable, so none is reported.
+    let revision = if let [(_, revision)] = done.revisions[..] { revision } else { Revision::ZERO };
+    Ok(Reply::Delete { revision, deleted: done.count, previous: done.previous })
+}
+
+/// The key by which a transaction is routed.
+fn first_key(op: &TxnOp) -> Option<Bytes> {
+    let step = |step: &TxnStep| match step {
+        TxnStep::Put(put) => Some(put.key.clone()),
+        TxnStep::Delete(delete) => Some(delete.key.clone()),
+        TxnStep::Range(query) => Some(query.start.clone()),
+        TxnStep::Stream(step) => Some(stream_home(step.stream())),
+        TxnStep::Txn(inner) => first_key(inner),
+    };
+    let compared = op.compares.first().map(|c| c.key.clone());
+    compared.or_else(|| op.then.iter().chain(&op.otherwise).find_map(step))
+}
+
+/// Builds the scan for a request. Its `limit` applies to the whole scan.
+fn scan_of(keyspace: Keyspace, request: pb::RangeRequest) -> Result<Scan, Failure> {
+    let with_expiry = request.with_expiry;
+    let (query, consistency) = decode_range(request)?;
+    let mut scan = keyspace.scan(keys_of(query.start, query.end)).page_keys(PAGE_KEYS);
+    if query.direction == atoll_client::Direction::Backward {
+        scan = scan.descending();
+    }
+    if let Some(limit) = query.limit {
+        scan = scan.limit(limit).page_keys(limit.min(PAGE_KEYS));
+    }
+    if let Some(bytes) = query.bytes_max {
+        scan = scan.page_bytes(bytes);
+    }
+    if with_expiry {
+        scan = scan.with_expiry();
+    }
+    if query.keys_only {
+        scan = scan.keys_only();
+    }
+    if let Consistency::Stale { max } = consistency {
+        scan = scan.stale(max);
+    }
+    if let Some(revision) = query.at {
+        scan = scan.at(revision);
+    }
+    Ok(scan)
+}
+
+/// The first page of a scan, with the count of the whole range. The page's shard is counted at the
+/// page's revision.
+async fn counted_page(
+    keyspace: Keyspace,
+    scan: &mut Scan,
+    request: pb::RangeRequest,
+) -> Result<Option<pb::RangeResponse>, Failure> {
+    let is_descending = request.descending;
+    let counting = scan_of(keyspace, request)?;
+    let Some(first) = page(scan, is_descending).await? else { return Ok(None) };
+    let count = counting.at_revision_of(scan).count().await?;
+    Ok(Some(pb::RangeResponse { count, ..first }))
+}
+
+/// The next page of a scan; `None` after the last.
+async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeResponse>, Failure> {
+    let Some(page) = scan.next_page().await? else { return Ok(None) };
+    let rest = scan.remaining();
+    let more = if is_descending { rest.and_then(Keys::end) } else { rest.map(Keys::start) };
+    let whole = RangePage {
+        more: more.cloned(),
+        count: page.kvs.len() as u64,
+        kvs: page.kvs,
+        revision: page.revision,
+        ..RangePage::default()
+    };
+    let mut wire = encode_page(whole, page.staleness, page.shard);
+    wire.kvs.iter_mut().for_each(|kv| kv.expires_at_ms = expires_at_ms(scan.expires_at(&kv.key)));
+    Ok(Some(wire))
+}
+
+#[tonic::async_trait]
+impl kv_server::Kv for Kv {
+    type ScanStream = Answers<pb::RangeResponse>;
+    type WatchStream = Answers<pb::WatchResponse>;
+
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let mut put = request.into_inner();
+        let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
+        let id = put.id.take().map(command_id);
+        let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
+        match execute(&keyspace, key, id, op).await? {
+            Body::Put(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn get(
+        &self,
+        request: Request<pb::GetRequest>,
+    ) -> Result<Response<pb::GetResponse>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let get = request.into_inner();
+        let as_range = pb::RangeRequest {
+            consistency: get.consistency,
+            max_staleness_ms: get.max_staleness_ms,
+            at_revision: get.at_revision,
+            ..Default::default()
+        };
+        let (query, consistency) = decode_range(as_range).map_err(refused)?;
+        let options = ReadOptions { consistency, at: query.at };
+        let (read, time) = match get.with_expiry {
+            true => Box::pin(keyspace.get_with_expiry(get.key, options)).await.map_err(refused)?,
+            false => (keyspace.get_with(get.key, options).await.map_err(refused)?, None),
+        };
+        let expires_at_ms = expires_at_ms(time);
+        Ok(Response::new(pb::GetResponse {
+            kv: read.kv.map(|kv| pb::KeyValue { expires_at_ms, ..key_value(kv) }),
+            revision: read.revision.0,
+            staleness_ms: u64::try_from(read.staleness.as_millis()).unwrap_or(u64::MAX),
+        }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::DeleteRequest>,
+    ) -> Result<Response<pb::DeleteResponse>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let mut wire = request.into_inner();
+        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
+        let id = wire.id.take().map(command_id);
+        let op = decode_delete(wire);
+        if id.is_some() && op.end != KeyEnd::Single {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        match execute(&keyspace, op.key.clone(), id, Op::Delete(op)).await? {
+            Body::Delete(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn range(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let (count_only, is_descending) = (wire.count_only, wire.descending);
+        let mut scan = match count_only || wire.count_total {
+            true => self.whole_scan(&keyspace, &wire).await?,
+            false => scan_of(keyspace.clone(), wire.clone()).map_err(refused)?,
+        };
+        if count_only {
+            let count = scan.count().await.map_err(refused)?;
+            return Ok(Response::new(pb::RangeResponse { count, ..Default::default() }));
+        }
+        let page = match wire.count_total {
+            true => counted_page(keyspace, &mut scan, wire).await,
+            false => page(&mut scan, is_descending).await,
+        };
+        Ok(Response::new(page.map_err(refused)?.unwrap_or_default()))
+    }
+
+    async fn scan(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::ScanStream>, Status> {
+        if request.get_ref().count_only {
+            let count = self.range(request).await?.into_inner();
+            return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
+        }
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let is_descending = wire.descending;
+        let mut scan = self.whole_scan(&keyspace, &wire).await?;
+        let mut first = match wire.count_total {
+            true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
+            false => None,
+        };
+        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+        let flight_guard = self.flight.begin();
+        tokio::spawn(async move {
+            let _flight_guard = flight_guard;
+            loop {
+                let next = match first.take() {
+                    Some(first) => Ok(Some(first)),
+                    None => page(&mut scan, is_descending).await,
+                };
+                let next = match next {
+                    Ok(Some(page)) => Ok(page),
+                    Ok(None) => return,
+                    Err(failure) => Err(refused(failure)),
+                };
+                let is_over = next.is_err();
+                if sender.send(next).await.is_err() || is_over {
+                    return;
+                }
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+    }
+
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace).on_behalf_of(&user);
+        let mut wire = request.into_inner();
+        let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
+        let id = wire.id.take().map(command_id);
+        check_steps(&wire, keyspace.name()).map_err(refused)?;
+        let op = decode_txn(wire).map_err(refused)?;
+        if id.is_some() && has_several_keys(&op) {
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        // A transaction without keys has no shard that could record its id.
+        let (key, id) = first_key(&op).map(|key| (key, id)).unwrap_or_default();
+        match execute(&keyspace, key, id, Op::Txn(op)).await? {
+            Body::Txn(done) => Ok(Response::new(done)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn leaderless(
+        &self,
+        request: Request<pb::LeaderlessRequest>,
+    ) -> Result<Response<pb::LeaderlessResponse>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let mut wire = request.into_inner();
+        let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
+        let request = decode_leaderless(wire).map_err(refused)?;
+        let keyspace = keyspace.copies(request.copies).resume_session(token);
+        let response = encode_leaderless(keyspace.execute(request.op).await.map_err(refused)?);
+        let token = keyspace.session_token().encode();
+        Ok(Response::new(pb::LeaderlessResponse { token, ..response }))
+    }
+
+    async fn txn_outcome(
+        &self,
+        request: Request<pb::TxnOutcomeRequest>,
+    ) -> Result<Response<pb::TxnOutcomeResponse>, Status> {
+        let keyspace = self.keyspace(&request, "");
+        let ticket = request.into_inner().ticket.parse().map_err(refused)?;
+        let outcome = keyspace.client().txn_outcome(&ticket).await.map_err(refused)?;
+        Ok(Response::new(pb::TxnOutcomeResponse {
+            applied: outcome != TxnOutcome::Aborted,
+            succeeded: outcome == TxnOutcome::Applied { succeeded: true },
+        }))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<pb::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
+            // After a split, one revision can't resume a watch of both halves.
+            self.old_clients.on_single_shard_call(&keyspace);
+        }
+        let from = request.get_ref().from_revision;
+        if from != 0 && !request.get_ref().resume_after.is_empty() {
+            return Err(invalid("watch refused: it has both from_revision and resume_after"));
+        }
+        let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
+        // Only revision 1 means the same in every shard.
+        if let (2.., shards @ 2..) = (from, watch.from().len()) {
+            return Err(invalid(&format!(
+                "from_revision {from} belongs to one shard, but the keys span {shards} shards: use \
+                 resume_after, or 1 for all history"
+            )));
+        }
+        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+        tokio::spawn(forward_watch(watch, sender, self.stop.clone()));
+        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+    }
+}
+
+fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
+    let end = range_end(&wire.start, wire.end);
+    let mut watch = keyspace.watch(keys_of(wire.start, end));
+    if wire.from_revision != 0 {
+        watch = watch.from(Revision(wire.from_revision));
+    }
+    if !wire.resume_after.is_empty() {
+        let next =
+            |it: &pb::ShardRevision| (ShardId(it.shard), Revision(it.revision.saturating_add(1)));
+        watch = watch.resume(wire.resume_after.iter().map(next).collect());
+    }
+    if wire.prev_kv {
+        watch = watch.with_previous();
+    }
+    if wire.keys_only {
+        watch = watch.keys_only();
+    }
+    if wire.no_puts {
+        watch = watch.no_puts();
+    }
+    if wire.no_deletes {
+        watch = watch.no_deletes();
+    }
+    if wire.progress {
+        watch = watch.with_progress();
+    }
+    watch
+}
+
+/// Sends a watch's start revision for each shard, then its events.
+async fn forward_watch(
+    mut watch: Watch,
+    sender: mpsc::Sender<Result<pb::WatchResponse, Status>>,
+    stop: watch::Receiver<bool>,
+) {
+    let stopped = crate::rpc::deadline::stopped(stop);
+    tokio::pin!(stopped);
+    for (shard, from) in watch.from().clone() {
+        let started = pb::WatchResponse {
+            started: true,
+            shard: shard.0,
+            through_revision: from.prev().0,
+            ..Default::default()
+        };
+        if sender.send(Ok(started)).await.is_err() {
+            return;
+        }
+    }
+    loop {
+        let next = tokio::select! {
+            next = watch.next() => next,
+            () = sender.closed() => return,
+            () = &mut stopped => {
+                let text = "watch ended: this node is stopping, resume it at another one";
+                let _ = sender.send(Err(refused(Failure::new(Code::ShuttingDown, text)))).await;
+                return;
+            }
+        };
+        let answer = match next {
+            None => return,
+            Some(Err(failure)) => Err(refused(failure)),
+            Some(Ok(changes)) => {
+                let ShardId(shard) = changes.shard;
+                let events = WatchEvents { events: changes.events, through: changes.through };
+                Ok(pb::WatchResponse { shard, ..encode_watch_events(events) })
+            }
+        };
+        let is_over = answer.is_err();
+        if sender.send(answer).await.is_err() || is_over {
+            return;
+        }
+    }
+}

@@ -1,0 +1,594 @@
+//! The client library's session: a bidirectional stream of request and response batches.
+//!
+//! A frame's requests are split by lane, with one push per lane. All queued responses are sent in
+//! one frame when the connection can write. Requests beyond `requests_in_flight_max` are rejected
+//! individually as overloaded.
+//!
+//! A client starts by reading the catalog. A node without a replica of shard 1 forwards that read
+//! to the leader, so any node can be a client's only endpoint.
+//!
+//! A session ends when the client disconnects, or, after the client closed its side or the node
+//! stops, when its calls in flight are answered. Its watches end with it.
+
+mod deferred;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use atoll_base::{Code, Epoch, Failure, Happened, ShardId};
+use atoll_client::Client;
+use atoll_cluster::{
+    CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse,
+};
+use atoll_state_machine::{
+    Event, EventKind, IntentReply, KeyValue, LockReply, Message, Record, Reply, StreamReply,
+    TxnResult,
+};
+use atoll_transport::call::{decode_call, encode_answer};
+use atoll_transport::limits::{FOLLOWS_SPLITS, MESSAGE_BYTES_MAX};
+use atoll_transport::status::to_status;
+use atoll_transport::stub::v1::session_server;
+use atoll_wire::v1::{Call, ClientFrame, ServerFrame};
+use prost::Message as _;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::Stream;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::deferred::Deferred;
+use super::old_clients::OldClients;
+use crate::driver::{Batch, NodeContext, Pool, Reservation, observe};
+use crate::rpc::access::grpc::login_of;
+use crate::rpc::access::{Login, SessionAccess, Verdict};
+use crate::rpc::in_flight::{InFlight, InFlightGuard};
+
+/// Limit on response batches per frame.
+const GATHER_MAX: usize = 256;
+/// Smaller requests are limited by their number alone.
+const BUDGETED_BYTES_MIN: usize = 1 << 10;
+/// How long calls in flight may take after the caller's rights have changed.
+const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
+
+/// Opens sessions.
+#[derive(Clone)]
+pub(crate) struct Sessions {
+    pub(crate) ctx: Arc<NodeContext>,
+    /// Forwards requests to other nodes.
+    pub(crate) client: Client,
+    pub(crate) old_clients: OldClients,
+    pub(crate) requests_in_flight_max: usize,
+    pub(crate) message_bytes_max: usize,
+    pub(crate) flight: InFlight,
+    pub(crate) stop: watch::Receiver<bool>,
+}
+
+/// What the two directions of a session share.
+struct Session {
+    ctx: Arc<NodeContext>,
+    client: Client,
+    /// Set if the client is a library of format 1.
+    old_client: Option<OldClients>,
+    origin: CallerId,
+    in_flight: AtomicUsize,
+    in_flight_max: usize,
+    /// No more calls will come.
+    is_closing: AtomicBool,
+    long: Mutex<LongCalls>,
+    /// By the ids of calls in flight.
+    reservations: Mutex<BTreeMap<u64, Reservation>>,
+}
+
+/// A session's blocking and streaming calls.
+#[derive(Default)]
+struct LongCalls {
+    watches: BTreeMap<u64, Watched>,
+    /// Maps each cancel request in flight to its watch.
+    cancels: BTreeMap<u64, u64>,
+    /// Calls that may wait for a lock or for messages. They have a separate limit, so that they
+    /// cannot block other calls, and a closing session does not wait for them.
+    waits: BTreeSet<u64>,
+}
+
+/// A watch or observation. Its call is in flight until it is established; later events do not count
+/// as responses.
+#[derive(Clone, Copy)]
+struct Watched {
+    shard: ShardId,
+    is_established: bool,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.ctx.detach(self.origin);
+    }
+}
+
+#[tonic::async_trait]
+impl session_server::Session for Sessions {
+    type OpenStream = ServerFrames;
+
+    async fn open(
+        &self,
+        request: Request<Streaming<ClientFrame>>,
+    ) -> Result<Response<ServerFrames>, Status> {
+        if self.ctx.is_stopping() {
+            let text = format!("session refused: node {} is stopping", self.ctx.node);
+            return Err(to_status(&Failure::new(Code::ShuttingDown, text)));
+        }
+        let attached = self.ctx.attach();
+        let is_old = !request.metadata().contains_key(FOLLOWS_SPLITS);
+        let session = Arc::new(Session {
+            old_client: is_old.then(|| self.old_clients.clone()),
+            ctx: self.ctx.clone(),
+            client: self.client.clone(),
+            origin: attached.origin,
+            in_flight: AtomicUsize::new(0),
+            in_flight_max: self.requests_in_flight_max,
+            is_closing: AtomicBool::new(false),
+            long: Mutex::default(),
+            reservations: Mutex::default(),
+        });
+        let (login, frames) = (login_of(&request)?, request.into_inner());
+        tokio::spawn(read_requests(
+            session.clone(),
+            login,
+            frames,
+            attached.sender,
+            self.stop.clone(),
+        ));
+        let mut opened = Response::new(ServerFrames {
+            session,
+            _flight_guard: self.flight.begin(),
+            answers: attached.answers,
+            batches: Vec::new(),
+            waiting: VecDeque::new(),
+            frame_bytes_max: self.message_bytes_max - self.message_bytes_max / 8,
+        });
+        opened
+            .metadata_mut()
+            .insert(MESSAGE_BYTES_MAX, MetadataValue::from(self.message_bytes_max));
+        Ok(opened)
+    }
+}
+
+/// Reads requests until the client closes its side or the node ends the session.
+async fn read_requests(
+    session: Arc<Session>,
+    login: Login,
+    mut frames: Streaming<ClientFrame>,
+    refusals: mpsc::Sender<Batch>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut user_changes = login.changes();
+    let mut access = SessionAccess::new(login);
+    let mut deferred = Deferred::new(session.clone(), refusals.clone());
+    loop {
+        let frame = tokio::select! {
+            Ok(()) = user_changes.changed() => Ok(Some(ClientFrame::default())),
+            frame = frames.message() => frame,
+            _ = stop.wait_for(|stop| *stop) => break,
+            () = refusals.closed() => return,
+        };
+        let Ok(Some(frame)) = frame else { break };
+        if !access.refresh() {
+            let (ctx, origin) = (Arc::downgrade(&session.ctx), session.origin);
+            tokio::spawn(async move {
+                tokio::time::sleep(RIGHTS_CHANGE_GRACE).await;
+                ctx.upgrade().inspect(|ctx| ctx.detach(origin));
+            });
+            break;
+        }
+        let calls = frame.calls.into_iter().map(|call| {
+            let bytes = call.len();
+            Call::decode(call).map(|call| (call, bytes))
+        });
+        let Ok(calls) = calls.collect::<Result<Vec<_>, _>>() else { break };
+        let Taken { refused, to_defer } = session.take(calls, &access);
+        for (request, verdict) in to_defer {
+            deferred.start(&access, request, verdict);
+        }
+        if !refused.is_empty() && refusals.send(Batch::now(refused)).await.is_err() {
+            return;
+        }
+    }
+    session.is_closing.store(true, Ordering::SeqCst);
+    if session.in_flight.load(Ordering::SeqCst) == 0 {
+        // No further response will close the response stream, so close it here.
+        session.ctx.detach(session.origin);
+    }
+}
+
+/// Forwards a request to the leader of the catalog, or to all copies of a lease.
+async fn forward(session: Arc<Session>, request: ShardRequest, answers: mpsc::Sender<Batch>) {
+    let ShardRequest { origin, id, shard, deadline, .. } = request;
+    if let Some(old) = session.old_client.as_ref().filter(|_| shard != ShardId::SYSTEM) {
+        let body = old.visit_copies(request).await;
+        return drop(answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await);
+    }
+    let left = deadline.since(session.ctx.now());
+    let asked = tokio::time::timeout(left, session.client.ask_leader(shard, request.body)).await;
+    let body = asked.unwrap_or_else(|_| {
+        let text = format!("shard {shard} did not respond to a forwarded request in time");
+        Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
+    });
+    // Fails only if the session has ended.
+    let _ = answers.send(Batch::now(vec![ShardResponse { origin, id, body }])).await;
+}
+
+/// The requests of a frame that were not submitted to a lane.
+struct Taken {
+    refused: Vec<ShardResponse>,
+    to_defer: Vec<(ShardRequest, Verdict)>,
+}
+
+impl Session {
+    /// Submits a frame's requests to their lanes. Returns those that are rejected, must be
+    /// forwarded, or need a lease check.
+    fn take(&self, calls: Vec<(Call, usize)>, access: &SessionAccess) -> Taken {
+        let mut refused = Vec::new();
+        let mut to_defer = Vec::new();
+        let refuse = |id, failure| ShardResponse { origin: self.origin, id, body: Err(failure) };
+        let now = self.ctx.now();
+        let mut requests = Vec::with_capacity(calls.len());
+        for (call, bytes) in calls {
+            let id = call.id;
+            let admitted = decode_call(call, self.origin, now).and_then(|mut request| {
+                let verdict = access.check(&mut request)?;
+                if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
+                    let reservation = self.ctx.request_budget.reserve(Pool::Sessions, bytes)?;
+                    self.reservations().insert(id, reservation);
+                }
+                self.admit(&request)?;
+                self.old_client.iter().for_each(|old| old.on_request(&request));
+                Ok((request, verdict))
+            });
+            match admitted {
+                Ok((request, Verdict::Allowed)) if !self.must_forward(&request) => {
+                    requests.push(request)
+                }
+                Ok(deferred) => to_defer.push(deferred),
+                Err(failure) => {
+                    // Sending the rejection decrements the count, like any response.
+                    self.in_flight.fetch_add(1, Ordering::SeqCst);
+                    refused.push(refuse(id, failure));
+                }
+            }
+        }
+        if requests.is_empty() {
+            return Taken { refused, to_defer };
+        }
+        let ids: Vec<u64> = requests.iter().map(|r| r.id).collect();
+        if let Err(failure) = self.ctx.submit(requests) {
+            refused.extend(ids.into_iter().map(|id| refuse(id, failure.clone())));
+        }
+        Taken { refused, to_defer }
+    }
+
+    /// A catalog read on a node without its replica, or an old client's request for a lease.
+    fn must_forward(&self, request: &ShardRequest) -> bool {
+        request.shard == ShardId::SYSTEM
+            && matches!(
+                request.body,
+                RequestBody::Range { .. }
+                    | RequestBody::ExpiringRange { .. }
+                    | RequestBody::Get { .. }
+            )
+            && !self.ctx.catalog.is_member()
+            || self.old_client.as_ref().is_some_and(|old| old.may_have_copies(request))
+    }
+
+    /// Counts a request against its limit, or rejects it.
+    fn admit(&self, request: &ShardRequest) -> Result<(), Failure> {
+        let id = request.id;
+        if request.body.may_wait() {
+            let mut long = self.long();
+            if long.waits.len() >= self.in_flight_max {
+                return Err(self.too_many("calls waiting for locks and messages"));
+            }
+            long.waits.insert(id);
+            return Ok(());
+        }
+        if self.in_flight.load(Ordering::SeqCst) >= self.in_flight_max {
+            return Err(self.too_many("calls in flight"));
+        }
+        self.in_flight.fetch_add(1, Ordering::SeqCst);
+        if request.body.keeps_coming() {
+            let watched = Watched { shard: request.shard, is_established: false };
+            self.long().watches.insert(id, watched);
+        }
+        if let RequestBody::CancelWatch { watch } = request.body {
+            self.long().cancels.insert(id, watch);
+        }
+        Ok(())
+    }
+
+    fn reservations(&self) -> MutexGuard<'_, BTreeMap<u64, Reservation>> {
+        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn long(&self) -> MutexGuard<'_, LongCalls> {
+        self.long.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays
+    /// only its own watch. Returns whether the response completes a call in flight.
+    fn on_response(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
+        match &answer.body {
+            Ok(ResponseBody::Watch(_)) => {
+                let watched = self.long().watches.get(&answer.id).copied();
+                credits.extend(watched.map(|w| self.credit(w.shard, answer.id)));
+                false
+            }
+            Ok(ResponseBody::WatchStarted { .. }) => {
+                if let Some(watched) = self.long().watches.get_mut(&answer.id) {
+                    watched.is_established = true;
+                }
+                true
+            }
+            // The first event also establishes the observation.
+            Ok(ResponseBody::Observed(_)) => {
+                let mut long = self.long();
+                let Some(watched) = long.watches.get_mut(&answer.id) else { return false };
+                credits.push(self.credit(watched.shard, answer.id));
+                !std::mem::replace(&mut watched.is_established, true)
+            }
+            // Removed only now: the watch may send a final error before the cancel reaches it.
+            Ok(ResponseBody::WatchCancelled) => {
+                let mut long = self.long();
+                if let Some(watch) = long.cancels.remove(&answer.id) {
+                    long.watches.remove(&watch);
+                }
+                true
+            }
+            Ok(ResponseBody::Command(Reply::Lock(_)) | ResponseBody::Stream(_)) => {
+                !self.long().waits.remove(&answer.id)
+            }
+            Ok(ResponseBody::WatchCompacted { .. }) | Err(_) => {
+                let mut long = self.long();
+                long.cancels.remove(&answer.id);
+                let waited = long.waits.remove(&answer.id);
+                !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.is_established)
+            }
+            Ok(_) => true,
+        }
+    }
+
+    fn credit(&self, shard: ShardId, watch: u64) -> ShardRequest {
+        ShardRequest {
+            origin: self.origin,
+            id: watch,
+            shard,
+            epoch: Epoch::ZERO,
+            deadline: self.ctx.now(),
+            body: RequestBody::WatchCredit { watch },
+        }
+    }
+
+    fn too_many(&self, what: &str) -> Failure {
+        let limit = self.in_flight_max;
+        let text = format!(
+            "call refused: the session has {limit} {what}, the limit requests_in_flight_max"
+        );
+        Failure::new(Code::Overloaded, text)
+    }
+}
+
+/// The response stream of a session.
+pub(crate) struct ServerFrames {
+    session: Arc<Session>,
+    _flight_guard: InFlightGuard,
+    answers: mpsc::Receiver<Batch>,
+    batches: Vec<Batch>,
+    /// Responses that did not fit into the previous frame.
+    waiting: VecDeque<ShardResponse>,
+    frame_bytes_max: usize,
+}
+
+impl Stream for ServerFrames {
+    type Item = Result<ServerFrame, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = &mut *self;
+        if this.waiting.is_empty() {
+            let is_closing = this.session.is_closing.load(Ordering::SeqCst);
+            if is_closing && this.session.in_flight.load(Ordering::SeqCst) == 0 {
+                return Poll::Ready(None);
+            }
+            let got = ready!(this.answers.poll_recv_many(cx, &mut this.batches, GATHER_MAX));
+            if got == 0 {
+                return Poll::Ready(None);
+            }
+            // The first one has waited longest.
+            if let Some(first) = this.batches.first() {
+                observe(&this.session.ctx.metrics.reply, first.left_at.elapsed());
+            }
+            this.waiting.extend(this.batches.drain(..).flat_map(|batch| batch.answers));
+            let mut reservations = this.session.reservations();
+            for answer in &this.waiting {
+                reservations.remove(&answer.id);
+            }
+        }
+        Poll::Ready(Some(Ok(this.next_frame())))
+    }
+}
+
+impl ServerFrames {
+    /// Builds a frame from as many queued responses as fit.
+    fn next_frame(&mut self) -> ServerFrame {
+        let mut answers = Vec::with_capacity(self.waiting.len());
+        let (mut bytes, mut done) = (0, 0);
+        let mut credits = Vec::new();
+        while let Some(answer) = self.waiting.front() {
+            let size = response_bytes(answer);
+            if bytes + size > self.frame_bytes_max && !answers.is_empty() {
+                break;
+            }
+            let Some(mut answer) = self.waiting.pop_front() else { break };
+            if size > self.frame_bytes_max {
+                answer.body = Err(self.too_large(&answer, size));
+            }
+            bytes += size;
+            done += usize::from(self.session.on_response(&answer, &mut credits));
+            answers.push(encode_answer(answer));
+        }
+        self.session.in_flight.fetch_sub(done, Ordering::SeqCst);
+        if !credits.is_empty() {
+            self.session.ctx.credit(credits);
+        }
+        ServerFrame { answers }
+    }
+
+    fn too_large(&self, answer: &ShardResponse, size: usize) -> Failure {
+        let happened = match answer.body {
+            Ok(ResponseBody::Command(_)) => Happened::Yes,
+            _ => Happened::No,
+        };
+        let limit = self.frame_bytes_max;
+        let text = format!("the response has {size} bytes, limit {limit} (message_bytes_max)");
+        Failure::new(Code::TooLarge, text).with_happened(happened)
+    }
+}
+
+/// A slight overestimate of the response's encoded size.
+fn response_bytes(answer: &ShardResponse) -> usize {
+    let one = |kv: &KeyValue| kv.key.len() + kv.value.len() + 64;
+    let some = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, one);
+    let many = |kvs: &[KeyValue]| kvs.iter().map(one).sum::<usize>();
+    64 + match &answer.body {
+        Ok(ResponseBody::Command(reply)) => match reply {
+            Reply::Put { previous, .. } => some(previous),
+            Reply::Delete { previous, .. } => many(previous),
+            Reply::Txn { results, .. }
+            | Reply::Intent(
+                IntentReply::Prepared { results, .. } | IntentReply::Committed { results, .. },
+            ) => results.iter().map(result_bytes).sum(),
+            Reply::Intent(IntentReply::Outcome(Some(intents))) => {
+                intents.iter().map(|part| part.key.len() + 16).sum()
+            }
+            Reply::Compact { .. }
+            | Reply::SessionsExpired { .. }
+            | Reply::Reshaped { .. }
+            | Reply::Failed(_) => 256,
+            Reply::Lock(LockReply::Busy(busy)) => 256 + busy.holders.len() * 64,
+            Reply::Lease(_) | Reply::Lock(_) | Reply::Intent(_) => 256,
+            Reply::Stream(StreamReply::Published(all)) => 64 + all.len() * 32,
+            Reply::Stream(_) => 64,
+        },
+        Ok(ResponseBody::KeptAlive(kept)) => kept.len() * 24,
+        Ok(ResponseBody::LeaseCopies(copies)) => copies.1.response_bytes(&copies.0),
+        Ok(ResponseBody::Leases(leases)) => leases.len() * 10,
+        Ok(ResponseBody::Lease(status)) => {
+            status.keys.iter().map(|key| key.len() + 16).sum::<usize>() + 64
+        }
+        Ok(ResponseBody::Lock(Some(info))) => {
+            let value = info.leadership.as_ref().map_or(0, |leader| leader.value.len());
+            256 + value + info.busy.holders.len() * 64
+        }
+        Ok(ResponseBody::Locks(locks)) => locks.iter().map(|lock| lock.name.len() + 2560).sum(),
+        Ok(ResponseBody::Observed(Some(leader))) => leader.value.len() + 128,
+
+        Ok(ResponseBody::Get { kv, .. }) => some(kv),
+        Ok(ResponseBody::Range { page, .. } | ResponseBody::ExpiringRange { page, .. }) => {
+            many(&page.kvs) + 1024
+        }
+        Ok(ResponseBody::Leaderless(response)) => response.result.cost(),
+        Ok(ResponseBody::Watch(batch)) => batch.events.iter().map(event_bytes).sum(),
+        Ok(ResponseBody::Stream(answer)) => stream_bytes(answer),
+        Ok(_) => 1024,
+        Err(failure) => failure.message.len() + 64,
+    }
+}
+
+fn stream_bytes(answer: &StreamQueryResponse) -> usize {
+    let message = |message: &Message| {
+        let headers = message.headers.iter().map(|(name, value)| name.len() + value.len() + 32);
+        let parts = message.subject.len() + message.key.len() + message.body.len();
+        96 + parts + headers.sum::<usize>()
+    };
+    1024 + match answer {
+        StreamQueryResponse::Messages { page, .. } => page.messages.iter().map(message).sum(),
+        StreamQueryResponse::Deliveries(all) => {
+            all.iter().map(|one| message(&one.message) + 32).sum()
+        }
+        StreamQueryResponse::Info(status) => {
+            let consumers = status.info.consumers.iter();
+            consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
+        }
+        StreamQueryResponse::Names(names) => {
+            names.iter().map(|name| name.len() + 16).sum::<usize>()
+        }
+    }
+}
+
+fn result_bytes(result: &TxnResult) -> usize {
+    let one = |kv: &KeyValue| kv.key.len() + kv.value.len() + 64;
+    32 + match result {
+        TxnResult::Put { previous } => previous.as_ref().map_or(0, one),
+        TxnResult::Delete { previous, .. } => previous.iter().map(one).sum(),
+        TxnResult::Range(page) => page.kvs.iter().map(one).sum::<usize>() + 1024,
+        TxnResult::Stream(_) => 64,
+        TxnResult::Txn { results, .. } => results.iter().map(result_bytes).sum(),
+    }
+}
+
+/// A tighter estimate, since a revision may have very many small events that must fit in one
+/// message.
+fn event_bytes(event: &Event) -> usize {
+    const FRAME: usize = 16;
+    let number = |n: u64| 1 + (64 - (n | 1).leading_zeros() as usize).div_ceil(7);
+    let pair = |record: &Record| {
+        let Record { mod_revision, create_revision, version, lease, value } = record;
+        let lease = lease.unwrap_or_default().0;
+        let numbers = [mod_revision.0, create_revision.0, *version, lease].map(number);
+        FRAME + event.key.len() + value.len() + numbers.iter().sum::<usize>()
+    };
+    let now = match &event.kind {
+        EventKind::Put(record) => pair(record),
+        EventKind::Delete => FRAME + event.key.len() + number(event.revision.0),
+    };
+    8 + now + event.previous.as_ref().map_or(0, pair)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_base::{LeaseId, Revision};
+    use atoll_cluster::WatchEvents;
+    use bytes::Bytes;
+    use prost::Message as _;
+
+    use super::*;
+
+    fn watch_response(event: Event) -> ShardResponse {
+        let through = event.revision;
+        let events = vec![event; 1000];
+        let body = Ok(ResponseBody::Watch(WatchEvents { events, through }));
+        ShardResponse { origin: CallerId(1), id: 7, body }
+    }
+
+    #[test]
+    fn event_size_estimate_is_a_close_bound() {
+        for (length, number) in [(1, 1), (10, 100_000), (300, u64::MAX >> 1), (70_000, 1 << 40)] {
+            let revision = Revision(number);
+            let record = Record {
+                mod_revision: revision,
+                create_revision: revision,
+                version: number,
+                lease: Some(LeaseId(number)),
+                value: vec![7; length].into(),
+            };
+            let key = Bytes::from(vec![b'k'; length.min(16 << 10)]);
+            for kind in [EventKind::Delete, EventKind::Put(record.clone())] {
+                let previous = Some(record.clone());
+                let answer = watch_response(Event { revision, key: key.clone(), kind, previous });
+                let (weight, bytes) =
+                    (response_bytes(&answer), encode_answer(answer).encoded_len());
+                assert!(bytes <= weight, "{weight} for {bytes}");
+                assert!(weight <= bytes * 3 + 64, "{weight} for {bytes}");
+            }
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! The gRPC service for streams. Any node forwards requests to the shard's leader, and keeps a
+//! worker's lease alive for the duration of its call.
+
+mod deliveries;
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened};
+use atoll_client::{Client, Consumer, Delivery, Keyspace, MessageReader};
+use atoll_cluster::ReadFrom;
+use atoll_transport::call::{
+    decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
+    encode_published, encode_stream_info,
+};
+use atoll_transport::status::to_status;
+use atoll_transport::stub::v1::streams_server;
+use atoll_wire::v1 as pb;
+use pb::stream_consume_request::Request as IncomingCall;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use self::deliveries::Deliveries;
+use super::kv::keyspace_of;
+use crate::rpc::access::grpc::login_of;
+
+/// Buffered responses per call.
+const STREAM_QUEUE: usize = 4;
+/// Default limit on a worker's unacknowledged messages.
+const PREFETCH: u64 = 16;
+
+/// `atoll.v1.Streams`.
+#[derive(Clone)]
+pub(crate) struct Streams {
+    pub(crate) client: Client,
+    pub(crate) stop: watch::Receiver<bool>,
+}
+
+type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+fn refused(failure: Failure) -> Status {
+    to_status(&failure)
+}
+
+fn stopping() -> Status {
+    let text = "this node is stopping, retry on another one";
+    refused(Failure::new(Code::ShuttingDown, text).with_happened(Happened::No))
+}
+
+#[tonic::async_trait]
+impl streams_server::Streams for Streams {
+    type ReadStream = Answers<pb::StreamReadResponse>;
+    type ConsumeStream = Answers<pb::StreamConsumeResponse>;
+
+    async fn create(
+        &self,
+        request: Request<pb::StreamCreateRequest>,
+    ) -> Result<Response<pb::StreamCreateResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let options = decode_stream_options(wire.options);
+        let stream = keyspace.stream(wire.stream);
+        stream.create_with_subjects(options, &wire.subjects).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamCreateResponse {}))
+    }
+
+    async fn update(
+        &self,
+        request: Request<pb::StreamUpdateRequest>,
+    ) -> Result<Response<pb::StreamUpdateResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let update = decode_stream_update(request.get_ref());
+        keyspace.stream(request.into_inner().stream).update(update).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamUpdateResponse {}))
+    }
+
+    async fn redrive(
+        &self,
+        request: Request<pb::StreamRedriveRequest>,
+    ) -> Result<Response<pb::StreamRedriveResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let limit = (wire.limit > 0).then_some(wire.limit);
+        let messages = keyspace.stream(wire.stream).redrive(limit).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamRedriveResponse { messages }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::StreamDeleteRequest>,
+    ) -> Result<Response<pb::StreamDeleteResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        keyspace.stream(request.into_inner().stream).delete().await.map_err(refused)?;
+        Ok(Response::new(pb::StreamDeleteResponse {}))
+    }
+
+    async fn publish(
+        &self,
+        request: Request<pb::StreamPublishRequest>,
+    ) -> Result<Response<pb::StreamPublishResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let messages = decode_new_messages(wire.messages);
+        let appended = keyspace.stream(wire.stream).publish_all(messages).await;
+        Ok(Response::new(encode_published(appended.map_err(refused)?)))
+    }
+
+    async fn read(
+        &self,
+        request: Request<pb::StreamReadRequest>,
+    ) -> Result<Response<Self::ReadStream>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let query = decode_read(request.into_inner());
+        let read = keyspace.stream(query.stream).read();
+        let read = match query.from {
+            ReadFrom::Offset(offset) => read.from(offset),
+            ReadFrom::Age(ms) => read.since(Duration::from_millis(ms)),
+            ReadFrom::Time(ms) => {
+                read.since_time(std::time::UNIX_EPOCH + Duration::from_millis(ms))
+            }
+            ReadFrom::End => read.from_end(),
+        };
+        let read = if query.waits { read.follow() } else { read };
+        let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
+        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+        tokio::spawn(send_messages(read.start(), query.limit, sender, self.stop.clone()));
+        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+    }
+
+    async fn info(
+        &self,
+        request: Request<pb::StreamInfoRequest>,
+    ) -> Result<Response<pb::StreamInfoResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let stream = keyspace.stream(request.into_inner().stream);
+        let info = encode_stream_info(stream.status().await.map_err(refused)?);
+        Ok(Response::new(pb::StreamInfoResponse { subjects: stream.subjects(), ..info }))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::StreamListRequest>,
+    ) -> Result<Response<pb::StreamListResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let mut streams = keyspace.streams().await.map_err(refused)?;
+        login_of(&request)?.retain_readable(keyspace.name(), &mut streams).map_err(refused)?;
+        Ok(Response::new(pb::StreamListResponse { streams }))
+    }
+
+    async fn delete_consumer(
+        &self,
+        request: Request<pb::StreamDeleteConsumerRequest>,
+    ) -> Result<Response<pb::StreamDeleteConsumerResponse>, Status> {
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let wire = request.into_inner();
+        let stream = keyspace.stream(wire.stream);
+        stream.delete_consumer(wire.consumer).await.map_err(refused)?;
+        Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
+    }
+
+    async fn consume(
+        &self,
+        request: Request<Streaming<pb::StreamConsumeRequest>>,
+    ) -> Result<Response<Self::ConsumeStream>, Status> {
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.and_then(|first| first.request);
+        let Some(IncomingCall::Join(join)) = first else {
+            let text = "the first request of a worker must join a consumer";
+            return Err(refused(Failure::new(Code::InvalidArgument, text)));
+        };
+        let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
+        let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
+        let consumer = start(&keyspace, join).await.map_err(refused)?;
+        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+        tokio::spawn(consume(consumer, held, requests, sender, self.stop.clone()));
+        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+    }
+}
+
+/// Sends a reader's messages page by page.
+async fn send_messages(
+    mut reader: MessageReader,
+    limit: u64,
+    sender: mpsc::Sender<Result<pb::StreamReadResponse, Status>>,
+    stop: watch::Receiver<bool>,
+) {
+    let stopped = crate::rpc::deadline::stopped(stop);
+    tokio::pin!(stopped);
+    let mut left = limit;
+    while left > 0 {
+        let page = tokio::select! {
+            page = reader.next_page() => page,
+            () = sender.closed() => return,
+            () = &mut stopped => {
+                let _ = sender.send(Err(stopping())).await;
+                return;
+            }
+        };
+        let Some(page) = page else { return };
+        let answer = page.map_err(refused).map(|(mut page, resume)| {
+            let count = usize::try_from(left).unwrap_or(usize::MAX);
+            let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
+            page.messages.truncate(count);
+            left -= page.messages.len() as u64;
+            atoll_transport::call::encode_messages(page, resume)
+        });
+        let is_over = answer.is_err();
+        if sender.send(answer).await.is_err() || is_over {
+            return;
+        }
+    }
+}
+
+async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
+    if join.worker.is_some() {
+        let text = "join refused: the field worker is for sessions; here the node holds the lease";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    let mut consumer = keyspace.stream(join.stream).consumer(join.consumer);
+    consumer = consumer.prefetch(match join.prefetch {
+        0 => PREFETCH,
+        prefetch => u64::from(prefetch),
+    });
+    if join.by_key {
+        consumer = consumer.by_key();
+    }
+    if let Some(offset) = join.from {
+        consumer = consumer.from(offset);
+    }
+    if let Some(tries) = join.tries {
+        consumer = consumer.tries(tries);
+    }
+    if let Some(ms) = join.hold_ms {
+        consumer = consumer.hold(Duration::from_millis(ms));
+    }
+    consumer.start().await
+}
+
+/// Serves one worker until its call ends.
+async fn consume(
+    mut consumer: Consumer,
+    mut held: Deliveries,
+    mut requests: Streaming<pb::StreamConsumeRequest>,
+    sender: mpsc::Sender<Result<pb::StreamConsumeResponse, Status>>,
+    stop: watch::Receiver<bool>,
+) {
+    let stopped = crate::rpc::deadline::stopped(stop);
+    tokio::pin!(stopped);
+
+    let status = loop {
+        tokio::select! {
+            next = consumer.next() => match next {
+                Some(Ok(mut delivery)) => {
+                    let answer = encode(&mut delivery);
+                    held.insert(delivery).await;
+                    if sender.send(Ok(answer)).await.is_err() {
+                        return fail(consumer, held).await;
+                    }
+                }
+                Some(Err(failure)) => break refused(failure),
+                None => return fail(consumer, held).await,
+            },
+            request = requests.message() => match request {
+                Ok(Some(request)) => {
+                    if let Err(failure) = settle(request, &mut held).await {
+                        break refused(failure);
+                    }
+                }
+                Ok(None) => return leave(consumer, held).await,
+                Err(_) => return fail(consumer, held).await,
+            },
+            () = sender.closed() => return fail(consumer, held).await,
+            () = &mut stopped => {
+                leave(consumer, held).await;
+                let _ = sender.send(Err(stopping())).await;
+                return;
+            }
+        }
+    };
+    let _ = sender.send(Err(status)).await;
+    fail(consumer, held).await;
+}
+
+/// After a broken call, fails each unacknowledged delivery before closing the consumer.
+async fn fail(consumer: Consumer, mut held: Deliveries) {
+    let mut failing = JoinSet::new();
+    for delivery in held.take_all() {
+        failing.spawn(delivery.nak(None));
+    }
+    while failing.join_next().await.is_some() {}
+    leave(consumer, held).await;
+}
+
+/// Returns the worker's messages without counting a failed delivery.
+async fn leave(consumer: Consumer, mut held: Deliveries) {
+    if let Err(failure) = consumer.close().await {
+        tracing::debug!(%failure, "a worker's messages go to others when its session ends");
+    }
+    held.take_all().for_each(Delivery::forget);
+}
+
+fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
+    let one = pb::StreamDelivery {
+        token: delivery.id().token.0,
+        failures: delivery.failures(),
+        hold_ms: delivery
+            .hold()
+            .map_or(0, |hold| u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)),
+        by_key: delivery.is_by_key(),
+        message: Some(encode_message(delivery.take_message())),
+    };
+    pb::StreamConsumeResponse { deliveries: vec![one] }
+}
+
+/// Acknowledges or fails a delivery. If another worker has the message by now, the call continues.
+async fn settle(request: pb::StreamConsumeRequest, held: &mut Deliveries) -> Result<(), Failure> {
+    let malformed = |text: &str| Err(Failure::new(Code::InvalidArgument, text));
+    let (ack, nak) = match request.request {
+        Some(IncomingCall::Ack(ack)) => (ack, None),
+        Some(IncomingCall::Nak(nak)) => (nak.delivery.unwrap_or_default(), Some(nak.pause_ms)),
+        Some(IncomingCall::Join(_)) => return malformed("a call joins one consumer only"),
+        None => return malformed("the request is empty or of an unknown type"),
+    };
+    let Some(delivery) = held.take(&ack)? else { return Ok(()) };
+    let settled = match nak {
+        None => delivery.ack().await,
+        Some(pause_ms) => delivery.nak(pause_ms.map(Duration::from_millis)).await,
+    };
+    match settled {
+        Err(failure) if failure.code == Code::PreconditionFailed => {
+            tracing::debug!(%failure, "an acknowledgement was late");
+            Ok(())
+        }
+        other => other,
+    }
+}

@@ -1,0 +1,449 @@
+//! What each gRPC method and HTTP route requires. The tests fail for one that is not listed.
+
+use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
+use atoll_client::TxnTicket;
+use atoll_cluster::auth::Action::{self, Read, ReadWrite, Write};
+use atoll_cluster::auth::LeaseUse::{Attach, Revoke, Show};
+use atoll_cluster::auth::{Check, Denied, LeaseAt, Level, Rights};
+use atoll_state_machine::{KeyEnd, Op, PutOp};
+use atoll_transport::call::{decode_delete, decode_leaderless, decode_put, decode_txn, range_end};
+use atoll_wire::etcd::{etcdserverpb as etcd, v3electionpb as election, v3lockpb as lock};
+use atoll_wire::v1 as pb;
+use bytes::Bytes;
+
+use self::Rule::{Stream, Unary};
+use crate::driver::CatalogView;
+use crate::rpc::etcd::translate;
+
+/// The rule of a path on the HTTP port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HttpRule {
+    Public,
+    /// Any user; a handler that touches keys checks them.
+    User,
+    Root,
+}
+
+/// The rule of a path on the client port.
+#[derive(Clone, Copy)]
+pub(super) enum Rule {
+    Public,
+    /// Public, with one small message.
+    Login,
+    /// Any user; the session checks each request.
+    Session,
+    /// Checked once.
+    Unary(Need),
+    /// Checked again after each change of users.
+    Stream(Need),
+}
+
+/// A check, by the input that it needs.
+#[derive(Clone, Copy)]
+pub(super) enum Need {
+    Caller(fn(&Call<'_>) -> Result<(), Denied>),
+    /// Also the first message.
+    Message(fn(&Call<'_>) -> Result<(), Denied>),
+}
+
+/// The input of a check.
+pub(super) struct Call<'a> {
+    /// The caller in the keyspace that etcd's services would use.
+    pub(super) etcd: Check<'a>,
+    pub(super) message: &'a Bytes,
+    pub(super) catalog: &'a CatalogView,
+}
+
+pub(super) const ROOT: Need = Need::Caller(|call| call.etcd.root());
+const USER: Need = Need::Caller(|call| call.etcd.user());
+const MEMBER: Need = Need::Caller(|call| call.etcd.member());
+
+/// A check of the decoded message.
+macro_rules! message {
+    (|$call:ident, $message:ident: $kind:ty| $check:expr) => {
+        Need::Message(|$call| match <$kind as prost::Message>::decode($call.message.clone()) {
+            Ok($message) => $check,
+            Err(error) => {
+                $call.etcd.malformed(Failure::new(Code::InvalidArgument, decode_error(&error)))
+            }
+        })
+    };
+}
+
+/// A check of the one key or stream that a field of the message names.
+macro_rules! field {
+    ($kind:ty, $action:ident, stream) => {
+        message!(|call, m: $kind| call.keyspace(&m.keyspace).stream($action, &m.stream))
+    };
+    ($kind:ty, $action:ident, $key:ident) => {
+        message!(|call, m: $kind| call.keyspace(&m.keyspace).key($action, &m.$key))
+    };
+}
+
+pub(super) fn http_rule(path: &str) -> Option<HttpRule> {
+    Some(match path {
+        "/health" | "/ready" | "/livez" | "/readyz" | "/metrics" | "/version" => HttpRule::Public,
+        "/" | "/api/login" | "/caught-up" => HttpRule::Public,
+        _ if path.starts_with("/console/") => HttpRule::Public,
+        "/api/cluster" => HttpRule::User,
+        // Their handlers check the keys.
+        "/api/keys" | "/api/key" | "/api/edit" | "/api/watch" | "/api/locks" | "/api/streams" => {
+            HttpRule::User
+        }
+        "/api/jobs" => HttpRule::Root,
+        _ => return None,
+    })
+}
+
+pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
+    let Some((service, method)) = path.strip_prefix('/')?.split_once('/') else {
+        return (http_rule(path)? == HttpRule::Public).then_some(Rule::Public);
+    };
+    Some(match (service, method) {
+        ("etcdserverpb.KV", _) => Unary(etcd_kv(method)?),
+        ("etcdserverpb.Lease", _) => etcd_lease(method)?,
+        ("etcdserverpb.Auth", _) => etcd_auth(method)?,
+        ("etcdserverpb.Cluster" | "etcdserverpb.Maintenance", _) => etcd_admin(method)?,
+        ("v3lockpb.Lock" | "v3electionpb.Election", _) => etcd_concurrency(method)?,
+        // The service checks each watch.
+        ("etcdserverpb.Watch", "Watch") => Stream(USER),
+        ("atoll.v1.Session", "Open") => Rule::Session,
+        ("atoll.v1.Kv", _) => kv(method)?,
+        ("atoll.v1.Coordination", _) => coordination(method)?,
+        ("atoll.v1.Streams", _) => streams(method)?,
+        ("atoll.v1.Subjects", "Open") => Stream(USER),
+        ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch") => Unary(ROOT),
+        ("atoll.v1.Admin", "Moves") => Stream(ROOT),
+        ("atoll.v1.Admin", _) => Unary(admin(method)?),
+        ("grpc.health.v1.Health", "Check" | "Watch") => Rule::Public,
+        ("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo") => Stream(USER),
+        _ => return None,
+    })
+}
+
+fn admin(method: &str) -> Option<Need> {
+    Some(match method {
+        "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" => USER,
+        // The service checks the old password.
+        "ChangePassword" => USER,
+        "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
+        "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
+        // The service also checks changes of users.
+        "ChangeCatalog" => ROOT,
+        _ => return None,
+    })
+}
+
+fn kv(method: &str) -> Option<Rule> {
+    let range = message!(|call, m: pb::RangeRequest| {
+        call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
+    });
+    Some(match method {
+        "Get" => Unary(field!(pb::GetRequest, Read, key)),
+        "Range" => Unary(range),
+        "Leaderless" => Unary(message!(|call, m: pb::LeaderlessRequest| {
+            let check = call.keyspace(&m.keyspace);
+            let request =
+                decode_leaderless(pb::LeaderlessRequest { token: Bytes::new(), ..m.clone() });
+            request.map_or_else(
+                |failure| check.malformed(failure),
+                |request| check.leaderless(&request),
+            )
+        })),
+        "TxnOutcome" => Unary(message!(|call, m: pb::TxnOutcomeRequest| call.ticket(&m.ticket))),
+        "Scan" => Stream(range),
+        "Watch" => Stream(message!(|call, m: pb::WatchRequest| {
+            call.keyspace(&m.keyspace).keys(Read, &m.start, &range_end(&m.start, m.end))
+        })),
+        "Put" => Unary(message!(|call, m: pb::PutRequest| {
+            put(call.guarded(&m.keyspace, &m.guards)?, decode_put(m.clone()))
+        })),
+        "Delete" => Unary(message!(|call, m: pb::DeleteRequest| {
+            call.guarded(&m.keyspace, &m.guards)?.delete(&decode_delete(m.clone()))
+        })),
+        "Txn" => Unary(message!(|call, m: pb::TxnRequest| {
+            let check = call.guarded(&m.keyspace, &m.guards)?;
+            let txn = decode_txn(pb::TxnRequest { guards: Vec::new(), id: None, ..m.clone() });
+            txn.map_or_else(
+                |failure| check.malformed(failure),
+                |txn| check.txn(&txn).and_then(|()| check.attachments(&Op::Txn(txn))),
+            )
+        })),
+        _ => return None,
+    })
+}
+
+fn coordination(method: &str) -> Option<Rule> {
+    Some(match method {
+        "GrantLease" => {
+            Unary(message!(|call, m: pb::LeaseGrantRequest| call.keyspace(&m.keyspace).member()))
+        }
+        "ListLeases" => {
+            Unary(message!(|call, m: pb::LeaseListRequest| call.keyspace(&m.keyspace).member()))
+        }
+        // The service checks each request.
+        "KeepAlive" => Stream(USER),
+        "RevokeLease" => Unary(message!(|call, m: pb::LeaseRevokeRequest| {
+            call.keyspace(&m.keyspace).lease(Revoke, &m.key, LeaseId(m.lease))
+        })),
+        "ShowLease" => Unary(message!(|call, m: pb::LeaseShowRequest| {
+            let check = call.keyspace(&m.keyspace);
+            if m.keys { check.lease(Show, &m.key, LeaseId(m.lease)) } else { check.member() }
+        })),
+        "Acquire" => Unary(message!(|call, m: pb::AcquireRequest| {
+            let check = call.keyspace(&m.keyspace);
+            check.key(Write, &m.lock)?;
+            check.lease(Attach, &m.lock, LeaseId(m.session))
+        })),
+        "Release" => Unary(field!(pb::ReleaseRequest, Write, lock)),
+        "CancelAcquire" => Unary(field!(pb::CancelAcquireRequest, Write, lock)),
+        "SetSemaphore" => Unary(field!(pb::SetSemaphoreRequest, Write, lock)),
+        "Proclaim" => Unary(field!(pb::ProclaimRequest, Write, lock)),
+        "ShowLock" => Unary(field!(pb::LockRequest, Read, lock)),
+        "Observe" => Stream(field!(pb::ObserveRequest, Read, lock)),
+        _ => return None,
+    })
+}
+
+fn streams(method: &str) -> Option<Rule> {
+    use pb::stream_consume_request::Request::Join;
+    Some(match method {
+        "Create" => Unary(message!(|call, m: pb::StreamCreateRequest| {
+            let check = call.keyspace(&m.keyspace);
+            if m.subjects.is_empty() { check.stream(Write, &m.stream) } else { check.root() }
+        })),
+        "Delete" => Unary(message!(|call, m: pb::StreamDeleteRequest| {
+            call.catalog
+                .with(|catalog| call.keyspace(&m.keyspace).delete_stream(&m.stream, catalog))
+        })),
+        "Update" => Unary(field!(pb::StreamUpdateRequest, ReadWrite, stream)),
+        "Redrive" => Unary(field!(pb::StreamRedriveRequest, ReadWrite, stream)),
+        "Publish" => Unary(field!(pb::StreamPublishRequest, Write, stream)),
+        "DeleteConsumer" => Unary(field!(pb::StreamDeleteConsumerRequest, ReadWrite, stream)),
+        "Info" => Unary(field!(pb::StreamInfoRequest, Read, stream)),
+        "Read" => Stream(field!(pb::StreamReadRequest, Read, stream)),
+        // The service filters the list.
+        "List" => Unary(message!(|call, m: pb::StreamListRequest| {
+            call.keyspace(&m.keyspace).some_key(Read)
+        })),
+        // Later messages only settle deliveries of this call.
+        "Consume" => Stream(message!(|call, m: pb::StreamConsumeRequest| match m.request {
+            Some(Join(join)) => call.keyspace(&join.keyspace).stream(ReadWrite, &join.stream),
+            _ => call.etcd.root(),
+        })),
+        _ => return None,
+    })
+}
+
+fn etcd_kv(method: &str) -> Option<Need> {
+    Some(match method {
+        "Range" => message!(|call, m: etcd::RangeRequest| call.etcd_read(&m.key, m.range_end)),
+        "Put" => message!(|call, m: etcd::PutRequest| put(call.etcd, translate::put(m))),
+        "DeleteRange" => {
+            message!(|call, m: etcd::DeleteRangeRequest| call.etcd.delete(&translate::delete(m)))
+        }
+        "Txn" => message!(|call, m: etcd::TxnRequest| {
+            let mut leases = Vec::new();
+            call.etcd_txn(m, &mut leases)?;
+            if leases.is_empty() { Ok(()) } else { call.etcd.leases(Attach, leases) }
+        }),
+        "Compact" => Need::Caller(|call| call.etcd.all_keys(Write)),
+        _ => return None,
+    })
+}
+
+fn etcd_lease(method: &str) -> Option<Rule> {
+    Some(match method {
+        "LeaseGrant" | "LeaseLeases" => Unary(MEMBER),
+        // The service checks each request.
+        "LeaseKeepAlive" => Stream(MEMBER),
+        "LeaseRevoke" => Unary(message!(|call, m: etcd::LeaseRevokeRequest| {
+            call.etcd.lease(Revoke, &Bytes::new(), LeaseId(m.id as u64))
+        })),
+        "LeaseTimeToLive" => Unary(message!(|call, m: etcd::LeaseTimeToLiveRequest| {
+            if m.keys {
+                call.etcd.lease(Show, &Bytes::new(), LeaseId(m.id as u64))
+            } else {
+                call.etcd.member()
+            }
+        })),
+        _ => return None,
+    })
+}
+
+fn etcd_concurrency(method: &str) -> Option<Rule> {
+    let leader = message!(|call, m: election::LeaderRequest| call.etcd_queue(Read, &m.name));
+    Some(match method {
+        "Lock" => Unary(message!(|call, m: lock::LockRequest| call.etcd_enqueue(&m.name, m.lease))),
+        "Unlock" => Unary(message!(|call, m: lock::UnlockRequest| call.etcd.key(Write, &m.key))),
+        "Campaign" => Unary(message!(
+            |call, m: election::CampaignRequest| call.etcd_enqueue(&m.name, m.lease)
+        )),
+        "Proclaim" => Unary(message!(|call, m: election::ProclaimRequest| {
+            let leader = m.leader.unwrap_or_default();
+            call.etcd.key(Write, &leader.key)?;
+            call.etcd.lease(Attach, &leader.key, LeaseId(leader.lease as u64))
+        })),
+        "Resign" => Unary(message!(|call, m: election::ResignRequest| {
+            call.etcd.key(Write, &m.leader.unwrap_or_default().key)
+        })),
+        "Leader" => Unary(leader),
+        "Observe" => Stream(leader),
+        _ => return None,
+    })
+}
+
+fn etcd_admin(method: &str) -> Option<Rule> {
+    let all_data = Need::Caller(|call| call.etcd.root().and_then(|()| call.etcd.all_keys(Read)));
+    Some(match method {
+        "MemberList" | "Status" => Unary(USER),
+        "MemberAdd" | "MemberRemove" | "MemberUpdate" | "MemberPromote" => Unary(ROOT),
+        "Defragment" | "MoveLeader" => Unary(ROOT),
+        "Hash" | "HashKV" => Unary(all_data),
+        "Snapshot" => Stream(all_data),
+        "Alarm" => Unary(message!(|call, m: etcd::AlarmRequest| {
+            let is_get = m.action == etcd::alarm_request::AlarmAction::Get as i32;
+            if is_get { call.etcd.user() } else { call.etcd.root() }
+        })),
+        _ => return None,
+    })
+}
+
+fn etcd_auth(method: &str) -> Option<Rule> {
+    let manage = Unary(Need::Caller(|call| manages_users(call.etcd.rights)));
+    Some(match method {
+        "Authenticate" | "AuthStatus" => Rule::Login,
+        // The service lets users read themselves and their roles.
+        "UserGet" | "RoleGet" => Unary(USER),
+        "AuthEnable" | "AuthDisable" => manage,
+        "UserAdd" | "UserList" | "UserDelete" | "UserChangePassword" => manage,
+        "UserGrantRole" | "UserRevokeRole" => manage,
+        "RoleAdd" | "RoleList" | "RoleDelete" => manage,
+        "RoleGrantPermission" | "RoleRevokePermission" => manage,
+        _ => return None,
+    })
+}
+
+/// Requires the role `root`, also in the mode `observe`.
+pub(super) fn manages_users(rights: &Rights) -> Result<(), Denied> {
+    if rights.level() >= Level::Root { Ok(()) } else { Err(Denied::Root) }
+}
+
+/// The decoder's text names each level of a nested message before the cause.
+fn decode_error(error: &prost::DecodeError) -> String {
+    format!(
+        "the request can't be decoded: {}",
+        error.to_string().rsplit(": ").next().unwrap_or_default()
+    )
+}
+
+fn put(check: Check<'_>, put: PutOp) -> Result<(), Denied> {
+    check.put(&put)?;
+    check.attachments(&Op::Put(put))
+}
+
+impl Call<'_> {
+    fn keyspace<'a>(&'a self, name: &'a str) -> Check<'a> {
+        Check { rights: self.etcd.rights, keyspace: if name.is_empty() { "default" } else { name } }
+    }
+
+    /// Checks the guards of a request to a keyspace.
+    fn guarded<'a>(&'a self, name: &'a str, guards: &[pb::Guard]) -> Result<Check<'a>, Denied> {
+        for guard in guards {
+            match (guard.keyspace_id, guard.keyspace.as_str()) {
+                (0, "") => self.keyspace(name).key(Write, &guard.lock),
+                (0, other) => self.keyspace(other).key(Write, &guard.lock),
+                (id, _) => self.catalog.with(|catalog| {
+                    let keyspace = catalog.keyspace_name(KeyspaceId(id)).unwrap_or_default();
+                    Check { keyspace, ..self.etcd }.key(Write, &guard.lock)
+                }),
+            }?;
+        }
+        Ok(self.keyspace(name))
+    }
+
+    /// The service refuses a malformed ticket.
+    fn ticket(&self, text: &str) -> Result<(), Denied> {
+        let Ok(ticket) = text.parse::<TxnTicket>() else { return Ok(()) };
+        self.catalog.with(|catalog| match catalog.keyspace_name(ticket.anchor().keyspace) {
+            Some(keyspace) => Check { keyspace, ..self.etcd }.part_key(&ticket.anchor().key),
+            None => self.etcd.root(),
+        })
+    }
+
+    fn etcd_read(&self, key: &Bytes, end: Bytes) -> Result<(), Denied> {
+        self.etcd.keys(Read, key, &translate::range_end(key, end))
+    }
+
+    /// Checks the keys of a lock or an election.
+    fn etcd_queue(&self, action: Action, name: &[u8]) -> Result<(), Denied> {
+        let prefix = [name, b"/"].concat();
+        self.etcd.keys(action, &prefix, &KeyEnd::of_prefix(&prefix))
+    }
+
+    fn etcd_enqueue(&self, name: &Bytes, lease: i64) -> Result<(), Denied> {
+        self.etcd_queue(Write, name)?;
+        self.etcd.lease(Attach, name, LeaseId(lease as u64))
+    }
+
+    /// Checks the keys, and collects the leases of puts. The decoder limits the depth.
+    fn etcd_txn(&self, txn: etcd::TxnRequest, leases: &mut Vec<LeaseAt>) -> Result<(), Denied> {
+        use etcd::request_op::Request;
+        txn.compare.into_iter().try_for_each(|c| self.etcd_read(&c.key, c.range_end))?;
+        let mut steps = txn.success.into_iter().chain(txn.failure).filter_map(|op| op.request);
+        steps.try_for_each(|step| match step {
+            Request::RequestRange(range) => self.etcd_read(&range.key, range.range_end),
+            Request::RequestPut(put) => {
+                let put = translate::put(put);
+                leases.extend(put.lease.map(|lease| (put.key.clone(), lease)));
+                self.etcd.put(&put)
+            }
+            Request::RequestDeleteRange(delete) => self.etcd.delete(&translate::delete(delete)),
+            Request::RequestTxn(inner) => self.etcd_txn(inner, leases),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn every_grpc_method_has_a_rule() {
+        let schema = prost_types::FileDescriptorSet::decode(atoll_wire::DESCRIPTORS).unwrap();
+        // The peer port admits nodes only.
+        for file in schema.file.iter().filter(|file| file.package() != "atoll.peer.v1") {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let rule = grpc_rule(&path).unwrap_or_else(|| panic!("{path} has no rule"));
+                    let streams = method.client_streaming() || method.server_streaming();
+                    assert_eq!(matches!(rule, Stream(_) | Rule::Session), streams, "{path}");
+                }
+            }
+        }
+    }
+
+    /// A router can't list its routes, so they are taken from the source.
+    fn routes_in(path: &Path) -> Vec<String> {
+        if let Ok(entries) = path.read_dir() {
+            return entries.flat_map(|entry| routes_in(&entry.unwrap().path())).collect();
+        }
+        let source = std::fs::read_to_string(path).unwrap();
+        let calls = source.split(concat!(".route", "(")).skip(1);
+        let paths = calls.filter_map(|call| call.trim_start().strip_prefix('"')?.split('"').next());
+        paths.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn every_http_route_has_a_rule() {
+        let mut routes = routes_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/gateway"));
+        assert!(routes.iter().any(|route| route == "/metrics"), "{routes:?}");
+        routes.retain(|route| http_rule(route).is_none());
+        assert!(routes.is_empty(), "routes without a rule: {routes:?}");
+    }
+}

@@ -1,0 +1,211 @@
+//! The checks of a session's requests.
+//!
+//! A session keeps its initial rights and ends when they change (ACCESS-3). The client then
+//! reconnects, logs in again if necessary, and resumes its watches, which rechecks them.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use atoll_base::{Code, Failure, LeaseId, ShardId};
+use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
+use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
+use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
+use bytes::Bytes;
+
+use super::Stage;
+use super::leases::left_out;
+use super::login::{Caller, Login};
+
+const CALL: &str = "/atoll.v1.Session/Open";
+const KEY_BYTES_SHOWN: usize = 48;
+
+/// The caller of one session.
+#[derive(Clone)]
+pub(crate) struct SessionAccess {
+    login: Login,
+    /// Read before `caller`.
+    stage: Stage,
+    /// An error while the node is starting.
+    caller: Result<Arc<Caller>, Failure>,
+}
+
+/// The result of a check that did not reject the request.
+pub(crate) enum Verdict {
+    Allowed,
+    /// `SessionAccess::check_lease` decides.
+    DependsOnLease(LeaseCheck),
+    /// Allowed, but `SessionAccess::retain_readable` must filter the list of this keyspace's streams.
+    ListsStreams(String),
+}
+
+impl SessionAccess {
+    pub(crate) fn new(login: Login) -> Self {
+        Self { stage: login.stage(), caller: login.caller(), login }
+    }
+
+    /// Returns false when the session must end.
+    pub(crate) fn refresh(&mut self) -> bool {
+        self.stage = self.login.stage();
+        match (&self.caller, self.login.caller()) {
+            (Ok(old), Ok(new)) if Arc::ptr_eq(old, &new) => true,
+            (Ok(old), Ok(new)) if *old != new => false,
+            (_, Err(failure)) => failure.code != Code::Unauthenticated,
+            (_, new) => {
+                self.caller = new;
+                true
+            }
+        }
+    }
+
+    /// Checks a request. A range of the catalog is first cut to what the caller may read.
+    pub(crate) fn check(&self, request: &mut ShardRequest) -> Result<Verdict, Failure> {
+        let caller = self.caller.as_ref().map_err(Failure::clone)?;
+        let access = self.login.access();
+        if self.stage < Stage::Confirmed
+            && self.stage < access.ctx.catalog.with(|it| Stage::of_request(request, it))
+        {
+            return Err(access.unconfirmed());
+        }
+        if request.shard == ShardId::SYSTEM {
+            skip_to(caller.rights.catalog_start(), &mut request.body);
+        }
+        if caller.mode != AuthMode::Off {
+            let view = &self.login.access().ctx.catalog;
+            let rule = |rights: &Rights| view.with(|catalog| check(rights, request, catalog));
+            let Some(checked) = rule(&caller.rights) else {
+                let text = format!("shard {} is not in the catalog of this node", request.shard);
+                return Err(Failure::new(Code::StaleEpoch, text));
+            };
+            if let Err(Denied::Lease(mut rest)) = checked {
+                let start =
+                    |it: &Catalog| Some(it.shard(request.shard)?.record.descriptor.start.clone());
+                let start = view.with(start).unwrap_or_default();
+                let without_key = rest.leases.iter_mut().filter(|(key, _)| key.is_empty());
+                without_key.for_each(|(key, _)| key.clone_from(&start));
+                return Ok(Verdict::DependsOnLease(rest));
+            }
+            self.decide(caller, request, checked, |r| rule(r).unwrap_or(Err(Denied::Root)))?;
+            if matches!(request.body, RequestBody::Stream(StreamQuery::List))
+                && caller.rights.level() == Level::User
+            {
+                let keyspace = view.with(|it| keyspace_of(request, it).map(str::to_owned));
+                return Ok(Verdict::ListsStreams(keyspace.unwrap_or_default()));
+            }
+        }
+        if request.shard == ShardId::SYSTEM
+            && let RequestBody::Command(Command { op, .. }) = &request.body
+        {
+            self.audit(op);
+        }
+        Ok(Verdict::Allowed)
+    }
+
+    /// Completes a check. Returns the leases to leave out if the request is a keepalive.
+    pub(crate) async fn check_lease(
+        &self,
+        request: &ShardRequest,
+        rest: LeaseCheck,
+    ) -> Result<BTreeSet<LeaseId>, Failure> {
+        let caller = self.caller.as_ref().map_err(Failure::clone)?;
+        let checked = self.login.complete(caller, Err(Denied::Lease(rest))).await?;
+        let count =
+            if let RequestBody::KeepAlive { leases } = &request.body { leases.len() } else { 0 };
+        left_out(count, checked, |it| self.decide(caller, request, it, |_| Ok(())))
+    }
+
+    /// As [`Login::decide`]. A line in the audit log names the request.
+    fn decide(
+        &self,
+        caller: &Caller,
+        request: &ShardRequest,
+        checked: Result<(), Denied>,
+        rule: impl Fn(&Rights) -> Result<(), Denied>,
+    ) -> Result<(), Failure> {
+        if checked.is_ok() && caller.user.is_some() {
+            return Ok(());
+        }
+        let catalog = &self.login.access().ctx.catalog;
+        let keyspace = catalog.with(|it| keyspace_of(request, it).unwrap_or("?").to_owned());
+        let call = format!("{CALL} {} in {keyspace}", name_of(&request.body));
+        self.login.decide(caller, &call, checked, rule)
+    }
+
+    pub(crate) fn retain_readable(
+        &self,
+        keyspace: &str,
+        streams: &mut Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        self.login.retain_readable(keyspace, streams)
+    }
+
+    /// Logs the records of users that a command on the catalog writes.
+    fn audit(&self, op: &Op) {
+        let steps = match op {
+            Op::Txn(txn) => &txn.then[..],
+            Op::Put(put) => &[TxnStep::Put(put.clone())],
+            Op::Delete(delete) => &[TxnStep::Delete(delete.clone())],
+            _ => return,
+        };
+        let change = self.login.access().auth().unwrap_or_default().describe(steps);
+        if !change.is_empty() {
+            self.login.audit_change(CALL, &change);
+        }
+    }
+}
+
+/// Returns `None` for a denial that may be due to an unknown shard.
+fn check(rights: &Rights, request: &ShardRequest, catalog: &Catalog) -> Option<Result<(), Denied>> {
+    let keyspace = keyspace_of(request, catalog);
+    // An unknown keyspace is treated as one of Atoll's own.
+    let check = Check { rights, keyspace: keyspace.unwrap_or("atoll.") };
+    Some(check.request(&request.body, catalog)).filter(|done| done.is_ok() || keyspace.is_some())
+}
+
+fn keyspace_of<'a>(request: &ShardRequest, catalog: &'a Catalog) -> Option<&'a str> {
+    match request.shard {
+        ShardId::SYSTEM => Some("system"),
+        id => catalog.shard(id).and_then(|at| catalog.keyspace_name(at.record.descriptor.keyspace)),
+    }
+}
+
+/// Names a request by its variants, such as `Get` or `Stream.Delete`, and a transaction's first key.
+fn name_of(body: &RequestBody) -> String {
+    /// Stops the formatting before the first field, which may be large or secret.
+    struct Variants(String);
+    impl fmt::Write for Variants {
+        fn write_str(&mut self, text: &str) -> fmt::Result {
+            match text {
+                "(" => self.0.push('.'),
+                _ if text.starts_with(char::is_uppercase) && !text.ends_with("Op") => {
+                    self.0 += text
+                }
+                _ => return Err(fmt::Error),
+            }
+            Ok(())
+        }
+    }
+    let mut name = Variants(String::new());
+    let _ = match body {
+        RequestBody::Command(Command { op: Op::Txn(txn), .. }) => {
+            let key = txn.first_key().map_or(&[][..], |key| &key[..key.len().min(KEY_BYTES_SHOWN)]);
+            return format!("Txn on {}", key.escape_ascii());
+        }
+        RequestBody::Command(command) => write!(name, "{:?}", command.op),
+        other => write!(name, "{other:?}"),
+    };
+    name.0.trim_end_matches('.').to_owned()
+}
+
+fn skip_to(first: &'static [u8], body: &mut RequestBody) {
+    let (start, end): (_, &KeyEnd) = match body {
+        RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
+            (&mut query.start, &query.end)
+        }
+        RequestBody::Watch(watch) => (&mut watch.start, &watch.end),
+        _ => return,
+    };
+    if end.contains(start, first) {
+        *start = Bytes::from_static(first);
+    }
+}

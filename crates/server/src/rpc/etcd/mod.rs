@@ -1,0 +1,4 @@
+//! etcd's errors and messages in Atoll's terms, for the access check and for the gateway.
+
+pub(crate) mod refusal;
+pub(crate) mod translate;

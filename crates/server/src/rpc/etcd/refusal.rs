@@ -1,0 +1,118 @@
+//! etcd's errors. Its clients match both code and text.
+
+use atoll_base::{Code, Failure};
+use atoll_state_machine::refusal;
+use atoll_transport::status::to_status;
+use tonic::{Code as Grpc, Status};
+
+macro_rules! refusals {
+    ($($(#[$doc:meta])* $name:ident = $code:ident, $text:literal;)*) => {
+        $(
+            $(#[$doc])*
+            pub(crate) fn $name() -> Status {
+                Status::new(Grpc::$code, concat!("etcdserver: ", $text))
+            }
+        )*
+    };
+}
+
+refusals! {
+    empty_key = InvalidArgument, "key is not provided";
+    key_not_found = InvalidArgument, "key not found";
+    value_provided = InvalidArgument, "value is provided";
+    lease_provided = InvalidArgument, "lease is provided";
+    too_many_ops = InvalidArgument, "too many operations in txn request";
+    duplicate_key = InvalidArgument, "duplicate key given in txn request";
+    invalid_sort_option = InvalidArgument, "invalid sort option";
+    compacted = OutOfRange, "mvcc: required revision has been compacted";
+    future_revision = OutOfRange, "mvcc: required revision is a future revision";
+    no_space = ResourceExhausted, "mvcc: database space exceeded";
+    lease_not_found = NotFound, "requested lease not found";
+    lease_exists = FailedPrecondition, "lease already exists";
+    lease_ttl_too_large = OutOfRange, "too large lease TTL";
+    request_too_large = InvalidArgument, "request is too large";
+    too_many_requests = ResourceExhausted, "too many requests";
+    member_not_found = NotFound, "member not found";
+    peer_urls_exist = FailedPrecondition, "Peer URLs already exists";
+    not_learner = FailedPrecondition, "can only promote a learner member";
+    not_leader = FailedPrecondition, "not leader";
+    bad_transferee = FailedPrecondition, "bad leader transferee";
+    no_user = InvalidArgument, "user name is empty";
+    permission_denied = PermissionDenied, "permission denied";
+    permission_not_given = InvalidArgument, "permission not given";
+    no_leader = Unavailable, "no leader";
+    stopped = Unavailable, "server stopped";
+    timed_out = Unavailable, "request timed out";
+    leader_failed = Unavailable, "request timed out, possibly due to previous leader failure";
+    corrupt = DataLoss, "corrupt cluster";
+}
+
+/// Translates a failure to etcd's error. The original is attached as metadata.
+pub(crate) fn refused(failure: &Failure) -> Status {
+    let known = match failure.code {
+        _ if let Some(known) = about_users(&failure.message) => known,
+        Code::Unauthenticated => no_user(),
+        Code::PermissionDenied => permission_denied(),
+        Code::Compacted => compacted(),
+        Code::FutureRevision => future_revision(),
+        Code::NotFound if failure.message.starts_with(refusal::KEY_NOT_FOUND) => key_not_found(),
+        Code::NotFound if failure.message.starts_with(refusal::LEASE_NOT_FOUND) => {
+            lease_not_found()
+        }
+        Code::InvalidArgument if failure.message == refusal::DUPLICATE_KEY => duplicate_key(),
+        Code::AlreadyExists => lease_exists(),
+        Code::TooLarge => request_too_large(),
+        Code::DiskFull => no_space(),
+        Code::Overloaded => too_many_requests(),
+        Code::NotLeader | Code::NoLeader | Code::StaleEpoch | Code::Unreachable => no_leader(),
+        Code::ShuttingDown => stopped(),
+        Code::Damaged => corrupt(),
+        Code::DeadlineExceeded | Code::Conflict => timed_out(),
+        // The write may have been applied; etcd has one error for that.
+        Code::Indeterminate | Code::SessionExpired | Code::ReplyForgotten => leader_failed(),
+        Code::InvalidArgument
+        | Code::NotFound
+        | Code::PreconditionFailed
+        | Code::Unsupported
+        | Code::Internal => {
+            let status = to_status(failure);
+            let text = format!("etcdserver: {}", status.message());
+            return Status::with_metadata(status.code(), text, status.metadata().clone());
+        }
+    };
+    let metadata = to_status(failure).metadata().clone();
+    Status::with_metadata(known.code(), known.message(), metadata)
+}
+
+/// The error of a node that has not served the store since it started. etcd accepts no calls until
+/// it has a leader, and its clients permanently end watches on "no leader" but retry a timeout.
+pub(crate) fn while_starting(failure: &Failure) -> Status {
+    let status = refused(failure);
+    if status.message() == no_leader().message() { timed_out() } else { status }
+}
+
+/// Returns the refusal of a login or of a change of users, whose message begins with etcd's text.
+fn about_users(message: &str) -> Option<Status> {
+    use atoll_cluster::auth::refusal::*;
+    let text = message.split(':').next()?;
+    let code = match text {
+        USER_EXISTS
+        | USER_NOT_FOUND
+        | ROLE_EXISTS
+        | ROLE_NOT_FOUND
+        | ROLE_NOT_GRANTED
+        | PERMISSION_NOT_GRANTED
+        | NO_ROOT_USER
+        | NO_ROOT_ROLE
+        | NOT_ENABLED => Grpc::FailedPrecondition,
+        USER_EMPTY | ROLE_EMPTY | INVALID | LOGIN_FAILED => Grpc::InvalidArgument,
+        INVALID_TOKEN => Grpc::Unauthenticated,
+        _ => return None,
+    };
+    Some(Status::new(code, format!("etcdserver: {text}")))
+}
+
+/// The error for a response of the wrong type.
+pub(crate) fn unexpected(asked: &str) -> Status {
+    Status::internal(format!("etcdserver: unexpected response to {asked}"))
+}

@@ -1,0 +1,190 @@
+//! Reads the length-prefixed messages of gRPC requests ahead of their service.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body as HttpBody, Frame};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{StdError, http};
+
+/// Bytes before a message: whether it is compressed, and its length.
+pub(super) const PREFIX: usize = 5;
+/// Larger messages are not read in advance.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Whether this is an uncompressed protobuf gRPC request.
+pub(crate) fn is_plain(head: &http::request::Parts) -> bool {
+    let headers = &head.headers;
+    let content = headers.get(http::header::CONTENT_TYPE).map(http::HeaderValue::as_bytes);
+    head.method == http::Method::POST
+        && matches!(content, Some(b"application/grpc" | b"application/grpc+proto"))
+        && headers.get("grpc-encoding").is_none_or(|encoding| encoding == "identity")
+}
+
+/// The message, if the chunk holds exactly one. It is copied, because a long-lived slice would pin
+/// the whole receive buffer.
+pub(crate) fn one_message(piece: &[u8]) -> Option<Bytes> {
+    let (prefix, message) = piece.split_at_checked(PREFIX)?;
+    let length = u32::from_be_bytes(prefix[1..].try_into().ok()?) as usize;
+    let is_it = prefix[0] == 0 && length == message.len() && length <= MESSAGE_BYTES_MAX;
+    is_it.then(|| Bytes::copy_from_slice(message))
+}
+
+/// Returns the first message of a request, and a body that still begins with it.
+pub(super) async fn peek(body: Body, bytes_max: usize) -> Result<(Bytes, Body), Status> {
+    let mut body = ReadAhead::new(body);
+    loop {
+        if let Some(&[compressed, a, b, c, d]) = body.read.first_chunk() {
+            let length = u32::from_be_bytes([a, b, c, d]) as usize;
+            if compressed != 0 {
+                return Err(Status::unimplemented("compressed messages are not supported"));
+            }
+            if length > bytes_max {
+                let text = format!("message refused: it has {length} bytes, limit {bytes_max}");
+                return Err(Status::out_of_range(text));
+            }
+            if body.read.len() >= PREFIX + length {
+                // Copies a chunk that is still a slice of the connection's receive buffer.
+                body.read = BytesMut::from(body.read).freeze();
+                return Ok((body.read.slice(PREFIX..PREFIX + length), Body::new(body)));
+            }
+        }
+        if body.has_ended {
+            return Err(Status::invalid_argument("the request has no complete message"));
+        }
+        body.read_chunk().await?;
+    }
+}
+
+/// A body that replays what was read from it.
+pub(super) struct ReadAhead<B> {
+    read: Bytes,
+    rest: B,
+    has_ended: bool,
+}
+
+impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> ReadAhead<B> {
+    pub(super) fn new(body: B) -> Self {
+        Self { read: Bytes::new(), has_ended: body.is_end_stream(), rest: body }
+    }
+
+    /// The message, if the whole body is a single small one.
+    pub(super) async fn only_message(&mut self) -> Result<Option<Bytes>, Status> {
+        while !self.has_ended && self.read.len() <= PREFIX + MESSAGE_BYTES_MAX {
+            self.read_chunk().await?;
+        }
+        Ok(one_message(&self.read))
+    }
+
+    async fn read_chunk(&mut self) -> Result<(), Status> {
+        let frame = poll_fn(|cx| Pin::new(&mut self.rest).poll_frame(cx)).await;
+        self.has_ended = frame.is_none() || self.rest.is_end_stream();
+        let frame = frame.transpose().map_err(|error| Status::from_error(error.into()))?;
+        // Requests have no trailers.
+        let chunk = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+        if self.read.is_empty() {
+            self.read = chunk;
+        } else if !chunk.is_empty() {
+            let mut all = BytesMut::from(std::mem::take(&mut self.read));
+            all.extend_from_slice(&chunk);
+            self.read = all.freeze();
+        }
+        Ok(())
+    }
+}
+
+impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for ReadAhead<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        match std::mem::take(&mut self.read) {
+            read if !read.is_empty() => Poll::Ready(Some(Ok(Frame::data(read)))),
+            _ if self.has_ended => Poll::Ready(None),
+            _ => Pin::new(&mut self.rest).poll_frame(cx),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_wire::etcd::etcdserverpb as pb;
+    use prost::Message;
+
+    use super::*;
+    use crate::rpc::stream::tests::Frames;
+
+    fn body(pieces: &[&[u8]]) -> ReadAhead<Frames> {
+        let pieces = pieces.iter().map(|piece| Ok(Frame::data(Bytes::copy_from_slice(piece))));
+        ReadAhead::new(pieces.collect())
+    }
+
+    async fn all(mut body: impl HttpBody<Data = Bytes, Error = Status> + Unpin) -> Vec<u8> {
+        let mut all = Vec::new();
+        while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+            all.extend(frame.unwrap().into_data().unwrap());
+        }
+        all
+    }
+
+    #[tokio::test]
+    async fn only_a_single_small_message_takes_the_fast_path() {
+        let message = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
+        let framed = [&[0, 0, 0, 0, 6][..], &message.encode_to_vec()].concat();
+        let (head, tail) = framed.split_at(7);
+        for pieces in [[&framed[..], b""], [head, tail], [&framed[..3], &framed[3..]]] {
+            let read = body(&pieces).only_message().await.unwrap().unwrap();
+            assert_eq!(pb::PutRequest::decode(read).unwrap(), message);
+        }
+
+        let mut compressed = framed.clone();
+        compressed[0] = 1;
+        let mut longer = framed.clone();
+        longer[4] += 1;
+        let large = vec![0; PREFIX + MESSAGE_BYTES_MAX + 1];
+        let odd: [&[&[u8]]; 7] = [
+            &[&framed, &framed],
+            &[&[&framed[..], &framed[..]].concat()],
+            &[&compressed],
+            &[&longer],
+            &[&large, b"more", b"and more"],
+            &[head],
+            &[],
+        ];
+        for pieces in odd {
+            let mut body = body(pieces);
+            assert_eq!(body.only_message().await.unwrap(), None, "{} pieces", pieces.len());
+            assert_eq!(all(body).await, pieces.concat());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_that_breaks_off_is_an_error() {
+        let mut broken = ReadAhead::new(Frames::from_iter([Err(Status::cancelled("gone"))]));
+        assert_eq!(broken.only_message().await.unwrap_err().code(), tonic::Code::Cancelled);
+    }
+
+    #[test]
+    fn only_plain_requests_take_the_fast_path() {
+        let request = |method: &str, headers: &[(&str, &str)]| {
+            let request = http::Request::builder().method(method).uri("/etcdserverpb.KV/Range");
+            let add = |request: http::request::Builder, (name, value): &(&str, &str)| {
+                request.header(*name, *value)
+            };
+            is_plain(&headers.iter().fold(request, add).body(()).unwrap().into_parts().0)
+        };
+        let grpc = ("content-type", "application/grpc");
+        assert!(request("POST", &[grpc]));
+        assert!(request("POST", &[grpc, ("grpc-encoding", "identity")]));
+        assert!(!request("POST", &[grpc, ("grpc-encoding", "gzip")]));
+        assert!(!request("POST", &[("content-type", "application/grpc-web")]));
+        assert!(!request("GET", &[grpc]));
+        assert!(!request("POST", &[]));
+    }
+}

@@ -1,0 +1,24 @@
+//! The server of the client port: HTTP/2 connections, gRPC frames and access control.
+//!
+//! ```text
+//!   serving (accept) ─> connection ─┬─> a gateway's batch of calls, on the connection's task
+//!                                   └─> stream (a task) ─> service: access ─┬─> a fast path
+//!                                                                           └─> tonic's routes
+//! ```
+//!
+//! It imports no gateway: they register their routes and fast paths with [`service::Service`].
+
+pub(crate) mod access;
+pub(crate) mod authority;
+pub(crate) mod budgeted_body;
+pub(crate) mod connection;
+pub(crate) mod deadline;
+pub(crate) mod etcd;
+pub(crate) mod fast_path;
+pub(crate) mod frames;
+pub(crate) mod in_flight;
+pub(crate) mod response;
+pub(crate) mod service;
+pub(crate) mod serving;
+pub(crate) mod stream;
+pub(crate) mod waiting_calls;

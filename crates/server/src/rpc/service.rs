@@ -1,0 +1,191 @@
+//! Passes each call through the access check to a fast path or to the general path, tonic's
+//! routing.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use atoll_transport::{Accepted, TlsIdentity};
+use bytes::Bytes;
+use hyper::body::{Body as HttpBody, Incoming};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{Service as _, StdError, http};
+
+use super::access::{self, Access, Remote};
+use super::budgeted_body::{BudgetedBody, CallReservation};
+use super::deadline::{GRPC_TIMEOUT, timeout_in};
+use super::fast_path::FastMethod;
+use super::frames::{ReadAhead, is_plain};
+use super::in_flight::{Counted, InFlight};
+use super::response::{OutgoingBody, ResponseFuture};
+use super::stream::{IncomingCall, answer};
+
+/// All gRPC services, as one connection sees them.
+#[derive(Clone)]
+pub(crate) struct Service {
+    pub(crate) flight: InFlight,
+    /// The other side of the connection.
+    pub(crate) remote: Arc<Remote>,
+    pub(super) fast_paths: Arc<FastPaths>,
+    /// The general path.
+    routes: Counted,
+}
+
+/// What a gateway registers besides its routes.
+pub(crate) struct FastPaths {
+    pub(crate) methods: Vec<FastMethod>,
+    pub(crate) batch: Box<NewBatch>,
+}
+
+/// Creates the batch of a new connection.
+type NewBatch = dyn Fn(&Service) -> Box<dyn CallBatch> + Send + Sync;
+
+/// Calls that a connection's own task serves together, without a task for each. They skip the
+/// access check, so the batch must make it.
+pub(crate) trait CallBatch: Send {
+    /// Starts a call, or returns it if it is not eligible.
+    fn begin(&mut self, call: IncomingCall, cx: &mut Context<'_>) -> Option<IncomingCall>;
+
+    /// Submits new calls and responds to finished ones. Returns `Ready` if any finished.
+    fn poll(&mut self, service: &Service, cx: &mut Context<'_>) -> Poll<()>;
+}
+
+impl Service {
+    pub(crate) fn new(
+        routes: tonic::service::Routes,
+        fast_paths: FastPaths,
+        flight: InFlight,
+        access: Arc<Access>,
+    ) -> Self {
+        let remote = Remote::new(access, None, TlsIdentity::Anonymous);
+        Self { routes: flight.over(routes), flight, remote, fast_paths: Arc::new(fast_paths) }
+    }
+
+    /// Returns the services for one connection.
+    pub(super) fn for_connection(&self, accepted: &Accepted) -> Self {
+        let (access, identity) = (self.remote.access.clone(), accepted.identity().clone());
+        Self { remote: Remote::new(access, accepted.remote_address(), identity), ..self.clone() }
+    }
+
+    /// Serves a call in a new task, which drops `held` when the call ends.
+    pub(crate) fn spawn(&self, incoming: IncomingCall, held: impl Send + 'static) {
+        let IncomingCall { head, body, respond } = incoming;
+        let reservation = CallReservation::default();
+        let budget = self.remote.access.ctx.request_budget.clone();
+        let body = BudgetedBody::new(body, budget, &reservation);
+        let call = self.answer(http::Request::from_parts(head, body));
+        let call = async move {
+            let _reservation = reservation;
+            call.await
+        };
+        tokio::spawn(async move {
+            // Fails only if the client has cancelled or disconnected.
+            let _ = answer(call, respond).await;
+            drop(held);
+        });
+    }
+
+    /// Responds to any request, after checking the caller's permissions.
+    fn answer<B>(&self, request: http::Request<B>) -> ResponseFuture
+    where
+        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
+    {
+        let path = request.uri().path();
+        let fast = self.fast_paths.methods.iter().position(|method| method.path == path);
+        if fast.is_some() && self.remote.is_unrestricted() {
+            return self.dispatch(fast, request);
+        }
+        let (this, login) = (self.clone(), self.remote.login(request.headers()));
+        let request = request.map(Body::new);
+        Box::pin(async move {
+            let served = access::grpc::serve(login, request, move |it| this.dispatch(fast, it));
+            served.await.unwrap_or_else(Status::into_http)
+        })
+    }
+
+    /// `fast` is the position of the request's method among the fast paths.
+    fn dispatch<B>(&self, fast: Option<usize>, request: http::Request<B>) -> ResponseFuture
+    where
+        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
+    {
+        let ((mut head, body), routes) = (request.into_parts(), self.routes.clone());
+        let needs_timer = |at: usize| {
+            self.fast_paths.methods[at].waits && head.headers.contains_key(GRPC_TIMEOUT)
+        };
+        let Some(at) = fast.filter(|at| is_plain(&head) && !needs_timer(*at)) else {
+            return Box::pin(general_path(
+                routes,
+                http::Request::from_parts(head, Body::new(body)),
+            ));
+        };
+        let (fast_paths, flight_guard) = (self.fast_paths.clone(), self.flight.begin());
+        Box::pin(async move {
+            let _flight_guard = flight_guard;
+            let mut body = ReadAhead::new(body);
+            let message = match body.only_message().await {
+                Ok(message) => message,
+                Err(status) => return status.into_http(),
+            };
+            match message.and_then(|message| (fast_paths.methods[at].handler)(&mut head, message)) {
+                Some(response) => {
+                    // Releases the connection's receive buffer while the call runs.
+                    drop(body);
+                    response.await
+                }
+                None => {
+                    general_path(routes, http::Request::from_parts(head, Body::new(body))).await
+                }
+            }
+        })
+    }
+}
+
+impl hyper::service::Service<http::Request<Incoming>> for Service {
+    type Response = http::Response<OutgoingBody>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn call(&self, request: http::Request<Incoming>) -> Self::Future {
+        let answered = self.answer(request);
+        Box::pin(async move { Ok(answered.await) })
+    }
+}
+
+/// Serves a call on the general path, within the caller's deadline.
+pub(crate) async fn general_path(
+    mut rest: Counted,
+    request: http::Request<Body>,
+) -> http::Response<OutgoingBody> {
+    let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
+    let is_etcd = !request.uri().path().starts_with("/atoll.");
+    // Routes are always ready.
+    let answered = rest.call(request);
+    let answered = match timeout {
+        None => answered.await,
+        Some(timeout) => match tokio::time::timeout(timeout, answered).await {
+            Ok(answered) => answered,
+            Err(_) => Ok(Status::deadline_exceeded("context deadline exceeded").into_http()),
+        },
+    };
+    match answered {
+        Ok(response) if is_etcd => with_decode_error(response).map(OutgoingBody::Other),
+        Ok(response) => response.map(OutgoingBody::Other),
+        Err(never) => match never {},
+    }
+}
+
+/// tonic refuses an oversized message with `OutOfRange`, etcd with `ResourceExhausted`. It
+/// reports one that is malformed or nested too deeply as `Internal`.
+fn with_decode_error(response: http::Response<Body>) -> http::Response<Body> {
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.message().contains("message length too large") => {
+            Status::resource_exhausted(status.message()).into_http()
+        }
+        Some(status) if status.message().starts_with("failed to decode Protobuf") => {
+            Status::invalid_argument(status.message()).into_http()
+        }
+        _ => response,
+    }
+}

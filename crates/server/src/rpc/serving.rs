@@ -1,0 +1,62 @@
+//! The accept loop of the gRPC port.
+
+use std::io;
+use std::sync::Arc;
+
+use atoll_transport::limits::WireLimits;
+use atoll_transport::{Accepted, Protocol};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_stream::{Stream, StreamExt};
+
+use super::connection;
+use super::service::Service;
+
+/// Accepts connections until `stop`, then shuts them down gracefully and waits for them.
+pub(crate) async fn serve(
+    limits: WireLimits,
+    incoming: impl Stream<Item = io::Result<Accepted>>,
+    service: Service,
+    stop: watch::Receiver<bool>,
+) {
+    let limits = Arc::new(limits);
+    let mut connections = JoinSet::new();
+    let mut incoming = std::pin::pin!(incoming);
+    let mut stopped = std::pin::pin!(super::deadline::stopped(stop.clone()));
+    loop {
+        let accepted = tokio::select! {
+            accepted = incoming.next() => accepted,
+            () = &mut stopped => break,
+            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
+        };
+        let Some(accepted) = accepted else { break };
+        // The acceptor has logged the error.
+        let Ok(accepted) = accepted else { continue };
+        let (service, limits, stop) =
+            (service.for_connection(&accepted), limits.clone(), stop.clone());
+        connections.spawn(async move {
+            match accepted.protocol() {
+                Protocol::Get => serve_http1(accepted, service, stop).await,
+                _ => connection::serve(accepted, service, &limits, stop).await,
+            }
+        });
+    }
+    while connections.join_next().await.is_some() {}
+}
+
+/// Serves an HTTP/1 connection.
+async fn serve_http1(accepted: Accepted, service: Service, stop: watch::Receiver<bool>) {
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new());
+    let connection = builder.serve_connection(TokioIo::new(accepted), service);
+    let mut connection = std::pin::pin!(connection);
+    tokio::select! {
+        // Protocol errors and disconnects are routine and not logged.
+        _ = connection.as_mut() => return,
+        () = super::deadline::stopped(stop) => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    let _ = connection.await;
+}

@@ -1,0 +1,43 @@
+//! Limits the calls of one connection that can wait indefinitely.
+//!
+//! A client queues further calls when all HTTP/2 streams are in use. If lock waiters and watches
+//! could take them all, the unlock or put that they wait for would never be sent.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::service::Service;
+use super::stream::IncomingCall;
+
+/// Methods, of any service, that wait for another client.
+const METHODS: [&str; 7] = ["Lock", "Campaign", "Acquire", "Observe", "Watch", "Read", "Consume"];
+
+/// The waiting calls of one connection.
+pub(super) struct WaitingCalls {
+    permits: Arc<Semaphore>,
+    limit: usize,
+}
+
+impl WaitingCalls {
+    /// Leaves a quarter of the streams to other calls.
+    pub(super) fn new(streams_max: u32) -> Self {
+        let limit = streams_max as usize / 4 * 3;
+        Self { permits: Arc::new(Semaphore::new(limit)), limit }
+    }
+
+    /// Starts a call, or refuses it if too many are waiting.
+    pub(super) fn spawn(&self, service: &Service, mut call: IncomingCall) {
+        let method = call.head.uri.path().rsplit('/').next().unwrap_or_default();
+        if !METHODS.contains(&method) {
+            return service.spawn(call, ());
+        }
+        if let Ok(permit) = self.permits.clone().try_acquire_owned() {
+            return service.spawn(call, permit);
+        }
+        let text = format!("call refused: too many wait on this connection, limit {}", self.limit);
+        // Fails only if the client has cancelled the call.
+        let _ = call.respond.send_response(Status::resource_exhausted(text).into_http(), true);
+    }
+}
