@@ -8,9 +8,9 @@ use atoll_cluster::Catalog;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde_json::{Value, json};
 
-use crate::cluster_json::status_json;
 use crate::exit::Problem;
 use crate::output::{print_line, table};
+use atoll_client::json::status_json;
 
 const COLUMNS: u16 = 80;
 

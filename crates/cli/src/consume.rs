@@ -22,7 +22,7 @@ use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
 use super::output::{Printer, note};
 use super::supervised_command::{Held, SupervisedCommand, seconds, signals};
-use crate::quantity;
+use atoll_text::quantity;
 
 /// The grace period of a command that another one waits for. With ordering by key, that may be in
 /// another worker, which can get a message of the key after one second.

@@ -131,7 +131,7 @@ async fn put_copies_with_ttl(
 fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = match text.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
-        Err(_) => super::quantity::duration(text)?,
+        Err(_) => atoll_text::quantity::duration(text)?,
     };
     if ttl.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(ttl) }
 }

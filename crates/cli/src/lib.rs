@@ -9,7 +9,6 @@ mod balance;
 mod bench;
 mod certs;
 mod cluster;
-pub mod cluster_json;
 mod cluster_status;
 mod collections;
 mod confirm;
@@ -35,7 +34,6 @@ mod message;
 pub mod output;
 mod password;
 mod publish;
-pub mod quantity;
 mod semaphore;
 mod sim;
 mod stream;
@@ -48,10 +46,11 @@ mod watch;
 
 use std::process::ExitCode;
 
+pub use atoll_client::json::{self as cluster_json, job_json};
+pub use atoll_text::{note, quantity, show};
 use clap::Subcommand;
 
 use self::exit::{Ended, Problem};
-pub use self::job::manage::in_json as job_json;
 use self::output::Printer;
 
 /// Commands that are clients of a cluster.

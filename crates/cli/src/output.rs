@@ -4,6 +4,9 @@ use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::sync::LazyLock;
 
 use atoll_client::KeyValue;
+use atoll_text::print::inert;
+pub use atoll_text::print::{write_note, write_shown};
+pub use atoll_text::{note, show};
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
 use serde_json::{Map, Value, json};
@@ -23,48 +26,9 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Prints a line to standard error. Unlike `eprintln!`, it does not panic on a broken pipe, as in
-/// `atoll scan 2>&1 | head`.
-#[macro_export]
-macro_rules! note {
-    ($($text:tt)*) => { $crate::output::write_note(format_args!($($text)*)) };
-}
-pub use crate::note;
-
-/// Prints a line to standard output and ignores write errors, on which `println!` would panic.
-#[macro_export]
-macro_rules! show {
-    ($($text:tt)*) => { $crate::output::write_shown(format_args!($($text)*)) };
-}
-pub use crate::show;
-
-/// Implementation of [`show!`].
-pub fn write_shown(text: std::fmt::Arguments<'_>) {
-    let _ = writeln!(io::stdout(), "{text}");
-}
-
-/// Implementation of [`note!`].
-pub fn write_note(text: std::fmt::Arguments<'_>) {
-    let text = text.to_string();
-    let _ =
-        writeln!(io::stderr(), "{}", if io::stderr().is_terminal() { inert(&text) } else { text });
-}
-
 /// Text of others for standard output: on a terminal, control characters are escaped.
 pub(crate) fn printable(text: &str) -> String {
     if stdout_is_terminal() { inert(text) } else { text.to_owned() }
-}
-
-/// Escapes the control characters other than newline and tab.
-fn inert(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c.is_control() && !matches!(c, '\n' | '\t') {
-            true => shown += &atoll_text::escaped(c.encode_utf8(&mut [0; 4]).as_bytes()),
-            false => shown.push(c),
-        }
-    }
-    shown
 }
 
 /// Creates a table with the common style.
@@ -151,11 +115,6 @@ pub(crate) fn id_json(id: u64) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn escape_sequences_are_shown_and_lines_kept() {
-        assert_eq!(inert("ü\x1b[2J\r\u{9b}\ta\n"), "ü\\x1b[2J\\r\\xc2\\x9b\ta\n");
-    }
 
     #[test]
     fn long_values_are_truncated_and_show_their_size() {

@@ -20,7 +20,7 @@ use super::input_lines::LineArgs;
 use super::message::{StreamName, print};
 use super::output::{Format, Printer, note, print_line, table};
 use super::text::{Encoding, TextArgs};
-use crate::quantity;
+use atoll_text::quantity;
 
 /// `atoll stream`.
 #[derive(Args)]

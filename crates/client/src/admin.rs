@@ -71,6 +71,9 @@ pub struct NodeStatus {
 }
 
 impl ClusterStatus {
+    /// A replica that is at most this many entries behind its leader counts as caught up.
+    pub const LAG_MAX: u64 = 1000;
+
     /// The number of entries that the leader has committed and `replica` has not applied; `None` if
     /// no replica of the shard reports being leader.
     #[must_use]

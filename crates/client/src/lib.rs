@@ -64,6 +64,8 @@ mod expiry_times;
 mod gateway;
 mod ids;
 mod job;
+#[cfg(feature = "json")]
+pub mod json;
 mod keys;
 mod keyspace;
 mod large_delete;

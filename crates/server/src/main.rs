@@ -1,27 +1,12 @@
 //! The `atoll` binary.
 
 mod allocator;
-mod config;
-mod dev;
 mod doctor;
-mod driver;
-mod fnv;
-mod gateway;
-mod instance;
-mod job;
-mod open_files;
-mod remote_catalog;
-mod restart;
-mod rpc;
-mod serve;
-mod systemd;
-mod tasks;
-#[cfg(test)]
-mod tests;
 
 use std::process::ExitCode;
 
 use atoll_cli::output::note;
+use atoll_service::{ConfigError, dev, doctor, serve};
 use clap::{CommandFactory, Parser};
 
 /// A distributed data store with transactions, watches, locks and leader election
@@ -55,7 +40,7 @@ fn main() -> ExitCode {
         Err(error) => {
             note!("atoll: {}", error_chain(&error));
             // Exit code 2 means invalid usage, as in the client commands.
-            if error.is::<config::ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
+            if error.is::<ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
         }
     }
 }

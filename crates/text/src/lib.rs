@@ -8,13 +8,19 @@
 //!
 //! Compression and UTF-16 are recognized by the first bytes, not by a name. No step waits for more
 //! input than it needs, so a line from a pipe is returned as soon as it is complete.
+//!
+//! [`quantity`], [`print`](mod@print) and `finding` serve both the server and the commands.
 
 mod binary;
 mod charset;
 mod compressed;
 mod error;
+#[cfg(feature = "finding")]
+pub mod finding;
 mod head;
 mod lines;
+pub mod print;
+pub mod quantity;
 pub mod record;
 mod text;
 

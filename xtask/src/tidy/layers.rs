@@ -21,6 +21,7 @@ const LAYERS: &[(&str, u8)] = &[
     ("transport", 4),
     ("client", 5),
     ("cli", 6),
+    ("service", 6),
     ("server", 7),
     ("sim", DEV),
     ("bench", DEV),

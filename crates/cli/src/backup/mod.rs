@@ -84,7 +84,7 @@ struct TransferArgs {
     #[command(flatten)]
     connect: ConnectArgs,
     /// Maximum bytes per second, for example 50MiB; 0 is unlimited
-    #[arg(long, value_name = "BYTES", value_parser = crate::quantity::bytes)]
+    #[arg(long, value_name = "BYTES", value_parser = atoll_text::quantity::bytes)]
     rate_limit: Option<u64>,
 }
 

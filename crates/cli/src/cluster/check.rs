@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, print_line};
-use crate::quantity;
+use atoll_text::quantity;
 
 #[derive(Args)]
 pub(super) struct CheckArgs {

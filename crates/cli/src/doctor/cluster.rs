@@ -5,15 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_client::{
     ClusterStatus, Descriptor, KeyspaceInfo, NodeId, NodeInfo, Protocol, ReplicaStatus, Role,
 };
-use indicatif::HumanBytes;
-
-use super::finding::{Finding, Level};
+use atoll_text::finding::{Finding, Level, check_free_space};
 
 /// A replica that is at most this many entries behind its leader counts as caught up.
-pub const LAG_MAX: u64 = 1000;
+pub const LAG_MAX: u64 = ClusterStatus::LAG_MAX;
 const CLOCK_SPREAD_MAX_MS: u64 = 500;
-const FREE_BYTES_LOW: u64 = 2 << 30;
-const FREE_BYTES_MIN: u64 = 512 << 20;
 
 pub(super) fn check(status: &ClusterStatus, keyspaces: &[KeyspaceInfo]) -> Vec<Finding> {
     let nodes: Vec<_> =
@@ -25,19 +21,6 @@ pub(super) fn check(status: &ClusterStatus, keyspaces: &[KeyspaceInfo]) -> Vec<F
     findings.extend(check_clocks(&offsets.collect()));
     findings.extend(check_versions(&nodes));
     findings
-}
-
-/// Rates the free space at `place`. Compactions and snapshots need some in proportion to the data.
-#[must_use]
-pub fn check_free_space(place: &str, free_bytes: u64, used_bytes: u64) -> Finding {
-    let text = format!("{place} has {} free", HumanBytes(free_bytes));
-    if free_bytes < FREE_BYTES_MIN {
-        Finding::bad("disk", format!("{text}: add space now, a full node refuses writes"))
-    } else if free_bytes < FREE_BYTES_LOW.max(used_bytes / 5) {
-        Finding::warn("disk", format!("{text}: add space or delete data"))
-    } else {
-        Finding::ok("disk", text)
-    }
 }
 
 fn check_nodes(status: &ClusterStatus) -> Vec<Finding> {

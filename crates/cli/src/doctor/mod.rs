@@ -1,7 +1,6 @@
 //! `atoll doctor`: checks a cluster and a host, and suggests a fix for each problem.
 
 mod cluster;
-mod finding;
 mod scrub;
 
 use std::path::{Path, PathBuf};
@@ -9,12 +8,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use atoll_client::Code;
+use atoll_text::finding::Level;
 use clap::Args;
 use serde_json::json;
 
-pub use self::cluster::{LAG_MAX, check_free_space};
-pub use self::finding::Finding;
-use self::finding::Level;
+pub use self::cluster::LAG_MAX;
+pub use atoll_text::finding::{Finding, check_free_space};
+
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, note, show};

@@ -3,9 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_client::{CheckFinding, CheckOutcome, CheckReport};
+use atoll_text::finding::Finding;
 use indicatif::HumanDuration;
-
-use super::finding::Finding;
 
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 

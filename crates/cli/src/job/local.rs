@@ -78,7 +78,7 @@ impl LocalArgs {
 }
 
 fn memory(text: &str) -> Result<usize, String> {
-    let bytes = crate::quantity::bytes(text)?;
+    let bytes = atoll_text::quantity::bytes(text)?;
     let is_allowed = (16 << 20..=16 << 30).contains(&bytes);
     is_allowed.then_some(bytes as usize).ok_or_else(|| "must be between 16MiB and 16GiB".to_owned())
 }

@@ -1,14 +1,13 @@
 //! `atoll job list`, `status`, `logs`, `cancel`.
 
+use atoll_client::json::job_json;
 use atoll_client::{JobId, JobState, Task};
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::connect::ConnectArgs;
 use crate::exit::{Ended, Problem};
 use crate::output::{Format, Printer, note, print_line, printable, table};
-
-use super::run::{Progress, wait_reason};
 
 /// List jobs
 #[derive(Args)]
@@ -64,7 +63,7 @@ impl StatusArgs {
         let id = JobId(self.job);
         let job = self.connect.client().await?.jobs().get(id).state().await?;
         if self.connect.output == Format::Table {
-            if let Some(why) = wait_reason(&job) {
+            if let Some(why) = job.wait_reason() {
                 note!("waiting: {why}");
             }
             for (name, total) in job.counters() {
@@ -130,11 +129,11 @@ impl CancelArgs {
 
 fn show(jobs: &[(JobId, JobState)], format: Format) -> Result<(), Problem> {
     if format == Format::Json {
-        return jobs.iter().try_for_each(|(id, job)| print_line(in_json(*id, job)));
+        return jobs.iter().try_for_each(|(id, job)| print_line(job_json(*id, job)));
     }
     let mut rows = table(["job", "what", "phase", "map", "reduce", "running on", "output"]);
     for (id, job) in jobs {
-        let Progress { maps, reduces } = Progress::of(job);
+        let (maps, reduces) = (job.map_progress(), job.reduce_progress());
         let mut nodes: Vec<u64> = job.claims.values().map(|claim| claim.record.node.0).collect();
         nodes.sort_unstable();
         nodes.dedup();
@@ -149,24 +148,4 @@ fn show(jobs: &[(JobId, JobState)], format: Format) -> Result<(), Problem> {
         ]);
     }
     print_line(rows)
-}
-
-/// Describes a job as `atoll job list --output json` and the console show it.
-#[must_use]
-pub fn in_json(id: JobId, job: &JobState) -> Value {
-    let Progress { maps, reduces } = Progress::of(job);
-    let counters = job.counters().into_iter().map(|(name, total)| (name, Value::from(total)));
-    json!({
-        "job": id.0,
-        "what": job.record.job.to_string(),
-        "phase": job.record.phase.to_string(),
-        "maps": maps.1,
-        "maps_done": maps.0,
-        "reduces": reduces.1,
-        "reduces_done": reduces.0,
-        "output": job.record.job.output,
-        "error": Some(&job.record.error).filter(|error| !error.is_empty()),
-        "waits": wait_reason(job),
-        "counters": counters.collect::<serde_json::Map<_, _>>(),
-    })
 }

@@ -70,7 +70,7 @@ async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
         let changed = tokio::time::timeout(WAITING, feed.changed()).await;
         let job = feed.jobs().get(handle.id());
         if changed.is_err()
-            && let Some(why) = job.and_then(wait_reason)
+            && let Some(why) = job.and_then(JobState::wait_reason)
             && why != last_printed
         {
             bar.suspend(|| note!("job {} waits: {why}", handle.id()));
@@ -82,38 +82,11 @@ async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
             bar.finish_and_clear();
             return Ok(job.clone());
         }
-        let Progress { maps, reduces } = Progress::of(job);
+        let (maps, reduces) = (job.map_progress(), job.reduce_progress());
         bar.set_length(u64::from(maps.1 + reduces.1));
         bar.set_position(u64::from(maps.0 + reduces.0));
         bar.set_message(format!("map {}/{}  reduce {}/{}", maps.0, maps.1, reduces.0, reduces.1));
     }
-}
-
-/// Task counts as (done, total).
-pub(super) struct Progress {
-    pub(super) maps: (u32, u32),
-    pub(super) reduces: (u32, u32),
-}
-
-impl Progress {
-    pub(super) fn of(job: &JobState) -> Self {
-        let maps = job.pending_maps().count() as u32;
-        let reduces = job.pending_reduces().count() as u32;
-        let all = (job.record.maps, job.record.reduces());
-        Self { maps: (all.0 - maps, all.0), reduces: (all.1 - reduces, all.1) }
-    }
-}
-
-/// The reason why an unfinished job has no running task.
-pub(super) fn wait_reason(job: &JobState) -> Option<String> {
-    if job.record.phase.is_final() || !job.claims.is_empty() {
-        return None;
-    }
-    if job.blocked.is_empty() {
-        return Some("no node has a free slot (setting job_slots)".to_owned());
-    }
-    let why = job.blocked.values().map(|why| format!("node {}: {}", why.node, why.error));
-    Some(why.collect::<Vec<_>>().join("; "))
 }
 
 /// Prints the output, which one of the nodes has gathered.

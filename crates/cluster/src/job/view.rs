@@ -49,6 +49,31 @@ pub struct JobState {
 }
 
 impl JobState {
+    /// The numbers of finished map tasks and of all.
+    #[must_use]
+    pub fn map_progress(&self) -> (u32, u32) {
+        (self.record.maps - self.pending_maps().count() as u32, self.record.maps)
+    }
+
+    /// The numbers of finished reduce tasks and of all.
+    #[must_use]
+    pub fn reduce_progress(&self) -> (u32, u32) {
+        (self.record.reduces() - self.pending_reduces().count() as u32, self.record.reduces())
+    }
+
+    /// The reason why an unfinished job has no running task.
+    #[must_use]
+    pub fn wait_reason(&self) -> Option<String> {
+        if self.record.phase.is_final() || !self.claims.is_empty() {
+            return None;
+        }
+        if self.blocked.is_empty() {
+            return Some("no node has a free slot (setting job_slots)".to_owned());
+        }
+        let why = self.blocked.values().map(|why| format!("node {}: {}", why.node, why.error));
+        Some(why.collect::<Vec<_>>().join("; "))
+    }
+
     /// The claims of a task.
     pub fn claims_of(&self, task: Task) -> impl Iterator<Item = &Claim> {
         self.claims.range((task, 0)..=(task, u32::MAX)).map(|(_, claim)| claim)
@@ -250,13 +275,14 @@ impl Jobs {
         }
     }
 
-    /// Finished jobs that are older than the newest `keep` of them.
+    /// Finished jobs that ended before the last `keep` of them.
     #[must_use]
     pub fn outdated(&self, keep: usize) -> Vec<JobId> {
-        let is_final = |job: &JobState| job.record.phase.is_final();
-        let finished: Vec<JobId> =
-            self.iter().filter(|(_, job)| is_final(job)).map(|j| j.0).collect();
-        finished[..finished.len().saturating_sub(keep)].to_vec()
+        let mut finished: Vec<_> =
+            self.iter().filter(|(_, job)| job.record.phase.is_final()).collect();
+        finished.sort_by_key(|(_, job)| job.revision);
+        finished.truncate(finished.len().saturating_sub(keep));
+        finished.into_iter().map(|(id, _)| id).collect()
     }
 
     /// Phase of a job, for messages.

@@ -15,7 +15,7 @@ use crate::systemd::Notifier;
 
 /// The flags of `atoll serve`: one per setting.
 #[derive(Clone, Debug)]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     flags: ArgMatches,
 }
 
@@ -44,7 +44,7 @@ impl FromArgMatches for ServeArgs {
 ///
 /// # Errors
 /// If the settings are invalid or the node cannot start.
-pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let mut config = config::load(&args.flags, |name| std::env::var(name).ok())?;
     start_logging(&config)?;
     restart::allow();
@@ -132,7 +132,9 @@ pub(crate) fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime
 pub(crate) fn start_logging(config: &NodeConfig) -> anyhow::Result<()> {
     use tracing_subscriber::layer::SubscriberExt as _;
     use tracing_subscriber::util::SubscriberInitExt as _;
-    let mut filter: tracing_subscriber::filter::Targets = config.log_level.parse()?;
+    // Released builds have this crate's modules in the binary `atoll`.
+    let directives = config.log_level.replace("atoll::", "atoll_service::");
+    let mut filter: tracing_subscriber::filter::Targets = directives.parse()?;
     if !config.log_level.contains("fjall") {
         // The engine's library logs every file that it writes.
         let quiet = tracing::level_filters::LevelFilter::WARN;

@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use atoll_cli::doctor::{Finding, check_free_space};
+use atoll_text::finding::{Finding, check_free_space};
 
 use crate::config::{self, NodeConfig};
 use crate::open_files;
@@ -17,7 +17,7 @@ const FSYNC_SLOW: Duration = Duration::from_millis(50);
 const RENEW_DAYS: u64 = 30;
 
 /// Checks the settings in `file` and the environment, and this host against them.
-pub(crate) fn check_host(file: &Path) -> Vec<Finding> {
+pub fn check_host(file: &Path) -> Vec<Finding> {
     let config = match load(file) {
         Ok(config) => config,
         Err(error) => return vec![Finding::bad("settings", error.to_string())],

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use atoll_cli::output::show;
+use atoll_text::show;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

@@ -22,7 +22,7 @@ use crate::config::{self, Bootstrap, Member, NodeConfig};
 use crate::instance::{Instance, Listeners};
 use crate::open_files;
 use crate::serve::{StopSignals, runtime, start_logging};
-use atoll_cli::output::{note, show};
+use atoll_text::{note, show};
 
 /// Timeout for the first successful request.
 const SERVED_TIMEOUT: Duration = Duration::from_secs(15);
@@ -32,7 +32,7 @@ const NETWORK_THREADS: usize = 2;
 /// The flags of `atoll dev`.
 #[derive(Args, Clone, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
-pub(crate) struct DevArgs {
+pub struct DevArgs {
     #[command(subcommand)]
     control: Option<control::Control>,
     /// Data folder [default: a temporary one, deleted at the end]
@@ -66,7 +66,7 @@ impl DevArgs {
 ///
 /// # Errors
 /// When a node can't start.
-pub(crate) fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
+pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     if let Some(control) = &args.control {
         return control.run();
     }

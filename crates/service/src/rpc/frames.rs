@@ -27,19 +27,23 @@ pub(crate) fn is_plain(head: &http::request::Parts) -> bool {
 /// The message, if the chunk holds exactly one. It is copied, because a long-lived slice would pin
 /// the whole receive buffer.
 pub(crate) fn one_message(piece: &[u8]) -> Option<Bytes> {
-    let (prefix, message) = piece.split_at_checked(PREFIX)?;
-    let length = u32::from_be_bytes(prefix[1..].try_into().ok()?) as usize;
-    let is_it = prefix[0] == 0 && length == message.len() && length <= MESSAGE_BYTES_MAX;
-    is_it.then(|| Bytes::copy_from_slice(message))
+    let (is_plain, length) = prefix_of(piece)?;
+    let is_it = is_plain && PREFIX + length == piece.len() && length <= MESSAGE_BYTES_MAX;
+    is_it.then(|| Bytes::copy_from_slice(&piece[PREFIX..]))
+}
+
+/// Whether the first message is uncompressed, and its length.
+fn prefix_of(bytes: &[u8]) -> Option<(bool, usize)> {
+    let [compressed, length @ ..]: [u8; PREFIX] = *bytes.first_chunk()?;
+    Some((compressed == 0, u32::from_be_bytes(length) as usize))
 }
 
 /// Returns the first message of a request, and a body that still begins with it.
 pub(super) async fn peek(body: Body, bytes_max: usize) -> Result<(Bytes, Body), Status> {
     let mut body = ReadAhead::new(body);
     loop {
-        if let Some(&[compressed, a, b, c, d]) = body.read.first_chunk() {
-            let length = u32::from_be_bytes([a, b, c, d]) as usize;
-            if compressed != 0 {
+        if let Some((is_plain, length)) = prefix_of(&body.read) {
+            if !is_plain {
                 return Err(Status::unimplemented("compressed messages are not supported"));
             }
             if length > bytes_max {
@@ -47,8 +51,10 @@ pub(super) async fn peek(body: Body, bytes_max: usize) -> Result<(Bytes, Body), 
                 return Err(Status::out_of_range(text));
             }
             if body.read.len() >= PREFIX + length {
-                // Copies a chunk that is still a slice of the connection's receive buffer.
-                body.read = BytesMut::from(body.read).freeze();
+                // A slice would pin the connection's receive buffer as long as the call lasts.
+                if body.read.len() <= MESSAGE_BYTES_MAX {
+                    body.read = Bytes::copy_from_slice(&body.read);
+                }
                 return Ok((body.read.slice(PREFIX..PREFIX + length), Body::new(body)));
             }
         }
@@ -73,7 +79,11 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> ReadAhead<B> {
 
     /// The message, if the whole body is a single small one.
     pub(super) async fn only_message(&mut self) -> Result<Option<Bytes>, Status> {
-        while !self.has_ended && self.read.len() <= PREFIX + MESSAGE_BYTES_MAX {
+        while !self.has_ended {
+            let (is_plain, length) = prefix_of(&self.read).unwrap_or((true, 0));
+            if !is_plain || length > MESSAGE_BYTES_MAX || self.read.len() > PREFIX + length {
+                return Ok(None);
+            }
             self.read_chunk().await?;
         }
         Ok(one_message(&self.read))

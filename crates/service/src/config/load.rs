@@ -13,7 +13,7 @@ use super::{Bootstrap, Member};
 
 /// Where a value came from.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Source {
+pub enum Source {
     Flag,
     Variable,
     File(PathBuf),
@@ -33,7 +33,8 @@ impl fmt::Display for Source {
 
 /// Why a node can't start with these settings.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ConfigError {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ConfigError {
     #[error("setting {name} refused: {value:?} from {from}: {why} (allowed: {allowed})")]
     Refused { name: &'static str, value: String, from: Source, why: String, allowed: &'static str },
     #[error(

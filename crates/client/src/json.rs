@@ -1,7 +1,10 @@
-//! The state of a cluster as JSON.
+//! The state of a cluster and of its jobs as JSON.
 
-use atoll_client::{ClusterStatus, ReplicaStatus};
+use atoll_cluster::ReplicaStatus;
+use atoll_cluster::job::{JobId, JobState};
 use serde_json::{Value, json};
+
+use crate::admin::ClusterStatus;
 
 /// Describes the cluster as `atoll cluster status --output json` and the console show it.
 #[must_use]
@@ -56,5 +59,25 @@ fn replica_json(r: &ReplicaStatus, lag: Option<u64>) -> Value {
         "lag": lag,
         "revision": r.revision.0,
         "waits_for": r.waits_for,
+    })
+}
+
+/// Describes a job as `atoll job list --output json` and the console show it.
+#[must_use]
+pub fn job_json(id: JobId, job: &JobState) -> Value {
+    let (maps, reduces) = (job.map_progress(), job.reduce_progress());
+    let counters = job.counters().into_iter().map(|(name, total)| (name, Value::from(total)));
+    json!({
+        "job": id.0,
+        "what": job.record.job.to_string(),
+        "phase": job.record.phase.to_string(),
+        "maps": maps.1,
+        "maps_done": maps.0,
+        "reduces": reduces.1,
+        "reduces_done": reduces.0,
+        "output": job.record.job.output,
+        "error": Some(&job.record.error).filter(|error| !error.is_empty()),
+        "waits": job.wait_reason(),
+        "counters": counters.collect::<serde_json::Map<_, _>>(),
     })
 }

@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 
 use crate::config::NodeConfig;
 use crate::instance::{Addresses, Instance, Listeners};
-use atoll_cli::output::note;
+use atoll_text::note;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use atoll_cli::cluster_json::status_json;
+use atoll_client::json::status_json;
 use atoll_client::{Client, Code, KeyspaceInfo};
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;

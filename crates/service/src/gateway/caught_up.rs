@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId};
-use atoll_cli::doctor::LAG_MAX;
-use atoll_client::Client;
+use atoll_client::{Client, ClusterStatus};
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
 use axum::Router;
 use axum::extract::State;
@@ -115,8 +114,8 @@ fn compare(replica: &ReplicaStatus, leader: &ReplicaStatus) -> Result<(), String
         return Err(format!("node {} is no longer the leader", leader.node));
     }
     match leader.commit_index.0.saturating_sub(replica.applied_index.0) {
-        0..=LAG_MAX => Ok(()),
-        lag => Err(format!("{lag} entries behind, limit {LAG_MAX}")),
+        0..=ClusterStatus::LAG_MAX => Ok(()),
+        lag => Err(format!("{lag} entries behind, limit {}", ClusterStatus::LAG_MAX)),
     }
 }
 

@@ -150,8 +150,8 @@ fn a_bootstrap_list_is_the_same_in_any_order() {
 fn documentation_matches_the_table() {
     let mut text = String::from(
         "# Configuration of a node\n\n\
-         Generated from the table in `crates/server/src/config/table.rs`; change it there and run\n\
-         `ATOLL_GOLDEN=write cargo test -p atoll-server config`.\n\n\
+         Generated from the table in `crates/service/src/config/table.rs`; change it there and run\n\
+         `ATOLL_GOLDEN=write cargo test -p atoll-service config`.\n\n\
          A setting comes from, in this order: its flag (`--peer-listen`), its variable\n\
          (`ATOLL_PEER_LISTEN`), its key in `atoll.toml` or the file named by `--config` or\n\
          `ATOLL_CONFIG` (`peer_listen = \"...\"`), its default. Sizes are written as `64MiB`, \

@@ -1,6 +1,6 @@
 //! The web console and its API.
 //!
-//! The page is plain HTML, CSS and JavaScript in `crates/server/console`, without a build step.
+//! The page is plain HTML, CSS and JavaScript in `crates/service/console`, without a build step.
 //! Everything below `/api/` goes through [`guard`], so that pages of other sites can neither read
 //! nor change anything. Text of users reaches the page as JSON and is shown as text.
 

@@ -50,7 +50,8 @@ pub(super) async fn jobs(
 ) -> Result<Json<Value>, ApiError> {
     let _permit = live.reads.acquire().await;
     let jobs = caller.jobs()?.list().await?;
-    let rows: Vec<_> = jobs.iter().rev().map(|(id, job)| atoll_cli::job_json(*id, job)).collect();
+    let rows: Vec<_> =
+        jobs.iter().rev().map(|(id, job)| atoll_client::json::job_json(*id, job)).collect();
     Ok(Json(json!({ "rows": rows })))
 }
 

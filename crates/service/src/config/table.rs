@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_base::NodeId;
-use atoll_cli::quantity;
+use atoll_text::quantity;
 use atoll_transport::Tls;
 
 use super::bootstrap::Bootstrap;

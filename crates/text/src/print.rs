@@ -1,0 +1,51 @@
+//! Prints lines for a user, without panics and without passing control characters to a terminal.
+
+use std::io::{self, IsTerminal as _, Write as _};
+
+/// Prints a line to standard error. Unlike `eprintln!`, it does not panic on a broken pipe, as in
+/// `atoll scan 2>&1 | head`.
+#[macro_export]
+macro_rules! note {
+    ($($text:tt)*) => { $crate::print::write_note(format_args!($($text)*)) };
+}
+
+/// Prints a line to standard output and ignores write errors, on which `println!` would panic.
+#[macro_export]
+macro_rules! show {
+    ($($text:tt)*) => { $crate::print::write_shown(format_args!($($text)*)) };
+}
+
+/// Implementation of [`show!`].
+pub fn write_shown(text: std::fmt::Arguments<'_>) {
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+/// Implementation of [`note!`].
+pub fn write_note(text: std::fmt::Arguments<'_>) {
+    let text = text.to_string();
+    let _ =
+        writeln!(io::stderr(), "{}", if io::stderr().is_terminal() { inert(&text) } else { text });
+}
+
+/// Escapes the control characters other than newline and tab.
+#[must_use]
+pub fn inert(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c.is_control() && !matches!(c, '\n' | '\t') {
+            true => shown += &crate::escaped(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            false => shown.push(c),
+        }
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escape_sequences_are_shown_and_lines_kept() {
+        assert_eq!(inert("ü\x1b[2J\r\u{9b}\ta\n"), "ü\\x1b[2J\\r\\xc2\\x9b\ta\n");
+    }
+}
