@@ -1,13 +1,13 @@
 //! The `atoll` binary.
 
 mod allocator;
-mod doctor;
+mod help;
 
 use std::process::ExitCode;
 
 use atoll_cli::output::note;
 use atoll_service::{ConfigError, dev, doctor, serve};
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches, Parser};
 
 /// A distributed data store with transactions, watches, locks and leader election
 #[derive(Parser)]
@@ -25,7 +25,7 @@ enum Cli {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = Cli::from_arg_matches(&program().get_matches()).unwrap_or_else(|error| error.exit());
     // A job's next task allocates its sort buffer before a delayed purge would free the last one.
     let is_job = matches!(cli, Cli::Client(atoll_cli::Command::Job(_)));
     allocator::set_purge_delay(if is_job { 0 } else { allocator::SHORT_DELAY_MS });
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         Cli::Serve(args) => serve::run(&args),
         Cli::Dev(args) => dev::run(&args),
         Cli::Doctor(args) => return args.run(doctor::check_host),
-        Cli::Client(command) => return atoll_cli::run(command, Cli::command),
+        Cli::Client(command) => return atoll_cli::run(command, program),
     };
     match done {
         Ok(code) => code,
@@ -43,6 +43,10 @@ fn main() -> ExitCode {
             if error.is::<ConfigError>() { ExitCode::from(2) } else { ExitCode::FAILURE }
         }
     }
+}
+
+fn program() -> clap::Command {
+    help::grouped(Cli::command())
 }
 
 /// Formats an error with its causes, skipping those that its text already contains.
