@@ -20,7 +20,9 @@ use super::copies::{CopiesArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
 use super::guard::GuardArgs;
-use super::output::{Format, Printer, cell, kv_json, note, print_line, stdout_is_terminal, table};
+use super::output::{
+    Format, LongTable, Printer, cell, kv_json, note, print_line, stdout_is_terminal,
+};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll put`.
@@ -453,28 +455,21 @@ impl ScanArgs {
         Ok(())
     }
 
-    /// Prints one table per page to bound memory use.
     async fn print_table(&self, mut scan: Scan) -> Result<(), Problem> {
         let encoding = self.text.encoding();
-        let (mut count, mut shortened) = (0, 0);
-        while let Some(page) = scan.next_page().await? {
-            if page.kvs.is_empty() {
-                continue;
-            }
-            count += page.kvs.len();
-            let mut rows = table(["key", "value", "version", "revision"]);
-            for kv in &page.kvs {
-                let (value, is_whole) = cell(&kv.value, encoding);
-                shortened += u64::from(!is_whole);
-                rows.add_row([
-                    encoding.show(&kv.key),
-                    value,
-                    kv.version.to_string(),
-                    kv.mod_revision.to_string(),
-                ]);
-            }
-            print_line(rows)?;
+        let (mut count, mut shortened) = (0_u64, 0);
+        let mut rows = LongTable::new(["key", "value", "version", "revision"]);
+        let mut next = scan.next().await;
+        while let Ok(Some(kv)) = next {
+            next = scan.next().await;
+            let (value, is_whole) = cell(&kv.value, encoding);
+            count += 1;
+            shortened += u64::from(!is_whole);
+            let (version, revision) = (kv.version.to_string(), kv.mod_revision.to_string());
+            rows.add([encoding.show(&kv.key), value, version, revision])?;
         }
+        rows.finish()?;
+        next?;
         match shortened {
             0 => note!("{count} keys"),
             _ => {

@@ -38,6 +38,48 @@ pub(crate) fn table<const N: usize>(header: [&str; N]) -> Table {
     table
 }
 
+/// One table of any length in bounded memory. Its first rows set the widths of the columns, and
+/// later ones may widen them.
+pub(crate) struct LongTable<const N: usize> {
+    header: [&'static str; N],
+    rows: Table,
+    /// Lines of the header that were printed already.
+    printed: usize,
+}
+
+impl<const N: usize> LongTable<N> {
+    const ROWS_HELD: usize = 10_000;
+
+    pub(crate) fn new(header: [&'static str; N]) -> Self {
+        Self { header, rows: table(header), printed: 0 }
+    }
+
+    pub(crate) fn add(&mut self, row: [String; N]) -> Result<(), Problem> {
+        if self.rows.row_count() == Self::ROWS_HELD {
+            // Without the bottom border.
+            print_line(self.text().rsplit_once('\n').unwrap_or_default().0)?;
+            let widths = self.rows.column_max_content_widths().into_iter().map(usize::from);
+            let header = self.header.iter().zip(widths).map(|(it, width)| format!("{it:width$}"));
+            // The hidden header keeps the columns as wide as they were.
+            let header: Vec<_> = header.collect();
+            self.rows = table(self.header);
+            self.rows.set_header(header);
+            self.printed = 3;
+        }
+        self.rows.add_row(row);
+        Ok(())
+    }
+
+    /// Prints nothing if there was no row.
+    pub(crate) fn finish(self) -> Result<(), Problem> {
+        if self.rows.is_empty() { Ok(()) } else { print_line(self.text()) }
+    }
+
+    fn text(&self) -> String {
+        self.rows.lines().skip(self.printed).collect::<Vec<_>>().join("\n")
+    }
+}
+
 /// Formats a table cell and returns whether it is complete. A long value is truncated and followed
 /// by its size.
 pub(crate) fn cell(value: &[u8], encoding: Encoding) -> (String, bool) {

@@ -77,3 +77,17 @@ async fn large_scan_uses_bounded_memory() {
     assert_eq!(keyspace.scan(Keys::all()).count().await.expect("a count"), keys);
     cluster.check_sound();
 }
+
+#[tokio::test]
+async fn scan_of_several_shards_and_many_rows_prints_one_table() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let client = cluster.client(Duration::from_secs(60)).await;
+    let (orders, _) = cluster.keyspace(&client, "orders", &["m"]).await;
+    let batch = (0..10_050).fold(orders.batch(), |batch, n| batch.put(format!("z{n}"), "v"));
+    batch.put("a key that is wider", "v").commit().await.expect("a batch");
+    let table = crate::harness::done(&cluster, &["scan", "-k", "orders"]).await;
+    let lines: Vec<_> = table.lines().filter(|line| !line.ends_with(" keys")).collect();
+    assert_eq!(lines.len(), 10_051 + 4, "three lines of header and the bottom border");
+    assert!(lines.iter().all(|line| line.chars().count() == lines[0].chars().count()));
+}
