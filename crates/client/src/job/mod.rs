@@ -23,8 +23,6 @@ use crate::snapshot::{Snapshot, SnapshotPart};
 const PAGE_BYTES: usize = 256 << 10;
 /// Maximum pages of a job's input, which limits the load on the jobs keyspace.
 const PAGES_MAX: usize = 64;
-/// Finished jobs that are kept.
-const FINISHED_MAX: usize = 100;
 /// Maximum compare-and-swap attempts on one record.
 const TRIES: u32 = 100;
 /// The default number of attempts per task.
@@ -199,36 +197,6 @@ impl Jobs {
         }
         if !self.keyspace.transact(plan::submit(id, record)).await?.succeeded {
             return Err(Failure::new(Code::AlreadyExists, format!("job {id} exists")));
-        }
-        // The job is already submitted, so a failed cleanup is only logged.
-        if let Err(failure) = self.remove_outdated(id).await {
-            tracing::debug!(%failure, "old jobs were not removed");
-        }
-        Ok(())
-    }
-
-    /// Deletes the oldest finished jobs, and input pages left by interrupted submissions.
-    async fn remove_outdated(&self, newest: JobId) -> Result<(), Failure> {
-        if !newest.0.is_multiple_of(10) {
-            return Ok(());
-        }
-        let mut feed = self.feed();
-        feed.changed().await?;
-        for id in feed.jobs().outdated(FINISHED_MAX) {
-            if let Some(job) = feed.jobs().get(id) {
-                self.keyspace.transact(plan::remove((id, job))).await?;
-            }
-        }
-        let old = newest.0.saturating_sub(FINISHED_MAX as u64);
-        let mut pages = self.keyspace.scan(Keys::prefix("input/")).keys_only();
-        while let Some(page) = pages.next().await? {
-            let key = String::from_utf8_lossy(&page.key).into_owned();
-            let id = key.split('/').nth(1).and_then(|id| id.parse().ok()).map(JobId);
-            if let Some(id) = id.filter(|id| id.0 < old && feed.jobs().get(*id).is_none()) {
-                self.keyspace
-                    .delete_range(Keys::prefix(format!("input/{id}/")), crate::Previous::Drop)
-                    .await?;
-            }
         }
         Ok(())
     }

@@ -261,3 +261,26 @@ async fn lab1_crash_of_nodes_in_each_phase() {
     .await;
     cluster.check_sound();
 }
+
+#[tokio::test]
+async fn nodes_keep_the_newest_hundred_finished_jobs() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let (client, mut newest) = (cluster.client(LONG).await, JobId(0));
+    for _ in 0..103 {
+        let job = client.jobs().run(Job::new("wordcount").input("keyspace:default")).await;
+        let job = job.expect("a job");
+        job.cancel().await.expect("a cancel");
+        newest = job.id();
+    }
+    eventually("old jobs are removed", LONG, async || {
+        let ids: Vec<_> =
+            client.jobs().list().await.expect("jobs").iter().map(|it| it.0.0).collect();
+        if ids.iter().copied().eq(newest.0 - 99..=newest.0) {
+            Ok(())
+        } else {
+            Err(format!("{ids:?}"))
+        }
+    })
+    .await;
+}

@@ -6,9 +6,11 @@ use std::fs::{self, DirEntry};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use atoll_client::Client;
-use atoll_cluster::job::{JobId, Jobs, Phase, Task};
+use atoll_client::{Client, Failure, Keys, Keyspace, Previous};
+use atoll_cluster::job::{JobId, Jobs, KEYSPACE, Phase, Task, plan};
 
+/// Finished jobs that are kept.
+const FINISHED_MAX: usize = 100;
 /// How long printed output is kept after it was written or last read.
 const OUTPUT_KEPT_FOR: Duration = Duration::from_secs(600);
 
@@ -23,7 +25,33 @@ pub(super) async fn sweep(client: &Client, results: PathBuf, jobs: &Jobs, in_use
             tracing::debug!(%failure, name, "the keyspace of an attempt was not dropped");
         }
     }
+    // Every node does this, but only once there is something to remove.
+    if !jobs.outdated(FINISHED_MAX).is_empty()
+        && let Err(failure) = remove_outdated(&client.keyspace(KEYSPACE), jobs).await
+    {
+        tracing::debug!(%failure, "old jobs were not removed");
+    }
     let _ = tokio::task::spawn_blocking(move || remove_results(&results, &in_use)).await;
+}
+
+/// Deletes the oldest finished jobs, and input pages left by interrupted submissions.
+async fn remove_outdated(keyspace: &Keyspace, jobs: &Jobs) -> Result<(), Failure> {
+    for id in jobs.outdated(FINISHED_MAX) {
+        if let Some(job) = jobs.get(id) {
+            keyspace.transact(plan::remove((id, job))).await?;
+        }
+    }
+    let newest = jobs.iter().map(|(id, _)| id.0).max().unwrap_or(0);
+    let mut pages = keyspace.scan(Keys::prefix("input/")).keys_only();
+    while let Some(page) = pages.next().await? {
+        let key = String::from_utf8_lossy(&page.key).into_owned();
+        let id = key.split('/').nth(1).and_then(|id| id.parse().ok()).map(JobId);
+        let is_old = |id: &JobId| id.0 < newest.saturating_sub(FINISHED_MAX as u64);
+        if let Some(id) = id.filter(|id| is_old(id) && jobs.get(*id).is_none()) {
+            keyspace.delete_range(Keys::prefix(format!("input/{id}/")), Previous::Drop).await?;
+        }
+    }
+    Ok(())
 }
 
 fn remove_results(results: &Path, in_use: &BTreeSet<JobId>) {
