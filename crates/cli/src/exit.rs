@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
+use atoll_client::backup::BackupError;
 use atoll_client::{Code, Failure, Happened};
 use atoll_text::TextError;
 
@@ -123,6 +124,16 @@ impl fmt::Display for Problem {
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
         Self::Failure(failure)
+    }
+}
+
+impl From<BackupError> for Problem {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Cluster(failure) => Self::Failure(failure),
+            BackupError::Refused(why) => Self::Usage(why),
+            other => Self::Local(other.to_string()),
+        }
     }
 }
 

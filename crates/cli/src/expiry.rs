@@ -1,19 +1,10 @@
 //! Expiry times as text.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
+pub(crate) use atoll_client::backup::files::blocks::{from_millis, millis};
 use serde_json::{Value, json};
 use time::UtcDateTime;
-
-/// Milliseconds since 1970.
-pub(crate) fn millis(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
-/// The time this many milliseconds after 1970.
-pub(crate) fn from_millis(ms: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_millis(ms)
-}
 
 /// The time that is left, by this machine's clock.
 pub(crate) fn left(time: SystemTime) -> Duration {

@@ -47,6 +47,8 @@
 mod address;
 mod admin;
 mod auth;
+#[cfg(feature = "backup")]
+pub mod backup;
 mod balance;
 mod barrier;
 mod batch;

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
-use atoll_state_machine::{KeyValue, LoadData, LoadOp, Op, stream_home};
+use atoll_state_machine::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
 use bytes::Bytes;
 
 use crate::call::Where;
@@ -40,31 +40,33 @@ impl Client {
     /// # Errors
     /// As [`Client::rename_keyspaces`], and `InvalidArgument` for an invalid pattern.
     pub async fn publish_keyspaces(&self, loaded: &[LoadedKeyspace]) -> Result<(), Failure> {
-        let names: Vec<_> = loaded.iter().map(|it| (it.hidden.clone(), it.name.clone())).collect();
-        let mut wanted = BTreeMap::new();
-        for LoadedKeyspace { name, subjects, .. } in loaded {
-            for (stream, texts) in subjects {
-                let parsed: Result<Vec<_>, _> =
-                    texts.iter().map(|t| Pattern::new(t.as_str())).collect();
-                let parsed = parsed.map_err(|e| Failure::new(Code::InvalidArgument, e.to_string()));
-                wanted.insert((name.clone(), stream.clone()), parsed?);
-            }
-        }
-        let plan = |catalog: &Catalog| {
-            let (mut txn, current) =
-                (plan::rename_keyspaces(catalog, &names)?, catalog.stream_subjects());
-            for (stream, _) in current.iter().filter(|(stream, _)| !wanted.contains_key(*stream)) {
-                if loaded.iter().any(|it| it.name == stream.0) {
-                    txn.then.extend(current.plan(stream, &[])?);
-                }
-            }
-            for (stream, patterns) in &wanted {
-                txn.then.extend(current.plan(stream, patterns)?);
-            }
-            Ok(Some(txn))
-        };
+        let plan = |catalog: &Catalog| publish(catalog, loaded).map(Some);
         self.change_if_needed(plan, self.default_deadline()).await
     }
+}
+
+/// Plans the transaction of [`Client::publish_keyspaces`].
+pub(crate) fn publish(catalog: &Catalog, loaded: &[LoadedKeyspace]) -> Result<TxnOp, Failure> {
+    let names: Vec<_> = loaded.iter().map(|it| (it.hidden.clone(), it.name.clone())).collect();
+    let mut wanted = BTreeMap::new();
+    for LoadedKeyspace { name, subjects, .. } in loaded {
+        for (stream, texts) in subjects {
+            let parsed: Result<Vec<_>, _> =
+                texts.iter().map(|t| Pattern::new(t.as_str())).collect();
+            let parsed = parsed.map_err(|e| Failure::new(Code::InvalidArgument, e.to_string()));
+            wanted.insert((name.clone(), stream.clone()), parsed?);
+        }
+    }
+    let (mut txn, current) = (plan::rename_keyspaces(catalog, &names)?, catalog.stream_subjects());
+    for (stream, _) in current.iter().filter(|(stream, _)| !wanted.contains_key(*stream)) {
+        if loaded.iter().any(|it| it.name == stream.0) {
+            txn.then.extend(current.plan(stream, &[])?);
+        }
+    }
+    for (stream, patterns) in &wanted {
+        txn.then.extend(current.plan(stream, patterns)?);
+    }
+    Ok(txn)
 }
 
 impl Keyspace {

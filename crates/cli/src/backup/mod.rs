@@ -1,31 +1,19 @@
 //! `atoll backup`: point-in-time backup and restore of all keyspaces.
-//!
-//! `docs/formats/backup.md` describes the folder.
 
-mod blocks;
-mod create;
 mod from_data;
-mod leaderless;
-mod manifest;
-mod restore;
-mod streams;
-#[cfg(test)]
-mod tests;
-mod transfer;
-mod users;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use atoll_client::backup::{
+    self, Backup, BackupError, Contents, Existing, Interrupted, KeyspaceContents, Progress, Users,
+};
+use atoll_client::{Client, Keys};
 use clap::{Args, Subcommand};
-use indicatif::HumanBytes;
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 
-use self::create::Interrupted;
-use self::manifest::{Manifest, SavedKeyspace};
-use self::restore::Existing;
-use self::transfer::Transfer;
-use self::users::Users;
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
+use super::left_out::note_locks;
 use super::output::{Format, note};
 
 /// `atoll backup`.
@@ -89,8 +77,26 @@ struct TransferArgs {
 }
 
 impl TransferArgs {
-    async fn start(self, folder: PathBuf) -> Result<Transfer, Problem> {
-        Ok(Transfer::new(self.connect.client().await?, folder, self.rate_limit))
+    /// If both the cluster and the folder are at fault, the folder's error comes first.
+    async fn restoring_client(&self, folder: Option<&Path>) -> Result<Client, Problem> {
+        let client = self.connect.client().await;
+        folder.filter(|_| client.is_err()).map(backup::verify).transpose()?;
+        client
+    }
+
+    fn backup(&self, client: &Client, folder: PathBuf, bar: &ProgressBar) -> Backup {
+        let bar = bar.clone();
+        let show = move |progress: Progress<'_>| match progress {
+            Progress::Total(bytes) => {
+                bar.set_length(bytes);
+                bar.set_style(style("{msg}  {percent} %  {bytes}  {bytes_per_sec}  {eta} left"));
+            }
+            Progress::Keyspace(name) => bar.set_message(name.to_owned()),
+            Progress::Bytes(bytes) => bar.inc(bytes),
+            Progress::Note(text) => bar.suspend(|| note!("{text}")),
+            _ => {}
+        };
+        client.backup(folder).rate_limit(self.rate_limit.unwrap_or(0)).on_progress(show)
     }
 }
 
@@ -102,65 +108,81 @@ impl BackupArgs {
         {
             note!("--output has no effect on a backup or restore");
         }
+        let bar = ProgressBar::no_length().with_finish(ProgressFinish::AndClear);
+        bar.set_style(style("{msg}  {bytes}  {bytes_per_sec}"));
         match self.command {
             BackupCommand::Create { folder, from_data, .. } if !from_data.is_empty() => {
                 from_data::create(&folder, &from_data)?;
             }
             BackupCommand::Create { transfer, folder, restart, .. } => {
                 let earlier = if restart { Interrupted::Restart } else { Interrupted::Continue };
-                create::create(&transfer.start(folder).await?, earlier).await?;
+                let client = transfer.connect.client().await?;
+                let contents = transfer.backup(&client, folder, &bar).create(earlier).await?;
+                report(&bar, &contents);
+                for saved in &contents.keyspaces {
+                    note_locks(&client.keyspace(&saved.name), &Keys::all()).await;
+                }
             }
             BackupCommand::Verify { folder } => {
-                let Manifest { keyspaces, warnings, .. } = Manifest::verified(&folder)?;
+                let Contents { keyspaces, warnings, .. } = backup::verify(&folder)?;
                 warnings.iter().for_each(|warning| note!("{warning}"));
-                let keys: u64 = keyspaces.iter().map(SavedKeyspace::keys).sum();
+                let keys: u64 = keyspaces.iter().map(|saved| saved.keys).sum();
                 let state = if warnings.is_empty() { "complete" } else { "intact, with warnings" };
                 note!("{} keyspaces, {keys} keys: {state}", keyspaces.len());
-            }
-            BackupCommand::Restore { transfer, folder: Some(folder), only_users: true, .. } => {
-                if let Some(file) = Manifest::verified(&folder)?.users {
-                    users::restore(&transfer.start(folder).await?, &file, Users::Always).await?;
-                }
             }
             BackupCommand::Restore {
                 transfer,
                 folder: Some(folder),
                 replace,
                 users,
+                only_users,
                 abort: false,
-                ..
             } => {
+                let backup =
+                    transfer.backup(&transfer.restoring_client(Some(&folder)).await?, folder, &bar);
                 let users = if users { Users::Always } else { Users::IntoNewCluster };
-                let manifest = Manifest::verified(&folder)?;
-                manifest.warnings.iter().for_each(|warning| note!("before restoring: {warning}"));
                 let existing = if replace { Existing::Replace } else { Existing::Refuse };
-                restore::restore(&transfer.start(folder).await?, &manifest, existing, users)
-                    .await?;
+                match only_users {
+                    true => backup.restore_users().await?,
+                    false => report(&bar, &backup.restore(existing, users).await?),
+                }
             }
             BackupCommand::Restore { transfer, folder, .. } => {
-                let only = folder.as_deref().map(Manifest::unverified).transpose();
-                let only =
-                    only.map_err(|it| it.with("; leave out the folder to abort any restore"))?;
-                restore::abort(&transfer.connect.client().await?, only.as_ref()).await?;
+                let aborted = transfer
+                    .restoring_client(folder.as_deref())
+                    .await?
+                    .abort_restore(folder.as_deref())
+                    .await;
+                let dropped = aborted.map_err(|error| match error {
+                    BackupError::Local(text) => {
+                        Problem::Local(text + "; leave out the folder to abort any restore")
+                    }
+                    other => other.into(),
+                })?;
+                note!("dropped {dropped} keyspaces of an interrupted restore");
             }
         }
         Ok(Ended::Success)
     }
 }
 
-/// Prints what was saved or restored.
-fn report(transfer: &Transfer, manifest: &Manifest) {
-    transfer.bar.finish_and_clear();
-    report_contents(manifest);
-    note!("{} in {:.1} s", HumanBytes(manifest.bytes()), transfer.bar.elapsed().as_secs_f64());
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is constant")
 }
 
-fn report_contents(manifest: &Manifest) {
-    for saved in &manifest.keyspaces {
-        match saved.streams.iter().filter(|file| file.name.starts_with("messages-")).count() {
-            0 => note!("{}: {} keys", saved.name, saved.keys()),
-            streams => note!("{}: {} keys, {streams} streams", saved.name, saved.keys()),
+/// Prints what was saved or restored.
+fn report(bar: &ProgressBar, contents: &Contents) {
+    bar.finish_and_clear();
+    report_contents(contents);
+    note!("{} in {:.1} s", HumanBytes(contents.bytes), bar.elapsed().as_secs_f64());
+}
+
+fn report_contents(contents: &Contents) {
+    for KeyspaceContents { name, keys, streams, .. } in &contents.keyspaces {
+        match streams {
+            0 => note!("{name}: {keys} keys"),
+            _ => note!("{name}: {keys} keys, {streams} streams"),
         }
     }
-    manifest.warnings.iter().for_each(|warning| note!("{warning}"));
+    contents.warnings.iter().for_each(|warning| note!("{warning}"));
 }

@@ -78,6 +78,14 @@ impl AuthChange {
     /// # Errors
     /// When the change does not apply to `auth`; the message begins with a text of [`refusal`].
     pub fn plan(&self, auth: &Auth) -> Result<(TxnOp, usize), Failure> {
+        self.plan_within(auth, TXN_RECORDS)
+    }
+
+    /// As [`AuthChange::plan`], with up to `records_max` records.
+    ///
+    /// # Errors
+    /// As [`AuthChange::plan`].
+    pub fn plan_within(&self, auth: &Auth, records_max: usize) -> Result<(TxnOp, usize), Failure> {
         let steps = self.steps(auth)?;
         let (total, mut bytes) = (steps.len(), 0);
         let fits = |step: &TxnStep| {
@@ -85,7 +93,7 @@ impl AuthChange {
             bytes += if let TxnStep::Put(put) = step { put.value.len() } else { 1 };
             is_first || bytes <= TXN_BYTES
         };
-        let mut then: Vec<_> = steps.into_iter().take(TXN_RECORDS).take_while(fits).collect();
+        let mut then: Vec<_> = steps.into_iter().take(records_max).take_while(fits).collect();
         let remaining = total - then.len();
         let mode = if let Self::SetMode { mode, .. } = self { *mode } else { auth.mode };
         then.push(put(MODE_KEY.into(), mode.encode()));

@@ -52,6 +52,23 @@ pub fn update_node(catalog: &Catalog, id: NodeId, change: impl FnOnce(&mut NodeP
     update(catalog, &catalog.balance().nodes, id.0, change)
 }
 
+/// Plans the policy of a hidden keyspace, for the transaction that gives it its name.
+///
+/// # Errors
+/// As [`ClusterFormat::require`].
+pub fn restore_keyspace(
+    catalog: &Catalog,
+    (hidden, name): (&str, &str),
+    policy: KeyspacePolicy,
+) -> Planned {
+    let keyspace = catalog.keyspace(hidden).map(|at| &at.record);
+    let Some(keyspace) = keyspace.filter(|it| super::can_split(name, it.protocol)) else {
+        return Ok(None);
+    };
+    let policy = KeyspacePolicy { target_shards: policy.target_shards.min(SHARDS_MAX), ..policy };
+    update(catalog, &catalog.balance().keyspaces, keyspace.id.0.into(), |it| *it = policy)
+}
+
 /// Plans to change the policy of a keyspace.
 ///
 /// # Errors

@@ -1,14 +1,17 @@
 //! `atoll backup`: under load, interrupted, damaged, and into clusters that are in use.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_client::backup::{Existing, Interrupted, Users};
 use atoll_client::{
-    Client, Code, Context, KeyValue, Keys, KeyspaceSpec, NewMessage, Protocol, Retention, ShardId,
-    StreamOptions, Token,
+    AuthChange, Client, Code, Context, KeyValue, Keys, KeyspaceSpec, NewMessage, Protocol,
+    Retention, ShardId, StreamOptions, Token,
 };
 use atoll_transport::stub::etcdserverpb::kv_client::KvClient;
 use atoll_wire::etcd::etcdserverpb::PutRequest;
+use tokio::sync::Semaphore;
 
 use crate::harness::{Cluster, Process, Turn, done, eventually, leader};
 
@@ -318,4 +321,41 @@ fn flip_a_bit(path: &Path) {
     let mut bytes = std::fs::read(path).expect("a file");
     bytes[400_000] ^= 1;
     std::fs::write(path, bytes).expect("a write");
+}
+
+#[tokio::test]
+async fn library_restore_that_is_dropped_at_any_step_is_completed_by_the_next_call() {
+    let _turn = Turn::among_others();
+    let (source, target) = (Cluster::start(1, &[]).await, Cluster::start(1, &[]).await);
+    let (old, new, path) =
+        (source.client(LONG).await, target.client(LONG).await, path_in(&source, "all"));
+    fill_orders(&source, &old).await;
+    old.balance_keyspace("orders", |it| it.target_shards = 2).await.expect("a policy");
+    for role in (0..70).map(|n| format!("clerk{n:02}")) {
+        old.change_auth(&AuthChange::AddRole { role }).await.expect("a role");
+    }
+    old.backup(&path).create(Interrupted::Continue).await.expect("a backup");
+
+    let mut stops = 0;
+    loop {
+        // Each call is dropped one event later than the last one.
+        let events = Arc::new(Semaphore::new(0));
+        let reported = events.clone();
+        let backup = new.backup(&path).on_progress(move |_| reported.add_permits(1));
+        tokio::select! {
+            biased;
+            _ = events.acquire_many(stops + 1) => stops += 1,
+            done = backup.restore(Existing::Refuse, Users::IntoNewCluster) => drop(done.expect("a restore")),
+        }
+        let catalog = new.newest_catalog().await.expect("the catalog");
+        let orders = catalog.keyspace("orders").map(|it| catalog.balance().keyspace(it.record.id));
+        assert_eq!(orders.is_some(), catalog.auth().roles.contains_key("clerk69"), "stop {stops}");
+        if let Some(policy) = orders {
+            assert_eq!(policy.target_shards, 2);
+            break;
+        }
+    }
+    assert!(stops > 5, "{stops} stops");
+    assert_eq!(content(&new, "orders").await, content(&old, "orders").await);
+    assert_eq!(names(&new).await, names(&old).await);
 }

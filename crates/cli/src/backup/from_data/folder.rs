@@ -5,11 +5,11 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_client::backup::files::blocks::failed;
 use atoll_client::{ClusterFormat, NodeId};
 use atoll_node::offline::OfflineCluster;
 use atoll_storage::{FjallEngine, FjallOptions, LogOptions, LogWriter, RealDisk};
 
-use crate::backup::blocks::failed;
 use crate::exit::Problem;
 
 /// A folder whose node can't start until this is dropped.
@@ -74,7 +74,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), Problem> {
     if !from.is_dir() {
         let mut original = File::open(from).map_err(failed("read", from))?;
         let copied = File::create(to).and_then(|mut copy| std::io::copy(&mut original, &mut copy));
-        return copied.map(drop).map_err(failed("copy", from));
+        return Ok(copied.map(drop).map_err(failed("copy", from))?);
     }
     fs::create_dir_all(to).map_err(failed("creation", to))?;
     for entry in atoll_storage::disk::own_entries(from).map_err(failed("read", from))? {

@@ -5,6 +5,9 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use atoll_base::Timestamp;
+use atoll_client::backup::files::blocks::{BlockWriter, SavedPair};
+use atoll_client::backup::files::manifest::{DataFile, Key, SavedKeyspace, SavedRange};
+use atoll_client::backup::offline::{pair, stream_files};
 use atoll_client::{
     Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery, StreamInfo,
 };
@@ -13,10 +16,6 @@ use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
 use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
 
-use crate::backup::blocks::{BlockWriter, SavedPair};
-use crate::backup::leaderless::pair;
-use crate::backup::manifest::{DataFile, Key, SavedKeyspace, SavedRange};
-use crate::backup::streams::stream_files;
 use crate::exit::Problem;
 use crate::expiry::from_millis;
 
@@ -162,7 +161,9 @@ impl<'a> KeyspaceWriter<'a> {
     fn new_file(&mut self, kind: &str) -> Result<(String, BlockWriter), Problem> {
         self.files += 1;
         let name = format!("{kind}-{}", self.files);
-        BlockWriter::create(self.folder.join(&name)).map(|writer| (name, writer))
+        BlockWriter::create(self.folder.join(&name))
+            .map(|writer| (name, writer))
+            .map_err(Problem::from)
     }
 }
 

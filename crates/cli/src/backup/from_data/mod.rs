@@ -9,6 +9,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use atoll_client::backup::files::blocks::failed;
+use atoll_client::backup::files::manifest::Manifest;
+use atoll_client::backup::offline::{self, COPIES};
 use atoll_client::{
     Bytes, Descriptor, KeyEnd, KeyspaceId, KeyspaceInfo, KeyspaceRecord, Protocol, RangeQuery,
     Role, ShardId,
@@ -18,14 +21,8 @@ use atoll_node::offline::{OfflineCluster, Stored};
 
 use self::folder::StoppedNode;
 use self::keyspace::KeyspaceWriter;
-use super::blocks::failed;
-use super::manifest::Manifest;
-use super::{create, users};
 use crate::exit::Problem;
 use crate::expiry;
-
-/// Holds the copies of the data folders while the backup is written.
-pub(super) const COPIES: &str = "data.tmp";
 
 /// Writes a backup of all that can be read. If data is known to be missing, that is an error
 /// although the backup is usable.
@@ -33,8 +30,8 @@ pub(super) fn create(folder: &Path, data: &[PathBuf]) -> Result<(), Problem> {
     let nodes: Vec<_> =
         data.iter().map(|path| StoppedNode::open(path)).collect::<Result<_, _>>()?;
     check_folders(folder, &nodes)?;
-    let _lock = create::lock(folder)?;
-    let mut manifest = create::clear(folder)?;
+    let _lock = offline::lock(folder)?;
+    let mut manifest = offline::clear(folder)?;
     let copies = folder.join(COPIES);
     fs::DirBuilder::new().mode(0o700).create(&copies).map_err(failed("creation", &copies))?;
     let missing = write(folder, &nodes, &mut manifest);
@@ -42,7 +39,7 @@ pub(super) fn create(folder: &Path, data: &[PathBuf]) -> Result<(), Problem> {
     let missing = missing?;
     manifest.warnings.extend(missing.iter().map(|what| format!("missing: {what}")));
     manifest.save_complete(folder)?;
-    super::report_contents(&manifest);
+    super::report_contents(&manifest.into());
     if missing.is_empty() {
         return Ok(());
     }
@@ -93,14 +90,14 @@ fn write(
         Catalog::new()
     });
     let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
-    manifest.users = Some(users::save(folder, catalog.auth())?);
+    manifest.users = Some(offline::save_users(folder, catalog.auth())?);
     for info in keyspaces(&catalog, &cluster) {
-        let is_saved = !create::is_internal(&info.keyspace.name);
+        let is_saved = !offline::is_internal(&info.keyspace.name);
         if is_saved || info.keyspace.id == KeyspaceId::SYSTEM {
             manifest.warnings.extend(possible_loss(&info, &catalog, &cluster));
         }
         if is_saved {
-            let mut saved = create::describe(&catalog, &info);
+            let mut saved = offline::describe(&catalog, &info);
             writer.write(&info, &mut saved)?;
             manifest.keyspaces.push(saved);
         }

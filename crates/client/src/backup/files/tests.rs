@@ -4,11 +4,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use atoll_client::{KeyValue, LoadData};
-
-use super::blocks::{BlockWriter, Recovered};
+use super::blocks::{BlockWriter, Recovered, from_millis};
 use super::manifest::{COMPLETE, DataFile, Manifest, SavedKeyspace, SavedRange, VERSION};
-use crate::expiry::from_millis;
+use crate::{KeyValue, LoadData};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const FILE: &str = "shard-2";

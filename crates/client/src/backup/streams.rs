@@ -10,15 +10,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use atoll_client::{
-    Bytes, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, StreamInfo,
-};
-use tokio::task::block_in_place;
-
-use super::blocks::BlockWriter;
-use super::manifest::DataFile;
-use super::transfer::{Transfer, concurrently};
-use crate::exit::Problem;
+use super::error::BackupError;
+use super::files::blocks::BlockWriter;
+use super::files::manifest::DataFile;
+use super::transfer::{Backup, blocking, concurrently};
+use crate::{Bytes, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, StreamInfo};
 
 /// The longest delay of writes in each round, in milliseconds. It ends with the round.
 const DELAYS_MS: [u64; 5] = [0, 20, 50, 100, 200];
@@ -40,7 +36,7 @@ struct MessageFile {
 }
 
 pub(super) struct StreamBackup<'a> {
-    transfer: &'a Transfer,
+    transfer: &'a Backup,
     keyspaces: &'a [String],
     files: BTreeMap<StreamId, MessageFile>,
     positions: Positions,
@@ -53,12 +49,12 @@ enum Pace {
 }
 
 impl<'a> StreamBackup<'a> {
-    pub(super) fn new(transfer: &'a Transfer, keyspaces: &'a [String]) -> Self {
+    pub(super) fn new(transfer: &'a Backup, keyspaces: &'a [String]) -> Self {
         Self { transfer, keyspaces, files: BTreeMap::new(), positions: Positions::new() }
     }
 
     /// Copies the messages of all streams, and returns a snapshot of the same moment.
-    pub(super) async fn snapshot(&mut self) -> Result<Snapshot, Problem> {
+    pub(super) async fn snapshot(&mut self) -> Result<Snapshot, BackupError> {
         let client = &self.transfer.client;
         let mut pace = Pace::RateLimited;
         for round in 0..ROUNDS_MAX {
@@ -85,7 +81,7 @@ impl<'a> StreamBackup<'a> {
     }
 
     /// Completes the files of a keyspace: its streams, their messages, their consumers.
-    pub(super) fn finish(&mut self, keyspace: &str) -> Result<Vec<DataFile>, Problem> {
+    pub(super) fn finish(&mut self, keyspace: &str) -> Result<Vec<DataFile>, BackupError> {
         let mut streams = Vec::new();
         for (id, info) in self.positions.iter().filter(|(id, _)| id.0 == keyspace) {
             let finish = |MessageFile { name, writer, .. }| {
@@ -100,7 +96,7 @@ impl<'a> StreamBackup<'a> {
         stream_files(&self.transfer.folder, keyspace, streams)
     }
 
-    async fn read_positions(&self) -> Result<Positions, Problem> {
+    async fn read_positions(&self) -> Result<Positions, BackupError> {
         let list = |name: &String| {
             let keyspace = self.transfer.client.keyspace(name);
             async move { Ok((keyspace.streams().await?, keyspace)) }
@@ -123,7 +119,7 @@ impl<'a> StreamBackup<'a> {
     }
 
     /// Copies the messages that are new since the last call, up to these positions.
-    async fn copy(&mut self, positions: &Positions, pace: Pace) -> Result<(), Problem> {
+    async fn copy(&mut self, positions: &Positions, pace: Pace) -> Result<(), BackupError> {
         for (id, info) in positions {
             if !self.files.contains_key(id) {
                 let name = format!("messages-{}", self.files.len() + 1);
@@ -141,7 +137,7 @@ impl<'a> StreamBackup<'a> {
                     Some(page) => page?,
                 };
                 let block = LoadData::Messages { stream: id.1.clone(), messages: page.messages };
-                let bytes = block_in_place(|| file.writer.write(&block))?;
+                let bytes = blocking(|| file.writer.write(&block))?;
                 file.next = next;
                 if pace == Pace::RateLimited {
                     self.transfer.advance(bytes).await;
@@ -154,11 +150,11 @@ impl<'a> StreamBackup<'a> {
 
 /// Writes the files of streams and of consumers. Returns them and those of the messages, in the
 /// order of loading.
-pub(super) fn stream_files(
+pub fn stream_files(
     folder: &Path,
     keyspace: &str,
     all: Vec<(Bytes, StreamInfo, Option<DataFile>)>,
-) -> Result<Vec<DataFile>, Problem> {
+) -> Result<Vec<DataFile>, BackupError> {
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
     for (stream, info, messages) in all {
         streams.push(LoadData::Stream {
@@ -181,7 +177,7 @@ pub(super) fn stream_files(
     Ok(files)
 }
 
-fn write(folder: &Path, name: String, blocks: &[LoadData]) -> Result<DataFile, Problem> {
+fn write(folder: &Path, name: String, blocks: &[LoadData]) -> Result<DataFile, BackupError> {
     let mut writer = BlockWriter::create(folder.join(&name))?;
     for block in blocks {
         writer.write(block)?;

@@ -1,23 +1,25 @@
-//! `backup restore`.
+//! Restores a backup.
 //!
-//! Keyspaces are filled under hidden names and get their own in one catalog transaction, so no
-//! client sees a part of a backup. The hidden keyspaces are the only record of progress.
+//! Keyspaces are filled under hidden names and get their own in one catalog transaction, which also
+//! has their split policies and the users. So no client sees a part of a backup. The hidden
+//! keyspaces are the only record of progress.
 
 use std::time::SystemTime;
 
-use atoll_client::{
+use atoll_cluster::balance::KeyspacePolicy;
+use atoll_cluster::{Catalog, plan};
+use atoll_state_machine::Expiry;
+
+use super::error::BackupError;
+use super::files::manifest::{Manifest, SavedKeyspace, SavedRange};
+use super::leaderless;
+use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
+use super::users::{MissingUsers, Users};
+use crate::load::publish;
+use crate::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LoadData, LoadedKeyspace,
     Loader, Protocol, PutOp, Revision,
 };
-use atoll_state_machine::Expiry;
-use tokio::task::block_in_place;
-
-use super::manifest::{Manifest, SavedKeyspace, SavedRange};
-use super::transfer::{SHARDS_AT_ONCE, Transfer, concurrently};
-use super::users::Users;
-use super::{leaderless, users};
-use crate::exit::Problem;
-use crate::output::note;
 
 const HIDDEN: &str = "atoll.restore.";
 /// Covers what the original wrote after the backup, even if this machine's clock is behind.
@@ -29,40 +31,43 @@ const PUTS_AT_ONCE: usize = 128;
 
 /// What to do with existing keyspaces that were written to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Existing {
+#[non_exhaustive]
+pub enum Existing {
+    /// Fails and changes nothing.
     Refuse,
+    /// Drops them, with all their data.
     Replace,
 }
 
 /// Restores the keyspaces of a verified backup, resuming an interrupted restore if there is one.
 pub(super) async fn restore(
-    transfer: &Transfer,
+    transfer: &Backup,
     manifest: &Manifest,
     existing: Existing,
     users: Users,
-) -> Result<(), Problem> {
+) -> Result<(), BackupError> {
     let client = &transfer.client;
     check_format(client.newest_catalog().await?.format(), manifest)?;
     let prefix = hidden_prefix(manifest);
     let started = hidden_keyspaces(client).await?;
     if let Some(other) = started.iter().find(|name| !name.starts_with(&prefix)) {
-        return Err(Problem::usage(format!(
+        return Err(BackupError::Refused(format!(
             "restore refused: {other} belongs to a restore of another backup; --abort drops it"
         )));
     }
     if !started.is_empty() {
-        note!("continuing the interrupted restore");
+        transfer.note("continuing the interrupted restore");
     }
     let replaced = check_existing(client, manifest, existing).await?;
     let ranges = manifest.keyspaces.iter().flat_map(|saved| &saved.ranges);
     let highest = ranges.map(|range| range.revision).fold(manifest.taken_at, u64::max);
     let revision = Revision(highest.max(replaced.0).saturating_add(REVISION_GAP));
-    transfer.expect_bytes(manifest.bytes());
+    transfer.report(Progress::Total(manifest.bytes()));
     let mut loaded = Vec::new();
     for (number, saved) in manifest.keyspaces.iter().enumerate() {
-        transfer.bar.set_message(saved.name.clone());
+        transfer.report(Progress::Keyspace(&saved.name));
         let hidden = format!("{prefix}{number}");
-        let (spec, keyspace) = (spec(client, saved, &hidden)?, client.keyspace(&hidden));
+        let (spec, keyspace) = (spec(transfer, saved, &hidden)?, client.keyspace(&hidden));
         let mut exists = started.contains(&hidden);
         if exists && spec.protocol.is_hashed() {
             // Additions to counters cannot be repeated.
@@ -74,24 +79,44 @@ pub(super) async fn restore(
         }
         match fill(transfer, saved, &keyspace, revision).await? {
             0 => {}
-            expired => note!("{}: {expired} keys have expired and are left out", saved.name),
+            expired => transfer
+                .note(format!("{}: {expired} keys have expired and are left out", saved.name)),
         }
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
     }
     // Clients may have started to use the cluster meanwhile.
     check_existing(client, manifest, existing).await?;
-    transfer.bar.finish_and_clear();
-    client.publish_keyspaces(&loaded).await?;
-    restore_split_policies(client, manifest).await;
-    super::report(transfer, manifest);
-    if let Some(file) = &manifest.users {
-        let restored = users::restore(transfer, file, users).await;
-        restored.map_err(|problem| {
-            problem.with("; the keyspaces are restored, add users with --only-users")
-        })?;
+    let users = match &manifest.users {
+        Some(file) => Some(MissingUsers::find(transfer, file, users).await?),
+        None => None,
+    };
+    let plan = |catalog: &Catalog, users: Option<&MissingUsers>| {
+        let mut txn = publish(catalog, &loaded)?;
+        let mut parts: Vec<_> = users.iter().filter_map(|users| users.plan(catalog)).collect();
+        for (saved, LoadedKeyspace { hidden, name, .. }) in manifest.keyspaces.iter().zip(&loaded) {
+            let mut policy = KeyspacePolicy::default();
+            (policy.auto_split, policy.target_shards) = (saved.auto_split, saved.target_shards);
+            parts.extend(plan::balance::restore_keyspace(catalog, (hidden, name), policy)?);
+        }
+        for part in parts {
+            txn.compares.extend(part.compares);
+            txn.then.extend(part.then);
+        }
+        Ok(Some(txn))
+    };
+    let commit =
+        |users| client.change_if_needed(move |it| plan(it, users), client.default_deadline());
+    match commit(users.as_ref()).await {
+        // A record of a user is too large for this cluster.
+        Err(failure) if failure.code == Code::TooLarge => commit(None).await?,
+        committed => committed?,
     }
-    Ok(())
+    let Some(users) = users else { return Ok(()) };
+    users.add(transfer).await.map_err(|mut failure| {
+        failure.message += "; the keyspaces are restored, add users with --only-users";
+        failure.into()
+    })
 }
 
 /// Before format 3 only strict keyspaces can let keys expire, by leases.
@@ -103,34 +128,18 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     format.require(ClusterFormat::V2, "restores")
 }
 
-/// Hidden keyspaces must not be split, so they accept no policy before their rename.
-async fn restore_split_policies(client: &Client, manifest: &Manifest) {
-    for saved in &manifest.keyspaces {
-        let (name, policy) = (&saved.name, (saved.auto_split, saved.target_shards));
-        let protocol = Protocol::from_name(&saved.protocol);
-        if !protocol.is_some_and(|protocol| atoll_cluster::plan::can_split(name, protocol)) {
-            continue;
-        }
-        let update = client.balance_keyspace(name, |it| (it.auto_split, it.target_shards) = policy);
-        if let Err(failure) = update.await {
-            note!("{name} is restored, but without its settings for splits: {failure}");
-        }
-    }
-}
-
 fn hidden_prefix(manifest: &Manifest) -> String {
     format!("{HIDDEN}{:x}.", manifest.taken_at ^ manifest.cluster)
 }
 
 /// Drops what interrupted restores left, or `only` the restore of one backup.
-pub(super) async fn abort(client: &Client, only: Option<&Manifest>) -> Result<(), Problem> {
+pub(super) async fn abort(client: &Client, only: Option<&Manifest>) -> Result<usize, BackupError> {
     let mut hidden = hidden_keyspaces(client).await?;
     hidden.retain(|name| only.is_none_or(|backup| name.starts_with(&hidden_prefix(backup))));
     for name in &hidden {
         client.drop_keyspace(name).await?;
     }
-    note!("dropped {} keyspaces of an interrupted restore", hidden.len());
-    Ok(())
+    Ok(hidden.len())
 }
 
 async fn hidden_keyspaces(client: &Client) -> Result<Vec<String>, Failure> {
@@ -143,7 +152,7 @@ async fn check_existing(
     client: &Client,
     manifest: &Manifest,
     existing: Existing,
-) -> Result<Revision, Problem> {
+) -> Result<Revision, BackupError> {
     let mut highest = Revision::ZERO;
     for info in client.keyspaces().await? {
         let name = &info.keyspace.name;
@@ -159,7 +168,7 @@ async fn check_existing(
             revision > Revision(1) || !keyspace.streams().await?.is_empty()
         };
         if is_used && existing == Existing::Refuse {
-            return Err(Problem::usage(format!(
+            return Err(BackupError::Refused(format!(
                 "restore refused: keyspace {name} exists and was written to; --replace replaces it"
             )));
         }
@@ -168,16 +177,21 @@ async fn check_existing(
 }
 
 /// The saved options and shard bounds, with fewer replicas on fewer nodes.
-fn spec(client: &Client, saved: &SavedKeyspace, name: &str) -> Result<KeyspaceSpec, Problem> {
+fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<KeyspaceSpec, BackupError> {
     let mut spec = KeyspaceSpec::new(name);
     spec.protocol = Protocol::from_name(&saved.protocol).ok_or_else(|| {
         let SavedKeyspace { name, protocol, .. } = saved;
-        Problem::usage(format!("restore refused: keyspace {name} has unknown protocol {protocol}"))
+        BackupError::Refused(format!(
+            "restore refused: keyspace {name} has unknown protocol {protocol}"
+        ))
     })?;
-    let nodes = atoll_cluster::placement::loads(&client.catalog()).len() as u32;
+    let nodes = atoll_cluster::placement::loads(&transfer.client.catalog()).len() as u32;
     let replicas = saved.replicas.min(nodes).max(1);
     if spec.protocol == Protocol::PrimaryBackup && replicas == 1 {
-        note!("{}: restored with protocol raft, since primary-backup needs two nodes", saved.name);
+        transfer.note(format!(
+            "{}: restored with protocol raft, since primary-backup needs two nodes",
+            saved.name
+        ));
         spec.protocol = Protocol::Raft;
     }
     let is_even = spec.protocol == Protocol::Raft && replicas.is_multiple_of(2);
@@ -207,11 +221,11 @@ async fn create(
 
 /// Returns the number of keys that had expired.
 async fn fill(
-    transfer: &Transfer,
+    transfer: &Backup,
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
     revision_min: Revision,
-) -> Result<u64, Problem> {
+) -> Result<u64, BackupError> {
     if keyspace.protocol().await?.is_hashed() {
         let mut expired = 0;
         for range in &saved.ranges {
@@ -232,12 +246,12 @@ async fn fill(
 
 /// Writes the keys that expire. They can't be loaded: the first expiry would end the load.
 async fn put_expiring(
-    transfer: Transfer,
+    transfer: Backup,
     keyspace: Keyspace,
     range: SavedRange,
-) -> Result<u64, Problem> {
+) -> Result<u64, BackupError> {
     let (mut blocks, mut expired) = (range.file.open(&transfer.folder)?, 0);
-    while let Some(pairs) = block_in_place(|| blocks.next_pairs())? {
+    while let Some(pairs) = blocking(|| blocks.next_pairs())? {
         let (mut puts, mut bytes) = (Vec::new(), 0);
         for (pair, time) in pairs {
             let Some(time) = time else { continue };
@@ -258,11 +272,11 @@ async fn put_expiring(
 
 /// Loads the streams, and the keys that don't expire.
 async fn load(
-    transfer: &Transfer,
+    transfer: &Backup,
     saved: &SavedKeyspace,
     keyspace: &Keyspace,
     loader: Loader,
-) -> Result<(), Problem> {
+) -> Result<(), BackupError> {
     for file in &saved.streams {
         let mut blocks = file.open(&transfer.folder)?;
         while let Some(block) = blocks.next_block()? {
@@ -295,19 +309,19 @@ async fn check_loaded(saved: &SavedKeyspace, keyspace: &Keyspace) -> Result<(), 
 
 /// Loads a range in key order, after the last key that it has.
 async fn fill_range(
-    transfer: Transfer,
+    transfer: Backup,
     keyspace: Keyspace,
     loader: Loader,
     range: SavedRange,
-) -> Result<(), Problem> {
+) -> Result<(), BackupError> {
     let mut loaded = keyspace.scan(range.keys_after(None)).descending().keys_only().limit(1);
     let last = loaded.next().await?.map(|pair| pair.key).unwrap_or_default();
     let mut blocks = range.file.open(&transfer.folder)?;
-    while let Some(mut pairs) = block_in_place(|| blocks.next_pairs())? {
+    while let Some(mut pairs) = blocking(|| blocks.next_pairs())? {
         pairs.retain(|(pair, time)| pair.key > last && time.is_none());
         let pairs: Vec<_> = pairs.into_iter().map(|(pair, _)| pair).collect();
         if pairs.is_empty() {
-            transfer.bar.inc(blocks.block_bytes());
+            transfer.report(Progress::Bytes(blocks.block_bytes()));
         } else {
             loader.load(LoadData::Pairs(pairs)).await?;
             transfer.advance(blocks.block_bytes()).await;

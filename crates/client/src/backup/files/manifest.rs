@@ -5,77 +5,77 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 use atoll_base::checksum::crc32c;
-use atoll_client::{Bytes, Keys};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::blocks::{BlockReader, Summary, damaged, failed, open_private};
-use crate::exit::Problem;
+use crate::backup::error::BackupError;
+use crate::{Bytes, Keys};
 
 /// The newest version. A backup without expiry times gets version 1, which older programs read.
-pub(super) const VERSION: u32 = 2;
-pub(super) const COMPLETE: &str = "backup.json";
-pub(super) const IN_PROGRESS: &str = "progress.json";
+pub const VERSION: u32 = 2;
+pub const COMPLETE: &str = "backup.json";
+pub const IN_PROGRESS: &str = "progress.json";
 /// The manifest's name before the atomic rename.
-pub(super) const TEMPORARY: &str = "manifest.tmp";
+pub const TEMPORARY: &str = "manifest.tmp";
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct Manifest {
-    pub(super) version: u32,
-    pub(super) cluster: u64,
+pub struct Manifest {
+    pub version: u32,
+    pub cluster: u64,
     /// Microseconds since 1970.
-    pub(super) taken_at: u64,
+    pub taken_at: u64,
     /// Empty until the snapshot is taken.
-    pub(super) keyspaces: Vec<SavedKeyspace>,
-    pub(super) users: Option<DataFile>,
+    pub keyspaces: Vec<SavedKeyspace>,
+    pub users: Option<DataFile>,
     /// What a backup from data folders lacks, or may lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct SavedKeyspace {
-    pub(super) name: String,
-    pub(super) id: u32,
-    pub(super) protocol: String,
-    pub(super) replicas: u32,
-    pub(super) shards: u32,
+pub struct SavedKeyspace {
+    pub name: String,
+    pub id: u32,
+    pub protocol: String,
+    pub replicas: u32,
+    pub shards: u32,
     /// Primary-backup keyspaces only.
-    pub(super) min_in_sync: Option<u32>,
-    pub(super) history_revisions: u64,
-    pub(super) lease_reads: bool,
-    pub(super) auto_split: bool,
-    pub(super) target_shards: u32,
+    pub min_in_sync: Option<u32>,
+    pub history_revisions: u64,
+    pub lease_reads: bool,
+    pub auto_split: bool,
+    pub target_shards: u32,
     /// One per shard in key order; one per file of a leaderless keyspace.
-    pub(super) ranges: Vec<SavedRange>,
+    pub ranges: Vec<SavedRange>,
     /// In the order in which they are loaded.
-    pub(super) streams: Vec<DataFile>,
+    pub streams: Vec<DataFile>,
     /// Streams, and the patterns of the subjects that feed them.
-    pub(super) subjects: Vec<(Key, Vec<String>)>,
+    pub subjects: Vec<(Key, Vec<String>)>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct SavedRange {
-    pub(super) shard: u64,
-    pub(super) start: Key,
-    pub(super) end: Option<Key>,
-    pub(super) revision: u64,
-    pub(super) file: DataFile,
+pub struct SavedRange {
+    pub shard: u64,
+    pub start: Key,
+    pub end: Option<Key>,
+    pub revision: u64,
+    pub file: DataFile,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
-pub(super) struct DataFile {
-    pub(super) name: String,
+pub struct DataFile {
+    pub name: String,
     #[serde(flatten)]
-    pub(super) summary: Summary,
+    pub summary: Summary,
 }
 
 /// A key, in JSON as base64.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 #[serde(into = "String", try_from = "String")]
-pub(super) struct Key(pub(super) Bytes);
+pub struct Key(pub Bytes);
 
 impl From<Key> for String {
     fn from(key: Key) -> Self {
@@ -93,7 +93,7 @@ impl TryFrom<String> for Key {
 
 impl SavedRange {
     /// Its keys after `last`.
-    pub(super) fn keys_after(&self, last: Option<&Bytes>) -> Keys {
+    pub fn keys_after(&self, last: Option<&Bytes>) -> Keys {
         let start = last.map_or(self.start.0.clone(), |key| atoll_base::ordkey::successor(key));
         match &self.end {
             Some(end) => Keys::between(start, end.0.clone()),
@@ -103,36 +103,36 @@ impl SavedRange {
 }
 
 impl SavedKeyspace {
-    pub(super) fn expiring(&self) -> u64 {
+    pub fn expiring(&self) -> u64 {
         self.ranges.iter().map(|range| range.file.summary.expiring).sum()
     }
 
-    pub(super) fn keys(&self) -> u64 {
+    pub fn keys(&self) -> u64 {
         self.ranges.iter().map(|range| range.file.summary.keys).sum()
     }
 }
 
 impl DataFile {
-    pub(super) fn open(&self, folder: &Path) -> Result<BlockReader, Problem> {
+    pub fn open(&self, folder: &Path) -> Result<BlockReader, BackupError> {
         BlockReader::open(folder.join(&self.name), Some(self.summary))
     }
 }
 
 impl Manifest {
     /// Reads the manifest of a complete backup without checking its files.
-    pub(super) fn unverified(folder: &Path) -> Result<Self, Problem> {
-        let missing = || Problem::Local(format!("{} has no {COMPLETE}", folder.display()));
+    pub fn unverified(folder: &Path) -> Result<Self, BackupError> {
+        let missing = || BackupError::Local(format!("{} has no {COMPLETE}", folder.display()));
         Self::read(&folder.join(COMPLETE))?.ok_or_else(missing)
     }
 
     /// Reads a complete backup and checks every byte of it.
-    pub(super) fn verified(folder: &Path) -> Result<Self, Problem> {
+    pub fn verified(folder: &Path) -> Result<Self, BackupError> {
         let Some(manifest) = Self::read(&folder.join(COMPLETE))? else {
             let cause = match folder.join(IN_PROGRESS).exists() {
                 true => "is an interrupted backup: `backup create` continues it",
                 false => "is not a backup: it has no backup.json",
             };
-            return Err(Problem::Local(format!("{} {cause}", folder.display())));
+            return Err(BackupError::Local(format!("{} {cause}", folder.display())));
         };
         for file in manifest.files() {
             let mut blocks = file.open(folder)?;
@@ -142,7 +142,7 @@ impl Manifest {
     }
 
     /// `None` if the file does not exist.
-    pub(super) fn read(path: &Path) -> Result<Option<Self>, Problem> {
+    pub fn read(path: &Path) -> Result<Option<Self>, BackupError> {
         #[derive(Deserialize)]
         struct Checked {
             backup: Box<RawValue>,
@@ -164,7 +164,7 @@ impl Manifest {
         if !(1..=VERSION).contains(&version) {
             let path = path.display();
             let text = format!("{path} has version {version}, this program reads up to {VERSION}");
-            return Err(Problem::Local(text));
+            return Err(BackupError::Local(text));
         }
         let manifest: Self = serde_json::from_str(backup.get()).map_err(invalid)?;
         if let Some(file) = manifest.files().find(|file| file.name.contains('/')) {
@@ -174,7 +174,7 @@ impl Manifest {
     }
 
     /// Replaces `progress.json` atomically.
-    pub(super) fn save_progress(&self, folder: &Path) -> Result<(), Problem> {
+    pub fn save_progress(&self, folder: &Path) -> Result<(), BackupError> {
         let text = serde_json::to_string_pretty(self).expect("a manifest is always JSON");
         let path = folder.join(TEMPORARY);
         let write = || {
@@ -188,13 +188,13 @@ impl Manifest {
     }
 
     /// Marks the backup as complete.
-    pub(super) fn save_complete(&self, folder: &Path) -> Result<(), Problem> {
+    pub fn save_complete(&self, folder: &Path) -> Result<(), BackupError> {
         let version = if self.files().any(|file| file.summary.expiring > 0) { VERSION } else { 1 };
         Self { version, ..self.clone() }.save_progress(folder)?;
         rename(folder, IN_PROGRESS, COMPLETE)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         self.files().map(|file| file.summary.bytes).sum()
     }
 
@@ -209,7 +209,7 @@ fn with_checksum(backup: &str) -> String {
     format!("{{\"crc32c\": {}, \"backup\": {backup}}}\n", crc32c(backup.as_bytes()))
 }
 
-fn rename(folder: &Path, from: &str, to: &str) -> Result<(), Problem> {
+fn rename(folder: &Path, from: &str, to: &str) -> Result<(), BackupError> {
     let path = folder.join(to);
     let renamed = fs::rename(folder.join(from), &path);
     renamed.and_then(|()| File::open(folder)?.sync_all()).map_err(failed("write", &path))

@@ -4,16 +4,14 @@
 use std::time::SystemTime;
 
 use atoll_base::Timestamp;
-use atoll_client::{Bytes, Code, Copies, Failure, KeyValue, Keys, Keyspace, Write};
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 use atoll_state_machine::{Expiry, Replaces};
-use tokio::task::block_in_place;
 
-use super::blocks::{BlockWriter, SavedPair, Summary, damaged};
-use super::manifest::DataFile;
-use super::transfer::{Transfer, concurrently};
-use crate::exit::Problem;
-use crate::expiry;
+use super::error::BackupError;
+use super::files::blocks::{BlockWriter, SavedPair, Summary, damaged, from_millis, millis};
+use super::files::manifest::DataFile;
+use super::transfer::{Backup, blocking, concurrently};
+use crate::{Bytes, Code, Copies, Failure, KeyValue, Keys, Keyspace, Write};
 
 const VALUES: &str = "values-";
 const COUNTERS: &str = "counters-";
@@ -26,16 +24,16 @@ const PAGE_BYTES: u64 = 64 << 10;
 
 /// Writes one file. Values resume at `keys`; counters and sets are unordered and start over.
 pub(super) async fn save(
-    transfer: &Transfer,
+    transfer: &Backup,
     keyspace: &str,
     file: &str,
     (mut writer, keys): (BlockWriter, Keys),
-) -> Result<Summary, Problem> {
+) -> Result<Summary, BackupError> {
     let keyspace = transfer.client.keyspace(keyspace).copies(Copies::Quorum);
     if !file.starts_with(VALUES) {
         writer = BlockWriter::create(transfer.folder.join(file))?;
     }
-    let mut write = |pairs| block_in_place(|| writer.write_pairs(pairs));
+    let mut write = |pairs| blocking(|| writer.write_pairs(pairs));
     if file.starts_with(COUNTERS) {
         let mut counters = keyspace.counters(Keys::all());
         while let Some(page) = counters.next_page().await? {
@@ -58,34 +56,34 @@ pub(super) async fn save(
             transfer.advance(write(values.concat())?).await;
         }
     }
-    block_in_place(|| writer.finish())
+    blocking(|| writer.finish())
 }
 
 /// Reads all concurrent values of a key. The one that a scan returns comes last.
-async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<SavedPair>, Problem> {
+async fn all_values(keyspace: Keyspace, key: Bytes) -> Result<Vec<SavedPair>, BackupError> {
     let read = keyspace.execute(LeaderlessOp::ExpiringVersions { key: key.clone() }).await?;
     let versions = match read.result {
         LeaderlessResult::ExpiringVersions(versions) => versions,
         LeaderlessResult::Versions(versions) => versions.into_iter().map(|it| (it, None)).collect(),
-        other => return Err(Problem::Local(format!("unexpected result of a read: {other:?}"))),
+        other => return Err(BackupError::Local(format!("unexpected result of a read: {other:?}"))),
     };
     Ok(versions.into_iter().rev().map(|(it, time)| pair(key.clone(), it.value, time)).collect())
 }
 
 /// A value, a counter or an element as it is saved.
-pub(super) fn pair(key: Bytes, value: impl Into<Bytes>, time: Option<Timestamp>) -> SavedPair {
+pub fn pair(key: Bytes, value: impl Into<Bytes>, time: Option<Timestamp>) -> SavedPair {
     let pair = KeyValue { key, value: value.into(), ..KeyValue::default() };
-    (pair, time.map(|time| expiry::from_millis(time.0)))
+    (pair, time.map(|time| from_millis(time.0)))
 }
 
 /// Writes the values of one key in order, each beside the others.
-async fn put_versions(keyspace: Keyspace, versions: Vec<SavedPair>) -> Result<(), Problem> {
+async fn put_versions(keyspace: Keyspace, versions: Vec<SavedPair>) -> Result<(), BackupError> {
     // The first put replaces its own copy if it is retried.
     let mut first = Some(Replaces::All);
     for (KeyValue { key, value, .. }, time) in versions {
         let replaces = first.take().unwrap_or(Replaces::These(Vec::new()));
         let put = vec![Write::Put { key, value, replaces }];
-        let op = match time.map(expiry::millis) {
+        let op = match time.map(millis) {
             Some(ms) => LeaderlessOp::ExpiringWrite(put, Expiry::At(Timestamp(ms))),
             None => LeaderlessOp::Write(put),
         };
@@ -95,7 +93,7 @@ async fn put_versions(keyspace: Keyspace, versions: Vec<SavedPair>) -> Result<()
 }
 
 /// Returns the number of values that had expired.
-async fn put_values(keyspace: &Keyspace, mut pairs: Vec<SavedPair>) -> Result<u64, Problem> {
+async fn put_values(keyspace: &Keyspace, mut pairs: Vec<SavedPair>) -> Result<u64, BackupError> {
     let now = SystemTime::now();
     let expired = pairs.extract_if(.., |(_, time)| time.is_some_and(|time| time <= now)).count();
     let (mut plain, mut others) = (Vec::new(), Vec::new());
@@ -112,14 +110,14 @@ async fn put_values(keyspace: &Keyspace, mut pairs: Vec<SavedPair>) -> Result<u6
 
 /// Writes one of the files to a new keyspace. Returns the number of values that had expired.
 pub(super) async fn restore(
-    transfer: &Transfer,
+    transfer: &Backup,
     keyspace: &Keyspace,
     file: &DataFile,
-) -> Result<u64, Problem> {
+) -> Result<u64, BackupError> {
     let keyspace = keyspace.clone().copies(Copies::Quorum);
     let (mut blocks, mut total) = (file.open(&transfer.folder)?, 0_u128);
     let mut expired = 0;
-    while let Some(mut pairs) = block_in_place(|| blocks.next_pairs())? {
+    while let Some(mut pairs) = blocking(|| blocks.next_pairs())? {
         if file.name.starts_with(VALUES) {
             expired += put_values(&keyspace, std::mem::take(&mut pairs)).await?;
         }
@@ -144,7 +142,7 @@ pub(super) async fn restore(
 }
 
 /// Additions are not idempotent: a second restore at the same time would double them.
-async fn check_counters(keyspace: &Keyspace, expected: u128) -> Result<(), Problem> {
+async fn check_counters(keyspace: &Keyspace, expected: u128) -> Result<(), BackupError> {
     let (mut counters, mut found) = (keyspace.counters(Keys::all()), 0_u128);
     while let Some(page) = counters.next_page().await? {
         found = page.iter().fold(found, |total, (_, sum)| total.wrapping_add(sum.unsigned_abs()));

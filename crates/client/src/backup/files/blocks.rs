@@ -4,15 +4,14 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_base::checksum::{crc32c, crc32c_append};
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_client::{Bytes, KeyValue, LoadData};
 use serde::{Deserialize, Serialize};
 
-use crate::exit::Problem;
-use crate::expiry;
+use crate::backup::error::BackupError;
+use crate::{Bytes, KeyValue, LoadData};
 
 const HEADER_BYTES: usize = 8;
 /// A block holds one page of a scan: a value of each shard at least, if it is leaderless.
@@ -25,16 +24,16 @@ const WITH_TIMES: u8 = 0xfe;
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
 /// A pair and the time at which it expires.
-pub(super) type SavedPair = (KeyValue, Option<SystemTime>);
+pub type SavedPair = (KeyValue, Option<SystemTime>);
 
 /// Key count, size and checksum of a file.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(super) struct Summary {
-    pub(super) keys: u64,
+pub struct Summary {
+    pub keys: u64,
     /// Those of the keys that expire.
     #[serde(default)]
-    pub(super) expiring: u64,
-    pub(super) bytes: u64,
+    pub expiring: u64,
+    pub bytes: u64,
     /// Checksum of all block headers, which contain the checksums of the blocks.
     crc32c: u32,
 }
@@ -49,29 +48,39 @@ impl Summary {
     }
 }
 
-pub(super) fn failed(operation: &str, path: &Path) -> impl Fn(io::Error) -> Problem + use<> {
-    let what = format!("{operation} of {}", path.display());
-    move |error| Problem::local(&what, &error)
+/// Milliseconds since 1970.
+pub fn millis(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-pub(super) fn damaged(path: &Path, cause: impl std::fmt::Display) -> Problem {
-    Problem::Local(format!("backup is damaged: {}: {cause}", path.display()))
+/// The time this many milliseconds after 1970.
+pub fn from_millis(ms: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(ms)
+}
+
+pub fn failed(operation: &str, path: &Path) -> impl Fn(io::Error) -> BackupError + use<> {
+    let what = format!("{operation} of {}", path.display());
+    move |error| BackupError::local(&what, &error)
+}
+
+pub fn damaged(path: &Path, cause: impl std::fmt::Display) -> BackupError {
+    BackupError::Local(format!("backup is damaged: {}: {cause}", path.display()))
 }
 
 /// Opens a file that only its owner can read for appending.
-pub(super) fn open_private(path: &Path) -> io::Result<File> {
+pub fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path)
 }
 
 /// Appends blocks. Holds no open file, because there is one writer per stream.
-pub(super) struct BlockWriter {
+pub struct BlockWriter {
     path: PathBuf,
     summary: Summary,
     synced_bytes: u64,
 }
 
 /// The state of a data file after an interrupted backup.
-pub(super) enum Recovered {
+pub enum Recovered {
     Complete(Summary),
     /// The writer continues after this key.
     Partial(BlockWriter, Option<Bytes>),
@@ -79,12 +88,12 @@ pub(super) enum Recovered {
 
 impl BlockWriter {
     /// Starts an empty file.
-    pub(super) fn create(path: PathBuf) -> Result<Self, Problem> {
+    pub fn create(path: PathBuf) -> Result<Self, BackupError> {
         Self::truncate(path, Summary::default())
     }
 
     /// Continues after the last intact block of a file, which may be missing.
-    pub(super) fn recover(path: PathBuf) -> Result<Recovered, Problem> {
+    pub fn recover(path: PathBuf) -> Result<Recovered, BackupError> {
         let file = open_private(&path).map_err(failed("creation", &path))?;
         let mut reader = BlockReader::open(path.clone(), None)?;
         let mut last_key = None;
@@ -103,19 +112,19 @@ impl BlockWriter {
         }
     }
 
-    fn truncate(path: PathBuf, summary: Summary) -> Result<Self, Problem> {
+    fn truncate(path: PathBuf, summary: Summary) -> Result<Self, BackupError> {
         let cut = open_private(&path).and_then(|file| file.set_len(summary.bytes));
         cut.map_err(failed("creation", &path))?;
         Ok(Self { path, summary, synced_bytes: 0 })
     }
 
     /// Appends a block and returns its size.
-    pub(super) fn write(&mut self, data: &LoadData) -> Result<u64, Problem> {
+    pub fn write(&mut self, data: &LoadData) -> Result<u64, BackupError> {
         self.write_encoded(&data.to_bytes(), data)
     }
 
     /// Appends a block of pairs and returns its size.
-    pub(super) fn write_pairs(&mut self, pairs: Vec<SavedPair>) -> Result<u64, Problem> {
+    pub fn write_pairs(&mut self, pairs: Vec<SavedPair>) -> Result<u64, BackupError> {
         let (pairs, times): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
         let (data, expiring) = (LoadData::Pairs(pairs), times.iter().flatten().count() as u64);
         if expiring == 0 {
@@ -124,14 +133,14 @@ impl BlockWriter {
         let mut w = Writer::default();
         w.u8(WITH_TIMES).varint(times.len() as u64);
         for time in times {
-            w.varint(time.map_or(0, |time| expiry::millis(time).max(1)));
+            w.varint(time.map_or(0, |time| millis(time).max(1)));
         }
         w.raw(&data.to_bytes());
         self.summary.expiring += expiring;
         self.write_encoded(&w.finish(), &data)
     }
 
-    fn write_encoded(&mut self, content: &[u8], data: &LoadData) -> Result<u64, Problem> {
+    fn write_encoded(&mut self, content: &[u8], data: &LoadData) -> Result<u64, BackupError> {
         if content.len() > BLOCK_BYTES_MAX as usize {
             let text = format!("a block has {} bytes, limit is {BLOCK_BYTES_MAX}", content.len());
             return Err(failed("write", &self.path)(io::Error::other(text)));
@@ -141,7 +150,7 @@ impl BlockWriter {
     }
 
     /// Makes the file complete and durable.
-    pub(super) fn finish(mut self) -> Result<Summary, Problem> {
+    pub fn finish(mut self) -> Result<Summary, BackupError> {
         self.append(END, None).map_err(failed("write", &self.path))?;
         Ok(self.summary)
     }
@@ -161,7 +170,7 @@ impl BlockWriter {
 }
 
 /// Reads and checks the blocks of a file.
-pub(super) struct BlockReader {
+pub struct BlockReader {
     path: PathBuf,
     file: File,
     expected: Option<Summary>,
@@ -173,7 +182,7 @@ pub(super) struct BlockReader {
 }
 
 impl BlockReader {
-    pub(super) fn open(path: PathBuf, expected: Option<Summary>) -> Result<Self, Problem> {
+    pub fn open(path: PathBuf, expected: Option<Summary>) -> Result<Self, BackupError> {
         let file = File::open(&path).map_err(failed("read", &path))?;
         Ok(Self {
             path,
@@ -187,12 +196,12 @@ impl BlockReader {
     }
 
     /// The size of the block that was read last.
-    pub(super) fn block_bytes(&self) -> u64 {
+    pub fn block_bytes(&self) -> u64 {
         self.block_bytes
     }
 
     /// The next block; `None` at the end of a complete file.
-    pub(super) fn next_block(&mut self) -> Result<Option<LoadData>, Problem> {
+    pub fn next_block(&mut self) -> Result<Option<LoadData>, BackupError> {
         self.block += 1;
         let mut header = [[0; 4]; HEADER_BYTES / 4];
         self.read_exact(header.as_flattened_mut())?;
@@ -221,7 +230,7 @@ impl BlockReader {
     }
 
     /// The next block of a file of pairs.
-    pub(super) fn next_pairs(&mut self) -> Result<Option<Vec<SavedPair>>, Problem> {
+    pub fn next_pairs(&mut self) -> Result<Option<Vec<SavedPair>>, BackupError> {
         let Some(LoadData::Pairs(pairs)) = self.next_block()? else { return Ok(None) };
         let mut times = self.times.drain(..);
         Ok(Some(pairs.into_iter().map(|pair| (pair, times.next().flatten())).collect()))
@@ -236,19 +245,19 @@ impl BlockReader {
         for _ in 0..r.varint("expiry times")? {
             let ms = r.varint("expiry time")?;
             self.read.expiring += u64::from(ms > 0);
-            self.times.push((ms > 0).then(|| expiry::from_millis(ms)));
+            self.times.push((ms > 0).then(|| from_millis(ms)));
         }
         LoadData::from_bytes(r.rest())
     }
 
-    fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), Problem> {
+    fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
         self.file.read_exact(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => self.bad("is truncated"),
             _ => failed("read", &self.path)(error),
         })
     }
 
-    fn bad(&self, cause: impl std::fmt::Display) -> Problem {
+    fn bad(&self, cause: impl std::fmt::Display) -> BackupError {
         damaged(&self.path, format!("block {} {cause}", self.block))
     }
 }

@@ -1,40 +1,44 @@
-//! `backup create`.
+//! Writes a backup.
 
 use std::fs::{self, File};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_client::{
-    Client, Code, KeyRange, Keys, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart,
-};
 use atoll_cluster::Catalog;
-use tokio::task::block_in_place;
 
-use super::blocks::{BlockWriter, Recovered, Summary, failed};
-use super::manifest::{
+use super::error::BackupError;
+use super::files::blocks::{BlockWriter, Recovered, Summary, failed};
+use super::files::manifest::{
     DataFile, IN_PROGRESS, Key, Manifest, SavedKeyspace, SavedRange, TEMPORARY, VERSION,
 };
 use super::streams::StreamBackup;
-use super::transfer::{SHARDS_AT_ONCE, Transfer, concurrently};
-use super::{from_data, leaderless, users};
-use crate::exit::Problem;
-use crate::left_out::note_locks;
-use crate::output::note;
+use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
+use super::{leaderless, users};
+use crate::{Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, SnapshotPart};
 
 /// A shard serves no other request while it reads a page, so pages are small.
 const PAGE_BYTES: u64 = 256 << 10;
+/// Holds the copies of data folders while a backup is written from them.
+pub const COPIES: &str = "data.tmp";
 const DATA_FILES: [&str; 5] = ["shard-", "streams-", "messages-", "consumers-", users::FILE];
 
 /// What to do with an interrupted backup in the folder.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Interrupted {
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Interrupted {
+    /// Copies the rest of its snapshot.
     Continue,
+    /// Discards it.
     Restart,
 }
 
-pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Result<(), Problem> {
-    let Transfer { client, folder, .. } = transfer;
-    let _lock = lock(folder)?;
+pub(super) async fn create(
+    transfer: &Backup,
+    interrupted: Interrupted,
+) -> Result<Manifest, BackupError> {
+    let Backup { client, folder, .. } = transfer;
+    let lock = Arc::new(lock(folder)?);
     let earlier = match interrupted {
         Interrupted::Continue => Manifest::read(&folder.join(IN_PROGRESS))?,
         Interrupted::Restart => None,
@@ -42,7 +46,7 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
     let (mut manifest, snapshot) = match earlier.filter(|found| !found.keyspaces.is_empty()) {
         Some(manifest) => {
             check_source(client, &manifest).await?;
-            note!("continuing the interrupted backup in {}", folder.display());
+            transfer.note(format!("continuing the interrupted backup in {}", folder.display()));
             let snapshot = client.resume_snapshot(parts(&manifest)).await?;
             (manifest, snapshot)
         }
@@ -51,7 +55,8 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
     let mut copies = Vec::new();
     for saved in &manifest.keyspaces {
         for range in saved.ranges.iter().cloned() {
-            copies.push(copy(transfer.clone(), snapshot.clone(), saved.name.clone(), range));
+            let (snapshot, name) = (snapshot.clone(), saved.name.clone());
+            copies.push(copy(transfer.clone(), snapshot, name, range, lock.clone()));
         }
     }
     let copied = concurrently(SHARDS_AT_ONCE, copies).await?;
@@ -61,16 +66,13 @@ pub(super) async fn create(transfer: &Transfer, interrupted: Interrupted) -> Res
     }
     check_source(client, &manifest).await?;
     manifest.save_complete(folder)?;
-    super::report(transfer, &manifest);
-    for saved in &manifest.keyspaces {
-        note_locks(&client.keyspace(&saved.name), &Keys::all()).await;
-    }
-    Ok(())
+    Ok(manifest)
 }
 
 /// Creates the folder, or accepts one that is empty or holds an interrupted backup.
-pub(super) fn lock(folder: &Path) -> Result<File, Problem> {
-    let refuse = |cause| Problem::usage(format!("backup refused: {} {cause}", folder.display()));
+pub fn lock(folder: &Path) -> Result<File, BackupError> {
+    let refuse =
+        |cause| BackupError::Refused(format!("backup refused: {} {cause}", folder.display()));
     fs::create_dir_all(folder).map_err(failed("creation", folder))?;
     let lock = File::open(folder).map_err(failed("read", folder))?;
     // Some network file systems have no locks; that is no reason to refuse.
@@ -86,12 +88,12 @@ pub(super) fn lock(folder: &Path) -> Result<File, Problem> {
 }
 
 /// Removes what an interrupted backup left, and returns the manifest of a new one.
-pub(super) fn clear(folder: &Path) -> Result<Manifest, Problem> {
+pub fn clear(folder: &Path) -> Result<Manifest, BackupError> {
     let manifest = Manifest { version: VERSION, ..Manifest::default() };
     manifest.save_progress(folder)?;
     for entry in fs::read_dir(folder).map_err(failed("read", folder))?.flatten() {
         let mut prefixes = DATA_FILES.iter().chain(&leaderless::FILES);
-        if entry.file_name() == from_data::COPIES {
+        if entry.file_name() == COPIES {
             fs::remove_dir_all(entry.path()).map_err(failed("removal", &entry.path()))?;
         } else if prefixes.any(|name| entry.file_name().to_string_lossy().starts_with(name)) {
             fs::remove_file(entry.path()).map_err(failed("removal", &entry.path()))?;
@@ -101,8 +103,8 @@ pub(super) fn clear(folder: &Path) -> Result<Manifest, Problem> {
 }
 
 /// Takes the snapshot and saves users and streams, which cannot be read at a past revision.
-async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
-    let Transfer { client, folder, .. } = transfer;
+async fn begin(transfer: &Backup) -> Result<(Manifest, Snapshot), BackupError> {
+    let Backup { client, folder, .. } = transfer;
     let mut manifest = clear(folder)?;
     manifest.users = Some(users::save(folder, &*client.auth().await?)?);
     let mut keyspaces = client.keyspaces().await?;
@@ -126,7 +128,8 @@ async fn begin(transfer: &Transfer) -> Result<(Manifest, Snapshot), Problem> {
     Ok((manifest, snapshot))
 }
 
-pub(super) fn is_internal(keyspace: &str) -> bool {
+/// Whether backups leave the keyspace out.
+pub fn is_internal(keyspace: &str) -> bool {
     keyspace == "system" || keyspace.starts_with("atoll.")
 }
 
@@ -141,7 +144,7 @@ fn range_of(part: &SnapshotPart) -> SavedRange {
 }
 
 /// The options of a keyspace, and the names of its files if it is leaderless.
-pub(super) fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
+pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
     let record = &info.keyspace;
     let prefixes = leaderless::FILES.iter().filter(|_| record.protocol.is_hashed());
     let ranges = prefixes.map(|prefix| {
@@ -188,8 +191,9 @@ fn parts(manifest: &Manifest) -> Vec<SnapshotPart> {
 }
 
 /// Checks that cluster and keyspace ids are unchanged, because keyspaces are read by name.
-async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), Problem> {
-    let refuse = |cause: &str| Problem::usage(format!("backup refused: {cause}: use --restart"));
+async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), BackupError> {
+    let refuse =
+        |cause: &str| BackupError::Refused(format!("backup refused: {cause}: use --restart"));
     let catalog = client.newest_catalog().await?;
     if catalog.unique_id() != manifest.cluster {
         return Err(refuse("it was started on another cluster"));
@@ -205,14 +209,15 @@ async fn check_source(client: &Client, manifest: &Manifest) -> Result<(), Proble
 /// Writes the rest of a range's file. A restored cluster has no leases, so a key on one is saved
 /// with the time at which it would end if its holder stopped now.
 async fn copy(
-    transfer: Transfer,
+    transfer: Backup,
     snapshot: Snapshot,
     keyspace: String,
     range: SavedRange,
-) -> Result<Summary, Problem> {
-    transfer.bar.set_message(keyspace.clone());
+    lock: Arc<File>,
+) -> Result<Summary, BackupError> {
+    transfer.report(Progress::Keyspace(&keyspace));
     let path = transfer.folder.join(&range.file.name);
-    let (mut writer, keys) = match block_in_place(|| BlockWriter::recover(path))? {
+    let (mut writer, keys) = match blocking(|| BlockWriter::recover(path))? {
         Recovered::Complete(summary) => return Ok(summary),
         Recovered::Partial(writer, last) => (writer, range.keys_after(last.as_ref())),
     };
@@ -225,7 +230,7 @@ async fn copy(
     loop {
         let pairs = match next {
             Ok(Some(page)) => page.kvs,
-            Ok(None) => return block_in_place(|| writer.finish()),
+            Ok(None) => return blocking(|| writer.finish()),
             Err(mut failure) if failure.code == Code::Compacted => {
                 let SavedRange { shard, revision, .. } = range;
                 failure.message =
@@ -235,12 +240,16 @@ async fn copy(
             Err(failure) => return Err(failure.into()),
         };
         let times: Vec<_> = pairs.iter().map(|pair| scan.expires_at(&pair.key)).collect();
+        // The write continues if this task is dropped, so it holds the folder's lock.
+        let lock = lock.clone();
         let writing = tokio::task::spawn_blocking(move || {
+            let _lock = lock;
             writer.write_pairs(pairs.into_iter().zip(times).collect()).map(|bytes| (writer, bytes))
         });
         next = scan.next_page().await;
         let bytes;
-        (writer, bytes) = writing.await.map_err(|error| Problem::local("a write", &error))??;
+        (writer, bytes) =
+            writing.await.map_err(|error| BackupError::local("a write", &error))??;
         transfer.advance(bytes).await;
     }
 }

@@ -1,0 +1,157 @@
+//! Point-in-time backup and restore of all keyspaces, users and roles (`docs/backup.md`).
+//!
+//! ```no_run
+//! # use atoll_client::{Client, backup::BackupError};
+//! # async fn example(old: Client, new: Client) -> Result<(), BackupError> {
+//! use atoll_client::backup::{Existing, Interrupted, Users};
+//!
+//! old.backup("nightly").rate_limit(50 << 20).create(Interrupted::Continue).await?;
+//! new.backup("nightly").restore(Existing::Refuse, Users::IntoNewCluster).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod create;
+mod error;
+#[doc(hidden)]
+pub mod files;
+mod leaderless;
+mod restore;
+mod streams;
+mod transfer;
+mod users;
+
+use std::path::Path;
+
+pub use create::Interrupted;
+pub use error::BackupError;
+pub use restore::Existing;
+pub use transfer::{Backup, Progress};
+pub use users::Users;
+
+use self::files::manifest::Manifest;
+use self::transfer::concurrently;
+use self::users::MissingUsers;
+use crate::client::Client;
+
+/// For `atoll backup create --from-data`, which writes the same files. Not a stable interface.
+#[doc(hidden)]
+pub mod offline {
+    pub use super::create::{COPIES, clear, describe, is_internal, lock};
+    pub use super::leaderless::pair;
+    pub use super::streams::stream_files;
+    pub use super::users::save as save_users;
+}
+
+/// What a backup holds.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Contents {
+    /// Its keyspaces.
+    pub keyspaces: Vec<KeyspaceContents>,
+    /// The size of its files.
+    pub bytes: u64,
+    /// What a backup from data folders lacks, or may lack.
+    pub warnings: Vec<String>,
+}
+
+/// What a backup holds of one keyspace.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct KeyspaceContents {
+    /// The keyspace.
+    pub name: String,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of streams.
+    pub streams: usize,
+}
+
+impl From<Manifest> for Contents {
+    fn from(manifest: Manifest) -> Self {
+        let keyspaces = manifest.keyspaces.iter().map(|saved| {
+            let streams = saved.streams.iter().filter(|file| file.name.starts_with("messages-"));
+            KeyspaceContents {
+                name: saved.name.clone(),
+                keys: saved.keys(),
+                streams: streams.count(),
+            }
+        });
+        Self {
+            keyspaces: keyspaces.collect(),
+            bytes: manifest.bytes(),
+            warnings: manifest.warnings,
+        }
+    }
+}
+
+/// Checks every byte of a backup. Blocks while it reads.
+///
+/// # Errors
+/// [`BackupError::Local`] if it is incomplete or damaged.
+pub fn verify(folder: &Path) -> Result<Contents, BackupError> {
+    Manifest::verified(folder).map(Contents::from)
+}
+
+impl Backup {
+    /// Saves all keyspaces while they are in use; the strict ones at one moment. Cancel safe: yes.
+    ///
+    /// # Errors
+    /// [`BackupError::Refused`] unless the folder is new, empty, or has an interrupted backup.
+    pub async fn create(&self, interrupted: Interrupted) -> Result<Contents, BackupError> {
+        let this = self.clone();
+        own_task(async move { create::create(&this, interrupted).await }).await.map(Contents::from)
+    }
+
+    /// Verifies the backup and restores it atomically.
+    ///
+    /// Cancel safe: yes. The next call continues, unless the restore was complete: then its
+    /// keyspaces are existing ones.
+    ///
+    /// # Errors
+    /// As [`verify`]; [`BackupError::Refused`] as `existing` says, or while the restore of another
+    /// backup is unfinished.
+    pub async fn restore(&self, existing: Existing, users: Users) -> Result<Contents, BackupError> {
+        let (this, manifest) = (self.clone(), self.verified().await?);
+        manifest.warnings.iter().for_each(|it| self.note(format!("before restoring: {it}")));
+        own_task(async move {
+            restore::restore(&this, &manifest, existing, users).await.map(|()| manifest.into())
+        })
+        .await
+    }
+
+    /// Adds the saved users and roles that the cluster lacks, and nothing else.
+    ///
+    /// # Errors
+    /// As [`verify`] and [`Client::import_users`].
+    pub async fn restore_users(&self) -> Result<(), BackupError> {
+        let Some(file) = self.verified().await?.users else {
+            return Ok(());
+        };
+        Ok(MissingUsers::find(self, &file, Users::Always).await?.add(self).await?)
+    }
+
+    async fn verified(&self) -> Result<Manifest, BackupError> {
+        let folder = self.folder.clone();
+        let read = tokio::task::spawn_blocking(move || Manifest::verified(&folder)).await;
+        read.map_err(|error| BackupError::local("a task", &error))?
+    }
+}
+
+/// The caller's task may be one that must not block. Dropping the future ends the new one.
+async fn own_task<T: Send + 'static>(
+    work: impl Future<Output = Result<T, BackupError>> + Send + 'static,
+) -> Result<T, BackupError> {
+    Ok(concurrently(1, vec![work]).await?.remove(0))
+}
+
+impl Client {
+    /// Drops the hidden keyspaces of interrupted restores, or `only` of the backup in one folder.
+    /// Returns their number.
+    ///
+    /// # Errors
+    /// [`BackupError::Local`] if the folder has no backup; as [`Client::drop_keyspace`].
+    pub async fn abort_restore(&self, only: Option<&Path>) -> Result<usize, BackupError> {
+        restore::abort(self, only.map(Manifest::unverified).transpose()?.as_ref()).await
+    }
+}

@@ -1,0 +1,114 @@
+//! State shared by the tasks of a backup or restore: folder, progress and rate limit.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::error::BackupError;
+use crate::Client;
+
+/// Shards that are read or filled at a time.
+pub(super) const SHARDS_AT_ONCE: usize = 4;
+
+/// A backup folder and a cluster, from [`Client::backup`].
+#[derive(Clone)]
+#[must_use]
+pub struct Backup {
+    pub(super) client: Client,
+    pub(super) folder: PathBuf,
+    on_progress: Arc<dyn Fn(Progress<'_>) + Send + Sync>,
+    /// Bytes per second.
+    rate_limit: Option<u64>,
+    /// When the rate limit allows the next block.
+    next_block_at: Arc<Mutex<Instant>>,
+}
+
+/// An event of a running backup or restore.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Progress<'a> {
+    /// The bytes of the whole restore.
+    Total(u64),
+    /// Work on this keyspace has begun.
+    Keyspace(&'a str),
+    /// This many more bytes were copied.
+    Bytes(u64),
+    /// A line for the user, for example on data that is left out.
+    Note(&'a str),
+}
+
+impl Client {
+    /// Returns a handle for the backup in this folder, which need not exist yet.
+    pub fn backup(&self, folder: impl Into<PathBuf>) -> Backup {
+        Backup {
+            client: self.clone(),
+            folder: folder.into(),
+            on_progress: Arc::new(|_| {}),
+            rate_limit: None,
+            next_block_at: Arc::new(Mutex::new(Instant::now())),
+        }
+    }
+}
+
+impl Backup {
+    /// Limits the bytes per second; 0 is unlimited.
+    pub fn rate_limit(self, bytes: u64) -> Self {
+        Self { rate_limit: (bytes > 0).then_some(bytes), ..self }
+    }
+
+    /// Calls `report` with each event, from several tasks.
+    pub fn on_progress(self, report: impl Fn(Progress<'_>) + Send + Sync + 'static) -> Self {
+        Self { on_progress: Arc::new(report), ..self }
+    }
+
+    pub(super) fn report(&self, progress: Progress<'_>) {
+        (self.on_progress)(progress);
+    }
+
+    pub(super) fn note(&self, text: impl AsRef<str>) {
+        self.report(Progress::Note(text.as_ref()));
+    }
+
+    /// Counts a transferred block, and waits as long as the rate limit requires.
+    pub(super) async fn advance(&self, bytes: u64) {
+        self.report(Progress::Bytes(bytes));
+        let Some(limit) = self.rate_limit else { return };
+        let cost = Duration::from_secs_f64(bytes as f64 / limit as f64);
+        let until = {
+            let mut next = self.next_block_at.lock().unwrap_or_else(PoisonError::into_inner);
+            *next = (*next + cost).max(Instant::now());
+            *next
+        };
+        tokio::time::sleep_until(until).await;
+    }
+}
+
+/// Does file IO without stalling the runtime's other tasks, if it has other threads.
+pub(super) fn blocking<T>(io: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(io),
+        _ => io(),
+    }
+}
+
+/// Runs `limit` tasks at a time and returns their results in order. An error stops the others.
+pub(super) async fn concurrently<T: Send + 'static>(
+    limit: usize,
+    tasks: Vec<impl Future<Output = Result<T, BackupError>> + Send + 'static>,
+) -> Result<Vec<T>, BackupError> {
+    let (mut waiting, mut running) = (tasks.into_iter().enumerate(), JoinSet::new());
+    let mut results = Vec::new();
+    loop {
+        for (number, task) in waiting.by_ref().take(limit - running.len()) {
+            running.spawn(async move { task.await.map(|result| (number, result)) });
+        }
+        let Some(ended) = running.join_next().await else { break };
+        results.push(ended.map_err(|error| BackupError::local("a task", &error))??);
+    }
+    results.sort_by_key(|(number, _)| *number);
+    Ok(results.into_iter().map(|(_, result)| result).collect())
+}
