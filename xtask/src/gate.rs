@@ -182,7 +182,7 @@ fn is_on_path(program: &str) -> bool {
 
 fn check_tidy(root: &Path) -> Result<Outcome> {
     let tree = Tree::load(root)?;
-    let findings = tidy::check(&tree);
+    let findings = tidy::check(&tree, &Tree::sources_at(root, tidy::RELEASE)?)?;
     for finding in &findings {
         println!("{finding}");
     }

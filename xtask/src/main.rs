@@ -6,6 +6,7 @@
 mod cargo;
 mod dist;
 mod gate;
+mod modules;
 mod tidy;
 mod torture;
 mod tree;

@@ -2,12 +2,18 @@
 //!
 //! Each is a function from the tree to findings, in a file of its own.
 
+mod imports;
 mod layers;
 mod links;
 mod lints;
+mod released_api;
 
 use std::fmt;
 
+use anyhow::Result;
+
+pub(crate) use self::released_api::RELEASE;
+use crate::modules::Modules;
 use crate::tree::Tree;
 
 /// One violation of a rule.
@@ -40,11 +46,13 @@ impl Finding {
 }
 
 /// Every finding of every rule, sorted.
-pub(crate) fn check(tree: &Tree) -> Vec<Finding> {
-    let mut found = Vec::new();
+pub(crate) fn check(tree: &Tree, released: &Tree) -> Result<Vec<Finding>> {
+    let (mut found, modules) = (Vec::new(), Modules::parse(tree)?);
+    imports::check(&modules, &mut found);
+    released_api::check(&Modules::parse(released)?, &modules, &mut found);
     layers::check(tree, &mut found);
     lints::check(tree, &mut found);
     links::check(tree, &mut found);
     found.sort();
-    found
+    Ok(found)
 }

@@ -15,14 +15,9 @@ pub(crate) struct Tree {
 impl Tree {
     /// Reads the tree below `root`. Files that are not UTF-8 are decoded lossily.
     pub(crate) fn load(root: &Path) -> Result<Self> {
-        let listing = Command::new("git")
-            .current_dir(root)
-            .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
-            .output()
-            .context("cannot start git")?;
-        ensure!(listing.status.success(), "git ls-files ended with {}", listing.status);
+        let listing = git(root, &["ls-files", "-z", "--cached", "--others", "--exclude-standard"])?;
         let mut files = BTreeMap::new();
-        for path in String::from_utf8_lossy(&listing.stdout).split('\0') {
+        for path in listing.split('\0') {
             let whole = root.join(path);
             // A file deleted but not yet committed is listed; a submodule is listed as a folder.
             if path.is_empty() || !whole.is_file() {
@@ -30,6 +25,30 @@ impl Tree {
             }
             let bytes = std::fs::read(&whole).with_context(|| format!("cannot read {path}"))?;
             files.insert(path.to_owned(), String::from_utf8_lossy(&bytes).into_owned());
+        }
+        Ok(Self { files })
+    }
+
+    /// Reads the Rust sources of a commit.
+    pub(crate) fn sources_at(root: &Path, commit: &str) -> Result<Self> {
+        // Prints every line as `commit:path NUL text`.
+        let lines = git(
+            root,
+            &[
+                "grep",
+                "--no-color",
+                "--no-line-number",
+                "-z",
+                "",
+                commit,
+                "--",
+                "crates/*/src/*.rs",
+            ],
+        )
+        .with_context(|| format!("the clone needs the history back to {commit}"))?;
+        let mut files = BTreeMap::<_, String>::new();
+        for (path, line) in lines.lines().filter_map(|it| it.split_once(':')?.1.split_once('\0')) {
+            files.entry(path.to_owned()).or_default().extend([line, "\n"]);
         }
         Ok(Self { files })
     }
@@ -60,4 +79,11 @@ impl Tree {
                 .next()
                 .is_some_and(|(p, _)| p.starts_with(&folder))
     }
+}
+
+fn git(root: &Path, args: &[&str]) -> Result<String> {
+    let output = Command::new("git").current_dir(root).args(args).output();
+    let output = output.context("cannot start git")?;
+    ensure!(output.status.success(), "git {} ended with {}", args[0], output.status);
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
