@@ -31,6 +31,7 @@ mod faults;
 mod founding;
 mod from_data;
 mod grpc_fields;
+mod guide;
 mod hostile;
 mod import;
 mod interrupted;
