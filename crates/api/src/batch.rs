@@ -83,11 +83,7 @@ impl BatchReader {
     /// If the header is truncated or has an unknown version.
     pub fn new(payload: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(payload);
-        let version = r.u8("batch version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "batch version", offset: 0, value });
-        }
+        r.version(VERSION, "batch version")?;
         let stamp = Timestamp(r.varint("batch stamp")?);
         Ok(Self { r, stamp })
     }

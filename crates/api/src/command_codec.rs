@@ -3,7 +3,7 @@
 
 mod intent;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ClientId, Direction, LeaseId, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
@@ -15,7 +15,6 @@ use crate::command::{
 };
 use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
-use crate::list_codec::{decode_list, unknown};
 use crate::load_op::LoadOp;
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
@@ -179,17 +178,17 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         }
         OP_LOAD => Op::Load(LoadOp::decode(r)?),
         OP_GUARDED => {
-            let guards = decode_list(r, "guards", Guard::decode)?;
+            let guards = r.list("guards", Guard::decode)?;
             let op = match r.u8("guarded command")? {
                 number @ (OP_PUT | OP_EXPIRING_PUT | OP_DELETE | OP_TXN) => {
                     Box::new(decode_op(number, r)?)
                 }
-                other => return Err(unknown("guarded command", u64::from(other))),
+                other => return Err(unknown("guarded command", other)),
             };
             Op::Guarded(GuardedOp { guards, op })
         }
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
-        other => return Err(unknown("command", u64::from(other))),
+        other => return Err(unknown("command", other)),
     })
 }
 
@@ -244,7 +243,7 @@ fn decode_end(r: &mut Reader) -> Result<KeyEnd, DecodeError> {
         0 => Ok(KeyEnd::Single),
         1 => Ok(KeyEnd::Until(r.bytes("range end")?)),
         2 => Ok(KeyEnd::ToEnd),
-        other => Err(unknown("range end", u64::from(other))),
+        other => Err(unknown("range end", other)),
     }
 }
 
@@ -275,9 +274,9 @@ pub fn encode_txn(txn: &TxnOp, w: &mut Writer) {
 #[doc(hidden)]
 pub fn decode_txn(r: &mut Reader, depth: u32) -> Result<TxnOp, DecodeError> {
     let depth = depth.checked_sub(1).ok_or(unknown("txn depth", u64::from(DEPTH_MAX) + 1))?;
-    let compares = decode_list(r, "compares", decode_compare)?;
-    let then = decode_list(r, "steps", |r| decode_step(r, depth))?;
-    let otherwise = decode_list(r, "steps", |r| decode_step(r, depth))?;
+    let compares = r.list("compares", decode_compare)?;
+    let then = r.list("steps", |r| decode_step(r, depth))?;
+    let otherwise = r.list("steps", |r| decode_step(r, depth))?;
     Ok(TxnOp { compares, then, otherwise })
 }
 
@@ -314,7 +313,7 @@ fn decode_compare(r: &mut Reader) -> Result<Compare, DecodeError> {
         1 => Relation::NotEqual,
         2 => Relation::Less,
         3 => Relation::Greater,
-        other => return Err(unknown("compare relation", u64::from(other))),
+        other => return Err(unknown("compare relation", other)),
     };
     let key = r.bytes("compare key")?;
     let end = decode_end(r)?;
@@ -325,7 +324,7 @@ fn decode_compare(r: &mut Reader) -> Result<Compare, DecodeError> {
         3 => CompareTarget::Value(r.bytes("compare value")?),
         4 => CompareTarget::Lease(r.varint("compare lease")?),
         5 => CompareTarget::Count(r.varint("compare count")?),
-        other => return Err(unknown("compare target", u64::from(other))),
+        other => return Err(unknown("compare target", other)),
     };
     Ok(Compare { key, end, target, relation })
 }
@@ -348,7 +347,7 @@ fn decode_step(r: &mut Reader, depth: u32) -> Result<TxnStep, DecodeError> {
         STEP_RANGE => RangeQuery::decode(r).map(TxnStep::Range),
         other => match StreamStep::decode(other, r) {
             Some(step) => step.map(TxnStep::Stream),
-            None => Err(unknown("step", u64::from(other))),
+            None => Err(unknown("step", other)),
         },
     }
 }

@@ -1,7 +1,7 @@
 //! When a key with a time to live expires.
 
 use atoll_base::Timestamp;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 /// The end of the year 9999. Later times are lowered to it, so that all can be printed as dates.
@@ -44,7 +44,7 @@ impl Expiry {
         match r.u8("expiry")? {
             0 => r.varint("time to live").map(Self::After),
             1 => r.varint("expiry time").map(|time| Self::At(Timestamp(time))),
-            kind => Err(DecodeError::Unknown { what: "expiry", offset: 0, value: kind.into() }),
+            kind => Err(unknown("expiry", kind)),
         }
     }
 }

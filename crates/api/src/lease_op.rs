@@ -1,6 +1,6 @@
 //! Lease commands and replies, with their encoding.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LeaseId, Revision, Term};
 use bytes::Bytes;
 
@@ -83,7 +83,7 @@ pub enum LeaseReply {
 
 fn lease_id(r: &mut Reader) -> Result<LeaseId, DecodeError> {
     match r.varint("lease id")? {
-        0 => Err(DecodeError::Unknown { what: "lease id", offset: 0, value: 0 }),
+        0 => Err(unknown("lease id", 0_u8)),
         id => Ok(LeaseId(id)),
     }
 }

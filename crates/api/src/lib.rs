@@ -17,7 +17,6 @@ pub mod compare;
 pub mod event;
 mod expiry;
 pub mod lease_op;
-mod list_codec;
 pub mod load_op;
 mod lock_codec;
 pub mod lock_op;

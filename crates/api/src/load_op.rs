@@ -1,11 +1,10 @@
 //! The `load` command and its bytes: see `docs/formats/commands.md`. Backup files hold the same
 //! encoding.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Revision, Timestamp};
 use bytes::Bytes;
 
-use crate::list_codec::decode_list;
 use crate::record::KeyValue;
 use crate::stream_codec::{decode_headers, encode_headers};
 use crate::stream_op::{ConsumerInfo, Message, StreamOptions};
@@ -147,7 +146,7 @@ impl LoadData {
 
     fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match r.u8("load kind")? {
-            PAIRS => Self::Pairs(decode_list(r, "pairs", decode_pair)?),
+            PAIRS => Self::Pairs(r.list("pairs", decode_pair)?),
             STREAM => Self::Stream {
                 stream: r.bytes("stream")?,
                 first: r.varint("first offset")?,
@@ -155,16 +154,13 @@ impl LoadData {
             },
             MESSAGES => Self::Messages {
                 stream: r.bytes("stream")?,
-                messages: decode_list(r, "messages", decode_message)?,
+                messages: r.list("messages", decode_message)?,
             },
             CONSUMERS => Self::Consumers {
                 stream: r.bytes("stream")?,
-                consumers: decode_list(r, "consumers", decode_consumer)?,
+                consumers: r.list("consumers", decode_consumer)?,
             },
-            kind => {
-                let value = kind.into();
-                return Err(DecodeError::Unknown { what: "load kind", offset: 0, value });
-            }
+            kind => return Err(unknown("load kind", kind)),
         })
     }
 }
@@ -199,6 +195,6 @@ fn decode_consumer(r: &mut Reader) -> Result<ConsumerPosition, DecodeError> {
         tries: r.varint("tries")?,
         hold_ms: r.varint("hold")?,
         cursor: r.varint("cursor")?,
-        unacknowledged: decode_list(r, "offsets", |r| r.varint("offset"))?,
+        unacknowledged: r.list("offsets", |r| r.varint("offset"))?,
     })
 }

@@ -1,6 +1,6 @@
 //! The encoding of lock commands, guards and replies: see `docs/formats/commands.md`.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{KeyspaceId, LeaseId, Term};
 
 use crate::lock_op::{
@@ -20,10 +20,6 @@ const REPLY_ACQUIRED: u8 = 18;
 const REPLY_QUEUED: u8 = 19;
 const REPLY_BUSY: u8 = 20;
 const REPLY_DONE: u8 = 21;
-
-fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value: value.into() }
-}
 
 fn session(r: &mut Reader) -> Result<LeaseId, DecodeError> {
     match r.varint("session")? {
@@ -214,15 +210,11 @@ impl LockReply {
             REPLY_QUEUED => Self::Queued { claim: LockRequestId::decode(r)? },
             REPLY_BUSY => {
                 let (held, waiting) = (r.varint("lock holders")?, r.varint("lock waiters")?);
-                let count = r.varint("lock holders")?;
-                if count > r.remaining() as u64 {
-                    return Err(unknown("lock holders", count));
-                }
                 let holder = |r: &mut Reader| {
                     let (session, token) = (session(r)?, token(r)?);
                     Ok(LockHolder { session, token, mode: Mode::decode(r)? })
                 };
-                let holders = (0..count).map(|_| holder(r)).collect::<Result<_, DecodeError>>()?;
+                let holders = r.list("lock holders", holder)?;
                 Self::Busy(Busy { holders, held, waiting })
             }
             _ => Self::Done,

@@ -1,7 +1,7 @@
 //! The encoding of a key's version. `Current` and `History` share it, so a superseded version moves
 //! without re-encoding.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LeaseId, Revision, Timestamp};
 use bytes::Bytes;
 
@@ -98,8 +98,7 @@ impl Record {
             return Ok(None);
         }
         if head & !(WITH_LEASE | WITH_EXPIRY) != VERSION {
-            let value = u64::from(head);
-            return Err(DecodeError::Unknown { what: "record head", offset: 0, value });
+            return Err(unknown("record head", head));
         }
         if head & WITH_EXPIRY != 0 {
             r.u64_fixed("expiry time")?;

@@ -5,7 +5,7 @@ mod intent;
 
 use std::time::Duration;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Revision};
 use bytes::Bytes;
 
@@ -27,10 +27,6 @@ const FAILED: u8 = 8;
 const RANGE: u8 = 9;
 const SPLIT: u8 = 56;
 // Tags 16 and 17: leases; 18 to 21: locks; 33 to 35: streams; 48 to 52: cross-shard transactions.
-
-fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value: value.into() }
-}
 
 impl Reply {
     /// Appends the reply's bytes.
@@ -84,7 +80,7 @@ impl Reply {
             DELETE => Self::Delete {
                 revision: Revision(r.varint("reply revision")?),
                 deleted: r.varint("reply deleted")?,
-                previous: decode_pairs(r)?,
+                previous: r.list("pairs", KeyValue::decode)?,
             },
             TXN_FAILED | TXN_SUCCEEDED => Self::Txn {
                 revision: Revision(r.varint("reply revision")?),
@@ -120,17 +116,6 @@ fn encode_pairs(pairs: &[KeyValue], w: &mut Writer) {
     }
 }
 
-fn decode_pairs(r: &mut Reader) -> Result<Vec<KeyValue>, DecodeError> {
-    let count = count(r, "pairs")?;
-    (0..count).map(|_| KeyValue::decode(r)).collect()
-}
-
-/// A count of items of at least one byte each.
-fn count(r: &mut Reader, what: &'static str) -> Result<u64, DecodeError> {
-    let count = r.varint(what)?;
-    if count > r.remaining() as u64 { Err(unknown(what, count)) } else { Ok(count) }
-}
-
 pub(crate) fn encode_results(results: &[TxnResult], w: &mut Writer) {
     w.varint(results.len() as u64);
     for result in results {
@@ -150,16 +135,14 @@ pub(crate) fn encode_results(results: &[TxnResult], w: &mut Writer) {
 
 pub(crate) fn decode_results(r: &mut Reader, depth: u32) -> Result<Vec<TxnResult>, DecodeError> {
     let depth = depth.checked_sub(1).ok_or(unknown("txn depth", 9_u8))?;
-    let count = count(r, "results")?;
-    let mut results = Vec::new();
-    for _ in 0..count {
+    r.list("results", |r| {
         let tag = r.u8("result")?;
-        results.push(match tag {
+        Ok(match tag {
             PUT => TxnResult::Put { previous: None },
             PUT_PREVIOUS => TxnResult::Put { previous: Some(KeyValue::decode(r)?) },
             DELETE => TxnResult::Delete {
                 deleted: r.varint("result deleted")?,
-                previous: decode_pairs(r)?,
+                previous: r.list("pairs", KeyValue::decode)?,
             },
             RANGE => TxnResult::Range(RangePage::decode(r)?),
             TXN_FAILED | TXN_SUCCEEDED => TxnResult::Txn {
@@ -170,9 +153,8 @@ pub(crate) fn decode_results(r: &mut Reader, depth: u32) -> Result<Vec<TxnResult
                 Some(reply) => TxnResult::Stream(reply?),
                 None => return Err(unknown("result", other)),
             },
-        });
-    }
-    Ok(results)
+        })
+    })
 }
 
 fn encode_option(bytes: Option<&Bytes>, w: &mut Writer) {
@@ -209,7 +191,7 @@ impl RangePage {
             count: r.varint("page count")?,
             more: decode_option(r, "page more")?,
             uncounted: decode_option(r, "page uncounted")?,
-            kvs: decode_pairs(r)?,
+            kvs: r.list("pairs", KeyValue::decode)?,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The encoding of stream commands and replies: see `docs/formats/commands.md`.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LeaseId, Term};
 use bytes::Bytes;
 
@@ -31,16 +31,6 @@ const JOIN_FROM: u8 = 1;
 const JOIN_BY_KEY: u8 = 2;
 const JOIN_TRIES: u8 = 4;
 const JOIN_HOLD: u8 = 8;
-
-fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value: value.into() }
-}
-
-/// A count of items of at least one byte each.
-fn count(r: &mut Reader, what: &'static str) -> Result<u64, DecodeError> {
-    let count = r.varint(what)?;
-    if count > r.remaining() as u64 { Err(unknown(what, count)) } else { Ok(count) }
-}
 
 /// A number for which absence is written as 0.
 fn some(value: u64) -> Option<u64> {
@@ -100,8 +90,7 @@ pub fn encode_headers(headers: &[Header], w: &mut Writer) {
 
 #[doc(hidden)]
 pub fn decode_headers(r: &mut Reader) -> Result<Vec<Header>, DecodeError> {
-    let count = count(r, "headers")?;
-    (0..count).map(|_| Ok((r.bytes("header name")?, r.bytes("header value")?))).collect()
+    r.list("headers", |r| Ok((r.bytes("header name")?, r.bytes("header value")?)))
 }
 
 impl NewMessage {
@@ -328,10 +317,7 @@ pub(crate) fn encode_publish(stream: &Bytes, messages: &[NewMessage], w: &mut Wr
 }
 
 pub(crate) fn decode_publish(r: &mut Reader) -> Result<(Bytes, Vec<NewMessage>), DecodeError> {
-    let stream = r.bytes("stream name")?;
-    let count = count(r, "messages")?;
-    let messages = (0..count).map(|_| NewMessage::decode(r)).collect::<Result<_, _>>()?;
-    Ok((stream, messages))
+    Ok((r.bytes("stream name")?, r.list("messages", NewMessage::decode)?))
 }
 
 /// Run-length encodes offsets; most publishes have one run.
@@ -350,7 +336,7 @@ pub(crate) fn encode_appended(all: &[Appended], w: &mut Writer) {
 /// Decodes the offsets of a publish, bounded by the limit of messages per publish.
 pub(crate) fn decode_appended(r: &mut Reader) -> Result<Vec<Appended>, DecodeError> {
     let mut all = Vec::new();
-    for _ in 0..count(r, "runs of offsets")? {
+    r.list("runs of offsets", |r| {
         let (first, length) = (r.varint("offset")?, r.varint("offsets")?);
         let duplicate = match r.u8("duplicate")? {
             0 => false,
@@ -362,7 +348,8 @@ pub(crate) fn decode_appended(r: &mut Reader) -> Result<Vec<Appended>, DecodeErr
             return Err(unknown("offsets", length));
         }
         all.extend((first..first + length).map(|offset| Appended { offset, duplicate }));
-    }
+        Ok(())
+    })?;
     Ok(all)
 }
 

@@ -1,11 +1,10 @@
 //! The versions of leaderless keyspaces, and pages of their counters and sets.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Incarnation, NodeId, ReplicaId, VersionVector};
 use bytes::Bytes;
 
 use crate::query::KeyEnd;
-use crate::write::unknown;
 
 /// Identifies a version of a key, the same on every replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -1,7 +1,7 @@
 //! The encoding of an update's writes.
 
 use atoll_base::Timestamp;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 use crate::query::KeyEnd;
@@ -242,14 +242,14 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError
                     0 => KeyEnd::Single,
                     1 => KeyEnd::Until(r.bytes("end of a delete")?),
                     2 => KeyEnd::ToEnd,
-                    other => return Err(unknown("end of a delete", u64::from(other))),
+                    other => return Err(unknown("end of a delete", other)),
                 };
                 Write::Delete { key, end, replaces }
             }
             ADD => Write::Add { key, amount: read_amount(&mut r)? },
             INSERT => Write::Insert { key, element: r.bytes("element")? },
             REMOVE => Write::Remove { key, element: r.bytes("element")? },
-            _ => return Err(unknown("kind of a write", u64::from(kind))),
+            _ => return Err(unknown("kind of a write", kind)),
         };
         let time = (kind & !WITH_VERSIONS == EXPIRING_PUT).then(|| r.varint("expiry of a put"));
         writes.push((write, time.transpose()?.map(Timestamp)));
@@ -267,11 +267,6 @@ pub fn write_amount(w: &mut Writer, amount: i128) {
 pub fn read_amount(r: &mut Reader) -> Result<i128, DecodeError> {
     let zigzag = u128::from(r.varint("amount")?) | (u128::from(r.varint("amount")?) << 64);
     Ok((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
-}
-
-#[doc(hidden)]
-pub fn unknown(what: &'static str, value: u64) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value }
 }
 
 #[cfg(test)]

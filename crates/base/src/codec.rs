@@ -40,6 +40,11 @@ pub enum DecodeError {
     },
 }
 
+/// The error for a value that is invalid or unknown, at an offset that the caller does not know.
+pub fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
+    DecodeError::Unknown { what, offset: 0, value: value.into() }
+}
+
 /// Appends values to a byte vector.
 #[derive(Default, Debug)]
 pub struct Writer {
@@ -202,6 +207,36 @@ impl Reader {
             }
         }
         Err(DecodeError::Unknown { what, offset, value })
+    }
+
+    /// Reads the version byte of a format that has one version.
+    ///
+    /// # Errors
+    /// As [`Reader::u8`], and [`DecodeError::Unknown`] for another version.
+    pub fn version(&mut self, known: u8, what: &'static str) -> Result<(), DecodeError> {
+        let version = self.u8(what)?;
+        if version == known { Ok(()) } else { Err(unknown(what, version)) }
+    }
+
+    /// A count and that many items, each of at least one byte.
+    ///
+    /// # Errors
+    /// Those of `item`, and [`DecodeError::Unknown`] if the count exceeds the input.
+    pub fn list<T>(
+        &mut self,
+        what: &'static str,
+        mut item: impl FnMut(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.varint(what)?;
+        if count > self.remaining() as u64 {
+            return Err(unknown(what, count));
+        }
+        // Most lists have one item, and are short.
+        let mut list = Vec::with_capacity(count.min(16) as usize);
+        for _ in 0..count {
+            list.push(item(self)?);
+        }
+        Ok(list)
     }
 
     /// Returns the unread bytes without a copy.

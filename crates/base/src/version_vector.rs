@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use crate::codec::{DecodeError, Reader, Writer};
+use crate::codec::{DecodeError, Reader, Writer, unknown};
 use crate::id::{Incarnation, NodeId};
 
 /// The identity of a leaderless replica. After data loss it gets a new incarnation, so that no
@@ -101,7 +101,6 @@ impl VersionVector {
     /// # Errors
     /// [`DecodeError`] for malformed bytes or replicas that are out of order.
     pub fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        let unknown = |what, value| DecodeError::Unknown { what, offset: 0, value };
         let count = r.varint("replicas of a version vector")?;
         if count > REPLICAS_MAX {
             return Err(unknown("replicas of a version vector", count));

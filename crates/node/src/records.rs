@@ -12,7 +12,7 @@ mod salvage;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter, prefix_end};
 use atoll_base::{Epoch, KeyspaceId, LogIndex, ShardId, Term};
 use atoll_cluster::Descriptor;
@@ -126,11 +126,7 @@ impl Held {
 
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let unknown = |what, value| DecodeError::Unknown { what, offset: 0, value };
-        match r.u8("range version")? {
-            RANGE_VERSION => {}
-            other => return Err(unknown("range version", u64::from(other))),
-        }
+        r.version(RANGE_VERSION, "range version")?;
         let keyspace = r.varint("range keyspace")?;
         let keyspace = u32::try_from(keyspace).map_err(|_| unknown("range keyspace", keyspace))?;
         let start = r.bytes("range start")?;
@@ -413,8 +409,9 @@ pub(crate) const INITIAL_EPOCH: Epoch = Epoch(1);
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use atoll_storage::MemEngine;
+
+    use super::*;
 
     #[test]
     fn lost_section_record_is_durable_and_has_the_documented_bytes() {

@@ -1,6 +1,6 @@
 //! The counters of leases and locks. Their record exists only in shards that use them.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
@@ -49,10 +49,7 @@ impl Counters {
         let stream_rules = match r.u8("counters version")? {
             VERSION => StreamRules::Format2,
             VERSION_UPGRADED => StreamRules::Format3,
-            other => {
-                let value = u64::from(other);
-                return Err(DecodeError::Unknown { what: "counters version", offset: 0, value });
-            }
+            other => return Err(unknown("counters version", other)),
         };
         let counters = Self {
             serial: r.varint("serial")?,

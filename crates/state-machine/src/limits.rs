@@ -1,6 +1,6 @@
 //! The limits of one shard's state machine.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 macro_rules! limits {
@@ -37,10 +37,7 @@ macro_rules! limits {
             pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
                 let mut r = Reader::new(bytes);
                 let version = r.u8("limits version")?;
-                if !(1..=Self::VERSION).contains(&version) {
-                    let value = u64::from(version);
-                    return Err(DecodeError::Unknown { what: "limits version", offset: 0, value });
-                }
+                if !(1..=Self::VERSION).contains(&version) { return Err(unknown("limits version", version)); }
                 let limits = Self {
                     $($name: r.varint(stringify!($name))?,)*
                     // Version 1 records get these defaults, which must never change.

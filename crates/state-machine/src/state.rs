@@ -1,6 +1,6 @@
 //! The state machine's counters: one record, written in the same batch as the data (APPLY-6).
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
@@ -53,11 +53,7 @@ impl State {
 
     pub(crate) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("state version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "state version", offset: 0, value });
-        }
+        r.version(VERSION, "state version")?;
         let state = Self {
             applied: LogIndex(r.varint("applied index")?),
             term: Term(r.varint("applied term")?),
@@ -65,11 +61,7 @@ impl State {
             compacted: Revision(r.varint("compact revision")?),
             collected: (Revision(r.varint("collected revision")?), {
                 let sub = r.varint("collected sub")?;
-                u32::try_from(sub).map_err(|_| DecodeError::Unknown {
-                    what: "collected sub",
-                    offset: 0,
-                    value: sub,
-                })?
+                u32::try_from(sub).map_err(|_| unknown("collected sub", sub))?
             }),
             clock: Timestamp(r.varint("clock")?),
             forgotten_next: r.varint("forgotten next")?,

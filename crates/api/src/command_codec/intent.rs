@@ -1,11 +1,10 @@
 //! The encoding of cross-shard transaction commands.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ClientId, KeyspaceId, Sequence};
 
 use super::{DEPTH_MAX, decode_txn, encode_txn};
 use crate::command::{Decision, IntentOp, PartKey, TxnId};
-use crate::list_codec::{decode_list, unknown};
 use crate::lock_op::Guard;
 
 pub(crate) const PREPARE: u8 = 48;
@@ -22,7 +21,7 @@ impl TxnId {
     fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let client = ClientId(r.u64_fixed("transaction client")?);
         match r.varint("transaction sequence")? {
-            0 => Err(unknown("transaction sequence", 0)),
+            0 => Err(unknown("transaction sequence", 0_u8)),
             sequence => Ok(Self { client, sequence: Sequence(sequence) }),
         }
     }
@@ -49,7 +48,7 @@ impl PartKey {
 
     #[doc(hidden)]
     pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
-        decode_list(r, "part keys", Self::decode)
+        r.list("part keys", Self::decode)
     }
 }
 
@@ -62,7 +61,7 @@ impl Guard {
 
     #[doc(hidden)]
     pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
-        decode_list(r, "guards", Self::decode)
+        r.list("guards", Self::decode)
     }
 }
 
@@ -134,12 +133,12 @@ impl IntentOp {
                 decision: match r.u8("decision")? {
                     0 => Decision::Abort,
                     1 => Decision::Commit,
-                    other => return Err(unknown("decision", u64::from(other))),
+                    other => return Err(unknown("decision", other)),
                 },
             },
             OUTCOME => Self::Outcome { txn: TxnId::decode(r)?, key: r.bytes("part key")? },
             FORGET => Self::Forget { txn: TxnId::decode(r)?, key: r.bytes("part key")? },
-            other => return Err(unknown("command", u64::from(other))),
+            other => return Err(unknown("command", other)),
         })
     }
 }

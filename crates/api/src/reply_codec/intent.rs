@@ -1,9 +1,9 @@
 //! The encoding of cross-shard transaction replies. A reply's tag is its command's opcode.
 
 use atoll_base::Revision;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
-use super::{decode_results, encode_results, unknown};
+use super::{decode_results, encode_results};
 use crate::command::PartKey;
 use crate::command_codec::{COMMIT, DEPTH_MAX, FORGET, OUTCOME, PREPARE, RESOLVE};
 use crate::reply::IntentReply;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use atoll_base::NodeId;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_job::{InputFile, Job, PartSummary, ShardRange, Split, SplitRange, Work};
 use bytes::Bytes;
 
@@ -215,11 +215,7 @@ impl JobRecord {
         let job = decode_job(&mut input)?;
         let staging = text(&mut input)?;
         let phase = input.u8("phase")?;
-        let phase = Phase::ALL.get(usize::from(phase)).copied().ok_or(DecodeError::Unknown {
-            what: "phase",
-            offset: 0,
-            value: phase.into(),
-        })?;
+        let phase = Phase::ALL.get(usize::from(phase)).copied().ok_or(unknown("phase", phase))?;
         Ok(Self {
             job,
             staging,
@@ -461,7 +457,7 @@ fn decode_job(input: &mut Reader) -> Result<Job, DecodeError> {
         0 => Job::new(&text(input)?),
         1 => Job::programs(&text(input)?, None),
         2 => Job::programs(&text(input)?, Some(&text(input)?)),
-        value => return Err(DecodeError::Unknown { what: "work", offset: 0, value: value.into() }),
+        value => return Err(unknown("work", value)),
     };
     job.inputs = list(input, text)?;
     job.output = Some(text(input)?).filter(|output| !output.is_empty());
@@ -479,7 +475,7 @@ fn start(bytes: Bytes) -> Result<Reader, DecodeError> {
     let mut input = Reader::new(bytes);
     match input.u8("version")? {
         VERSION => Ok(input),
-        value => Err(DecodeError::Unknown { what: "version", offset: 0, value: value.into() }),
+        value => Err(unknown("version", value)),
     }
 }
 
@@ -498,6 +494,6 @@ fn number(input: &mut Reader) -> Result<u32, DecodeError> {
 
 fn text(input: &mut Reader) -> Result<String, DecodeError> {
     let bytes = input.bytes("text")?;
-    let unknown = DecodeError::Unknown { what: "text", offset: 0, value: bytes.len() as u64 };
+    let unknown = unknown("text", bytes.len() as u64);
     String::from_utf8(bytes.into()).map_err(|_| unknown)
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::ShardId;
 use atoll_base::checksum::crc32c;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_raft::Membership;
 use atoll_storage::engine::EngineOp;
 use atoll_storage::{ReadView, Tree, WriteBatch};
@@ -111,11 +111,7 @@ impl RecordsCopy {
         let mut r = Reader::new(bytes.clone());
         let (checksum, version) = (r.u32_fixed("checksum")?, r.u8("version")?);
         if checksum != crc32c(&bytes[4..]) {
-            return Err(DecodeError::Unknown {
-                what: "checksum",
-                offset: 0,
-                value: checksum.into(),
-            });
+            return Err(unknown("checksum", checksum));
         }
         if version != VERSION {
             return Err(DecodeError::Unknown { what: "version", offset: 4, value: version.into() });

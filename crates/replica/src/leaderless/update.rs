@@ -1,6 +1,6 @@
 //! The unit of replication: one replica's writes of one turn, with their causal dependencies.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Incarnation, NodeId, ReplicaId, VersionVector};
 use bytes::Bytes;
 
@@ -38,11 +38,7 @@ impl Update {
     /// previous one.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("update version")?;
-        let unknown = |what, value| DecodeError::Unknown { what, offset: 0, value };
-        if version != VERSION {
-            return Err(unknown("update version", u64::from(version)));
-        }
+        r.version(VERSION, "update version")?;
         let node = NodeId(r.varint("update node")?);
         let incarnation = Incarnation(r.varint("update incarnation")?);
         let number = r.varint("update number")?;

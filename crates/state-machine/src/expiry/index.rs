@@ -238,11 +238,7 @@ impl Partition {
 
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("partition version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "partition version", offset: 0, value });
-        }
+        r.version(VERSION, "partition version")?;
         let (earliest, bytes) = (Timestamp(r.varint("earliest")?), r.varint("partition size")?);
         r.finish("partition").map(|()| Self { earliest, bytes })
     }

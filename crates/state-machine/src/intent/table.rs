@@ -210,11 +210,7 @@ impl IntentTable {
         let malformed = DecodeError::Truncated { what: "transaction key", offset: 0, needed: 1 };
         let txn = parse_txn_key(key).ok_or(malformed)?;
         let mut r = Reader::new(value);
-        let version = r.u8("transaction version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "transaction version", offset: 0, value });
-        }
+        r.version(VERSION, "transaction version")?;
         let anchor = PartKey::decode(&mut r)?;
         if key.get(8) == Some(&keys::INTENT) {
             let part = decode_txn(&mut r, DEPTH_MAX)?;

@@ -1,7 +1,7 @@
 //! Change records, keyed by `(revision, sub)`.
 
 use atoll_base::Revision;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 /// The kind of change.
@@ -38,10 +38,7 @@ impl ChangeRecord {
         let kind = match head ^ VERSION {
             1 => ChangeKind::Put,
             2 => ChangeKind::Delete,
-            _ => {
-                let value = u64::from(head);
-                return Err(DecodeError::Unknown { what: "change head", offset: 0, value });
-            }
+            _ => return Err(unknown("change head", head)),
         };
         let previous = Some(r.varint("change previous")?).filter(|r| *r != 0).map(Revision);
         let left = r.remaining();

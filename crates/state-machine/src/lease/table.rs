@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::KeyRange;
 use atoll_api::refusal::LEASE_NOT_FOUND;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, LeaseId, ShardId, injected_bug};
 use atoll_storage::Tree;
 use bytes::Bytes;
@@ -252,10 +252,7 @@ fn decode(bytes: Bytes) -> Result<Lease, DecodeError> {
     let flags = match r.u8("lease version")? {
         VERSION => 0,
         VERSION_FLAGS => r.u8("lease flags")?,
-        other => {
-            let value = u64::from(other);
-            return Err(DecodeError::Unknown { what: "lease version", offset: 0, value });
-        }
+        other => return Err(unknown("lease version", other)),
     };
     let lease = Lease {
         has_copy_before: flags & COPY_BEFORE != 0,

@@ -7,7 +7,7 @@ use atoll_api::{
     Token, Wait,
 };
 use atoll_base::LeaseId;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
@@ -43,7 +43,7 @@ impl QueueEntry {
 
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        check_version(&mut r, "claim version")?;
+        r.version(VERSION, "claim version")?;
         let token = Some(r.varint("claim token")?).filter(|token| *token != 0).map(Token);
         let (session, request) = (LeaseId(r.varint("session")?), r.varint("lock request")?);
         let (mode, wait) = (Mode::decode(&mut r)?, Wait::decode(&mut r)?);
@@ -57,13 +57,6 @@ impl QueueEntry {
 
     fn holder(&self, token: Token) -> LockHolder {
         LockHolder { session: self.session, token, mode: self.mode }
-    }
-}
-
-fn check_version(r: &mut Reader, what: &'static str) -> Result<(), DecodeError> {
-    match r.u8(what)? {
-        VERSION => Ok(()),
-        other => Err(DecodeError::Unknown { what, offset: 0, value: u64::from(other) }),
     }
 }
 
@@ -276,14 +269,11 @@ impl Lock {
     /// Loads the `LOCK` record.
     pub(super) fn load(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
         let mut r = Reader::new(bytes);
-        check_version(&mut r, "lock version")?;
+        r.version(VERSION, "lock version")?;
         self.limit = match r.u8("lock kind")? {
             0 => None,
             1 => Some(r.varint("semaphore limit")?),
-            other => {
-                let value = u64::from(other);
-                return Err(DecodeError::Unknown { what: "lock kind", offset: 0, value });
-            }
+            other => return Err(unknown("lock kind", other)),
         };
         let (number, delay_ms) = (r.varint("lock delay")?, r.varint("lock delay")?);
         self.delay = (number != 0).then_some(Delay { number, delay_ms });

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use atoll_api::Reply;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Revision, Sequence, Timestamp};
 use bytes::Bytes;
 
@@ -166,22 +166,14 @@ impl Session {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("session version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "session version", offset: 0, value });
-        }
+        r.version(VERSION, "session version")?;
         let last_used = Timestamp(r.varint("session last used")?);
         let floor = Sequence(r.varint("session floor")?);
         let mut session = Self { last_used, floor, ..Self::default() };
         let mut before = floor.0;
         while r.remaining() > 0 {
             let step = r.varint("session sequence")?;
-            before = before.checked_add(step).ok_or(DecodeError::Unknown {
-                what: "session sequence",
-                offset: 0,
-                value: step,
-            })?;
+            before = before.checked_add(step).ok_or(unknown("session sequence", step))?;
             let kept = decode_kept(&mut r)?;
             session.bytes += kept.bytes();
             session.replies.push_back((Sequence(before), kept));

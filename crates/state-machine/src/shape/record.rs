@@ -72,11 +72,7 @@ impl Shape {
 
     fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("shape version")?;
-        if version != VERSION {
-            let value = u64::from(version);
-            return Err(DecodeError::Unknown { what: "shape version", offset: 0, value });
-        }
+        r.version(VERSION, "shape version")?;
         let (epoch, index) = (Epoch(r.varint("shape epoch")?), LogIndex(r.varint("shape index")?));
         let is_closed = r.u8("shape closed")? != 0;
         let mut compacted = Vec::new();

@@ -2,7 +2,7 @@
 
 use atoll_api::KeyRange;
 use atoll_base::checksum::crc32c;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{KeyspaceId, ShardId};
 use bytes::Bytes;
 
@@ -48,10 +48,6 @@ pub(super) enum Part {
     History = 2,
     Coordination = 3,
     Messages = 4,
-}
-
-fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value: value.into() }
 }
 
 impl Chunk {
@@ -115,10 +111,7 @@ impl Chunk {
             return Err(unknown(what, totals));
         }
         let mut r = Reader::new(bytes.slice(..cut));
-        let version = r.u8("chunk version")?;
-        if version != VERSION {
-            return Err(unknown("chunk version", version));
-        }
+        r.version(VERSION, "chunk version")?;
         let shard = ShardId(r.varint("chunk shard")?);
         let number = r.varint("chunk number")?;
         let body = match r.u8("chunk kind")? {

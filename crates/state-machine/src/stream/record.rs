@@ -8,7 +8,7 @@ use atoll_api::{
     stream_home,
 };
 use atoll_base::Timestamp;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter};
 use atoll_storage::Tree;
 use bytes::Bytes;
@@ -27,10 +27,6 @@ const PAUSED: u8 = 2;
 const SPENT: u8 = 3;
 const DELAYED: u8 = 4;
 const DELAYED_SINCE: u8 = 5;
-
-fn unknown(what: &'static str, value: impl Into<u64>) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value: value.into() }
-}
 
 /// A stream and its dead letters have adjacent keys, so that no split separates them.
 fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
@@ -114,13 +110,6 @@ pub(super) fn parse_key(bytes: &[u8]) -> Option<Place> {
     r.tail().is_empty().then_some(place)
 }
 
-fn check_version(r: &mut Reader, what: &'static str) -> Result<(), DecodeError> {
-    match r.u8(what)? {
-        VERSION => Ok(()),
-        other => Err(unknown(what, other)),
-    }
-}
-
 /// Reads a version, and returns whether the record has the fields of format 3.
 fn read_is_extended(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
     match r.u8(what)? {
@@ -188,7 +177,7 @@ pub(super) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
 
 pub(super) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
-    check_version(&mut r, "consumer version")?;
+    r.version(VERSION, "consumer version")?;
     let by_key = match r.u8("consumer flags")? {
         0 => false,
         1 => true,
@@ -212,7 +201,7 @@ pub(super) fn encode_member(member: &Member) -> Vec<u8> {
 
 pub(super) fn decode_member(bytes: Bytes) -> Result<(Worker, u64), DecodeError> {
     let mut r = Reader::new(bytes);
-    check_version(&mut r, "worker version")?;
+    r.version(VERSION, "worker version")?;
     let member = (Worker::decode(&mut r)?, r.varint("prefetch")?);
     r.finish("worker")?;
     Ok(member)

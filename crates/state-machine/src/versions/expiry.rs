@@ -6,9 +6,9 @@
 //! The index by time consists of rows too. Their versions have the ids of the versions that
 //! expire, so a snapshot merges them by the same rule.
 
-use atoll_api::write::unknown;
 use atoll_api::{KeyEnd, Replaces, Write};
 use atoll_base::Timestamp;
+use atoll_base::codec::unknown;
 use atoll_base::ordkey::KeyReader;
 use atoll_storage::{Direction, ReadView};
 
@@ -41,7 +41,7 @@ impl VersionStore {
         for pair in view.scan(self.tree(), bounds(&from, &to), Direction::Forward) {
             let (name, row) = pair.map_err(|e| self.engine(e))?;
             let time = KeyReader::new(&name[SHARD_BYTES + 1..]).u64().map(Timestamp);
-            let time = time.ok_or_else(|| self.damaged(unknown("expiry time", 0)))?;
+            let time = time.ok_or_else(|| self.damaged(unknown("expiry time", 0_u8)))?;
             let key = name.slice(SHARD_BYTES + 9..);
             first.get_or_insert_with(|| (time, key.to_vec()));
             if time > until || bytes >= DELETE_BYTES_MAX {

@@ -24,24 +24,24 @@ mod state;
 
 use std::ops::Bound;
 
-use atoll_api::write::unknown;
-pub use atoll_api::write::{ExpiringWrite, read_writes};
 use atoll_api::{Expiries, KeyEnd, RangePage, RangeQuery, Record};
-pub use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write, WritesWriter};
-use atoll_base::codec::DecodeError;
+use atoll_base::codec::{DecodeError, unknown};
 use atoll_base::ordkey::{KeyReader, KeyWriter, successor};
 use atoll_base::{KeyspaceId, Revision, ShardId, Timestamp};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::Bytes;
 
-use crate::error::MachineError;
-use crate::kv::read::PageBuilder;
-use crate::limits::MachineLimits;
+pub use atoll_api::write::{ExpiringWrite, read_writes};
+pub use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write, WritesWriter};
 pub use batch::{UpdatePlace, VersionBatch};
 pub use row::Row;
 pub use snapshot::{Area, RowChunk};
-use state::state_key;
 pub use state::{Lifecycle, VersionState};
+
+use crate::error::MachineError;
+use crate::kv::read::PageBuilder;
+use crate::limits::MachineLimits;
+use state::state_key;
 
 /// Stamps count parts of a millisecond, so that updates in one millisecond differ.
 const STAMPS_PER_MS_BITS: u32 = 16;
@@ -192,7 +192,7 @@ impl VersionStore {
     ) -> Result<ListPage<Bytes>, MachineError> {
         self.list(view, Kind::Set, query, |name, _| {
             let mut reader = KeyReader::new(&name);
-            let key = reader.string().ok_or_else(|| unknown("key of a set", 0))?;
+            let key = reader.string().ok_or_else(|| unknown("key of a set", 0_u8))?;
             Ok((Bytes::from(key.into_owned()), Bytes::copy_from_slice(reader.tail())))
         })
     }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::write::{read_amount, unknown, write_amount};
+use atoll_api::write::{read_amount, write_amount};
 use atoll_api::{Version, VersionId};
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{ReplicaId, Timestamp, VersionVector, injected_bug};
 use bytes::Bytes;
 
@@ -134,7 +134,7 @@ impl Row {
         let mut r = Reader::new(bytes);
         let version = r.u8("row version")?;
         if version != VERSION && version != WITH_EXPIRY {
-            return Err(unknown("row version", u64::from(version)));
+            return Err(unknown("row version", version));
         }
         let count = r.varint("versions of a key")?;
         let (mut versions, mut expiries) = (Vec::new(), BTreeMap::new());

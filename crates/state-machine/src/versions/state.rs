@@ -1,7 +1,6 @@
 //! The persisted state of a leaderless replica.
 
-use atoll_api::write::unknown;
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::ordkey::KeyWriter;
 use atoll_base::{Epoch, Incarnation, LogIndex, NodeId, ReplicaId, ShardId, VersionVector};
 use bytes::Bytes;
@@ -80,10 +79,7 @@ impl VersionState {
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut r = Reader::new(bytes);
-        let version = r.u8("state version")?;
-        if version != VERSION {
-            return Err(unknown("state version", u64::from(version)));
-        }
+        r.version(VERSION, "state version")?;
         let node = NodeId(r.varint("state node")?);
         let id = ReplicaId { node, incarnation: Incarnation(r.varint("state incarnation")?) };
         let applied = LogIndex(r.varint("state applied index")?);
@@ -94,7 +90,7 @@ impl VersionState {
             1 => Lifecycle::Joining,
             2 => Lifecycle::Rebuilding,
             3 => Lifecycle::Retired,
-            other => return Err(unknown("state lifecycle", u64::from(other))),
+            other => return Err(unknown("state lifecycle", other)),
         };
         let epoch = Epoch(r.varint("stable epoch")?);
         let voters = (0..r.varint("stable voters")?).map(|_| r.varint("stable voter").map(NodeId));
