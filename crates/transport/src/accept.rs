@@ -24,6 +24,7 @@ use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::tls::{Callers, Tls, TlsIdentity};
@@ -117,11 +118,7 @@ impl Default for AcceptLimits {
 }
 
 /// A connection, plain or encrypted.
-#[derive(Debug)]
-enum Socket {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
+type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// A connection that counts against the limit until it is dropped.
 #[derive(Debug)]
@@ -207,7 +204,7 @@ async fn greet(
         }
         _ => {
             let protocol = greeting(&stream, spoken).await?;
-            return Ok(Accepted::new(Socket::Plain(stream), protocol, permit));
+            return Ok(Accepted::new(Either::Left(stream), protocol, permit));
         }
     };
     let mut unread = BytesMut::with_capacity(PREFACE.len());
@@ -217,7 +214,7 @@ async fn greet(
         }
         match spoken.detect(&unread) {
             Some(Detection::Known(protocol)) => {
-                let accepted = Accepted::new(Socket::Tls(Box::new(stream)), protocol, permit);
+                let accepted = Accepted::new(Either::Right(Box::new(stream)), protocol, permit);
                 return Ok(Accepted { identity, unread, ..accepted });
             }
             Some(Detection::Incomplete) => {}
@@ -291,64 +288,13 @@ impl Accepted {
     }
 }
 
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, pieces),
-            Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, pieces),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
-    }
-}
-
 impl Connected for Accepted {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
         match &self.stream {
-            Socket::Plain(stream) => stream.connect_info(),
-            Socket::Tls(stream) => stream.get_ref().0.connect_info(),
+            Either::Left(stream) => stream.connect_info(),
+            Either::Right(stream) => stream.get_ref().0.connect_info(),
         }
     }
 }
@@ -462,7 +408,7 @@ mod tests {
         let far = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (near, _) = listener.accept().await.unwrap();
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        (Accepted::new(Socket::Plain(near), Protocol::Http2, permit), far)
+        (Accepted::new(Either::Left(near), Protocol::Http2, permit), far)
     }
 
     #[tokio::test]
