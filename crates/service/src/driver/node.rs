@@ -30,6 +30,7 @@ use super::guarded::{GuardedEngine, Peers};
 use super::identity::{DataFolder, FolderError, Identity, Origin};
 use super::join::{JoinError, cluster_to_join};
 use super::lanes::Lanes;
+use super::mailbox::Mailbox;
 use super::metrics::Metrics;
 use super::node_context::{Caller, NodeContext, PeerInbox};
 use super::pause::Pause;
@@ -40,7 +41,6 @@ use super::settle::Reports;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
 use super::threads::{self, Running};
-use super::work::{LogQueue, MaintenanceQueue};
 use super::{format, founding};
 use crate::config::NodeConfig;
 
@@ -365,9 +365,11 @@ pub(super) fn ctx(
         links: Arc::new(
             Links::new(identity, settings, inbox, runtime).with_tls(config.tls.clone()),
         ),
-        log: LogQueue::new(),
+        // Each lane bounds its own writes in flight.
+        log: Mailbox::new(usize::MAX),
         log_segment_bytes: config.wal_segment_bytes,
-        maintenance: MaintenanceQueue::new(),
+        // One request per lane and one drop per keyspace at a time.
+        maintenance: Mailbox::new(usize::MAX),
         unsettled: Reports::new(),
         in_sync: Default::default(),
         engine,

@@ -18,6 +18,7 @@ use super::disk_full::{DiskFullState, Observer};
 use super::disk_reserve::{Change, DiskReserve};
 use super::in_sync::InSyncRequests;
 use super::lanes::Lanes;
+use super::mailbox::Mailbox;
 use super::metrics::Metrics;
 use super::pause::Pause;
 use super::replica_stats::ReplicaStats;
@@ -26,7 +27,7 @@ use super::response_router::{Attached, ResponseRouter};
 use super::settle::Reports;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
-use super::work::{LogQueue, MaintenanceQueue};
+use super::work::{LogJob, MaintenanceJob};
 
 /// The queues, registries and counters of one node. Nothing here blocks.
 pub(crate) struct NodeContext {
@@ -38,9 +39,9 @@ pub(crate) struct NodeContext {
     pub(crate) clock: Clock,
     pub(crate) lanes: Arc<Lanes>,
     pub(crate) links: Arc<Links>,
-    pub(crate) log: LogQueue,
+    pub(super) log: Mailbox<LogJob>,
     pub(super) log_segment_bytes: u64,
-    pub(crate) maintenance: MaintenanceQueue,
+    pub(super) maintenance: Mailbox<MaintenanceJob>,
     /// Abandoned transactions that lanes report.
     pub(super) unsettled: Reports,
     pub(super) in_sync: InSyncRequests,
@@ -161,7 +162,7 @@ impl NodeContext {
     /// Records that `lane` released these keyspaces. Their data is deleted once all lanes have.
     pub(super) fn on_dropped(&self, lane: LaneId, keyspaces: Vec<KeyspaceId>) {
         for keyspace in self.catalog.on_dropped(lane, keyspaces, self.lanes.count()) {
-            self.maintenance.drop_keyspace(keyspace);
+            self.maintenance.push(MaintenanceJob::Drop(keyspace));
         }
     }
 

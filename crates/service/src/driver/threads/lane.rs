@@ -1,10 +1,10 @@
 //! The thread of a lane.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use atoll_base::LaneId;
-use atoll_node::{Input, Lane, Output};
+use atoll_node::{Lane, Output};
 use atoll_transport::fatal::AbortOnPanic;
 
 use super::running::Running;
@@ -12,55 +12,32 @@ use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
+use crate::driver::work::{LogJob, MaintenanceJob};
 
 /// Starts a thread that runs `lane` until its queue is closed and empty.
 pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("lane-{}-{id}", ctx.node);
-    let runner = LaneRunner { lane, id, ctx, inputs: Vec::new(), output: Output::default() };
-    Running::start(name, move || runner.run())
+    Running::start(name, move || run(lane, id, &ctx))
 }
 
-struct LaneRunner {
-    lane: Lane,
-    id: LaneId,
-    ctx: Arc<NodeContext>,
-    inputs: Vec<Input>,
-    output: Output,
-}
-
-impl LaneRunner {
-    fn run(mut self) {
-        loop {
-            let timeout = self.time_to_deadline();
-            let mailbox = self.ctx.lanes.mailbox(self.id);
-            let taken = mailbox.take(&mut self.inputs, timeout);
-            self.ctx.pause.wait();
-            if self.turn(taken) == Then::End {
-                return;
-            }
-        }
-    }
-
-    /// The time until the lane's next deadline.
-    fn time_to_deadline(&self) -> Option<Duration> {
-        self.lane.next_deadline().map(|at| self.ctx.clock.until(at))
-    }
-
-    /// Runs one turn on the dequeued inputs.
-    fn turn(&mut self, taken: Taken) -> Then {
-        let _guard = AbortOnPanic("a lane");
-        let Self { lane, id, ctx, inputs, output } = self;
-        if ctx.raft_counts.is_requested(*id) {
+fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
+    let _guard = AbortOnPanic("a lane");
+    let (inputs, output) = (&mut Vec::new(), &mut Output::default());
+    loop {
+        let timeout = lane.next_deadline().map(|at| ctx.clock.until(at));
+        let taken = ctx.lanes.mailbox(id).take(inputs, timeout);
+        ctx.pause.wait();
+        if ctx.raft_counts.is_requested(id) {
             // The Raft counters go last, because they wake the waiting scrape.
-            ctx.stream_stats.report(*id, lane.streams());
-            ctx.replica_stats.report(*id, &lane.statuses());
-            ctx.raft_counts.report(*id, lane.counters());
+            ctx.stream_stats.report(id, lane.streams());
+            ctx.replica_stats.report(id, &lane.statuses());
+            ctx.raft_counts.report(id, lane.counters());
         }
         match taken {
             Taken::Items(waited) => observe(&ctx.metrics.queue, waited),
             Taken::TimedOut => {}
-            Taken::Nudged => return Then::GoOn,
-            Taken::Closed => return Then::End,
+            Taken::Nudged => continue,
+            Taken::Closed => return,
         }
         let began = Instant::now();
         lane.step(ctx.clock.now(), Clock::wall(), inputs, output);
@@ -72,16 +49,9 @@ impl LaneRunner {
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
-        process_output(output, *id, ctx);
+        process_output(output, id, ctx);
         observe(&ctx.metrics.lane_output, turned.elapsed());
-        Then::GoOn
     }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Then {
-    GoOn,
-    End,
 }
 
 /// Processes a turn's outputs in the order that `Output` requires. Responses go first: sending to
@@ -98,7 +68,7 @@ fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
         ctx.links.send(to, messages);
     }
     if let Some(write) = output.write.take() {
-        ctx.log.write(lane, write);
+        ctx.log.push(LogJob { lane, write });
     }
     for took in output.replicated.drain(..) {
         observe(&ctx.metrics.replicate, took);
@@ -123,7 +93,7 @@ fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
         ctx.in_sync.push(std::mem::take(&mut output.in_sync));
     }
     if let Some(request) = output.persist.take() {
-        ctx.maintenance.persist(lane, request);
+        ctx.maintenance.push(MaintenanceJob::Persist { lane, request });
     }
     if let Some(file) = output.replace_engine.take() {
         let file = ctx.damaged_file.get_or_init(|| file);

@@ -2,7 +2,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use atoll_base::{Entry, EntryKind, LaneId, LogIndex, LogWriteId, ShardId, Term};
@@ -17,6 +18,7 @@ use crate::config;
 use crate::driver::disk_reserve::DiskReserve;
 use crate::driver::metrics::Metrics;
 use crate::driver::node::ctx;
+use crate::driver::work::LogJob;
 
 const SHARD: ShardId = ShardId(7);
 const LANE: LaneId = LaneId(0);
@@ -149,7 +151,9 @@ impl Log {
         };
         let batch = LogBatch { records: vec![LogRecord::Entry { shard: SHARD, entry }] };
         let ticket = LogWriteId(self.last);
-        self.ctx.log.write(LANE, LogWrite { ticket, batch, ..LogWrite::default() });
+        self.ctx
+            .log
+            .push(LogJob { lane: LANE, write: LogWrite { ticket, batch, ..LogWrite::default() } });
     }
 
     /// Waits until the last write is durable, and checks that writes are reported in order.

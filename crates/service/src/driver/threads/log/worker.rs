@@ -70,7 +70,7 @@ impl Worker {
         let ctx = self.ctx.clone();
         let mut jobs = Vec::new();
         loop {
-            match ctx.log.mailbox.take(&mut jobs, self.wrote.then_some(MAINTAIN_AFTER)) {
+            match ctx.log.take(&mut jobs, self.wrote.then_some(MAINTAIN_AFTER)) {
                 Taken::Items(waited) => {
                     observe(&ctx.metrics.log_wait, waited);
                     self.commit(Group::of(&mut jobs));
