@@ -9,6 +9,9 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
@@ -27,9 +30,10 @@ const FRAME_BYTES_MAX: usize = 16 << 10;
 /// The index of `:authority` in the HPACK static table (RFC 7541, appendix A).
 const AUTHORITY: usize = 1;
 
-/// A stream wrapper that rewrites URL authorities.
+/// A stream wrapper that rewrites URL authorities, and sets a flag when bytes arrive.
 pub(super) struct Authorities<T> {
     stream: T,
+    received: Arc<AtomicBool>,
     /// Bytes read but not yet returned.
     buffer: BytesMut,
     /// How many of them are scanned.
@@ -41,9 +45,9 @@ pub(super) struct Authorities<T> {
 }
 
 impl<T> Authorities<T> {
-    pub(super) fn new(stream: T) -> Self {
+    pub(super) fn new(stream: T, received: Arc<AtomicBool>) -> Self {
         let frame = Some(PREFACE_BYTES);
-        Self { stream, buffer: BytesMut::new(), ready: 0, frame, sends_urls: false }
+        Self { stream, received, buffer: BytesMut::new(), ready: 0, frame, sends_urls: false }
     }
 
     /// Scans the buffer up to the first incomplete HEADERS frame.
@@ -77,6 +81,17 @@ impl<T> Authorities<T> {
     }
 }
 
+impl<T: AsyncRead + Unpin> Authorities<T> {
+    fn poll_stream(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > before {
+            self.received.store(true, Relaxed);
+        }
+        read
+    }
+}
+
 impl<T: AsyncRead + Unpin> AsyncRead for Authorities<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -86,11 +101,11 @@ impl<T: AsyncRead + Unpin> AsyncRead for Authorities<T> {
         let this = &mut *self;
         while this.ready == 0 {
             if this.frame.is_none() {
-                return Pin::new(&mut this.stream).poll_read(cx, buf);
+                return this.poll_stream(cx, buf);
             }
             let mut bytes = [0; 4 << 10];
             let mut read = ReadBuf::new(&mut bytes);
-            ready!(Pin::new(&mut this.stream).poll_read(cx, &mut read))?;
+            ready!(this.poll_stream(cx, &mut read))?;
             if read.filled().is_empty() {
                 // End of stream, possibly within a frame.
                 this.frame = None;
@@ -265,7 +280,8 @@ mod tests {
                 }
                 far
             });
-            let mut http = h2::server::handshake(Authorities::new(near)).await.unwrap();
+            let mut http =
+                h2::server::handshake(Authorities::new(near, Arc::default())).await.unwrap();
             for host in ["127.0.0.1", "db1"] {
                 let (asked, _respond) = http.accept().await.unwrap().unwrap();
                 assert_eq!(asked.uri().host(), Some(host));
@@ -281,7 +297,7 @@ mod tests {
         far.write_all(&bytes).await.unwrap();
         drop(far);
         let mut read = Vec::new();
-        Authorities::new(near).read_to_end(&mut read).await.unwrap();
+        Authorities::new(near, Arc::default()).read_to_end(&mut read).await.unwrap();
         assert!(read == bytes);
     }
 }

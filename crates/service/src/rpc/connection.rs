@@ -6,7 +6,6 @@
 //! An idle connection is pinged and closed if nothing arrives. Any received byte counts, so slow
 //! readers stay connected.
 
-use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,7 +17,6 @@ use atoll_transport::Accepted;
 use atoll_transport::limits::WireLimits;
 use bytes::Bytes;
 use h2::{Ping, PingPong};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
@@ -42,7 +40,7 @@ pub(super) async fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let received = Arc::new(AtomicBool::new(true));
-    let io = Authorities::new(ActivityTracker { stream: accepted, received: received.clone() });
+    let io = Authorities::new(accepted, received.clone());
     let mut builder = h2::server::Builder::new();
     builder
         .initial_window_size(limits.window_bytes)
@@ -80,7 +78,7 @@ pub(super) async fn serve(
 }
 
 struct Connection {
-    http: h2::server::Connection<Authorities<ActivityTracker<Accepted>>, Bytes>,
+    http: h2::server::Connection<Authorities<Accepted>, Bytes>,
     keepalive: Keepalive,
     service: Service,
     batch: Box<dyn CallBatch>,
@@ -158,49 +156,6 @@ impl Keepalive {
     }
 }
 
-/// A stream wrapper that sets a flag when bytes arrive.
-struct ActivityTracker<T> {
-    stream: T,
-    received: Arc<AtomicBool>,
-}
-
-impl<T: AsyncRead + Unpin> AsyncRead for ActivityTracker<T> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if buf.filled().len() > before {
-            self.received.store(true, Relaxed);
-        }
-        read
-    }
-}
-
-impl<T: AsyncWrite + Unpin> AsyncWrite for ActivityTracker<T> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        piece: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, piece)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -217,7 +172,7 @@ mod tests {
     /// Runs the server side of a connection until its keepalive times out.
     async fn watched(near: DuplexStream, timeout: Duration) {
         let received = Arc::new(AtomicBool::new(false));
-        let io = ActivityTracker { stream: near, received: received.clone() };
+        let io = Authorities::new(near, received.clone());
         let mut http = h2::server::handshake(io).await.unwrap();
         let limits = WireLimits {
             keepalive_interval: SOON,

@@ -3,15 +3,10 @@
 //! A call counts until its response headers are ready; a session or scan until its stream ends.
 //! Idle connections, watches and health subscriptions do not count, since they never finish.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
 
 use tokio::sync::Notify;
-use tonic::body::Body;
-use tonic::codegen::{Service, http};
-use tonic::service::Routes;
 
 /// The number of calls in flight on one node.
 #[derive(Clone, Debug, Default)]
@@ -38,45 +33,11 @@ impl InFlight {
         InFlightGuard { shared: self.shared.clone() }
     }
 
-    /// Counts the calls of these services.
-    pub(crate) fn over(&self, routes: Routes) -> Counted {
-        Counted { routes, flight: self.clone() }
-    }
-
     /// Waits until the count is zero. Supports one waiter at a time. Cancel safe: yes.
     pub(crate) async fn is_over(&self) {
         while self.shared.count.load(Ordering::SeqCst) > 0 {
             self.shared.idle.notified().await;
         }
-    }
-}
-
-/// Services whose calls are counted.
-#[derive(Clone)]
-pub(crate) struct Counted {
-    routes: Routes,
-    flight: InFlight,
-}
-
-type Answered<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-impl Service<http::Request<Body>> for Counted {
-    type Response = <Routes as Service<http::Request<Body>>>::Response;
-    type Error = <Routes as Service<http::Request<Body>>>::Error;
-    type Future = Answered<Result<Self::Response, Self::Error>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.routes, cx)
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let flight_guard = self.flight.begin();
-        let answer = self.routes.call(request);
-        Box::pin(async move {
-            let answer = answer.await;
-            drop(flight_guard);
-            answer
-        })
     }
 }
 

@@ -12,13 +12,14 @@ use hyper::body::{Body as HttpBody, Incoming};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service as _, StdError, http};
+use tonic::service::Routes;
 
 use super::access::{self, Access, Remote};
 use super::budgeted_body::{BudgetedBody, CallReservation};
 use super::deadline::{GRPC_TIMEOUT, timeout_in};
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
-use super::in_flight::{Counted, InFlight};
+use super::in_flight::InFlight;
 use super::response::{OutgoingBody, ResponseFuture};
 use super::stream::{IncomingCall, answer};
 
@@ -30,7 +31,7 @@ pub(crate) struct Service {
     pub(crate) remote: Arc<Remote>,
     pub(super) fast_paths: Arc<FastPaths>,
     /// The general path.
-    routes: Counted,
+    routes: Routes,
 }
 
 /// What a gateway registers besides its routes.
@@ -54,13 +55,13 @@ pub(crate) trait CallBatch: Send {
 
 impl Service {
     pub(crate) fn new(
-        routes: tonic::service::Routes,
+        routes: Routes,
         fast_paths: FastPaths,
         flight: InFlight,
         access: Arc<Access>,
     ) -> Self {
         let remote = Remote::new(access, None, TlsIdentity::Anonymous);
-        Self { routes: flight.over(routes), flight, remote, fast_paths: Arc::new(fast_paths) }
+        Self { routes, flight, remote, fast_paths: Arc::new(fast_paths) }
     }
 
     /// Returns the services for one connection.
@@ -114,15 +115,14 @@ impl Service {
         let needs_timer = |at: usize| {
             self.fast_paths.methods[at].waits && head.headers.contains_key(GRPC_TIMEOUT)
         };
-        let Some(at) = fast.filter(|at| is_plain(&head) && !needs_timer(*at)) else {
-            return Box::pin(general_path(
-                routes,
-                http::Request::from_parts(head, Body::new(body)),
-            ));
-        };
+        let fast = fast.filter(|at| is_plain(&head) && !needs_timer(*at));
         let (fast_paths, flight_guard) = (self.fast_paths.clone(), self.flight.begin());
         Box::pin(async move {
             let _flight_guard = flight_guard;
+            let Some(at) = fast else {
+                return general_path(routes, http::Request::from_parts(head, Body::new(body)))
+                    .await;
+            };
             let mut body = ReadAhead::new(body);
             let message = match body.only_message().await {
                 Ok(message) => message,
@@ -155,7 +155,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Service {
 
 /// Serves a call on the general path, within the caller's deadline.
 pub(crate) async fn general_path(
-    mut rest: Counted,
+    mut rest: Routes,
     request: http::Request<Body>,
 ) -> http::Response<OutgoingBody> {
     let timeout = request.headers().get(GRPC_TIMEOUT).and_then(|v| timeout_in(v.as_bytes()));
