@@ -21,4 +21,5 @@ pub(crate) mod response;
 pub(crate) mod service;
 pub(crate) mod serving;
 pub(crate) mod stream;
+pub(crate) mod streaming;
 pub(crate) mod waiting_calls;

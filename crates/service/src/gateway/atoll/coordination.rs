@@ -15,15 +15,13 @@ use atoll_transport::call::{
 use atoll_transport::stub::v1::coordination_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::kv::{
-    Answers, STREAM_QUEUE, TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve,
-};
+use super::kv::{TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, in_order};
+use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// `atoll.v1.Coordination`.
 #[derive(Clone)]
@@ -61,21 +59,9 @@ async fn keep(
     client: Client,
     login: Login,
     mut requests: Streaming<pb::KeepAliveRequest>,
-    sender: mpsc::Sender<Result<pb::KeepAliveResponse, Status>>,
-    stop: watch::Receiver<bool>,
-) {
-    let stopped = crate::rpc::deadline::stopped(stop);
-    tokio::pin!(stopped);
-    loop {
-        let request = tokio::select! {
-            request = requests.message() => request,
-            () = sender.closed() => return,
-            () = &mut stopped => {
-                let _ = sender.send(Err(refused(stopping()))).await;
-                return;
-            }
-        };
-        let Ok(Some(mut wire)) = request else { return };
+    out: Responder<pb::KeepAliveResponse>,
+) -> Result<(), Status> {
+    while let Ok(Some(mut wire)) = requests.message().await {
         let name = std::mem::take(&mut wire.keyspace);
         let keyspace = keyspace_of(&client, &Request::new(()), &name);
         let key = key_of(std::mem::take(&mut wire.key));
@@ -84,15 +70,10 @@ async fn keep(
             let allowed = login.check_renewal(call, (keyspace.name(), &key), &leases).await?;
             keyspace.keep_alive(&key, allowed).await.map(|kept| in_order(&leases, &kept))
         };
-        let answer = answer
-            .await
-            .map(|kept: Vec<KeepAliveResponse>| encode_kept_alive(kept))
-            .map_err(refused);
-        let is_over = answer.is_err();
-        if sender.send(answer).await.is_err() || is_over {
-            return;
-        }
+        let kept: Vec<KeepAliveResponse> = answer.await.map_err(refused)?;
+        out.send(encode_kept_alive(kept)).await?;
     }
+    Ok(())
 }
 
 #[tonic::async_trait]
@@ -138,11 +119,9 @@ impl coordination_server::Coordination for Coordination {
         &self,
         request: Request<Streaming<pb::KeepAliveRequest>>,
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let stop = self.stop.clone();
-        let login = login_of(&request)?;
-        tokio::spawn(keep(self.client.clone(), login, request.into_inner(), sender, stop));
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        let (client, login) = (self.client.clone(), login_of(&request)?);
+        let stopped = on_stop(self.stop.clone(), refused(stopping()));
+        Ok(streaming::spawn(stopped, |out| keep(client, login, request.into_inner(), out)))
     }
 
     async fn show_lease(
@@ -262,24 +241,10 @@ impl coordination_server::Coordination for Coordination {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut observation = keyspace.election(request.into_inner().lock).observe();
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let stop = self.stop.clone();
-        tokio::spawn(async move {
-            let stopped = crate::rpc::deadline::stopped(stop);
-            tokio::pin!(stopped);
+        Ok(streaming::spawn(on_stop(self.stop.clone(), refused(stopping())), |out| async move {
             loop {
-                let next = tokio::select! {
-                    next = observation.next() => next,
-                    () = sender.closed() => return,
-                    () = &mut stopped => Err(stopping()),
-                };
-                let answer = next.map(encode_observed).map_err(refused);
-                let is_over = answer.is_err();
-                if sender.send(answer).await.is_err() || is_over {
-                    return;
-                }
+                out.send(encode_observed(observation.next().await.map_err(refused)?)).await?;
             }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        }))
     }
 }

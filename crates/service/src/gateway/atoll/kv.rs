@@ -1,7 +1,6 @@
 //! The gRPC service for keys, ranges and transactions. Any node accepts a call and routes it
 //! through the client library.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision, ShardId};
@@ -23,9 +22,7 @@ use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::kv_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::expiry::{self, expires_at_ms};
@@ -33,9 +30,8 @@ use super::old_clients::{OldClients, has_several_keys};
 use crate::rpc::access::Login;
 use crate::rpc::deadline::request_timeout;
 use crate::rpc::in_flight::InFlight;
+use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
-/// Buffered responses per streaming call.
-pub(super) const STREAM_QUEUE: usize = 4;
 /// Upper bound on a caller's timeout.
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Bounds of the part of a caller's timeout that is left for sending it an error.
@@ -56,8 +52,6 @@ pub(crate) struct Kv {
     pub(crate) flight: InFlight,
     pub(crate) stop: watch::Receiver<bool>,
 }
-
-pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Kv {
     fn keyspace<T>(&self, request: &Request<T>, name: &str) -> Keyspace {
@@ -357,31 +351,21 @@ impl kv_server::Kv for Kv {
         let wire = request.into_inner();
         let is_descending = wire.descending;
         let mut scan = self.whole_scan(&keyspace, &wire).await?;
-        let mut first = match wire.count_total {
+        let first = match wire.count_total {
             true => counted_page(keyspace, &mut scan, wire).await.map_err(refused)?,
             false => None,
         };
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         let flight_guard = self.flight.begin();
-        tokio::spawn(async move {
+        Ok(streaming::spawn(std::future::pending(), move |out| async move {
             let _flight_guard = flight_guard;
-            loop {
-                let next = match first.take() {
-                    Some(first) => Ok(Some(first)),
-                    None => page(&mut scan, is_descending).await,
-                };
-                let next = match next {
-                    Ok(Some(page)) => Ok(page),
-                    Ok(None) => return,
-                    Err(failure) => Err(refused(failure)),
-                };
-                let is_over = next.is_err();
-                if sender.send(next).await.is_err() || is_over {
-                    return;
-                }
+            if let Some(first) = first {
+                out.send(first).await?;
             }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+            while let Some(page) = page(&mut scan, is_descending).await.map_err(refused)? {
+                out.send(page).await?;
+            }
+            Ok(())
+        }))
     }
 
     async fn txn(
@@ -454,9 +438,9 @@ impl kv_server::Kv for Kv {
                  resume_after, or 1 for all history"
             )));
         }
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(forward_watch(watch, sender, self.stop.clone()));
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        let text = "watch ended: this node is stopping, resume it at another one";
+        let stopped = on_stop(self.stop.clone(), refused(Failure::new(Code::ShuttingDown, text)));
+        Ok(streaming::spawn(stopped, |out| forward_watch(watch, out)))
     }
 }
 
@@ -490,13 +474,7 @@ fn watch_of(keyspace: &Keyspace, wire: pb::WatchRequest) -> WatchBuilder {
 }
 
 /// Sends a watch's start revision for each shard, then its events.
-async fn forward_watch(
-    mut watch: Watch,
-    sender: mpsc::Sender<Result<pb::WatchResponse, Status>>,
-    stop: watch::Receiver<bool>,
-) {
-    let stopped = crate::rpc::deadline::stopped(stop);
-    tokio::pin!(stopped);
+async fn forward_watch(mut watch: Watch, out: Responder<pb::WatchResponse>) -> Result<(), Status> {
     for (shard, from) in watch.from().clone() {
         let started = pb::WatchResponse {
             started: true,
@@ -504,32 +482,12 @@ async fn forward_watch(
             through_revision: from.prev().0,
             ..Default::default()
         };
-        if sender.send(Ok(started)).await.is_err() {
-            return;
-        }
+        out.send(started).await?;
     }
-    loop {
-        let next = tokio::select! {
-            next = watch.next() => next,
-            () = sender.closed() => return,
-            () = &mut stopped => {
-                let text = "watch ended: this node is stopping, resume it at another one";
-                let _ = sender.send(Err(refused(Failure::new(Code::ShuttingDown, text)))).await;
-                return;
-            }
-        };
-        let answer = match next {
-            None => return,
-            Some(Err(failure)) => Err(refused(failure)),
-            Some(Ok(changes)) => {
-                let ShardId(shard) = changes.shard;
-                let events = WatchEvents { events: changes.events, through: changes.through };
-                Ok(pb::WatchResponse { shard, ..encode_watch_events(events) })
-            }
-        };
-        let is_over = answer.is_err();
-        if sender.send(answer).await.is_err() || is_over {
-            return;
-        }
+    while let Some(changes) = watch.next().await.transpose().map_err(refused)? {
+        let events = WatchEvents { events: changes.events, through: changes.through };
+        out.send(pb::WatchResponse { shard: changes.shard.0, ..encode_watch_events(events) })
+            .await?;
     }
+    Ok(())
 }

@@ -3,7 +3,6 @@
 
 mod deliveries;
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened};
@@ -19,13 +18,13 @@ use atoll_wire::v1 as pb;
 use pb::stream_consume_request::Request as IncomingCall;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
 use super::kv::keyspace_of;
 use crate::rpc::access::grpc::login_of;
+use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// Buffered responses per call.
 const STREAM_QUEUE: usize = 4;
@@ -38,8 +37,6 @@ pub(crate) struct Streams {
     pub(crate) client: Client,
     pub(crate) stop: watch::Receiver<bool>,
 }
-
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 fn refused(failure: Failure) -> Status {
     to_status(&failure)
@@ -125,9 +122,8 @@ impl streams_server::Streams for Streams {
         };
         let read = if query.waits { read.follow() } else { read };
         let read = if let Some(birth) = query.birth { read.of_birth(birth) } else { read };
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(send_messages(read.start(), query.limit, sender, self.stop.clone()));
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        let stopped = on_stop(self.stop.clone(), stopping());
+        Ok(streaming::spawn(stopped, |out| send_messages(read.start(), query.limit, out)))
     }
 
     async fn info(
@@ -183,35 +179,20 @@ impl streams_server::Streams for Streams {
 /// Sends a reader's messages page by page.
 async fn send_messages(
     mut reader: MessageReader,
-    limit: u64,
-    sender: mpsc::Sender<Result<pb::StreamReadResponse, Status>>,
-    stop: watch::Receiver<bool>,
-) {
-    let stopped = crate::rpc::deadline::stopped(stop);
-    tokio::pin!(stopped);
-    let mut left = limit;
-    while left > 0 {
-        let page = tokio::select! {
-            page = reader.next_page() => page,
-            () = sender.closed() => return,
-            () = &mut stopped => {
-                let _ = sender.send(Err(stopping())).await;
-                return;
-            }
-        };
-        let Some(page) = page else { return };
-        let answer = page.map_err(refused).map(|(mut page, resume)| {
-            let count = usize::try_from(left).unwrap_or(usize::MAX);
-            let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
-            page.messages.truncate(count);
-            left -= page.messages.len() as u64;
-            atoll_transport::call::encode_messages(page, resume)
-        });
-        let is_over = answer.is_err();
-        if sender.send(answer).await.is_err() || is_over {
-            return;
-        }
+    mut left: u64,
+    out: Responder<pb::StreamReadResponse>,
+) -> Result<(), Status> {
+    while left > 0
+        && let Some(page) = reader.next_page().await
+    {
+        let (mut page, resume) = page.map_err(refused)?;
+        let count = usize::try_from(left).unwrap_or(usize::MAX);
+        let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
+        page.messages.truncate(count);
+        left -= page.messages.len() as u64;
+        out.send(atoll_transport::call::encode_messages(page, resume)).await?;
     }
+    Ok(())
 }
 
 async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {

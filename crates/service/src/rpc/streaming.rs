@@ -1,0 +1,48 @@
+//! Calls that respond with a stream of messages.
+
+use std::pin::Pin;
+
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Status};
+
+/// Buffered responses per call.
+pub(crate) const STREAM_QUEUE: usize = 4;
+
+pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+/// Sends the responses of one call.
+pub(crate) struct Responder<T>(mpsc::Sender<Result<T, Status>>);
+
+impl<T> Responder<T> {
+    pub(crate) async fn send(&self, response: T) -> Result<(), Status> {
+        self.0.send(Ok(response)).await.map_err(|_| Status::cancelled("the caller is gone"))
+    }
+}
+
+/// Runs `produce` in a task until it ends, the caller is gone, or `stopped` has a status.
+pub(crate) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + Send + 'static>(
+    stopped: impl Future<Output = Status> + Send + 'static,
+    produce: impl FnOnce(Responder<T>) -> F,
+) -> Response<Answers<T>> {
+    let (sender, answers) = mpsc::channel(STREAM_QUEUE);
+    let producing = produce(Responder(sender.clone()));
+    tokio::spawn(async move {
+        let ended = tokio::select! {
+            ended = producing => ended,
+            () = sender.closed() => return,
+            status = stopped => Err(status),
+        };
+        if let Err(status) = ended {
+            let _ = sender.send(Err(status)).await;
+        }
+    });
+    Response::new(Box::pin(ReceiverStream::new(answers)))
+}
+
+/// Returns `status` when the node stops.
+pub(crate) async fn on_stop(stop: tokio::sync::watch::Receiver<bool>, status: Status) -> Status {
+    super::deadline::stopped(stop).await;
+    status
+}
