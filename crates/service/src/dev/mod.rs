@@ -72,9 +72,9 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     }
     let temporary = match &args.data {
         Some(_) => None,
-        None => Some(TemporaryFolder::new()?),
+        None => Some(tempfile::Builder::new().prefix("atoll-dev-").tempdir()?),
     };
-    let folder = args.data.as_deref().or(temporary.as_ref().map(|t| t.0.as_path()));
+    let folder = args.data.as_deref().or(temporary.as_ref().map(tempfile::TempDir::path));
     let folder = folder.context("there is a data folder")?;
     start_logging(&defaults(&args.log_level())?)?;
     runtime(NETWORK_THREADS)?.block_on(async {
@@ -277,21 +277,4 @@ fn print_addresses(
         show!("      atoll get{endpoint} hello");
     }
     show!("Ctrl-C stops it");
-}
-
-/// A folder that is removed when dropped.
-struct TemporaryFolder(PathBuf);
-
-impl TemporaryFolder {
-    fn new() -> std::io::Result<Self> {
-        let path = std::env::temp_dir().join(format!("atoll-dev-{}", std::process::id()));
-        std::fs::create_dir_all(&path)?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for TemporaryFolder {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }

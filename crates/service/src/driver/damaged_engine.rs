@@ -143,9 +143,6 @@ fn write_shards<'a>(
     name: &str,
     shards: impl Iterator<Item = &'a ShardId>,
 ) -> io::Result<()> {
-    let temporary = folder.join(name).with_extension("new");
-    fs::write(&temporary, shards.map(|shard| shard.0.to_string() + "\n").collect::<String>())?;
-    File::open(&temporary)?.sync_all()?;
-    fs::rename(temporary, folder.join(name))?;
-    File::open(folder)?.sync_all()
+    let text: String = shards.map(|shard| shard.0.to_string() + "\n").collect();
+    super::identity::replace_file(folder, name, text.as_bytes())
 }

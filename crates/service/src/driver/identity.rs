@@ -167,12 +167,7 @@ impl DataFolder {
              founding {:016x}\n",
             identity.format, identity.node, identity.cluster, identity.founding.0
         );
-        let temporary = self.path.join("IDENTITY.new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(temporary, self.path.join("IDENTITY"))?;
-        File::open(&self.path)?.sync_all()
+        replace_file(&self.path, "IDENTITY", text.as_bytes())
     }
 
     fn parse(&self, text: &str) -> Result<Identity, FolderError> {
@@ -206,6 +201,16 @@ impl DataFolder {
     fn failed(&self, during: &'static str, source: io::Error) -> FolderError {
         FolderError::Io { path: self.path.clone(), during, source }
     }
+}
+
+/// Replaces a file atomically and durably.
+pub(crate) fn replace_file(folder: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
+    let new = folder.join(name).with_extension("new");
+    let mut file = File::create(&new)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    std::fs::rename(new, folder.join(name))?;
+    File::open(folder)?.sync_all()
 }
 
 #[cfg(test)]

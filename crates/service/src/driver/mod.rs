@@ -87,6 +87,7 @@ mod work;
 pub(crate) use balance::balance;
 pub(crate) use catalog::{CatalogView, Readiness};
 pub(crate) use counts::{deprecated, described};
+pub(crate) use identity::replace_file;
 pub(crate) use in_sync::write_in_sync;
 pub(crate) use metrics::observe;
 pub(crate) use node::{Node, StartError};

@@ -1,13 +1,15 @@
 //! The file `REPLICAS`: a [`RecordsCopy`] beside the engine.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Mutex, PoisonError};
 
 use atoll_node::records::{RecordsCopy, RecordsError};
 use atoll_storage::{Engine, EngineError};
+
+use super::identity::replace_file;
 
 const FILE: &str = "REPLICAS";
 
@@ -64,23 +66,16 @@ impl RecordsFile {
         engine.persist()?;
         if old != Some(&copy) {
             let during = "copy of the replica records";
-            self.write(&copy).map_err(|error| match error.kind() {
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    EngineError::DiskFull { during }
+            replace_file(&self.folder, FILE, &copy.encode()).map_err(|error| {
+                match error.kind() {
+                    io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                        EngineError::DiskFull { during }
+                    }
+                    _ => EngineError::Failed { during, source: error.into() },
                 }
-                _ => EngineError::Failed { during, source: error.into() },
             })?;
         }
         Ok(copy)
-    }
-
-    fn write(&self, copy: &RecordsCopy) -> io::Result<()> {
-        let new = self.folder.join(FILE).with_extension("new");
-        let mut file = File::create(&new)?;
-        file.write_all(&copy.encode())?;
-        file.sync_all()?;
-        std::fs::rename(new, self.folder.join(FILE))?;
-        File::open(&self.folder)?.sync_all()
     }
 }
 

@@ -236,7 +236,7 @@ impl Etcd {
         client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
         let store = Arc::new(EtcdStore::new(self.shared.ctx.clone(), shard.shard));
         finds_leader(&store).await;
-        let (feed, lock_queues) = (Arc::new(Feed::new()), Arc::default());
+        let (feed, lock_queues) = (Arc::default(), Arc::default());
         let known = OpenStore { store, feed, lock_queues, keyspace: client.keyspace(name) };
         self.stores().retain(|_, known| !known.store.is_dropped());
         let known = self.stores().entry(name.to_owned()).or_insert(known).clone();

@@ -3,7 +3,7 @@
 //! A restarted node begins with the catalog that its engine had flushed, or with none. Without this
 //! file it would serve with older rights, or without any check, until it has caught up.
 
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,12 +57,7 @@ impl Floor {
 }
 
 fn write(folder: &Path, revision: u64) -> io::Result<()> {
-    let new = folder.join(FILE).with_extension("new");
-    let mut file = std::fs::File::create(&new)?;
-    writeln!(file, "{revision}")?;
-    file.sync_all()?;
-    std::fs::rename(new, folder.join(FILE))?;
-    std::fs::File::open(folder)?.sync_all()
+    crate::driver::replace_file(folder, FILE, format!("{revision}\n").as_bytes())
 }
 
 #[cfg(test)]

@@ -165,6 +165,7 @@ impl Subscriber {
     }
 }
 
+#[derive(Default)]
 struct State {
     is_running: bool,
     /// All events up to this revision are processed.
@@ -181,6 +182,7 @@ struct State {
 }
 
 /// The shared watch of a store.
+#[derive(Default)]
 pub(in super::super) struct Feed {
     state: Mutex<State>,
     /// Held while it is being started.
@@ -189,22 +191,6 @@ pub(in super::super) struct Feed {
 }
 
 impl Feed {
-    pub(in super::super) fn new() -> Self {
-        let state = State {
-            is_running: false,
-            through: Revision::ZERO,
-            index: WatchIndex::default(),
-            subscribers: BTreeMap::new(),
-            last_id: NOT_IN_FEED,
-            ring: VecDeque::new(),
-            ring_first: Revision::ZERO,
-            ring_bytes: 0,
-            unused_since: None,
-        };
-        let (state, starting) = (Mutex::new(state), tokio::sync::Mutex::default());
-        Self { state, starting, advanced: signal::Sender::default() }
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -59,7 +59,7 @@ impl watch_server::Watch for Etcd {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let call = self.open(&request).await?;
         let wants_leader = request.metadata().get(LEADER_METADATA).is_some_and(|v| v == "true");
-        let outbox = Outbox::new();
+        let outbox = Arc::<Outbox>::default();
         let responses = Responses::new(outbox.clone(), call.store.clone());
         let watches = Watches {
             login: login_of(&request)?,

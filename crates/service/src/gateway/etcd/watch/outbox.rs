@@ -75,6 +75,7 @@ struct Queue {
 }
 
 /// The queue of one stream.
+#[derive(Default)]
 pub(super) struct Outbox {
     queue: Mutex<Queue>,
     /// Notified when space is freed or the stream closes.
@@ -84,15 +85,6 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new() -> Arc<Self> {
-        Arc::new(Self {
-            queue: Mutex::default(),
-            capacity_freed: Notify::new(),
-            closed: Notify::new(),
-            fell_behind: Notify::new(),
-        })
-    }
-
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
