@@ -7,6 +7,7 @@
 //! - [`auth`]: users, roles, and the permission that each request needs.
 //! - [`plan`], [`placement`]: changes of the catalog, as transactions.
 //! - [`balance`]: which replicas move and which shards split or merge.
+//! - [`operation`]: commands that take several steps, such as adding a node.
 //! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
 //! - [`routing`], [`retry`]: how a caller finds a shard's leader and retries failed requests.
@@ -23,6 +24,7 @@ pub mod descriptor;
 pub mod job;
 pub mod leaderless;
 pub mod lease_walk;
+pub mod operation;
 pub mod placement;
 pub mod plan;
 pub mod request;

@@ -33,7 +33,12 @@ impl Round<'_> {
         for (id, open) in catalog.balance().moves() {
             self.taken.insert(id);
             let Some(shard) = catalog.live_shard(id) else { continue };
-            match open.to.filter(|to| self.has_failed(shard, *to)) {
+            if open.reason == MoveReason::Merge {
+                // Rebalancing must not move the neighbour that this shard follows.
+                self.taken
+                    .extend(catalog.shard_before(shard.keyspace, &shard.start).map(|d| d.shard));
+            }
+            match open.to.filter(|to| self.has_failed(shard, open, *to)) {
                 Some(to) => self.roll_back(shard, open, to),
                 None if self.view.is_settled(shard) => self.advance(shard, open),
                 None => {}
@@ -86,11 +91,15 @@ impl Round<'_> {
     }
 
     /// Whether the move would wait for its target without end.
-    fn has_failed(&self, shard: &Descriptor, to: NodeId) -> bool {
+    fn has_failed(&self, shard: &Descriptor, open: Move, to: NodeId) -> bool {
         let is_gone = self.view.is_lost(to)
             || self.view.is_draining(to) && !self.view.is_up(to)
             || self.timers.has_lasted(Condition::Down(to), TARGET_TIMEOUT);
         match shard.role_of(to) {
+            // The shard follows its neighbour, also to a node that the operator manages.
+            Some(Role::Learner) if open.reason == MoveReason::Merge => {
+                is_gone || self.view.is_draining(to)
+            }
             Some(Role::Learner) => is_gone || !self.view.is_automatic(to),
             Some(_) => is_gone,
             None => false,

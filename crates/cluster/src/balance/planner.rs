@@ -65,6 +65,7 @@ impl Planner {
         round.continue_moves();
         round.retire_leftovers();
         round.evacuate();
+        round.taken.extend(plan::operation::shards_in_use(catalog));
         if round.settings.enabled {
             round.repair();
             round.resize(&self.rates, &paused, RESIZES_MAX.saturating_sub(self.resizes.len()));

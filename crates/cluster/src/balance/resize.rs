@@ -8,13 +8,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{KeyspaceId, ShardId};
+use atoll_raft::Role;
 
 use super::report::Reports;
 use super::round::{Action, Round, SplitAt};
 use super::timers::{Condition, Rates};
-use super::view::{View, voters};
+use super::view::View;
 use crate::catalog::Catalog;
-use crate::catalog::balance::{Move, MoveReason, Pin};
+use crate::catalog::balance::Pin;
 use crate::descriptor::Descriptor;
 use crate::plan;
 
@@ -174,16 +175,16 @@ impl Round<'_> {
         if !self.can_resize(left) || !self.can_resize(right) {
             return false;
         }
-        let from = voters(right).find(|node| left.role_of(*node).is_none());
-        let to = voters(left).find(|node| right.role_of(*node).is_none());
-        if from.is_none() && to.is_none() {
+        let Some((it, role)) = plan::merge::next_move(left, right) else {
             self.actions.push(Action::Merge { left: left.shard, right: right.clone() });
             return true;
-        }
+        };
         let is_pinned = self.view.catalog.balance().shard(right.shard).pin != Pin::None;
-        let accepts = |to| self.view.is_automatic(to) && self.view.can_hold(right, to);
-        if from.is_some() && to.is_some_and(accepts) && !is_pinned {
-            self.start_move(right, Move { from, to, reason: MoveReason::Merge });
+        let accepts = |to| {
+            (role == Role::Witness || self.view.is_automatic(to)) && self.view.can_hold(right, to)
+        };
+        if it.from.is_some() && it.to.is_some_and(accepts) && !is_pinned {
+            self.start_move(right, it);
         }
         false
     }

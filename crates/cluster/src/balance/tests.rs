@@ -1,5 +1,7 @@
 //! The planner against a model of a cluster whose groups follow the catalog one round later.
 
+mod operations;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use super::view::{voters, votes};
 use super::*;
 use crate::catalog::NodeRecord;
+use crate::operation::{Goal, MemberGoal, Operation, OperationPlanner};
 use crate::plan::tests::{carry_out, cluster};
 use crate::plan::{self, KeyspaceSpec, balance, members};
 use crate::{Catalog, Descriptor, Protocol, placement};
@@ -135,11 +138,7 @@ impl Model {
             self.now = self.now.after(ROUND);
             self.requests += self.load * ROUND.as_secs();
             let before = self.shards();
-            for (shard, m) in before.iter().flat_map(|d| d.members.iter().map(|m| (d.shard, m))) {
-                if !self.down.contains(&m.node.0) {
-                    self.replicas.entry((m.node, shard)).and_modify(|it| *it = true).or_default();
-                }
-            }
+            self.follow_catalog();
             let then = before.iter().filter_map(|d| plan::in_sync::first_record(d, 1)).collect();
             self.apply(|_| Ok(Some(TxnOp { then, ..TxnOp::default() })));
             for action in self.planner.plan(self.now, &self.catalog, &self.reports()) {
@@ -149,6 +148,20 @@ impl Model {
             }
             self.check(&before);
         }
+    }
+
+    fn follow_catalog(&mut self) {
+        for d in self.shards() {
+            for m in d.members.iter().filter(|m| !self.down.contains(&m.node.0)) {
+                self.replicas.entry((m.node, d.shard)).and_modify(|it| *it = true).or_default();
+            }
+        }
+    }
+
+    fn resize(&mut self, goal: Goal) {
+        let mut planner = OperationPlanner::new(Operation::new(goal, ROUND)).mergeable();
+        let outcome = (0..9).find_map(|_| self.step(&mut planner, Self::follow_catalog));
+        assert_eq!(outcome, Some(Ok(())));
     }
 
     fn execute(&mut self, action: &Action) {
@@ -168,18 +181,11 @@ impl Model {
                     SplitAt::Key(key) => key,
                     SplitAt::Rank(rank) => keys.nth(*rank as usize).unwrap(),
                 };
-                let split = plan::split(&self.catalog, "default", key).unwrap().unwrap();
-                self.apply(|_| Ok(Some(split.txn)));
-                self.apply(|c| plan::finish_split(c, split.child.shard));
-                self.apply(|c| balance::mark_mergeable(c, split.child.shard));
+                self.resize(Goal::Split("default".to_owned(), key.clone()));
             }
             Action::Merge { left, right } => {
                 assert_eq!(self.members(*left), self.members(right.shard));
-                let left = self.catalog.live_shard(*left).unwrap().clone();
-                let left = Descriptor { end: right.end.clone(), ..left };
-                for d in [Descriptor { dropped: true, ..right.clone() }, left] {
-                    self.apply(|c| Ok(Some(members::change(c.shard(d.shard).unwrap(), d))));
-                }
+                self.resize(Goal::Merge("default".to_owned(), right.start.clone()));
             }
         }
     }
@@ -193,7 +199,10 @@ impl Model {
             let (a, b) = (voters(old).collect::<BTreeSet<_>>(), voters(new).collect());
             assert!(old.protocol == Protocol::Raft || a.symmetric_difference(&b).count() <= 1);
         }
-        for node in self.catalog.nodes() {
+        // The learners of an operator are no copies in progress.
+        let learners = |node| Goal::Members(node, None, MemberGoal::Add(Role::Learner));
+        let goals: Vec<_> = self.catalog.balance().operations().map(|it| &it.goal).collect();
+        for node in self.catalog.nodes().filter(|it| !goals.contains(&&learners(it.id))) {
             let copies = before.iter().filter(|d| d.role_of(node.id) == Some(Role::Learner));
             assert!(copies.count() <= COPIES_PER_NODE_MAX, "BALANCE-3: node {}", node.id);
         }

@@ -1,4 +1,5 @@
-//! The catalog's records below `balance/`: the balancer's settings, policies and open moves.
+//! The catalog's records below `balance/`: the balancer's settings, policies and open moves, and
+//! operations.
 //!
 //! A missing record has its default value. The format is in `docs/formats/catalog.md`.
 
@@ -10,7 +11,8 @@ use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::At;
-use super::record::{RECORD_VERSION, RecordError};
+use super::operation::Operation;
+use super::record::{RECORD_VERSION, RecordError, one_of};
 
 /// What the balancer does, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -224,6 +226,7 @@ pub struct BalanceRecords {
     pub(crate) keyspaces: Table<KeyspacePolicy>,
     pub(crate) shards: Table<ShardPolicy>,
     pub(crate) moves: Table<Move>,
+    pub(crate) operations: Table<Operation>,
 }
 
 impl BalanceRecords {
@@ -269,6 +272,22 @@ impl BalanceRecords {
         self.moves.iter().map(|(id, it)| (ShardId(id), *it))
     }
 
+    /// The record of an operation.
+    #[must_use]
+    pub fn operation(&self, id: u64) -> Option<&Operation> {
+        self.operations.get(id).filter(|it| it.id == id && id != 0)
+    }
+
+    /// The running operations and the last that ended, by id.
+    pub fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.iter().filter_map(|(id, _)| self.operation(id))
+    }
+
+    /// The operations that have not ended.
+    pub fn running(&self) -> impl Iterator<Item = &Operation> {
+        self.operations().filter(|it| it.outcome.is_none())
+    }
+
     /// Applies a put, or a delete when there is no value. Ignores keys of other kinds.
     pub(super) fn set(
         &mut self,
@@ -283,6 +302,7 @@ impl BalanceRecords {
             KeyspacePolicy::KIND => self.keyspaces.set(id, value, at),
             ShardPolicy::KIND => self.shards.set(id, value, at),
             Move::KIND => self.moves.set(id, value, at),
+            Operation::KIND => self.operations.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })
@@ -376,19 +396,28 @@ impl Kind for Move {
     }
 }
 
+impl Kind for Operation {
+    const KIND: &'static str = "operation";
+
+    fn write(&self, w: &mut Writer) {
+        self.encode(w);
+    }
+
+    fn read(r: &mut Reader) -> Result<Self, DecodeError> {
+        Self::decode(r)
+    }
+}
+
 fn flag(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
     one_of(r, what, &[false, true])
 }
 
-fn one_of<T: Copy>(r: &mut Reader, what: &'static str, all: &[T]) -> Result<T, DecodeError> {
-    let number = r.u8(what)?;
-    let unknown = DecodeError::Unknown { what, offset: 0, value: number.into() };
-    all.get(usize::from(number)).copied().ok_or(unknown)
-}
-
 #[cfg(test)]
 mod tests {
+    use atoll_base::{Code, Failure};
+
     use super::*;
+    use crate::catalog::operation::{Goal, MemberGoal, Stage};
 
     fn golden<T: Kind + std::fmt::Debug>(value: &T, bytes: &[u8]) {
         let mut table = Table::<T>::default();
@@ -415,5 +444,18 @@ mod tests {
         for (number, reason) in (0..).zip(MoveReason::ALL) {
             golden(&Move { from: None, to: Some(NodeId(4)), reason }, &[1, 0, 4, number]);
         }
+        let (wait, key) = (Duration::from_millis(9), || "m".into());
+        let mut it = Operation::new(Goal::Split("a".to_owned(), key()), wait);
+        golden(&it, b"\x01\0\0\x01a\x01m\x09\0\0\0\0\0\0");
+        (it.id, it.goal, it.outcome) = (7, Goal::Merge("a".to_owned(), key()), Some(Ok(())));
+        golden(&it, b"\x01\x07\x01\x01a\x01m\x09\0\0\0\0\0\x01");
+        it.goal = Goal::Members(NodeId(4), Some(ShardId(2)), MemberGoal::Promote);
+        (it.shard, it.stage, it.was_manual) = (ShardId(2), Stage::Added, Some(false));
+        it.report(ShardId(2), "r");
+        it.outcome = Some(Err(Failure::new(Code::Overloaded, "e")));
+        golden(
+            &it,
+            b"\x01\x07\x02\x04\x02\x03\x09\x02\x02\x01\x01\x01\x02\x01r\x02\x17\0\x14\x01e",
+        );
     }
 }

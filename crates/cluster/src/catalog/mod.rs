@@ -24,6 +24,7 @@ pub mod balance;
 pub mod check;
 mod founding;
 mod in_sync;
+pub(crate) mod operation;
 mod record;
 mod stream_subjects;
 #[cfg(test)]

@@ -468,7 +468,17 @@ pub(super) fn narrow(r: &mut Reader, what: &'static str) -> Result<u32, DecodeEr
     u32::try_from(value).map_err(|_| unknown(what, value))
 }
 
-fn string(r: &mut Reader, what: &'static str) -> Result<String, DecodeError> {
+pub(super) fn one_of<T: Copy>(
+    r: &mut Reader,
+    what: &'static str,
+    all: &[T],
+) -> Result<T, DecodeError> {
+    let number = r.u8(what)?;
+    let unknown = DecodeError::Unknown { what, offset: 0, value: number.into() };
+    all.get(usize::from(number)).copied().ok_or(unknown)
+}
+
+pub(super) fn string(r: &mut Reader, what: &'static str) -> Result<String, DecodeError> {
     let bytes = r.bytes(what)?;
     String::from_utf8(bytes.to_vec()).map_err(|_| unknown(what, bytes.len() as u64))
 }

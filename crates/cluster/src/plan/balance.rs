@@ -219,7 +219,7 @@ fn update<T: Kind + Default>(
 }
 
 /// Adds a compare-and-set of one record; `None` deletes it.
-fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Option<&T>) {
+pub(super) fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Option<&T>) {
     txn.compares.push(compare(table, id));
     let delete = DeleteOp { key: table.key(id), end: KeyEnd::Single, prev_kv: false };
     txn.then.push(value.map_or(TxnStep::Delete(delete), |value| put(table, id, value)));

@@ -17,6 +17,7 @@ use atoll_state_machine::TxnOp;
 use super::members::change;
 use super::shards::{check_reshapable, quorum_waits_for};
 use crate::catalog::Catalog;
+use crate::catalog::balance::{Move, MoveReason};
 use crate::descriptor::{Descriptor, Merge, ReplicaMember};
 use crate::request::ReplicaStatus;
 
@@ -70,6 +71,28 @@ pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<Txn
     }
     let waiting = with(left, Some(Merge::Waiting { right: right.shard }));
     Ok(Some(write(catalog, [waiting, with(right, Some(Merge::Closing { left: left.shard }))])))
+}
+
+/// The next change that brings `right` to the nodes of `left`, and the role that it concerns.
+/// Witnesses stay a minority after each one.
+pub(crate) fn next_move(left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
+    let find = |shard: &Descriptor, other: &Descriptor, role| {
+        shard
+            .members
+            .iter()
+            .find(|m| m.role == role && other.role_of(m.node).is_none())
+            .map(|m| m.node)
+    };
+    let step = |from, to, role| (Move { from, to, reason: MoveReason::Merge }, role);
+    let add = |role| {
+        let from = find(right, left, role).filter(|_| role != Role::Learner);
+        Some(step(from, Some(find(left, right, role)?), role))
+    };
+    let remove = |role| Some(step(Some(find(right, left, role)?), None, role));
+    let mut additions = [Role::Voter, Role::Witness, Role::Learner].into_iter();
+    additions
+        .find_map(add)
+        .or([Role::Learner, Role::Witness, Role::Voter].into_iter().find_map(remove))
 }
 
 /// The members of `shard` that `other` does not have in the same role.

@@ -11,6 +11,7 @@ pub mod in_sync;
 mod keyspace;
 pub mod members;
 pub mod merge;
+pub(crate) mod operation;
 mod shards;
 mod spec;
 #[cfg(test)]

@@ -140,7 +140,7 @@ fn busy(why: String) -> Failure {
     Failure { retry, ..Failure::new(Code::Overloaded, why + ": wait until that is finished") }
 }
 
-fn check_key(key: &Bytes) -> Result<(), Failure> {
+pub(super) fn check_key(key: &Bytes) -> Result<(), Failure> {
     let text = match key.len() {
         0 => "a shard can't be split at the empty key: the first one begins there".to_owned(),
         length if length > SPLIT_KEY_BYTES_MAX => {

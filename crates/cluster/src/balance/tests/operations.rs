@@ -1,0 +1,217 @@
+//! Operations in the same model, while the balancer runs. Each step has a new planner.
+
+use atoll_base::{Code, LogIndex};
+
+use super::*;
+use crate::catalog::check::check_change;
+use crate::operation::{self, *};
+use crate::{ReplicaStatus, ResponseBody};
+
+const WAIT: Duration = Duration::from_secs(60);
+
+impl Model {
+    /// Plans until the next change of the catalog. Returns the outcome once there is one.
+    pub(super) fn step(
+        &mut self,
+        planner: &mut OperationPlanner,
+        pause: fn(&mut Self),
+    ) -> Option<Result<(), Failure>> {
+        for _ in 0..100 {
+            match planner.next(self.now, &self.catalog) {
+                Step::Ask(all) => {
+                    all.into_iter().for_each(|it| planner.on_response(it, self.respond(it)))
+                }
+                Step::Commit(txn) => {
+                    check_change(&self.catalog, &txn, &|_| Ok(true)).unwrap();
+                    self.apply(|_| Ok(Some(txn)));
+                    planner.on_commit(Ok(true));
+                    break;
+                }
+                Step::Wait { .. } => pause(self),
+                Step::End(result) => return Some(result),
+            }
+        }
+        None
+    }
+
+    fn respond(&mut self, (shard, node, query): Request) -> Response {
+        let d = self.catalog.live_shard(shard).unwrap();
+        let is_settled = voters(d).all(|node| self.has_data(node, shard));
+        let node = node.unwrap_or_default();
+        Ok(match query {
+            _ if self.down.contains(&node.0) => {
+                return Err(Failure::new(Code::Unreachable, "down"));
+            }
+            Query::Members if is_settled => {
+                ResponseBody::Members { epoch: d.epoch, index: LogIndex(1) }
+            }
+            Query::Status if self.has_data(node, shard) => {
+                let state =
+                    if d.role_of(node) == Some(Role::Witness) { "witness" } else { "follower" };
+                let (shape_epoch, persisted_index) = (d.epoch, LogIndex(u64::MAX));
+                ResponseBody::Status(ReplicaStatus {
+                    node,
+                    shard,
+                    state,
+                    shape_epoch,
+                    persisted_index,
+                    ..Default::default()
+                })
+            }
+            Query::Report => ResponseBody::Report(LaneReport { node, ..Default::default() }),
+            Query::Leases(_) => ResponseBody::Leases(Vec::new()),
+            Query::Retire(..) => {
+                self.replicas.remove(&(node, shard));
+                ResponseBody::Retired
+            }
+            _ => return Err(Failure::new(Code::NotLeader, "starting")),
+        })
+    }
+
+    fn submit(&mut self, goal: &Goal) -> u64 {
+        match operation::submit(&self.catalog, goal, WAIT).unwrap() {
+            Submission::Running(it) => return it.id,
+            Submission::Replace(txn) | Submission::Record(_, txn) => self.apply(|_| Ok(Some(txn))),
+        }
+        self.submit(goal)
+    }
+
+    /// Takes at most `steps` steps of the operation, and returns its outcome.
+    fn operate(&mut self, id: u64, steps: usize) -> Option<Result<(), Failure>> {
+        for _ in 0..steps {
+            let record = self.catalog.balance().operation(id).unwrap().clone();
+            if self.step(&mut OperationPlanner::new(record), |it| it.rounds(1)).is_none() {
+                self.rounds(1);
+            }
+        }
+        self.catalog.balance().operation(id).unwrap().outcome.clone()
+    }
+
+    fn check_nothing_is_left(&mut self, goal: &Goal, is_done: bool) {
+        self.settle();
+        let (records, context) = (self.catalog.balance(), format!("{goal}: {:?}", self.shards()));
+        let Goal::Members(node, only, change) = *goal else {
+            assert!(self.shards().iter().all(|d| d.members.len() == 3), "{context}");
+            return self.check_nothing_is_left(&members(9, None, MemberGoal::Remove), false);
+        };
+        let keeps_role = matches!(change, MemberGoal::Add(Role::Learner | Role::Witness));
+        let is_manual = is_done && keeps_role && only.is_none();
+        assert_eq!(records.node(node).mode == NodeMode::Manual, is_manual, "{context}");
+        assert_eq!((unfinished(&self.catalog), self.states()), (vec![], vec![]), "{context}");
+        for d in self.shards() {
+            let is_pinned = records.shard(d.shard).pin != Pin::None;
+            assert_eq!(is_pinned, is_done && only == Some(d.shard), "{context}");
+            let may_learn = keeps_role || change == MemberGoal::Promote && !is_done;
+            assert!(may_learn || votes(&d) == d.members.len(), "{context}");
+            let held = self.replicas.keys().filter(|(_, shard)| *shard == d.shard);
+            assert_eq!(held.count(), d.members.len(), "{context}");
+        }
+    }
+}
+
+fn members(node: u64, only: Option<ShardId>, goal: MemberGoal) -> Goal {
+    Goal::Members(NodeId(node), only, goal)
+}
+
+/// Five nodes of which the last is new, and all protocols. The shards of `raft` and
+/// `primary-backup` are on different nodes.
+fn scene(goal: &Goal) -> Model {
+    let mut model = Model::new(4);
+    for &protocol in Protocol::ALL {
+        let split_keys = if protocol.is_hashed() { vec![] } else { vec!["m".into()] };
+        let spec = KeyspaceSpec {
+            protocol,
+            split_keys,
+            shards: protocol.is_hashed().then_some(1),
+            replicas: Some(3),
+            ..KeyspaceSpec::new(protocol.name())
+        };
+        model.apply(|c| Ok(Some(plan::create_keyspace(c, &spec)?.txn)));
+    }
+    model.apply(|c| members::remove(c, ShardId::SYSTEM, NodeId(4)));
+    model.settle();
+    model.join(5);
+    match *goal {
+        Goal::Members(_, _, MemberGoal::Promote) => {
+            model.apply(|c| members::add(c, DEFAULT, NodeId(5), Role::Learner));
+        }
+        // The balancer fills the node first.
+        Goal::Members(_, None, MemberGoal::Add(Role::Learner)) => model.settle(),
+        Goal::Merge(..) => {
+            let sides = operation::shards(&model.catalog, goal);
+            assert_ne!(model.members(sides[0].shard), model.members(sides[1].shard));
+        }
+        _ => {}
+    }
+    model
+}
+
+#[test]
+fn every_operation_ends_or_is_cancelled_at_every_step() {
+    use MemberGoal::{Add, Promote, Remove};
+    let changes = [Add(Role::Voter), Add(Role::Learner), Add(Role::Witness), Promote, Remove];
+    let goals = changes.into_iter().flat_map(|it| {
+        [None, Some(DEFAULT)].map(|only| members(if it == Remove { 2 } else { 5 }, only, it))
+    });
+    let resizes = ["raft", "primary-backup"].into_iter().flat_map(|name| {
+        [Goal::Split(name.to_owned(), "f".into()), Goal::Merge(name.to_owned(), "m".into())]
+    });
+    for goal in goals.chain(resizes) {
+        let Model { catalog, present, replicas, .. } = scene(&goal);
+        for steps in 0..100 {
+            let (catalog, present, replicas) = (catalog.clone(), present.clone(), replicas.clone());
+            let mut model = Model { catalog, present, replicas, ..Model::default() };
+            let id = model.submit(&goal);
+            let outcome = model.operate(id, steps);
+            let cancel = operation::cancel(&model.catalog, id);
+            let is_done = cancel.is_err();
+            model.apply(|_| Ok(cancel.unwrap_or_default()));
+            assert_eq!(model.operate(id, 9).unwrap().is_ok(), is_done, "{goal} after {steps}");
+            let shards = operation::shards(&model.catalog, &goal);
+            let is_reached = match goal {
+                Goal::Members(node, _, change) => shards.iter().all(|d| match change {
+                    Add(role) => d.role_of(node) == Some(role),
+                    Promote => d.shard != DEFAULT || d.role_of(node) == Some(Role::Voter),
+                    _ => d.role_of(node).is_none(),
+                }),
+                Goal::Split(..) => shards[0] != shards[1],
+                Goal::Merge(..) => shards[0] == shards[1],
+            };
+            assert!(is_reached || !is_done, "{goal}: {shards:?}");
+            model.check_nothing_is_left(&goal, is_done);
+            if let Some(result) = outcome {
+                assert_eq!(result, Ok(()), "{goal}");
+                break;
+            }
+            assert!(steps < 99, "{goal} does not end");
+        }
+    }
+}
+
+#[test]
+fn later_goal_replaces_one_that_waits_for_a_dead_node() {
+    let (add, remove) =
+        (members(5, None, MemberGoal::Add(Role::Voter)), members(5, None, MemberGoal::Remove));
+    let mut model = scene(&add);
+    model.down.insert(5);
+    let first = model.submit(&add);
+    assert_eq!((model.operate(first, 3), model.submit(&add)), (None, first));
+    let second = model.submit(&remove);
+    assert_eq!(model.operate(second, 9), Some(Ok(())));
+    assert!(model.operate(first, 0).unwrap().unwrap_err().message.contains("replaced"));
+    model.check_nothing_is_left(&remove, true);
+}
+
+#[test]
+fn records_are_bounded_and_keep_the_reason() {
+    let mut model = Model::new(3);
+    let unknown = |node: usize| members(node as u64 + 9, None, MemberGoal::Add(Role::Voter));
+    for node in 0..2 * RECORDS_MAX {
+        let id = model.submit(&unknown(node));
+        assert_eq!(model.operate(id, 1).unwrap().unwrap_err().code, Code::NotFound);
+    }
+    (0..RUNNING_MAX).for_each(|node| assert!(model.submit(&unknown(node)) > 0));
+    let refusal = operation::submit(&model.catalog, &unknown(99), WAIT).unwrap_err();
+    let records = model.catalog.balance().operations().count();
+    assert_eq!((refusal.code, records), (Code::Overloaded, RECORDS_MAX));
+}

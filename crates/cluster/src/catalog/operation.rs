@@ -1,0 +1,196 @@
+//! The record of an operation: its goal, how far it is, and how it ended.
+
+use std::fmt;
+use std::time::Duration;
+
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Code, Failure, Happened, NodeId, Retry, ShardId};
+use atoll_raft::Role;
+use bytes::Bytes;
+
+use super::record::{one_of, string};
+
+/// How many progress reports a record keeps.
+const PROGRESS_MAX: usize = 16;
+
+/// What an operation achieves.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Goal {
+    /// Changes the part of a node in one shard, or in all.
+    Members(NodeId, Option<ShardId>, MemberGoal),
+    /// A shard of this keyspace begins at the key.
+    Split(String, Bytes),
+    /// No shard of this keyspace begins at the key.
+    Merge(String, Bytes),
+}
+
+/// What becomes of a node in a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MemberGoal {
+    /// It is a member with this role.
+    Add(Role),
+    /// It votes, if it is a learner.
+    Promote,
+    /// It is no member. Without a shard it also leaves the cluster.
+    Remove,
+    /// It is the preferred leader.
+    Lead,
+}
+
+/// What an operation has done to its current shard. The numbers are persisted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Stage {
+    Unchanged = 0,
+    Changed = 1,
+    /// It added the node, and removes it again if it fails.
+    Added = 2,
+}
+
+/// A command that takes several steps.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Operation {
+    /// The id of its record; 0 if it exists only in the memory of its planner.
+    pub id: u64,
+    /// What it achieves.
+    pub goal: Goal,
+    /// How long it waits for a step to become possible. A step that has begun has no limit.
+    pub wait: Duration,
+    /// The shard in progress. Lower ids are done.
+    pub(crate) shard: ShardId,
+    pub(crate) stage: Stage,
+    /// Set once it has taken its node from the balancer: whether the node was manual before.
+    pub(crate) was_manual: Option<bool>,
+    /// How many progress reports it has made.
+    pub reports: u64,
+    /// The last of them.
+    pub progress: Vec<(ShardId, String)>,
+    /// `None` while it runs.
+    pub outcome: Option<Result<(), Failure>>,
+}
+
+impl Operation {
+    /// An operation that has not begun and has no record.
+    #[must_use]
+    pub fn new(goal: Goal, wait: Duration) -> Self {
+        let (shard, stage, progress) = (ShardId(0), Stage::Unchanged, Vec::new());
+        Self {
+            id: 0,
+            goal,
+            wait,
+            shard,
+            stage,
+            was_manual: None,
+            reports: 0,
+            progress,
+            outcome: None,
+        }
+    }
+
+    pub(crate) fn report(&mut self, shard: ShardId, text: impl Into<String>) {
+        self.reports = self.reports.saturating_add(1);
+        self.progress.push((shard, text.into()));
+        self.progress.drain(..self.progress.len().saturating_sub(PROGRESS_MAX));
+    }
+
+    pub(super) fn encode(&self, w: &mut Writer) {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        w.varint(self.id);
+        match &self.goal {
+            Goal::Split(keyspace, key) => w.u8(0).bytes(keyspace.as_bytes()).bytes(key),
+            Goal::Merge(keyspace, key) => w.u8(1).bytes(keyspace.as_bytes()).bytes(key),
+            Goal::Members(node, shard, goal) => {
+                w.u8(2).varint(node.0).varint(shard.unwrap_or_default().0);
+                w.u8(number(&MEMBER_GOALS, *goal))
+            }
+        };
+        w.varint(millis(self.wait)).varint(self.shard.0).u8(self.stage as u8);
+        w.u8(number(&WAS_MANUAL, self.was_manual));
+        w.varint(self.reports).varint(self.progress.len() as u64);
+        for (shard, text) in &self.progress {
+            w.varint(shard.0).bytes(text.as_bytes());
+        }
+        let Some(Err(failure)) = &self.outcome else {
+            w.u8(self.outcome.is_some().into());
+            return;
+        };
+        w.u8(2).varint(failure.code as u64).u8(number(&HAPPENED, failure.happened));
+        w.varint(match failure.retry {
+            Retry::Never => 0,
+            Retry::Now => 1,
+            Retry::After(time) => millis(time).max(2),
+        });
+        w.bytes(failure.message.as_bytes());
+    }
+
+    pub(super) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let id = r.varint("operation")?;
+        let goal = match one_of(r, "goal", &[0, 1, 2])? {
+            0 => Goal::Split(string(r, "keyspace")?, r.bytes("key")?),
+            1 => Goal::Merge(string(r, "keyspace")?, r.bytes("key")?),
+            _ => Goal::Members(
+                NodeId(r.varint("node")?),
+                Some(r.varint("shard")?).filter(|id| *id != 0).map(ShardId),
+                one_of(r, "member goal", &MEMBER_GOALS)?,
+            ),
+        };
+        Ok(Self {
+            id,
+            goal,
+            wait: Duration::from_millis(r.varint("wait")?),
+            shard: ShardId(r.varint("current shard")?),
+            stage: one_of(r, "stage", &[Stage::Unchanged, Stage::Changed, Stage::Added])?,
+            was_manual: one_of(r, "earlier mode", &WAS_MANUAL)?,
+            reports: r.varint("reports")?,
+            progress: (0..r.varint("kept reports")?)
+                .map(|_| Ok((ShardId(r.varint("reported shard")?), string(r, "report")?)))
+                .collect::<Result<_, DecodeError>>()?,
+            outcome: match one_of(r, "outcome", &[0, 1, 2])? {
+                0 => None,
+                1 => Some(Ok(())),
+                _ => Some(Err(decode_failure(r)?)),
+            },
+        })
+    }
+}
+
+// The positions in these lists are persisted.
+const MEMBER_GOALS: [MemberGoal; 6] = [
+    MemberGoal::Add(Role::Voter),
+    MemberGoal::Add(Role::Learner),
+    MemberGoal::Add(Role::Witness),
+    MemberGoal::Promote,
+    MemberGoal::Remove,
+    MemberGoal::Lead,
+];
+const WAS_MANUAL: [Option<bool>; 3] = [None, Some(false), Some(true)];
+const HAPPENED: [Happened; 3] = [Happened::No, Happened::Maybe, Happened::Yes];
+
+fn number<T: PartialEq>(all: &[T], value: T) -> u8 {
+    all.iter().take_while(|it| **it != value).count() as u8
+}
+
+fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
+    let code = u16::try_from(r.varint("code")?).ok().and_then(Code::from_u16);
+    let happened = one_of(r, "happened", &HAPPENED)?;
+    let retry = match r.varint("retry")? {
+        0 => Retry::Never,
+        1 => Retry::Now,
+        millis => Retry::After(Duration::from_millis(millis)),
+    };
+    let message = string(r, "message")?;
+    Ok(Failure { code: code.unwrap_or(Code::Internal), happened, retry, leader: None, message })
+}
+
+impl fmt::Display for Goal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Split(name, key) => write!(f, "split {name} at \"{}\"", key.escape_ascii()),
+            Self::Merge(name, key) => write!(f, "merge {name} at \"{}\"", key.escape_ascii()),
+            Self::Members(node, shard, goal) => {
+                let verbs = ["add", "add learner", "add witness", "promote", "remove", "prefer"];
+                write!(f, "{} node {node}", verbs[usize::from(number(&MEMBER_GOALS, *goal))])?;
+                shard.map_or(Ok(()), |shard| write!(f, " in shard {shard}"))
+            }
+        }
+    }
+}

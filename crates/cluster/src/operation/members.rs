@@ -1,0 +1,223 @@
+//! The steps that add, promote and remove a node, one shard at a time in the order of their ids.
+//! That includes shards that are split off meanwhile, and skips those that are merged or dropped.
+
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, ShardId};
+use atoll_raft::Role;
+use atoll_state_machine::TxnOp;
+
+use super::pass::{Pass, Planned, Query, Stop, check_not_draining, wait};
+use crate::balance::{Reports, replacement};
+use crate::catalog::balance::{Move, MoveReason, NodeMode, Pin};
+use crate::catalog::operation::{Goal, MemberGoal, Stage};
+use crate::descriptor::{Descriptor, Protocol};
+use crate::plan::{balance, members, operation};
+use crate::request::ResponseBody;
+
+/// How long to retry a request to delete a replica.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Pass<'_> {
+    pub(super) fn change_members(
+        &mut self,
+        node: NodeId,
+        only: Option<ShardId>,
+        goal: MemberGoal,
+    ) -> Planned<TxnOp> {
+        let catalog = self.catalog;
+        let mut shards = operation::shards(catalog, &self.operation.goal);
+        let missing = |text| Err(Failure::new(Code::NotFound, text).into());
+        match (goal, only) {
+            (MemberGoal::Remove, _) if catalog.node(node).is_none() => {
+                let why = "it was removed or never joined";
+                return missing(format!("node {node} is not in the cluster: {why}"));
+            }
+            (MemberGoal::Remove, _) => {}
+            (_, Some(id)) if shards.is_empty() => {
+                return missing(format!("shard {id} does not exist"));
+            }
+            (MemberGoal::Add(_), _) => check_not_draining(catalog, node)?,
+            _ => {}
+        }
+        // The balancer must leave the node alone while all its shards change.
+        let mode = catalog.balance().node(node).mode;
+        let is_balanced = catalog.format() >= ClusterFormat::V2 && catalog.node(node).is_some();
+        let is_reserved = self.operation.was_manual.is_some() || mode == NodeMode::Draining;
+        if only.is_none() && is_balanced && !is_reserved {
+            let txn = balance::update_node(catalog, node, |it| it.mode = NodeMode::Manual)?;
+            self.operation.was_manual = Some(mode == NodeMode::Manual);
+            return Ok(txn.unwrap_or_default());
+        }
+        // A merge may have brought the node back into a shard that was done.
+        let is_back = |d: &Descriptor| goal == MemberGoal::Remove && d.role_of(node).is_some();
+        let first = self.operation.shard;
+        shards.retain(|d| d.shard >= first || is_back(d));
+        shards.sort_by_key(|d| d.shard < first);
+        for shard in shards {
+            if shard.shard != self.operation.shard {
+                (self.operation.shard, self.operation.stage) = (shard.shard, Stage::Unchanged);
+            }
+            if goal == MemberGoal::Remove && !self.may_have_replica(shard, node)? {
+                continue;
+            }
+            if let Some(txn) = self.change_shard(shard, node, goal)? {
+                self.operation.report(shard.shard, "updating the catalog");
+                if goal == MemberGoal::Lead {
+                    return Ok(self.finish(Some(txn)));
+                }
+                // Without a record, only a pin keeps the balancer from undoing the step.
+                let is_pinned = only.is_some() && self.operation.id == 0;
+                let pin = if is_pinned { Pin::Members } else { Pin::None };
+                return Ok(
+                    balance::with_pin(catalog, shard.shard, pin, Some(txn)).unwrap_or_default()
+                );
+            }
+            self.await_shard(shard, node, goal)?;
+            self.operation.report(shard.shard, "done");
+            if only.is_none() {
+                let next = ShardId(shard.shard.0 + 1);
+                (self.operation.shard, self.operation.stage) = (next, Stage::Unchanged);
+                return Ok(TxnOp::default());
+            }
+        }
+        let leaves = goal == MemberGoal::Remove && only.is_none();
+        let last = if leaves { members::forget_node(catalog, node)? } else { None };
+        Ok(self.finish(last))
+    }
+
+    /// The next change of the descriptor; `None` if it has the goal.
+    fn change_shard(
+        &mut self,
+        shard: &Descriptor,
+        node: NodeId,
+        goal: MemberGoal,
+    ) -> Planned<Option<TxnOp>> {
+        let (catalog, id, role) = (self.catalog, shard.shard, shard.role_of(node));
+        if catalog.balance().move_of(id).is_some() {
+            let text = "waits for a replica to finish moving (atoll cluster moves)";
+            return Err(wait(id, text.to_owned()));
+        }
+        if matches!(goal, MemberGoal::Add(Role::Learner | Role::Witness))
+            && let Some(back) = self.undo_auto_fill(shard, node)?
+        {
+            self.await_members(shard)?;
+            let txn = self.unless_busy(balance::start_move(catalog, shard, back))?;
+            self.operation.stage = Stage::Changed;
+            return Ok(txn);
+        }
+        let (planned, stage) = match (goal, role) {
+            (MemberGoal::Add(_), None) if self.operation.stage == Stage::Added => {
+                let text = format!("node {node} was removed from shard {id} while it was added");
+                return Err(Failure::new(Code::PreconditionFailed, text).into());
+            }
+            // A voter catches up as a learner first.
+            (MemberGoal::Add(Role::Voter), Some(Role::Learner)) => {
+                self.await_members(shard)?;
+                (members::promote(catalog, id, node), Stage::Changed)
+            }
+            (MemberGoal::Add(role), _) => {
+                let first = if role == Role::Witness { role } else { Role::Learner };
+                (members::add(catalog, id, node, first), Stage::Added)
+            }
+            (MemberGoal::Promote, _) => (members::promote(catalog, id, node), Stage::Changed),
+            (MemberGoal::Remove, None) => return Ok(None),
+            (MemberGoal::Remove, _) => (members::remove(catalog, id, node), Stage::Changed),
+            (MemberGoal::Lead, _) => (members::prefer(catalog, id, node), Stage::Changed),
+        };
+        let Some(txn) = self.unless_busy(planned)? else { return Ok(None) };
+        // MEMBER-4: replicas cannot derive the initial members from a later descriptor.
+        if shard.epoch == Epoch(1) && shard.protocol != Protocol::Leaderless {
+            self.await_members(shard)?;
+        }
+        self.operation.stage = self.operation.stage.max(stage);
+        Ok(Some(txn))
+    }
+
+    /// Waits until the group and the node have followed the descriptor.
+    fn await_shard(&mut self, shard: &Descriptor, node: NodeId, goal: MemberGoal) -> Planned<()> {
+        if goal == MemberGoal::Lead {
+            return Ok(());
+        }
+        let (id, index) = (shard.shard, self.await_members(shard)?);
+        if goal == MemberGoal::Remove {
+            return self.retire(shard, node, index);
+        }
+        // A witness counts as a member before it is able to vote.
+        if goal == MemberGoal::Add(Role::Witness) {
+            let state = match self.ask((id, Some(node), Query::Status))? {
+                Ok(ResponseBody::Status(it)) if it.state != "witness" => {
+                    format!("it is {}", it.state)
+                }
+                Ok(_) => return Ok(()),
+                Err(failure) => failure.message.clone(),
+            };
+            return Err(wait(id, format!("waits for node {node} to start as a witness: {state}")));
+        }
+        Ok(())
+    }
+
+    fn await_members(&self, shard: &Descriptor) -> Planned<LogIndex> {
+        self.confirm(shard)?.map_err(|text| wait(shard.shard, text))
+    }
+
+    /// The node may still be in the group, or keep its data, when the descriptor no longer lists it.
+    fn may_have_replica(&mut self, shard: &Descriptor, node: NodeId) -> Planned<bool> {
+        let open = self.catalog.balance().move_of(shard.shard);
+        Ok(shard.role_of(node).is_some()
+            || self.operation.stage > Stage::Unchanged
+            || open.is_some_and(|it| it.from == Some(node))
+            || !self.memory.is_down && self.ask((shard.shard, Some(node), Query::Status))?.is_ok())
+    }
+
+    /// Has the node delete its replica. Failure is reported only as progress.
+    fn retire(&mut self, shard: &Descriptor, node: NodeId, index: LogIndex) -> Planned<()> {
+        let id = shard.shard;
+        let response = self.ask((id, Some(node), Query::Retire(shard.epoch, index)))?;
+        let Err(Failure { code, happened, message, .. }) = response.clone() else { return Ok(()) };
+        let is_down =
+            code == Code::Unreachable || (code, happened) == (Code::DeadlineExceeded, Happened::No);
+        let has_waited = self.waited("retire") >= RETIRE_TIMEOUT.min(self.operation.wait / 2);
+        if !(has_waited || is_down && self.memory.is_down || code == Code::PreconditionFailed) {
+            let text = format!("waits for node {node} to delete its replica: {message}");
+            return Err(Stop::Retry(id, text));
+        }
+        self.memory.is_down = is_down;
+        let remedy = match self.operation.goal {
+            Goal::Members(_, None, _) => "delete its data folder".to_owned(),
+            _ => format!("repeat the command once node {node} is up"),
+        };
+        let text = format!("node {node} keeps its replica, which is no longer used: {message}");
+        self.operation.report(id, format!("{text}; {remedy}"));
+        Ok(())
+    }
+
+    /// The move that takes back a replica which the balancer gave to a new node before the operator
+    /// chose to make that node a witness or learner.
+    fn undo_auto_fill(&self, shard: &Descriptor, node: NodeId) -> Planned<Option<Move>> {
+        let (catalog, records) = (self.catalog, self.catalog.balance());
+        if !records.node(node).is_auto_filled
+            || self.operation.stage > Stage::Unchanged
+            || records.shard(shard.shard).pin == Pin::Members
+            || shard.role_of(node) != Some(Role::Voter)
+        {
+            return Ok(None);
+        }
+        let mut reports = Reports::new();
+        for id in catalog.nodes().map(|it| it.id).filter(|id| shard.role_of(*id).is_none()) {
+            // The lane of this shard tells all that the choice of a node needs.
+            match self.ask((shard.shard.max(ShardId(2)), Some(id), Query::Report))? {
+                Ok(ResponseBody::Report(lane)) if lane.node == id => {
+                    reports.entry(id).or_default().add(lane.clone());
+                }
+                _ => {}
+            }
+        }
+        let to = replacement(catalog, &reports, shard, node);
+        let is_needed = shard.protocol != Protocol::Raft
+            || shard.members.len() < 3
+            || members::remove(catalog, shard.shard, node).is_err();
+        let back = Move { from: Some(node), to, reason: MoveReason::Rollback };
+        Ok((to.is_some() || !is_needed).then_some(back))
+    }
+}

@@ -1,0 +1,28 @@
+//! Operations: commands that take several steps, such as adding a node or merging two shards.
+//!
+//! ```text
+//!   command ─> submit ─> record in the catalog ─┬─> OperationPlanner::next ─> requests, or
+//!                        responses of replicas ─┘                             one transaction
+//! ```
+//!
+//! A command records its [`Goal`] and follows the record. The node that leads shard 1 runs one
+//! [`OperationPlanner`] for each [`unfinished`] operation. Before cluster format 3 there is no
+//! record, and the command runs the planner itself.
+//!
+//! - OPERATION-1 A step and the new state of the record are one transaction. A planner holds only
+//!   timers, so a new one continues the operation, and two cannot overwrite each other.
+//! - OPERATION-2 The transaction that ends an operation releases its node. Shards are kept from the
+//!   balancer by the record, not by pins.
+
+mod members;
+mod pass;
+mod planner;
+mod resize;
+
+pub use pass::{Query, Request, Response};
+pub use planner::{OperationPlanner, Step};
+
+pub use crate::catalog::operation::{Goal, MemberGoal, Operation};
+pub use crate::plan::operation::{
+    RECORDS_MAX, RUNNING_MAX, Submission, cancel, shards, submit, unfinished,
+};

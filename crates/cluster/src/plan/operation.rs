@@ -1,0 +1,212 @@
+//! Plans to record, end and cancel [operations](crate::operation).
+
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Failure, ShardId};
+use atoll_raft::Role;
+use atoll_state_machine::TxnOp;
+
+use super::balance::{set, update_node, with_pin};
+use super::{members, merge};
+use crate::catalog::Catalog;
+use crate::catalog::balance::{NodeMode, Pin};
+use crate::catalog::operation::{Goal, MemberGoal, Operation, Stage};
+use crate::descriptor::{Descriptor, Merge, Protocol};
+
+/// Operations that run at once.
+pub const RUNNING_MAX: usize = 32;
+/// Records of operations. A new one replaces the one that ended first.
+pub const RECORDS_MAX: usize = 64;
+
+/// What submitting a goal needs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Submission {
+    /// Nothing: this operation has the same goal.
+    Running(Operation),
+    /// This transaction, which ends an operation that the goal contradicts. Then submit again.
+    Replace(TxnOp),
+    /// This transaction, which records the operation with this id.
+    Record(u64, TxnOp),
+}
+
+/// Plans to record a goal.
+///
+/// # Errors
+/// `Overloaded` (retry) at [`RUNNING_MAX`], `InvalidArgument` for an empty or oversized key;
+/// as [`ClusterFormat::require`].
+pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submission, Failure> {
+    catalog.format().require(ClusterFormat::V3, "operations")?;
+    if let Goal::Split(_, key) | Goal::Merge(_, key) = goal {
+        super::shards::check_key(key)?;
+    }
+    let (records, table) = (catalog.balance(), &catalog.balance().operations);
+    if let Some(same) = records.running().find(|it| it.goal == *goal) {
+        return Ok(Submission::Running(same.clone()));
+    }
+    let is_replaced = |old: &&Operation| match (&old.goal, goal) {
+        (Goal::Members(a, only, _), Goal::Members(b, shard, _)) => {
+            a == b && shard.is_none_or(|shard| shard == only.unwrap_or(old.shard))
+        }
+        _ => false,
+    };
+    if let Some(old) = records.running().find(is_replaced) {
+        let text = format!("operation {} was replaced by a later one: {goal}", old.id);
+        // The new operation continues from the members as they are.
+        let old = Operation { stage: old.stage.min(Stage::Changed), ..old.clone() };
+        return Ok(Submission::Replace(fail(catalog, old, text)));
+    }
+    if records.running().count() >= RUNNING_MAX {
+        let text = format!("{RUNNING_MAX} operations are running: see atoll cluster operations");
+        return Err(Failure::new(Code::Overloaded, text));
+    }
+    // Concurrent submissions choose the same id, so only one of them commits.
+    let id = table.iter().last().map_or(1, |(id, _)| id.saturating_add(1));
+    let mut txn = TxnOp::default();
+    set(&mut txn, table, id, Some(&Operation { id, ..Operation::new(goal.clone(), wait) }));
+    let ended = records.operations().filter(|it| it.outcome.is_some());
+    let first = ended.min_by_key(|it| table.revision(it.id));
+    if let Some(first) = first.filter(|_| records.operations().count() >= RECORDS_MAX) {
+        set(&mut txn, table, first.id, None);
+    }
+    Ok(Submission::Record(id, txn))
+}
+
+/// Plans to cancel an operation; `None` if it has failed or is cancelled already. Shards that are
+/// done stay as they are.
+///
+/// # Errors
+/// `NotFound`; `PreconditionFailed` if it is done, or the keys of its shards are reassigned.
+pub fn cancel(catalog: &Catalog, id: u64) -> Result<Option<TxnOp>, Failure> {
+    let missing = || Failure::new(Code::NotFound, format!("operation {id} does not exist"));
+    let operation = catalog.balance().operation(id).ok_or_else(missing)?;
+    let is_committed = operation.stage > Stage::Unchanged
+        && match &operation.goal {
+            Goal::Members(..) => false,
+            Goal::Split(..) => true,
+            Goal::Merge(..) => merge::cancel(catalog, operation.shard).is_none(),
+        };
+    let why = match operation.outcome {
+        Some(Err(_)) => return Ok(None),
+        Some(Ok(())) => "it is done",
+        None if is_committed => "it is committed and ends by itself",
+        None => {
+            let text = format!("operation {id} was cancelled");
+            return Ok(Some(fail(catalog, operation.clone(), text)));
+        }
+    };
+    Err(Failure::new(Code::PreconditionFailed, format!("operation {id} can't be cancelled: {why}")))
+}
+
+/// What the leader of shard 1 runs: the recorded operations, and the splits and merges that were
+/// begun without a record.
+#[must_use]
+pub fn unfinished(catalog: &Catalog) -> Vec<Operation> {
+    let mut all: Vec<Operation> = catalog.balance().running().cloned().collect();
+    for left in catalog.descriptors().filter(|d| !d.dropped) {
+        let Some(name) = catalog.keyspace_name(left.keyspace) else { continue };
+        let (goal, right): (fn(_, _) -> Goal, _) = match (left.child, left.merge) {
+            (Some(child), _) => (Goal::Split, child),
+            (_, Some(Merge::Waiting { right } | Merge::Absorbing { right, .. })) => {
+                (Goal::Merge, right)
+            }
+            _ => continue,
+        };
+        let Some(right) = catalog.shard(right) else { continue };
+        let goal = goal(name.to_owned(), right.record.descriptor.start.clone());
+        if all.iter().all(|it| it.goal != goal) {
+            let (shard, stage) = (left.shard, Stage::Changed);
+            all.push(Operation { shard, stage, ..Operation::new(goal, Duration::MAX) });
+        }
+    }
+    all
+}
+
+/// The shards that a goal concerns. Those of a split or merge are on both sides of its key.
+#[must_use]
+pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
+    match *goal {
+        Goal::Members(_, Some(id), _) => catalog.live_shard(id).into_iter().collect(),
+        Goal::Members(node, None, goal) => {
+            let applies = |d: &&Descriptor| match goal {
+                MemberGoal::Add(Role::Witness) => d.protocol == Protocol::Raft,
+                MemberGoal::Promote => d.role_of(node).is_some_and(|role| role != Role::Witness),
+                _ => true,
+            };
+            catalog.descriptors().filter(|d| !d.dropped).filter(applies).collect()
+        }
+        Goal::Split(ref name, ref key) | Goal::Merge(ref name, ref key) => {
+            let id = catalog.keyspace(name).map(|at| at.record.id);
+            let sides = id.map(|id| [catalog.shard_before(id, key), catalog.shard_of(id, key)]);
+            sides.into_iter().flatten().flatten().collect()
+        }
+    }
+}
+
+/// The shards that running operations work on. The balancer moves them only to keep data safe.
+pub(crate) fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> {
+    catalog.balance().running().flat_map(|it| match it.goal {
+        Goal::Members(_, only, _) => vec![only.unwrap_or(it.shard)],
+        _ => shards(catalog, &it.goal).iter().map(|d| d.shard).collect(),
+    })
+}
+
+/// Plans the last step of an operation. A failed one takes back what it has begun in its current
+/// shard. A node that has become a learner or witness stays manual.
+pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Failure>) -> TxnOp {
+    let (is_done, is_begun) = (outcome.is_ok(), it.stage > Stage::Unchanged);
+    it.outcome = Some(outcome);
+    let Goal::Members(node, only, goal) = it.goal else {
+        let is_undone = matches!(it.goal, Goal::Merge(..)) && is_begun && !is_done;
+        return merge::cancel(catalog, it.shard).filter(|_| is_undone).unwrap_or_default();
+    };
+    let mut txn = match (only, catalog.live_shard(it.shard)) {
+        (Some(shard), _) if is_done && (is_begun || goal != MemberGoal::Remove) => {
+            // The balancer must not undo the change.
+            let pin = if goal == MemberGoal::Lead { Pin::Leader } else { Pin::Members };
+            with_pin(catalog, shard, pin, None)
+        }
+        // Changes of the voters of a leaderless shard must not overlap.
+        (_, Some(d)) if d.protocol.is_hashed() && d.role_of(node) == Some(Role::Voter) => None,
+        _ if !is_done && it.stage == Stage::Added => {
+            members::remove(catalog, it.shard, node).ok().flatten()
+        }
+        _ => None,
+    }
+    .unwrap_or_default();
+    if let Some(was_manual) = it.was_manual {
+        let is_manual = match goal {
+            _ if !is_done => was_manual,
+            MemberGoal::Add(Role::Voter) | MemberGoal::Promote => false,
+            _ => true,
+        };
+        let release = update_node(catalog, node, |policy| {
+            if policy.mode == NodeMode::Manual && !is_manual {
+                policy.mode = NodeMode::Automatic;
+            }
+            policy.is_auto_filled &= !is_done;
+        });
+        txn = join(txn, release.ok().flatten());
+    }
+    txn
+}
+
+/// Adds the new state of an operation to its step, if it has a record.
+pub(crate) fn with_record(catalog: &Catalog, operation: &Operation, mut txn: TxnOp) -> TxnOp {
+    if operation.id != 0 {
+        set(&mut txn, &catalog.balance().operations, operation.id, Some(operation));
+    }
+    txn
+}
+
+/// One transaction from two that write different records.
+pub(crate) fn join(mut txn: TxnOp, other: Option<TxnOp>) -> TxnOp {
+    let other = other.unwrap_or_default();
+    txn.compares.extend(other.compares);
+    txn.then.extend(other.then);
+    txn
+}
+
+fn fail(catalog: &Catalog, mut operation: Operation, text: String) -> TxnOp {
+    let txn = end(catalog, &mut operation, Err(Failure::new(Code::PreconditionFailed, text)));
+    with_record(catalog, &operation, txn)
+}
