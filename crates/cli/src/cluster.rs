@@ -42,6 +42,14 @@ enum ClusterCommand {
     Drain(DrainArgs),
     /// Show the moves, splits and merges in progress
     Moves(MovesArgs),
+    /// List the changes of members, splits and merges that run or have run, or cancel one
+    Operations {
+        #[command(flatten)]
+        connect: ConnectArgs,
+        /// Cancel this operation; shards that it has finished stay as they are
+        #[arg(long, value_name = "ID")]
+        cancel: Option<u64>,
+    },
     /// Finalize an upgrade once all nodes run the new version; this cannot be undone
     Upgrade {
         #[command(flatten)]
@@ -106,6 +114,7 @@ impl ClusterArgs {
             ClusterCommand::Balance(args) => args.run().await?,
             ClusterCommand::Drain(args) => args.run().await?,
             ClusterCommand::Moves(args) => args.run().await?,
+            ClusterCommand::Operations { connect, cancel } => operations(connect, cancel).await?,
             ClusterCommand::Upgrade { connect } => {
                 let format = connect.client().await?.upgrade_cluster().await?;
                 match connect.output {
@@ -134,6 +143,26 @@ impl ClusterArgs {
         }
         Ok(Ended::Success)
     }
+}
+
+/// After a cancellation, prints only that operation.
+async fn operations(connect: ConnectArgs, cancel: Option<u64>) -> Result<(), Problem> {
+    let client = connect.client().await?;
+    if let Some(id) = cancel {
+        client.cancel_operation(id).await?;
+    }
+    let all =
+        client.operations().await?.into_iter().filter(|it| cancel.is_none_or(|id| id == it.id));
+    if connect.output == Format::Json {
+        return print_line(Value::from_iter(all.map(
+            |it| json!({ "id": it.id, "goal": it.goal, "state": it.state, "detail": it.detail }),
+        )));
+    }
+    let mut rows = table(["id", "goal", "state", "detail"]);
+    for it in all {
+        rows.add_row([it.id.to_string(), it.goal, it.state.to_owned(), it.detail]);
+    }
+    print_line(rows)
 }
 
 enum Change {

@@ -39,7 +39,7 @@ pub(crate) struct Committed {
 }
 
 /// Repeats an attempt while it returns `None`, which means that it must be planned again.
-pub(crate) async fn replan<T, F: Future<Output = Result<Option<T>, Failure>>>(
+async fn replan<T, F: Future<Output = Result<Option<T>, Failure>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, Failure> {
     for _ in 0..PLANS_MAX {

@@ -84,6 +84,7 @@ mod map;
 mod members;
 mod merge;
 mod node_connection;
+mod operation;
 mod options;
 pub mod password;
 mod position;
@@ -156,6 +157,7 @@ pub use locks::{
     TryAcquireResult,
 };
 pub use members::{MemberChange, MemberProgress};
+pub use operation::OperationInfo;
 pub use options::Options;
 pub use position::WatchPosition;
 pub use scan::{Page, Scan};

@@ -112,6 +112,7 @@ impl Client {
     /// # Errors
     /// As a put. A failed comparison is not an error.
     #[doc(hidden)]
+    #[deprecated = "nodes write these records themselves"]
     pub async fn update_in_sync(
         &self,
         requests: Vec<(ShardId, InSyncRecord)>,

@@ -11,6 +11,7 @@ use atoll_client::{
     Bytes, Code, EventKind, Failure, Happened, Keys, KeyspaceSpec, Options, Previous, ReadOptions,
     Revision, ShardId, when,
 };
+use atoll_cluster::catalog::{ClusterRecord, Record};
 use fake::{Fake, Fault};
 
 fn short() -> Options {
@@ -398,18 +399,29 @@ async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
     }
 }
 
+/// Before format 3 the caller takes the steps, and nothing is recorded.
 #[tokio::test(start_paused = true)]
 async fn failed_merge_leaves_no_pin() {
-    let fake = Fake::new(4);
-    let client = split(&fake).await;
-    let right = client.keyspace("split").put("m", "1").await.unwrap().shard;
-    let before = client.catalog();
-    // The fake's replicas never report that they are closed.
-    let failure = client.merge("split", "m").await.unwrap_err();
-    let after = client.newest_catalog().await.unwrap();
-    let [old, new] = [&before, &after].map(|it| &it.live_shard(right).unwrap().members);
-    assert_ne!(old, new, "{failure}");
-    assert_eq!(after.balance().shard(right), before.balance().shard(right));
+    for (format, records) in [(2, 0), (3, 1)] {
+        let fake = Fake::new(4);
+        let client = split(&fake).await;
+        let cluster = ClusterRecord { format, ..client.catalog().cluster().unwrap().clone() };
+        let record = Record::Cluster(cluster);
+        client.keyspace("system").put(record.key().to_bytes(), record.encode()).await.unwrap();
+        let right = client.keyspace("split").put("m", "1").await.unwrap().shard;
+        let before = client.catalog();
+        // The fake's replicas never report that they are closed.
+        let failure = tokio::select! {
+            merged = client.merge("split", "m") => merged.unwrap_err(),
+            () = atoll_client::Balancer::new(fake.client().await, "etcd").run() => unreachable!(),
+        };
+        assert!(failure.message.contains("was cancelled"), "{failure}");
+        assert_eq!(client.operations().await.unwrap().len(), records);
+        let after = client.newest_catalog().await.unwrap();
+        let [old, new] = [&before, &after].map(|it| &it.live_shard(right).unwrap().members);
+        assert_ne!(old, new, "{failure}");
+        assert_eq!(after.balance().shard(right), before.balance().shard(right));
+    }
 }
 
 #[tokio::test]

@@ -1,9 +1,7 @@
 //! Commands for the balancer: its settings, drains, and spreading a keyspace.
 //!
-//! `moves` follows its progress, `manual` keeps it from interfering with an operator's changes of
-//! members, and `runner` executes its plans on the node that leads the catalog.
+//! `moves` follows its progress, and `runner` executes its plans on the node that leads the catalog.
 
-mod manual;
 mod moves;
 mod runner;
 
@@ -13,6 +11,7 @@ use atoll_base::{Code, Failure, NodeId};
 use atoll_cluster::balance::{
     BalanceSettings, KeyspacePolicy, NodeMode, NodeReport, Reports, SplitAt, spread_splits,
 };
+use atoll_cluster::operation::{Goal, Operation, OperationPlanner};
 use atoll_cluster::plan::balance;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
 use tokio::task::JoinSet;
@@ -94,6 +93,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`; otherwise as [`Client::balance`].
+    #[deprecated = "start the node with --zone"]
     pub async fn set_zone(&self, node: NodeId, zone: &str) -> Result<(), Failure> {
         let plan = |c: &Catalog| balance::update_node(c, node, |it| zone.clone_into(&mut it.zone));
         self.change_if_needed(plan, self.default_deadline()).await
@@ -146,7 +146,9 @@ impl Client {
         let is_unchanged = map.catalog.live_shard(d.shard) == Some(d)
             && map.catalog.balance().keyspace(d.keyspace).auto_split;
         let Some(key) = key.filter(|key| is_unchanged && *key > d.start) else { return Ok(()) };
-        self.split_shard(keyspace, key, true).await.map(drop)
+        let split =
+            Operation::new(Goal::Split(keyspace.to_owned(), key), self.inner().options.timeout);
+        self.run_here(OperationPlanner::new(split).mergeable()).await
     }
 
     async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {

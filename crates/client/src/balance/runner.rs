@@ -1,15 +1,18 @@
-//! Runs the planner: collects reports and executes actions.
+//! Runs the planner: collects reports and executes actions. Also runs the cluster's operations.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
 use atoll_cluster::balance::{Action, Planner};
+use atoll_cluster::operation::{Goal, Operation, OperationPlanner, Query, unfinished};
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::call::{Where, unexpected};
 use crate::client::Client;
+use crate::operation::Runner;
 
 /// The pause between rounds doubles from the first value to the second while nothing changes.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -36,7 +39,11 @@ impl Balancer {
     }
 
     /// Runs until it is dropped. Cancel safe: yes.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        tokio::join!(run_operations(self.client.clone()), self.run_rounds());
+    }
+
+    async fn run_rounds(mut self) {
         let mut pause = PAUSE_MIN;
         loop {
             let revision = self.client.inner().map.load().catalog.revision();
@@ -90,6 +97,36 @@ impl Balancer {
     }
 }
 
+/// Each operation has its own task, so that it waits neither for a round nor for another one.
+async fn run_operations(client: Client) {
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        let map = client.inner().map.load_full();
+        for it in unfinished(&map.catalog) {
+            let (client, key) = (client.clone(), (it.id, it.goal.to_string()));
+            if running.insert(key.clone()) {
+                tasks.spawn(async move {
+                    let (planner, tell) = (OperationPlanner::new(it), &mut |_, _| ());
+                    let result =
+                        client.drive(planner, Runner::ThisClient, Duration::MAX, tell).await;
+                    let failure = result.err().map(|it| it.message);
+                    tracing::info!(id = key.0, goal = key.1, failure, "operation stopped");
+                    tokio::time::sleep(PAUSE_MIN).await;
+                    key
+                });
+            }
+        }
+        tokio::select! {
+            () = client.catalog_change(map.catalog.revision(), PAUSE_MAX) => {}
+            Some(ended) = tasks.join_next() => match ended.map_err(|it| it.try_into_panic()) {
+                Ok(key) => drop(running.remove(&key)),
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                Err(Err(_)) => return,
+            }
+        }
+    }
+}
+
 async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
     let deadline = client.default_deadline();
     match action {
@@ -117,7 +154,9 @@ async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
             client.split_at(&keyspace_of(client, shard)?, shard, at).await
         }
         Action::Merge { right, .. } => {
-            client.merge(&keyspace_of(client, right)?, right.start.clone()).await.map(drop)
+            let goal = Goal::Merge(keyspace_of(client, right)?, right.start.clone());
+            let merge = Operation::new(goal, client.inner().options.timeout);
+            client.run_here(OperationPlanner::new(merge)).await
         }
     }
 }
@@ -139,8 +178,14 @@ async fn confirm_members(client: &Client, id: ShardId, epoch: Epoch) -> Result<L
 async fn lacks_vote(client: &Client, shard: ShardId, node: NodeId) -> bool {
     let map = client.inner().map.load_full();
     let Ok(descriptor) = map.shard(shard) else { return false };
-    let others = descriptor.members.iter().filter(|m| m.node != node).map(|m| (shard, m.node));
-    let statuses = client.statuses(others.collect()).await;
+    let mut statuses = Vec::new();
+    for other in descriptor.members.iter().filter(|m| m.node != node) {
+        if let Ok(ResponseBody::Status(it)) =
+            client.send_query((shard, Some(other.node), Query::Status)).await
+        {
+            statuses.push(it);
+        }
+    }
     let leader = statuses.iter().filter(|it| it.state == "leader").max_by_key(|it| it.term);
     leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))
 }

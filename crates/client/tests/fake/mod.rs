@@ -19,6 +19,7 @@ use atoll_client::link::{
     Answers, BoxFuture, Connection, Connector, InProcessNode, Link, LocalLink,
 };
 use atoll_client::{Client, ClientBuilder, Options};
+use atoll_cluster::balance::{LaneReport, ReplicaReport};
 use atoll_cluster::plan::{BootstrapNode, bootstrap};
 use atoll_cluster::{
     CallerId, Catalog, Consistency, Descriptor, Include, ReplicaStatus, RequestBody, ResponseBody,
@@ -344,7 +345,7 @@ impl State {
             RequestBody::Get { consistency, .. } | RequestBody::Range { consistency, .. } => {
                 stale(consistency)
             }
-            RequestBody::CancelWatch { .. } | RequestBody::Status => true,
+            RequestBody::CancelWatch { .. } | RequestBody::Status | RequestBody::Report => true,
             _ => false,
         };
         if !anywhere && shard.leader != node {
@@ -361,6 +362,18 @@ impl State {
             | RequestBody::Leases { .. }
             | RequestBody::Lock { .. }
             | RequestBody::Observe { .. } => self.on_query((node, origin, id), shard_id, body),
+            RequestBody::Report => {
+                let held = self.shards.values().filter(|it| it.descriptor.role_of(node).is_some());
+                let replicas = held.map(|it| ReplicaReport {
+                    shard: it.descriptor.shard,
+                    is_leader: it.descriptor.members[0].node == node,
+                    is_ready: true,
+                    ..ReplicaReport::default()
+                });
+                let replicas = replicas.collect();
+                let report = LaneReport { node, lanes: 1, replicas, is_disk_low: false };
+                self.respond(node, origin, id, Ok(ResponseBody::Report(report)));
+            }
             other => {
                 let body = self.read(node, origin, shard_id, other);
                 self.respond(node, origin, id, body);

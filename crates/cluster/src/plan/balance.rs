@@ -118,6 +118,7 @@ pub fn with_pin(catalog: &Catalog, shard: ShardId, pin: Pin, txn: Option<TxnOp>)
 ///
 /// # Errors
 /// As [`ClusterFormat::require`].
+#[deprecated = "merges no longer pin shards"]
 pub fn restore_pin(catalog: &Catalog, shard: ShardId, pin: Pin) -> Planned {
     update(catalog, &catalog.balance().shards, shard.0, |it| it.pin = it.pin.min(pin))
 }

@@ -43,6 +43,7 @@ mod locks;
 mod members;
 mod merge;
 mod old_clients;
+mod operations;
 mod options;
 mod overload;
 mod packaging;

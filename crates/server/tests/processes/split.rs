@@ -93,14 +93,14 @@ async fn split_whose_leader_is_killed_loses_nothing() {
     let load = Load::start(&cluster, CLIENTS).await;
     for (number, key) in ["k1", "k3", "k5"].into_iter().enumerate() {
         load.advances(50).await;
-        let before = client.newest_catalog().await.expect("it is read").revision();
+        let before = client.newest_catalog().await.expect("it is read").descriptors().count();
         let victim = leader(&client, load.shards()[number]).await;
         let endpoints = format!("--endpoints={}", cluster.endpoints());
         let args = ["keyspace", "split", "load", "--at", key, &endpoints].map(str::to_owned);
         let mut command = Process::start(cluster.folder(), &format!("split-{key}"), &args);
         eventually("the catalog orders the split", LONG, async || {
             let catalog = client.newest_catalog().await.map_err(|f| f.to_string())?;
-            let is_ordered = catalog.revision() > before || command.ended().is_some();
+            let is_ordered = catalog.descriptors().count() > before || command.ended().is_some();
             if is_ordered { Ok(()) } else { Err(command.said()) }
         })
         .await;

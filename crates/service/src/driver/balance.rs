@@ -1,18 +1,20 @@
 //! A node's part in balancing: it publishes its zone and its disk space, and runs the balancer
-//! while it leads shard 1.
+//! and the operations while it leads shard 1.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::ClusterFormat;
 use atoll_client::{Balancer, Client};
+use atoll_cluster::plan::balance::update_node;
 use atoll_node::Input;
+use atoll_state_machine::Op;
 
 use super::catalog::Readiness;
 use super::node_context::NodeContext;
 use crate::config::NodeConfig;
 
-/// The pause between two checks of the disk, or for interrupted splits.
+/// The pause between two checks of the disk.
 const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -31,22 +33,8 @@ async fn run_while_leading(config: &NodeConfig, ctx: &NodeContext, client: &Clie
     while readiness.wait_for(is_planner).await.is_ok() {
         tokio::select! {
             () = Balancer::new(client.clone(), &config.etcd_keyspace).run() => {}
-            () = finish_interrupted(ctx, client) => {}
             _ = async { readiness.wait_for(|r| !is_planner(r)).await.is_ok() } => {}
         }
-    }
-}
-
-/// Finishes splits and merges whose client or balancer has stopped.
-async fn finish_interrupted(ctx: &NodeContext, client: &Client) {
-    loop {
-        let has_split = ctx.catalog.with(|c| {
-            c.descriptors().any(|d| !d.dropped && (d.child.is_some() || d.merge.is_some()))
-        });
-        if has_split && let Err(failure) = client.finish_splits().await {
-            tracing::debug!(%failure, "can't finish splits, will retry");
-        }
-        tokio::time::sleep(INTERVAL).await;
     }
 }
 
@@ -54,12 +42,13 @@ async fn finish_interrupted(ctx: &NodeContext, client: &Client) {
 async fn publish_zone(zone: &str, ctx: &NodeContext, client: &Client) {
     let mut readiness = ctx.catalog.readiness();
     loop {
-        let differs = ctx.catalog.with(|c| {
-            let is_writable = c.format() >= ClusterFormat::V2 && c.node(ctx.node).is_some();
-            is_writable && c.balance().node(ctx.node).zone != zone
-        });
-        if differs && let Err(failure) = client.set_zone(ctx.node, zone).await {
-            tracing::debug!(%failure, "can't publish the zone, will retry");
+        let planned =
+            ctx.catalog.with(|c| update_node(c, ctx.node, |it| zone.clone_into(&mut it.zone)));
+        // Refused until the catalog has this node and format 2.
+        if let Ok(Some(txn)) = planned {
+            if let Err(failure) = client.keyspace("system").apply(Op::Txn(txn)).await {
+                tracing::debug!(%failure, "can't publish the zone, will retry");
+            }
             tokio::time::sleep(RETRY_PAUSE).await;
         } else if readiness.changed().await.is_err() {
             return;

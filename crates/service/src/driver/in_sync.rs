@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use atoll_base::ShardId;
 use atoll_client::{Client, InSyncRecord};
+use atoll_cluster::plan::in_sync;
+use atoll_state_machine::Op;
 use tokio::sync::Notify;
 
 use super::node_context::NodeContext;
@@ -41,10 +43,10 @@ impl InSyncRequests {
 /// Runs until it is aborted.
 pub(crate) async fn write_in_sync(config: NodeConfig, ctx: Arc<NodeContext>, client: Client) {
     let batch = (config.txn_ops_max / OPS_PER_RECORD).clamp(1, BATCH_MAX) as usize;
-    let timeout = config.election_timeout * 4;
+    let system = client.keyspace("system").with_timeout(config.election_timeout * 4);
     loop {
         for requests in ctx.in_sync.take().await.chunks(batch) {
-            if let Err(failure) = client.update_in_sync(requests.to_vec(), timeout).await {
+            if let Err(failure) = system.apply(Op::Txn(in_sync::update(requests.to_vec()))).await {
                 tracing::warn!(%failure, shards = requests.len(), "in-sync records not written");
                 break;
             }

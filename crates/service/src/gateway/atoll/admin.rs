@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
-use atoll_client::{Bytes, Client, Descriptor, KeyspaceInfo, NodeInfo, NodeStatus, Role};
+use atoll_client::{
+    Bytes, Client, Descriptor, KeyspaceInfo, NodeInfo, NodeStatus, OperationInfo, Role,
+};
 use atoll_cluster::{auth, plan};
 use atoll_state_machine::{Command, Op, Reply};
 use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
@@ -276,6 +278,29 @@ impl admin_server::Admin for Admin {
     ) -> Result<Response<Self::MovesStream>, Status> {
         let response = balance::moves(&self.client, request.into_inner(), self.stop.clone()).await;
         response.map(Response::new).map_err(refused)
+    }
+
+    async fn list_operations(
+        &self,
+        _: Request<pb::ListOperationsRequest>,
+    ) -> Result<Response<pb::ListOperationsResponse>, Status> {
+        let encode = |it: OperationInfo| pb::list_operations_response::Operation {
+            id: it.id,
+            goal: it.goal,
+            state: it.state.to_owned(),
+            detail: it.detail,
+        };
+        let operations = self.client.operations().await.map_err(refused)?;
+        let operations = operations.into_iter().map(encode).collect();
+        Ok(Response::new(pb::ListOperationsResponse { operations }))
+    }
+
+    async fn cancel_operation(
+        &self,
+        request: Request<pb::CancelOperationRequest>,
+    ) -> Result<Response<pb::CancelOperationResponse>, Status> {
+        self.client.cancel_operation(request.into_inner().id).await.map_err(refused)?;
+        Ok(Response::new(pb::CancelOperationResponse {}))
     }
 
     async fn check_cluster(

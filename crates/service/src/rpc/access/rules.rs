@@ -123,11 +123,12 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
 
 fn admin(method: &str) -> Option<Need> {
     Some(match method {
-        "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" => USER,
+        "ListKeyspaces" | "DescribeKeyspace" | "ClusterStatus" | "ListOperations" => USER,
         // The service checks the old password.
         "ChangePassword" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
+        "CancelOperation" => ROOT,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,
         _ => return None,
