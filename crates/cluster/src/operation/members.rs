@@ -15,8 +15,8 @@ use crate::descriptor::{Descriptor, Protocol};
 use crate::plan::{balance, members, operation};
 use crate::request::ResponseBody;
 
-/// How long to retry a request to delete a replica.
-const RETIRE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a removal waits for a node that does not respond, or does not delete its replica.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Pass<'_> {
     pub(super) fn change_members(
@@ -126,8 +126,17 @@ impl Pass<'_> {
             (MemberGoal::Lead, _) => (members::prefer(catalog, id, node), Stage::Changed),
         };
         let Some(txn) = self.unless_busy(planned)? else { return Ok(None) };
-        // MEMBER-4: replicas cannot derive the initial members from a later descriptor.
-        if shard.epoch == Epoch(1) && shard.protocol != Protocol::Leaderless {
+        let must_confirm = match (shard.protocol, goal) {
+            // Without a log that orders them, changes of voters must not overlap. Only a dead voter
+            // is removed regardless: the earlier change may wait for it.
+            (Protocol::Leaderless, MemberGoal::Remove) if role == Some(Role::Voter) => {
+                !self.is_dead(id, node)?
+            }
+            (Protocol::Leaderless, _) => goal == MemberGoal::Promote,
+            // MEMBER-4: replicas cannot derive the initial members from a later descriptor.
+            _ => shard.epoch == Epoch(1),
+        };
+        if must_confirm {
             self.await_members(shard)?;
         }
         self.operation.stage = self.operation.stage.max(stage);
@@ -157,6 +166,13 @@ impl Pass<'_> {
         Ok(())
     }
 
+    fn is_dead(&mut self, shard: ShardId, node: NodeId) -> Planned<bool> {
+        if self.ask((shard, Some(node), Query::Status))?.is_ok() {
+            self.memory.timers.remove("dead");
+        }
+        Ok(self.waited("dead") >= NODE_TIMEOUT)
+    }
+
     fn await_members(&self, shard: &Descriptor) -> Planned<LogIndex> {
         self.confirm(shard)?.map_err(|text| wait(shard.shard, text))
     }
@@ -177,7 +193,7 @@ impl Pass<'_> {
         let Err(Failure { code, happened, message, .. }) = response.clone() else { return Ok(()) };
         let is_down =
             code == Code::Unreachable || (code, happened) == (Code::DeadlineExceeded, Happened::No);
-        let has_waited = self.waited("retire") >= RETIRE_TIMEOUT.min(self.operation.wait / 2);
+        let has_waited = self.waited("retire") >= NODE_TIMEOUT.min(self.operation.wait / 2);
         if !(has_waited || is_down && self.memory.is_down || code == Code::PreconditionFailed) {
             let text = format!("waits for node {node} to delete its replica: {message}");
             return Err(Stop::Retry(id, text));

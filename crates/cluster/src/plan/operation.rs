@@ -176,8 +176,8 @@ pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Fai
     if let Some(was_manual) = it.was_manual {
         let is_manual = match goal {
             _ if !is_done => was_manual,
-            MemberGoal::Add(Role::Voter) | MemberGoal::Promote => false,
-            _ => true,
+            MemberGoal::Add(role) => role != Role::Voter,
+            _ => false,
         };
         let release = update_node(catalog, node, |policy| {
             if policy.mode == NodeMode::Manual && !is_manual {

@@ -203,6 +203,21 @@ fn later_goal_replaces_one_that_waits_for_a_dead_node() {
 }
 
 #[test]
+fn leaderless_voter_is_removed_after_the_last_change_unless_it_is_dead() {
+    let mut model = scene(&members(5, None, MemberGoal::Remove));
+    let shard = model.shards().into_iter().find(|d| d.protocol.is_hashed()).unwrap();
+    let (id, old) = (shard.shard, shard.members[0].node.0);
+    model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+    model.down.insert(5);
+    model.apply(|c| members::add(c, id, NodeId(5), Role::Learner));
+    model.apply(|c| members::promote(c, id, NodeId(5)));
+    let first = model.submit(&members(old, Some(id), MemberGoal::Remove));
+    assert_eq!((model.operate(first, 1), model.members(id).len()), (None, 4));
+    let second = model.submit(&members(5, Some(id), MemberGoal::Remove));
+    assert_eq!([second, first].map(|it| model.operate(it, 3)), [Some(Ok(())), Some(Ok(()))]);
+}
+
+#[test]
 fn records_are_bounded_and_keep_the_reason() {
     let mut model = Model::new(3);
     let unknown = |node: usize| members(node as u64 + 9, None, MemberGoal::Add(Role::Voter));
