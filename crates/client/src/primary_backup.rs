@@ -122,9 +122,12 @@ impl Client {
         self.inner().command(Where::Shard(ShardId::SYSTEM), op, deadline).await.map(drop)
     }
 
-    async fn replica_status(&self, shard: ShardId, node: NodeId) -> Result<ReplicaStatus, Failure> {
-        let deadline = Instant::now() + STATUS_TIMEOUT;
-        match self.inner().call_node(shard, node, RequestBody::Status, deadline).await? {
+    pub(crate) async fn replica_status(
+        &self,
+        shard: ShardId,
+        node: NodeId,
+    ) -> Result<ReplicaStatus, Failure> {
+        match self.ask_node(node, shard, RequestBody::Status, STATUS_TIMEOUT).await? {
             ResponseBody::Status(status) => Ok(status),
             other => Err(unexpected("a status request", &other)),
         }

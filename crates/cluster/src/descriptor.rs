@@ -185,3 +185,13 @@ impl Descriptor {
         if self.protocol.is_hashed() { holds(&hash_place(key)) } else { holds(key) }
     }
 }
+
+/// The members that vote and hold data.
+pub(crate) fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
+    shard.members.iter().filter(|m| m.role == Role::Voter).map(|m| m.node)
+}
+
+/// Voters and witnesses.
+pub(crate) fn votes(shard: &Descriptor) -> usize {
+    shard.members.iter().filter(|m| m.role.votes()).count()
+}

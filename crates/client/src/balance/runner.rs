@@ -6,19 +6,17 @@ use std::time::Duration;
 use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
 use atoll_cluster::balance::{Action, Planner};
 use atoll_cluster::operation::{Goal, Operation, OperationPlanner, Query, unfinished};
-use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::{Descriptor, ResponseBody};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::call::{Where, unexpected};
+use crate::call::unexpected;
 use crate::client::Client;
 use crate::operation::Runner;
 
 /// The pause between rounds doubles from the first value to the second while nothing changes.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// How long a round waits for a group or a node. What is not done by then is planned again.
-const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The balancer of a cluster. The node that leads the catalog runs it; applications do not.
 #[doc(hidden)]
@@ -143,12 +141,7 @@ async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
         }
         &Action::Retire { shard, epoch, node } => {
             let index = confirm_members(client, shard, epoch).await?;
-            let body = RequestBody::Retire { epoch, index };
-            client
-                .inner()
-                .call_node(shard, node, body, Instant::now() + STEP_TIMEOUT)
-                .await
-                .map(drop)
+            client.send_query((shard, Some(node), Query::Retire(epoch, index))).await.map(drop)
         }
         Action::Split { shard, at } => {
             client.split_at(&keyspace_of(client, shard)?, shard, at).await
@@ -163,8 +156,7 @@ async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
 
 /// Waits until the group has committed the members of `epoch`; returns the index of that entry.
 async fn confirm_members(client: &Client, id: ShardId, epoch: Epoch) -> Result<LogIndex, Failure> {
-    let (body, deadline) = (RequestBody::Members(Vec::new()), Instant::now() + STEP_TIMEOUT);
-    match client.inner().read(Where::Shard(id), body, deadline).await?.1 {
+    match client.send_query((id, None, Query::Members)).await? {
         ResponseBody::Members { epoch: found, index } if found == epoch => Ok(index),
         ResponseBody::Members { epoch: found, .. } => {
             let text = format!("shard {id} is at epoch {found}, the plan has epoch {epoch}");
@@ -180,11 +172,7 @@ async fn lacks_vote(client: &Client, shard: ShardId, node: NodeId) -> bool {
     let Ok(descriptor) = map.shard(shard) else { return false };
     let mut statuses = Vec::new();
     for other in descriptor.members.iter().filter(|m| m.node != node) {
-        if let Ok(ResponseBody::Status(it)) =
-            client.send_query((shard, Some(other.node), Query::Status)).await
-        {
-            statuses.push(it);
-        }
+        statuses.extend(client.replica_status(shard, other.node).await);
     }
     let leader = statuses.iter().filter(|it| it.state == "leader").max_by_key(|it| it.term);
     leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))

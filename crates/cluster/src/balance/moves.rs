@@ -16,9 +16,8 @@ use atoll_raft::Role;
 use super::report::WAITING_FOR_RESIZE;
 use super::round::{Action, Round};
 use super::timers::Condition;
-use super::view::votes;
 use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol};
+use crate::descriptor::{Descriptor, Protocol, votes};
 use crate::plan::balance::{finish_move, with_move};
 use crate::plan::{in_sync, members};
 

@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use atoll_base::{KeyspaceId, NodeId, ShardId};
 
 use super::round::Round;
-use super::view::{Counts, NodeView, voters, votes};
+use super::view::{Counts, NodeView};
 use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol};
+use crate::descriptor::{Descriptor, Protocol, voters, votes};
 use crate::plan::members;
 use crate::routing::first_voter;
 

@@ -10,9 +10,9 @@ use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 use bytes::Bytes;
 
-use super::view::{voters, votes};
 use super::*;
 use crate::catalog::NodeRecord;
+use crate::descriptor::{voters, votes};
 use crate::operation::{Goal, MemberGoal, Operation, OperationPlanner};
 use crate::plan::tests::{carry_out, cluster};
 use crate::plan::{self, KeyspaceSpec, balance, members};

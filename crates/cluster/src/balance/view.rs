@@ -8,7 +8,7 @@ use atoll_raft::Role;
 use super::report::{ReplicaReport, Reports, ShardSize};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, NodeMode, NodePolicy};
-use crate::descriptor::{Descriptor, Protocol};
+use crate::descriptor::{Descriptor, Protocol, voters, votes};
 use crate::routing::first_voter;
 
 /// The keyspaces that a cluster begins with, and their votes once it has enough nodes.
@@ -243,14 +243,4 @@ impl<'a> View<'a> {
         ranked.sort_unstable();
         ranked.into_iter().map(|(.., id)| id).collect()
     }
-}
-
-/// The members that vote and hold data.
-pub(super) fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
-    shard.members.iter().filter(|m| m.role == Role::Voter).map(|m| m.node)
-}
-
-/// Voters and witnesses.
-pub(super) fn votes(shard: &Descriptor) -> usize {
-    shard.members.iter().filter(|m| m.role.votes()).count()
 }

@@ -10,9 +10,8 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
-use super::At;
 use super::operation::Operation;
-use super::record::{RECORD_VERSION, RecordError, one_of};
+use super::record::{At, RECORD_VERSION, RecordError, one_of};
 
 /// What the balancer does, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -365,7 +365,7 @@ mod tests {
             let at = catalog.shard(ShardId(2)).unwrap();
             let mut descriptor = at.record.descriptor.clone();
             edit(&mut descriptor);
-            let text = refusal(&catalog, members::change(at, descriptor));
+            let text = refusal(&catalog, plan::txn::change(at, descriptor));
             assert!(text.contains(expected), "{expected}: {text}");
         }
     }

@@ -1,25 +1,8 @@
 //! The record `in_sync/<shard>` of a primary-backup shard.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{NodeId, Revision, ShardId, Term};
+use atoll_base::{NodeId, Revision, Term};
 use atoll_raft::InSyncRecord;
-
-use super::Catalog;
-
-impl Catalog {
-    /// The primary and in-sync set of a primary-backup shard.
-    #[must_use]
-    pub fn in_sync(&self, shard: ShardId) -> Option<&InSyncRecord> {
-        self.in_sync.get(&shard)
-    }
-
-    /// The in-sync records written after `revision`.
-    #[must_use]
-    pub fn in_sync_since(&self, revision: Revision) -> Vec<(ShardId, InSyncRecord)> {
-        let newer = self.in_sync.iter().filter(|(_, record)| record.revision > revision);
-        newer.map(|(shard, record)| (*shard, record.clone())).collect()
-    }
-}
 
 pub(super) fn write(w: &mut Writer, record: &InSyncRecord) {
     w.varint(record.term.0).varint(record.primary.map_or(0, |node| node.0));
@@ -43,6 +26,8 @@ pub(super) fn read(r: &mut Reader) -> Result<InSyncRecord, DecodeError> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_base::ShardId;
+
     use super::*;
     use crate::catalog::Record;
 

@@ -34,14 +34,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use atoll_base::{ClusterFormat, Epoch, Incarnation, KeyspaceId, NodeId, Revision, ShardId};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, ShardId,
+};
 use atoll_raft::{InSyncRecord, Role};
 use atoll_state_machine::{Event, EventKind};
 use bytes::Bytes;
 
 pub use founding::Founding;
 pub use record::{
-    ClusterRecord, KeyspaceRecord, NODE_PREFIX, NextRecord, NodeRecord, RECORD_VERSION, Record,
+    At, ClusterRecord, KeyspaceRecord, NODE_PREFIX, NextRecord, NodeRecord, RECORD_VERSION, Record,
     RecordError, RecordKey, ShardRecord,
 };
 pub use stream_subjects::{StreamName, StreamSubjects};
@@ -49,15 +51,6 @@ pub use stream_subjects::{StreamName, StreamSubjects};
 use crate::auth::{self, Auth};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, ShardOptions, hash_place};
 use crate::scrub::{CheckReport, REPORT_KEY};
-
-/// A record and the revision at which it was written, for compare-and-set.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct At<T> {
-    /// The record.
-    pub record: T,
-    /// Its key's `mod_revision`.
-    pub revision: Revision,
-}
 
 /// The catalog as of one revision of shard 1.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -321,6 +314,18 @@ impl Catalog {
         self.keyspaces.get(name)
     }
 
+    /// The same, or `NotFound`.
+    pub(crate) fn require_keyspace(&self, name: &str) -> Result<&At<KeyspaceRecord>, Failure> {
+        let missing = || Failure::new(Code::NotFound, format!("keyspace {name} does not exist"));
+        self.keyspace(name).ok_or_else(missing)
+    }
+
+    /// The record of a shard that is not dropped, or `NotFound`.
+    pub(crate) fn require_shard(&self, id: ShardId) -> Result<&At<ShardRecord>, Failure> {
+        let missing = || Failure::new(Code::NotFound, format!("shard {id} does not exist"));
+        self.shard(id).filter(|at| !at.record.descriptor.dropped).ok_or_else(missing)
+    }
+
     /// The name of the keyspace with this id.
     #[must_use]
     pub fn keyspace_name(&self, id: KeyspaceId) -> Option<&str> {
@@ -342,6 +347,19 @@ impl Catalog {
     #[must_use]
     pub fn shard(&self, id: ShardId) -> Option<&At<ShardRecord>> {
         self.shards.get(&id)
+    }
+
+    /// The primary and in-sync set of a primary-backup shard.
+    #[must_use]
+    pub fn in_sync(&self, shard: ShardId) -> Option<&InSyncRecord> {
+        self.in_sync.get(&shard)
+    }
+
+    /// The in-sync records written after `revision`.
+    #[must_use]
+    pub fn in_sync_since(&self, revision: Revision) -> Vec<(ShardId, InSyncRecord)> {
+        let newer = self.in_sync.iter().filter(|(_, record)| record.revision > revision);
+        newer.map(|(shard, record)| (*shard, record.clone())).collect()
     }
 
     /// Returns each descriptor, followed by this view's version if that is newer.

@@ -8,7 +8,7 @@ use atoll_base::{Code, Failure, Happened, NodeId, Retry, ShardId};
 use atoll_raft::Role;
 use bytes::Bytes;
 
-use super::record::{one_of, string};
+use super::record::{number, one_of, string};
 
 /// How many progress reports a record keeps.
 const PROGRESS_MAX: usize = 16;
@@ -164,10 +164,6 @@ const MEMBER_GOALS: [MemberGoal; 6] = [
 ];
 const WAS_MANUAL: [Option<bool>; 3] = [None, Some(false), Some(true)];
 const HAPPENED: [Happened; 3] = [Happened::No, Happened::Maybe, Happened::Yes];
-
-fn number<T: PartialEq>(all: &[T], value: T) -> u8 {
-    all.iter().take_while(|it| **it != value).count() as u8
-}
 
 fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
     let code = u16::try_from(r.varint("code")?).ok().and_then(Code::from_u16);

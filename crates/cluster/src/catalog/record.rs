@@ -9,7 +9,7 @@
 use std::str;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{ClusterFormat, Epoch, Incarnation, KeyspaceId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, Epoch, Incarnation, KeyspaceId, NodeId, Revision, ShardId};
 use atoll_raft::{InSyncRecord, Role};
 use bytes::Bytes;
 
@@ -23,6 +23,8 @@ pub const NODE_PREFIX: &[u8] = b"node/";
 
 const LEASE_READS: u8 = 1;
 const DROPPED: u8 = 2;
+/// In the order of their numbers.
+const ROLES: [Role; 3] = [Role::Voter, Role::Learner, Role::Witness];
 
 /// Why a record can't be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -139,6 +141,15 @@ pub struct ShardRecord {
     pub unknown: Bytes,
 }
 
+/// A record and the revision at which it was written, for compare-and-set.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct At<T> {
+    /// The record.
+    pub record: T,
+    /// Its key's `mod_revision`.
+    pub revision: Revision,
+}
+
 /// One record of any kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
@@ -195,28 +206,19 @@ impl RecordKey {
     pub fn parse(key: &[u8]) -> Result<Option<Self>, RecordError> {
         let bad = |reason| RecordError::Key { key: show(key), reason };
         let Ok(text) = str::from_utf8(key) else { return Ok(None) };
-        if text == "meta/cluster" {
-            return Ok(Some(Self::Cluster));
-        }
-        if text == "meta/next" {
-            return Ok(Some(Self::Next));
-        }
-        if let Some(name) = text.strip_prefix("keyspace/") {
-            return Ok(Some(Self::Keyspace(name.to_owned())));
-        }
-        if let Some(id) = text.strip_prefix("node/") {
-            let id = hex(id).ok_or_else(|| bad("a node's key ends with 16 hexadecimal digits"))?;
-            return Ok(Some(Self::Node(NodeId(id))));
-        }
-        if let Some(id) = text.strip_prefix("in_sync/") {
-            let id = hex(id).ok_or_else(|| bad("a shard's key ends with 16 hexadecimal digits"))?;
-            return Ok(Some(Self::InSync(ShardId(id))));
-        }
-        if let Some(id) = text.strip_prefix("shard/") {
-            let id = hex(id).ok_or_else(|| bad("a shard's key ends with 16 hexadecimal digits"))?;
-            return Ok(Some(Self::Shard(ShardId(id))));
-        }
-        Ok(None)
+        let id = |text, reason| hex(text).ok_or_else(|| bad(reason));
+        let shard = |text| id(text, "a shard's key ends with 16 hexadecimal digits").map(ShardId);
+        Ok(Some(match text.split_once('/') {
+            Some(("meta", "cluster")) => Self::Cluster,
+            Some(("meta", "next")) => Self::Next,
+            Some(("keyspace", name)) => Self::Keyspace(name.to_owned()),
+            Some(("node", text)) => {
+                Self::Node(NodeId(id(text, "a node's key ends with 16 hexadecimal digits")?))
+            }
+            Some(("in_sync", text)) => Self::InSync(shard(text)?),
+            Some(("shard", text)) => Self::Shard(shard(text)?),
+            _ => return Ok(None),
+        }))
     }
 }
 
@@ -356,18 +358,14 @@ fn write_descriptor(w: &mut Writer, d: &Descriptor) {
     w.u8(flags(d.options, if d.dropped { DROPPED } else { 0 })).varint(d.options.history_revisions);
     w.varint(d.members.len() as u64);
     for m in &d.members {
-        w.varint(m.node.0).varint(m.incarnation.0).u8(role_number(m.role));
+        w.varint(m.node.0).varint(m.incarnation.0).u8(number(&ROLES, m.role));
     }
 }
 
 fn read_descriptor(r: &mut Reader, shard: ShardId) -> Result<Descriptor, DecodeError> {
     let keyspace = keyspace_id(r)?;
     let start = r.bytes("shard start")?;
-    let end = match r.u8("shard end")? {
-        0 => None,
-        1 => Some(r.bytes("shard end")?),
-        other => return Err(unknown("shard end", u64::from(other))),
-    };
+    let end = one_of(r, "shard end", &[false, true])?.then(|| r.bytes("shard end")).transpose()?;
     let epoch = Epoch(r.varint("shard epoch")?);
     let protocol = protocol(r)?;
     let (options, bits) = read_options(r, LEASE_READS | DROPPED)?;
@@ -376,7 +374,7 @@ fn read_descriptor(r: &mut Reader, shard: ShardId) -> Result<Descriptor, DecodeE
     for _ in 0..count {
         let node = NodeId(r.varint("member node")?);
         let incarnation = Incarnation(r.varint("member incarnation")?);
-        let role = role(r.u8("member role")?)?;
+        let role = one_of(r, "member role", &ROLES)?;
         members.push(ReplicaMember { node, incarnation, role });
     }
     let dropped = bits & DROPPED != 0;
@@ -437,23 +435,6 @@ fn read_options(r: &mut Reader, known: u8) -> Result<(ShardOptions, u8), DecodeE
     Ok((ShardOptions { lease_reads: bits & LEASE_READS != 0, history_revisions }, bits))
 }
 
-fn role_number(role: Role) -> u8 {
-    match role {
-        Role::Voter => 0,
-        Role::Learner => 1,
-        Role::Witness => 2,
-    }
-}
-
-fn role(n: u8) -> Result<Role, DecodeError> {
-    match n {
-        0 => Ok(Role::Voter),
-        1 => Ok(Role::Learner),
-        2 => Ok(Role::Witness),
-        other => Err(unknown("member role", u64::from(other))),
-    }
-}
-
 fn protocol(r: &mut Reader) -> Result<Protocol, DecodeError> {
     let number = r.u8("protocol")?;
     Protocol::from_u8(number).ok_or_else(|| unknown("protocol", u64::from(number)))
@@ -468,14 +449,17 @@ pub(super) fn narrow(r: &mut Reader, what: &'static str) -> Result<u32, DecodeEr
     u32::try_from(value).map_err(|_| unknown(what, value))
 }
 
+pub(super) fn number<T: PartialEq>(all: &[T], value: T) -> u8 {
+    all.iter().take_while(|it| **it != value).count() as u8
+}
+
 pub(super) fn one_of<T: Copy>(
     r: &mut Reader,
     what: &'static str,
     all: &[T],
 ) -> Result<T, DecodeError> {
     let number = r.u8(what)?;
-    let unknown = DecodeError::Unknown { what, offset: 0, value: number.into() };
-    all.get(usize::from(number)).copied().ok_or(unknown)
+    all.get(usize::from(number)).copied().ok_or(unknown(what, number.into()))
 }
 
 pub(super) fn string(r: &mut Reader, what: &'static str) -> Result<String, DecodeError> {

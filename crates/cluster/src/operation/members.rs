@@ -27,18 +27,15 @@ impl Pass<'_> {
     ) -> Planned<TxnOp> {
         let catalog = self.catalog;
         let mut shards = operation::shards(catalog, &self.operation.goal);
-        let missing = |text| Err(Failure::new(Code::NotFound, text).into());
-        match (goal, only) {
-            (MemberGoal::Remove, _) if catalog.node(node).is_none() => {
-                let why = "it was removed or never joined";
-                return missing(format!("node {node} is not in the cluster: {why}"));
-            }
-            (MemberGoal::Remove, _) => {}
-            (_, Some(id)) if shards.is_empty() => {
-                return missing(format!("shard {id} does not exist"));
-            }
-            (MemberGoal::Add(_), _) => check_not_draining(catalog, node)?,
-            _ => {}
+        if goal == MemberGoal::Remove && catalog.node(node).is_none() {
+            let text = format!("node {node} is not in the cluster: it was removed or never joined");
+            return Err(Failure::new(Code::NotFound, text).into());
+        }
+        if let MemberGoal::Add(_) = goal {
+            check_not_draining(catalog, node)?;
+        }
+        if let Some(id) = only.filter(|_| goal != MemberGoal::Remove) {
+            catalog.require_shard(id)?;
         }
         // The balancer must leave the node alone while all its shards change.
         let mode = catalog.balance().node(node).mode;

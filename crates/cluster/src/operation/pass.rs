@@ -160,8 +160,9 @@ impl Pass<'_> {
 
     /// Ends the operation together with its last change.
     pub(super) fn finish(&mut self, last: Option<TxnOp>) -> TxnOp {
-        let txn = plan::operation::end(self.catalog, &mut self.operation, Ok(()));
-        plan::operation::join(txn, last)
+        let mut txn = plan::operation::end(self.catalog, &mut self.operation, Ok(()));
+        plan::txn::join(&mut txn, last.unwrap_or_default());
+        txn
     }
 }
 

@@ -46,16 +46,16 @@ impl Pass<'_> {
         if self.operation.stage > Stage::Unchanged {
             return Ok(self.finish(None));
         }
-        let Some(split) = self.unless_busy(plan::split(catalog, keyspace, key))? else {
+        let Some(mut split) = self.unless_busy(plan::split(catalog, keyspace, key))? else {
             return Ok(self.finish(None));
         };
         sides.iter().take(1).try_for_each(|whole| self.check_members(whole, "split"))?;
-        let mark = match self.memory.is_mergeable {
-            true => balance::mark_mergeable(catalog, split.child.shard)?,
-            false => None,
-        };
+        if self.memory.is_mergeable {
+            let mark = balance::mark_mergeable(catalog, split.child.shard)?;
+            plan::txn::join(&mut split.txn, mark.unwrap_or_default());
+        }
         (self.operation.shard, self.operation.stage) = (split.parent.shard, Stage::Changed);
-        Ok(operation::join(split.txn, mark))
+        Ok(split.txn)
     }
 
     pub(super) fn merge(&mut self, keyspace: &str, key: &Bytes) -> Planned<TxnOp> {

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_raft::Role;
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep,
-};
+use atoll_state_machine::TxnOp;
 
-use super::{SHARDS_MAX, members, unchanged};
+use super::txn::compare;
+use super::{SHARDS_MAX, members, set, unchanged};
 use crate::catalog::balance::{
     BalanceSettings, KeyspacePolicy, Kind, Move, NodePolicy, Pin, ShardPolicy, Table,
 };
@@ -79,8 +78,7 @@ pub fn update_keyspace(
     name: &str,
     change: impl FnOnce(&mut KeyspacePolicy),
 ) -> Planned {
-    let missing = || Failure::new(Code::NotFound, format!("keyspace {name} does not exist"));
-    let keyspace = &catalog.keyspace(name).ok_or_else(missing)?.record;
+    let keyspace = &catalog.require_keyspace(name)?.record;
     if !super::can_split(name, keyspace.protocol) {
         let text = format!("keyspace {name} keeps its shards");
         return Err(Failure::new(Code::PreconditionFailed, text));
@@ -153,7 +151,7 @@ pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
         // The target's policy is compared either way: a drain and this step exclude each other.
         let nodes = &catalog.balance().nodes;
         if catalog.descriptors().any(|d| !d.dropped && d.role_of(to).is_some()) {
-            txn.compares.push(compare(nodes, to.0));
+            txn.compares.push(compare(nodes.key(to.0), nodes.revision(to.0)));
         } else {
             let policy = NodePolicy { is_auto_filled: true, ..catalog.balance().node(to) };
             set(&mut txn, nodes, to.0, Some(&policy));
@@ -195,12 +193,6 @@ pub(crate) fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
     (!txn.then.is_empty()).then_some(txn)
 }
 
-/// The step that lets a new keyspace split automatically.
-pub(super) fn enable_auto_split(keyspace: KeyspaceId) -> TxnStep {
-    let policy = KeyspacePolicy { auto_split: true, target_shards: 0 };
-    put(&Table::default(), keyspace.0.into(), &policy)
-}
-
 fn update<T: Kind + Default>(
     catalog: &Catalog,
     table: &Table<T>,
@@ -217,20 +209,4 @@ fn update<T: Kind + Default>(
     let mut txn = TxnOp::default();
     set(&mut txn, table, id, Some(&new));
     Ok(Some(txn))
-}
-
-/// Adds a compare-and-set of one record; `None` deletes it.
-pub(super) fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Option<&T>) {
-    txn.compares.push(compare(table, id));
-    let delete = DeleteOp { key: table.key(id), end: KeyEnd::Single, prev_kv: false };
-    txn.then.push(value.map_or(TxnStep::Delete(delete), |value| put(table, id, value)));
-}
-
-fn put<T: Kind>(table: &Table<T>, id: u64, value: &T) -> TxnStep {
-    TxnStep::Put(PutOp { key: table.key(id), value: table.encode(id, value), ..PutOp::default() })
-}
-
-fn compare<T: Kind>(table: &Table<T>, id: u64) -> Compare {
-    let target = table.revision(id).map_or(CompareTarget::Version(0), CompareTarget::Mod);
-    Compare { key: table.key(id), end: KeyEnd::Single, target, relation: Relation::Equal }
 }

@@ -66,7 +66,7 @@ pub fn bootstrap_with_founding(
         })),
         put(&keyspace("system", &system)),
         put(&keyspace("default", &default)),
-        super::balance::enable_auto_split(KeyspaceId::DEFAULT),
+        super::keyspace::enable_auto_split(KeyspaceId::DEFAULT),
         put(&Record::Shard(ShardRecord { descriptor: system, unknown: Bytes::new() })),
         put(&Record::Shard(ShardRecord { descriptor: default, unknown: Bytes::new() })),
     ];

@@ -4,9 +4,9 @@ use atoll_base::{Code, Failure, NodeId, ShardId, injected_bug};
 use atoll_raft::{InSyncRecord, Role};
 use atoll_state_machine::{TxnOp, TxnStep};
 
-use super::{CreatePlan, KeyspaceSpec, delete, put, unchanged};
+use super::{CreatePlan, KeyspaceSpec, delete, put, write};
 use crate::catalog::{Catalog, Record, RecordKey};
-use crate::descriptor::{Descriptor, Protocol};
+use crate::descriptor::{Descriptor, Protocol, voters};
 
 /// Plans a primary-backup keyspace whose shards serve only with `min_in_sync` replicas in sync.
 ///
@@ -139,13 +139,10 @@ pub(super) fn check_members(catalog: &Catalog, target: &Descriptor) -> Result<()
 }
 
 fn replace(shard: ShardId, record: InSyncRecord) -> TxnOp {
-    let mut compares = vec![unchanged(&RecordKey::InSync(shard), Some(record.revision))];
+    let revision = Some(record.revision);
+    let mut txn = write(&Record::InSync(shard, record), revision);
     if injected_bug!(RecordNotCompared) {
-        compares.clear();
+        txn.compares.clear();
     }
-    TxnOp { compares, then: vec![put(&Record::InSync(shard, record))], otherwise: Vec::new() }
-}
-
-fn voters(shard: &Descriptor) -> impl Iterator<Item = NodeId> {
-    shard.members.iter().filter(|member| member.role == Role::Voter).map(|member| member.node)
+    txn
 }

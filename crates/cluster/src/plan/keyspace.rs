@@ -2,11 +2,13 @@
 
 use atoll_base::{ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, ShardId};
 use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_state_machine::{TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::spec::{KeyspaceSpec, validate_name};
-use super::{delete, not_bootstrapped, put, unchanged};
+use super::txn::{change, step};
+use super::{delete, join, not_bootstrapped, put, unchanged};
+use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, ReplicaMember};
 use crate::placement;
@@ -62,9 +64,16 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
     let shards = descriptors(&keyspace, next.record.shard, &starts, places);
     let mut txn = create_txn(next, &keyspace, &shards);
     if catalog.format() >= ClusterFormat::V2 {
-        txn.then.push(super::balance::enable_auto_split(keyspace.id));
+        txn.then.push(enable_auto_split(keyspace.id));
     }
     Ok(CreatePlan { txn, keyspace, shards })
+}
+
+/// The step that lets a new keyspace split automatically.
+pub(super) fn enable_auto_split(keyspace: KeyspaceId) -> TxnStep {
+    let (table, id) = (Table::default(), keyspace.0.into());
+    let policy = KeyspacePolicy { auto_split: true, target_shards: 0 };
+    step(table.key(id), Some(table.encode(id, &policy)))
 }
 
 fn descriptors(
@@ -123,9 +132,7 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
             format!("keyspace {name} cannot be dropped: the cluster itself uses it"),
         ));
     }
-    let keyspace = catalog
-        .keyspace(name)
-        .ok_or_else(|| Failure::new(Code::NotFound, format!("keyspace {name} does not exist")))?;
+    let keyspace = catalog.require_keyspace(name)?;
     let key = RecordKey::Keyspace(name.to_owned());
     let mut txn = TxnOp {
         compares: vec![unchanged(&key, Some(keyspace.revision))],
@@ -141,14 +148,9 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
 fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
     for shard in catalog.shards_in(keyspace, b"", None) {
         let at = catalog.shard(shard.shard).expect("a shard in order is a shard of the catalog");
-        let mut record = at.record.clone();
-        record.descriptor.epoch = record.descriptor.epoch.next();
-        record.descriptor.dropped = true;
         // With long split keys, the transaction would not fit into a message.
-        (record.descriptor.start, record.descriptor.end) = (Bytes::new(), None);
-        let record = Record::Shard(record);
-        txn.compares.push(unchanged(&record.key(), Some(at.revision)));
-        txn.then.push(put(&record));
+        let dropped = Descriptor { dropped: true, start: Bytes::new(), end: None, ..shard.clone() };
+        join(txn, change(at, dropped));
         txn.then.extend(super::in_sync::delete_record(catalog, shard.shard));
     }
 }
@@ -167,8 +169,7 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             let text = format!("keyspace {} can't be renamed or replaced", KEPT[0]);
             return Err(Failure::new(Code::PreconditionFailed, text));
         }
-        let missing = || Failure::new(Code::NotFound, format!("keyspace {from} does not exist"));
-        let renamed = catalog.keyspace(from).ok_or_else(missing)?;
+        let renamed = catalog.require_keyspace(from)?;
         let replaced = catalog.keyspace(to);
         let (old, new) = (RecordKey::Keyspace(from.clone()), RecordKey::Keyspace(to.clone()));
         txn.compares.push(unchanged(&old, Some(renamed.revision)));

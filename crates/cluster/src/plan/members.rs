@@ -10,10 +10,11 @@ use atoll_raft::Role;
 use atoll_raft::membership::VOTERS_MAX;
 use atoll_state_machine::TxnOp;
 
-use super::{delete, put, unchanged};
+use super::txn::change;
+use super::{delete, join, unchanged, write};
 use crate::catalog::balance::NodeMode;
 use crate::catalog::{At, Catalog, NodeRecord, Record, RecordKey, ShardRecord};
-use crate::descriptor::{Descriptor, Protocol, ReplicaMember};
+use crate::descriptor::{Descriptor, Protocol, ReplicaMember, votes};
 
 /// Plans to give `node` a replica: a learner, which becomes a voter by [`promote`], or a witness,
 /// which votes and holds no data. A node that has a replica already keeps its role.
@@ -202,9 +203,7 @@ pub fn put_node(catalog: &Catalog, record: &NodeRecord) -> Result<Option<TxnOp>,
             return Ok(None);
         }
     }
-    let record = Record::Node(new);
-    txn.compares.push(unchanged(&record.key(), known.map(|at| at.revision)));
-    txn.then.push(put(&record));
+    join(&mut txn, write(&Record::Node(new), known.map(|at| at.revision)));
     Ok(Some(txn))
 }
 
@@ -227,8 +226,7 @@ fn take_addresses(catalog: &Catalog, record: &NodeRecord) -> Result<TxnOp, Failu
         }
         let (client_address, http_address) = (String::new(), String::new());
         let cleared = Record::Node(NodeRecord { client_address, http_address, ..other.clone() });
-        txn.compares.push(unchanged(&cleared.key(), catalog.node_at(id).map(|at| at.revision)));
-        txn.then.push(put(&cleared));
+        join(&mut txn, write(&cleared, catalog.node_at(id).map(|at| at.revision)));
     }
     Ok(txn)
 }
@@ -249,9 +247,7 @@ fn check_format(catalog: &Catalog, node: &NodeRecord) -> Result<(), Failure> {
 }
 
 fn shard_of(catalog: &Catalog, shard: ShardId) -> Result<&At<ShardRecord>, Failure> {
-    let found = catalog.shard(shard).filter(|at| !at.record.descriptor.dropped);
-    let missing = || Failure::new(Code::NotFound, format!("shard {shard} does not exist"));
-    let at = found.ok_or_else(missing)?;
+    let at = catalog.require_shard(shard)?;
     super::shards::check_no_split(catalog, &at.record.descriptor)?;
     Ok(at)
 }
@@ -263,15 +259,8 @@ fn node_of(catalog: &Catalog, node: NodeId) -> Result<&At<NodeRecord>, Failure> 
     })
 }
 
-pub(crate) fn change(at: &At<ShardRecord>, mut descriptor: Descriptor) -> TxnOp {
-    descriptor.epoch = descriptor.epoch.next();
-    let record = Record::Shard(ShardRecord { descriptor, unknown: at.record.unknown.clone() });
-    let compares = vec![unchanged(&record.key(), Some(at.revision))];
-    TxnOp { compares, then: vec![put(&record)], otherwise: Vec::new() }
-}
-
 fn check_votes(descriptor: &Descriptor) -> Result<(), Failure> {
-    let votes = descriptor.members.iter().filter(|m| m.role.votes()).count();
+    let votes = votes(descriptor);
     if votes <= VOTERS_MAX {
         return check_witnesses(descriptor);
     }

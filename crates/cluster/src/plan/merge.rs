@@ -14,8 +14,8 @@ use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId, ShardId};
 use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 
-use super::members::change;
 use super::shards::{check_reshapable, quorum_waits_for};
+use super::txn::{change, join};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, MoveReason};
 use crate::descriptor::{Descriptor, Merge, ReplicaMember};
@@ -42,8 +42,7 @@ pub fn neighbors<'a>(
     keyspace: &str,
     key: &[u8],
 ) -> Result<Option<[&'a Descriptor; 2]>, Failure> {
-    let missing = || Failure::new(Code::NotFound, format!("keyspace {keyspace} does not exist"));
-    let id = catalog.keyspace(keyspace).ok_or_else(missing)?.record.id;
+    let id = catalog.require_keyspace(keyspace)?.record.id;
     let Some(left) = catalog.shard_before(id, key) else {
         let text = "shards can't be merged at the empty key: the first one begins there";
         return Err(Failure::new(Code::InvalidArgument, text));
@@ -117,7 +116,7 @@ pub fn unfinished(catalog: &Catalog) -> impl Iterator<Item = &Descriptor> {
 #[must_use]
 pub fn replicas(catalog: &Catalog, left: ShardId) -> Vec<(ShardId, NodeId)> {
     let right = closing(catalog, left).map(|[_, right]| right);
-    let shards = live(catalog, left).into_iter().chain(right);
+    let shards = catalog.live_shard(left).into_iter().chain(right);
     shards.flat_map(|shard| shard.members.iter().map(|m| (shard.shard, m.node))).collect()
 }
 
@@ -128,7 +127,7 @@ pub fn next(catalog: &Catalog, left: ShardId, statuses: &[ReplicaStatus]) -> Ste
         return commit(catalog, [left, right], statuses);
     }
     let is_absorbing = |left: &&Descriptor| matches!(left.merge, Some(Merge::Absorbing { .. }));
-    let Some(left) = live(catalog, left).filter(is_absorbing) else { return Step::Done };
+    let Some(left) = catalog.live_shard(left).filter(is_absorbing) else { return Step::Done };
     // Witnesses are a minority, so a majority includes a replica with data.
     let is_done = |s: &ReplicaStatus| s.shape_epoch >= left.epoch || s.state == "witness";
     match quorum_waits_for(catalog, left, statuses, is_done) {
@@ -164,14 +163,10 @@ fn commit(catalog: &Catalog, [left, right]: [&Descriptor; 2], statuses: &[Replic
     Step::Change(txn)
 }
 
-fn live(catalog: &Catalog, shard: ShardId) -> Option<&Descriptor> {
-    catalog.shard(shard).map(|at| &at.record.descriptor).filter(|shard| !shard.dropped)
-}
-
 fn closing(catalog: &Catalog, left: ShardId) -> Option<[&Descriptor; 2]> {
-    let left = live(catalog, left)?;
+    let left = catalog.live_shard(left)?;
     let Some(Merge::Waiting { right }) = left.merge else { return None };
-    let right = live(catalog, right)?;
+    let right = catalog.live_shard(right)?;
     (right.merge == Some(Merge::Closing { left: left.shard })).then_some([left, right])
 }
 
@@ -183,9 +178,7 @@ fn with(shard: &Descriptor, merge: Option<Merge>) -> Descriptor {
 fn write<const N: usize>(catalog: &Catalog, shards: [Descriptor; N]) -> TxnOp {
     let mut txn = TxnOp::default();
     for shard in shards {
-        let one = change(catalog.shard(shard.shard).expect("it is from this catalog"), shard);
-        txn.compares.extend(one.compares);
-        txn.then.extend(one.then);
+        join(&mut txn, change(catalog.shard(shard.shard).expect("it is from this catalog"), shard));
     }
     txn
 }

@@ -16,39 +16,18 @@ mod shards;
 mod spec;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod txn;
 mod upgrade;
 
-use atoll_base::{Code, Failure, Happened, Revision};
-use atoll_state_machine::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnStep};
+use atoll_base::{Code, Failure, Happened};
 
 pub use bootstrap::{BootstrapNode, bootstrap, bootstrap_with_founding};
 pub use change::Change;
 pub use keyspace::{CreatePlan, create_keyspace, drop_keyspace, rename_keyspaces};
-pub use shards::{
-    SHARDS_OF_CLUSTER_MAX, SplitPlan, can_split, finish_split, split, split_waits_for,
-};
-pub use spec::{KeyspaceSpec, NAME_BYTES_MAX, SHARDS_MAX, validate_name};
+pub use shards::{SHARDS_OF_CLUSTER_MAX, SplitPlan, finish_split, split, split_waits_for};
+pub use spec::{KeyspaceSpec, NAME_BYTES_MAX, SHARDS_MAX, can_split, validate_name};
+use txn::{delete, join, put, set, unchanged, write};
 pub use upgrade::{add_founding, upgrade};
-
-use crate::catalog::{Record, RecordKey};
-
-/// Holds while the record is as it was at `revision`; with `None`, while there is no such record.
-fn unchanged(key: &RecordKey, revision: Option<Revision>) -> Compare {
-    let target = match revision {
-        Some(revision) => CompareTarget::Mod(revision),
-        None => CompareTarget::Version(0),
-    };
-    Compare { key: key.to_bytes(), end: KeyEnd::Single, target, relation: Relation::Equal }
-}
-
-fn put(record: &Record) -> TxnStep {
-    let (key, value) = (record.key().to_bytes(), record.encode());
-    TxnStep::Put(PutOp { key, value, ..PutOp::default() })
-}
-
-fn delete(key: &RecordKey) -> TxnStep {
-    TxnStep::Delete(DeleteOp { key: key.to_bytes(), end: KeyEnd::Single, prev_kv: false })
-}
 
 pub(crate) fn not_bootstrapped() -> Failure {
     Failure::new(

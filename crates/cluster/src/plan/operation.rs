@@ -6,8 +6,8 @@ use atoll_base::{ClusterFormat, Code, Failure, ShardId};
 use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 
-use super::balance::{set, update_node, with_pin};
-use super::{members, merge};
+use super::balance::{update_node, with_pin};
+use super::{join, members, merge, set};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Operation, Stage};
@@ -185,7 +185,7 @@ pub(crate) fn end(catalog: &Catalog, it: &mut Operation, outcome: Result<(), Fai
             }
             policy.is_auto_filled &= !is_done;
         });
-        txn = join(txn, release.ok().flatten());
+        join(&mut txn, release.ok().flatten().unwrap_or_default());
     }
     txn
 }
@@ -195,14 +195,6 @@ pub(crate) fn with_record(catalog: &Catalog, operation: &Operation, mut txn: Txn
     if operation.id != 0 {
         set(&mut txn, &catalog.balance().operations, operation.id, Some(operation));
     }
-    txn
-}
-
-/// One transaction from two that write different records.
-pub(crate) fn join(mut txn: TxnOp, other: Option<TxnOp>) -> TxnOp {
-    let other = other.unwrap_or_default();
-    txn.compares.extend(other.compares);
-    txn.then.extend(other.then);
     txn
 }
 

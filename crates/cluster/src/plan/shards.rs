@@ -8,8 +8,8 @@ use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
 use atoll_state_machine::{CHILD_START, TxnOp};
 use bytes::Bytes;
 
-use super::members::change;
-use super::spec::SPLIT_KEY_BYTES_MAX;
+use super::spec::{SPLIT_KEY_BYTES_MAX, can_split};
+use super::txn::change;
 use super::{not_bootstrapped, put, unchanged};
 use crate::catalog::{Catalog, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol};
@@ -17,16 +17,6 @@ use crate::request::ReplicaStatus;
 
 /// The maximum number of shards in a cluster; dropped and merged ones don't count.
 pub const SHARDS_OF_CLUSTER_MAX: usize = 10_000;
-
-/// Keyspaces that never split: the catalog and etcd's API need a single revision counter. Internal
-/// keyspaces, whose names begin with `atoll.`, don't split either.
-const KEPT_WHOLE: [&str; 2] = ["system", "etcd"];
-
-/// Whether the shards of such a keyspace can split and merge.
-#[must_use]
-pub fn can_split(keyspace: &str, protocol: Protocol) -> bool {
-    !protocol.is_hashed() && !KEPT_WHOLE.contains(&keyspace) && !keyspace.starts_with("atoll.")
-}
 
 /// How to split a shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,9 +35,7 @@ pub struct SplitPlan {
 /// `NotFound` for an unknown keyspace, `InvalidArgument` for an empty or oversized key,
 /// `PreconditionFailed` with the cause, `Overloaded` (retry) during a split, merge or move.
 pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<SplitPlan>, Failure> {
-    let known = catalog.keyspace(keyspace).ok_or_else(|| {
-        Failure::new(Code::NotFound, format!("keyspace {keyspace} does not exist"))
-    })?;
+    let known = catalog.require_keyspace(keyspace)?;
     check_key(key)?;
     let Some(whole) = catalog.shard_of(known.record.id, key) else {
         let text = format!("no shard of keyspace {keyspace} holds the key at this moment");
@@ -83,9 +71,8 @@ pub fn split(catalog: &Catalog, keyspace: &str, key: &Bytes) -> Result<Option<Sp
 /// # Errors
 /// `NotFound` for an unknown child.
 pub fn finish_split(catalog: &Catalog, child: ShardId) -> Result<Option<TxnOp>, Failure> {
-    let found = catalog.shard(child).map(|at| &at.record.descriptor).filter(|d| !d.dropped);
-    let missing = || Failure::new(Code::NotFound, format!("shard {child} does not exist"));
-    let parent = found.ok_or_else(missing)?.parent.and_then(|parent| catalog.shard(parent));
+    let parent = catalog.require_shard(child)?.record.descriptor.parent;
+    let parent = parent.and_then(|parent| catalog.shard(parent));
     let unfinished = parent.filter(|at| at.record.descriptor.child == Some(child));
     Ok(unfinished.map(|at| change(at, Descriptor { child: None, ..at.record.descriptor.clone() })))
 }
@@ -158,7 +145,7 @@ pub(super) fn check_reshapable(
     shard: &Descriptor,
 ) -> Result<(), Failure> {
     let refuse = |text: String| Err(Failure::new(Code::PreconditionFailed, text));
-    if KEPT_WHOLE.contains(&name) || name.starts_with("atoll.") {
+    if !can_split(name, Protocol::Raft) {
         return refuse(format!("keyspace {name} keeps its shards"));
     }
     if shard.protocol == Protocol::Leaderless {

@@ -205,3 +205,13 @@ pub fn validate_name(name: &str) -> Result<(), Failure> {
     }
     Ok(())
 }
+
+/// Keyspaces that never split: the catalog and etcd's API need a single revision counter. Internal
+/// keyspaces, whose names begin with `atoll.`, don't split either.
+const KEPT_WHOLE: [&str; 2] = ["system", "etcd"];
+
+/// Whether the shards of such a keyspace can split and merge.
+#[must_use]
+pub fn can_split(keyspace: &str, protocol: Protocol) -> bool {
+    !protocol.is_hashed() && !KEPT_WHOLE.contains(&keyspace) && !keyspace.starts_with("atoll.")
+}

@@ -1,14 +1,14 @@
 use std::collections::BTreeMap;
 
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Rng, ShardId,
+    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, Rng, ShardId,
 };
 use atoll_raft::Role;
-use atoll_state_machine::{CompareTarget, TxnOp};
+use atoll_state_machine::{Compare, CompareTarget, Relation, TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::*;
-use crate::catalog::{Catalog, NodeRecord};
+use crate::catalog::{Catalog, NodeRecord, Record};
 use crate::placement;
 
 /// Carries a plan out as shard 1 would: compares against mod revisions, then applies in one

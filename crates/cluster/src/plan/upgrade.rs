@@ -4,10 +4,8 @@ use atoll_base::{ClusterFormat, Code, Failure, Incarnation};
 use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use bytes::Bytes;
 
-use super::{not_bootstrapped, put, unchanged};
-use crate::catalog::{
-    Catalog, ClusterRecord, Founding, NODE_PREFIX, NodeRecord, Record, RecordKey,
-};
+use super::{not_bootstrapped, write};
+use crate::catalog::{Catalog, ClusterRecord, Founding, NODE_PREFIX, NodeRecord, Record};
 
 /// Plans to raise the cluster to the format `wanted`; `None` when it has it already. No node record
 /// may change meanwhile: a node that joins with an older build and this step exclude each other.
@@ -30,22 +28,18 @@ pub fn upgrade(catalog: &Catalog, wanted: ClusterFormat) -> Result<Option<TxnOp>
         target: CompareTarget::Mod(catalog.revision().next()),
         relation: Relation::Less,
     };
-    Ok(Some(TxnOp {
-        compares: vec![unchanged(&RecordKey::Cluster, Some(cluster.revision)), no_newer_node],
-        then: vec![put(&Record::Cluster(record))],
-        otherwise: Vec::new(),
-    }))
+    let mut txn = write(&Record::Cluster(record), Some(cluster.revision));
+    txn.compares.push(no_newer_node);
+    Ok(Some(txn))
 }
 
 /// Plans to give an upgraded cluster its founding id; `None` if it has one, or an older format.
 #[must_use]
 pub fn add_founding(catalog: &Catalog, founding: Founding) -> Option<TxnOp> {
     let cluster = catalog.cluster_at()?;
-    (catalog.format() >= ClusterFormat::V3 && !catalog.founding()?.is_id()).then(|| TxnOp {
-        compares: vec![unchanged(&RecordKey::Cluster, Some(cluster.revision))],
-        then: vec![put(&Record::Cluster(cluster.record.clone().with_founding(founding)))],
-        otherwise: Vec::new(),
-    })
+    let record = Record::Cluster(cluster.record.clone().with_founding(founding));
+    (catalog.format() >= ClusterFormat::V3 && !catalog.founding()?.is_id())
+        .then(|| write(&record, Some(cluster.revision)))
 }
 
 fn too_old(node: &NodeRecord, wanted: ClusterFormat) -> Failure {

@@ -1,0 +1,61 @@
+//! The compare-and-set transactions that plans are made of.
+
+use atoll_base::Revision;
+use atoll_state_machine::{
+    Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep,
+};
+use bytes::Bytes;
+
+use crate::catalog::balance::{Kind, Table};
+use crate::catalog::{At, Record, RecordKey, ShardRecord};
+use crate::descriptor::Descriptor;
+
+/// Writes a record if it is as it was at `revision`; with `None`, if there is none.
+pub(super) fn write(record: &Record, revision: Option<Revision>) -> TxnOp {
+    let compares = vec![unchanged(&record.key(), revision)];
+    TxnOp { compares, then: vec![put(record)], otherwise: Vec::new() }
+}
+
+/// Writes a descriptor at its next epoch.
+pub(crate) fn change(at: &At<ShardRecord>, mut descriptor: Descriptor) -> TxnOp {
+    descriptor.epoch = descriptor.epoch.next();
+    let record = ShardRecord { descriptor, unknown: at.record.unknown.clone() };
+    write(&Record::Shard(record), Some(at.revision))
+}
+
+/// Adds a compare-and-set of one of the balancer's records; `None` deletes it.
+pub(super) fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Option<&T>) {
+    txn.compares.push(compare(table.key(id), table.revision(id)));
+    txn.then.push(step(table.key(id), value.map(|value| table.encode(id, value))));
+}
+
+/// Adds a transaction that writes other records.
+pub(crate) fn join(txn: &mut TxnOp, other: TxnOp) {
+    txn.compares.extend(other.compares);
+    txn.then.extend(other.then);
+}
+
+/// Holds while the record is as it was at `revision`; with `None`, while there is no such record.
+pub(super) fn unchanged(key: &RecordKey, revision: Option<Revision>) -> Compare {
+    compare(key.to_bytes(), revision)
+}
+
+pub(super) fn put(record: &Record) -> TxnStep {
+    step(record.key().to_bytes(), Some(record.encode()))
+}
+
+pub(super) fn delete(key: &RecordKey) -> TxnStep {
+    step(key.to_bytes(), None)
+}
+
+pub(super) fn compare(key: Bytes, revision: Option<Revision>) -> Compare {
+    let target = revision.map_or(CompareTarget::Version(0), CompareTarget::Mod);
+    Compare { key, end: KeyEnd::Single, target, relation: Relation::Equal }
+}
+
+pub(super) fn step(key: Bytes, value: Option<Bytes>) -> TxnStep {
+    match value {
+        Some(value) => TxnStep::Put(PutOp { key, value, ..PutOp::default() }),
+        None => TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false }),
+    }
+}
