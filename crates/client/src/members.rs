@@ -125,7 +125,7 @@ impl<'a> MemberChange<'a> {
     }
 
     /// Sets how long to wait per shard; ten minutes by default. The change continues
-    /// afterwards.
+    /// afterwards; before cluster format 3, only its current step does.
     #[must_use]
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;

@@ -20,8 +20,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of a request to one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How much longer than its own limit a caller waits for a step that nothing blocks.
-const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a caller waits at least for a step that nothing seems to block.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const REQUESTS_IN_FLIGHT: usize = 64;
 
 /// Takes progress reports.
@@ -133,7 +133,6 @@ impl Client {
                 Ok(Submission::Record(id, txn)) => {
                     it.id = if self.commit_catalog_txn(txn, deadline).await? { id } else { 0 };
                 }
-                Ok(Submission::Replace(txn)) => drop(self.commit_catalog_txn(txn, deadline).await?),
                 Err(full)
                     if full.code == Code::Overloaded && Instant::now() + PAUSE_MAX < deadline =>
                 {
@@ -163,7 +162,7 @@ impl Client {
         tell: Tell<'_>,
     ) -> Result<(), Failure> {
         let (started, mut told) = (Instant::now(), planner.operation().reports);
-        let mut map = self.inner().map.load_full();
+        let (mut map, mut stalled) = (self.inner().map.load_full(), None);
         loop {
             let now = Time::ZERO.after(started.elapsed());
             let step = planner.next(now, &map.catalog);
@@ -172,6 +171,7 @@ impl Client {
             let skipped = it.progress.len().saturating_sub(new as usize);
             it.progress[skipped..].iter().for_each(|(shard, text)| tell(*shard, text.clone()));
             let (mut pause, mut is_stale) = ((waited / 8).clamp(PAUSE_MIN, PAUSE_MAX), false);
+            stalled.take_if(|_| waited < PAUSE_MAX || matches!(step, Step::Wait { .. }));
             match (step, runner) {
                 (Step::End(result), _) => return result,
                 (_, Runner::Cluster) if waited < PAUSE_MAX => pause = PAUSE_MAX - waited,
@@ -189,7 +189,8 @@ impl Client {
                     pause = if is_stale { pause } else { Duration::ZERO };
                     planner.on_commit(result);
                 }
-                (Step::Commit(_), _) if waited < wait.saturating_add(STALL_TIMEOUT) => {}
+                (Step::Commit(_), _)
+                    if now.since(*stalled.get_or_insert(now)) < STALL_TIMEOUT || waited < wait => {}
                 (Step::Commit(_), _) => {
                     let text = format!("operation {} waits for the leader of the catalog", it.id);
                     return Err(Failure::new(Code::DeadlineExceeded, text));
@@ -208,12 +209,17 @@ impl Client {
     async fn answer(&self, planner: &mut OperationPlanner, requests: Vec<Request>, runner: Runner) {
         for chunk in requests.chunks(REQUESTS_IN_FLIGHT) {
             let mut tasks = JoinSet::new();
-            for &request @ (shard, node, query) in chunk {
+            for &request in chunk {
                 // Only the runner deletes replicas.
-                let is_skipped = runner == Runner::Cluster && matches!(query, Query::Retire(..));
-                let sent = (shard, node, if is_skipped { Query::Status } else { query });
+                if runner == Runner::Cluster && matches!(request, (.., Query::Retire(..))) {
+                    planner.on_response(
+                        request,
+                        Err(Failure::new(Code::StaleEpoch, "not confirmed yet")),
+                    );
+                    continue;
+                }
                 let client = self.clone();
-                tasks.spawn(async move { (request, client.send_query(sent).await) });
+                tasks.spawn(async move { (request, client.send_query(request).await) });
             }
             for (request, response) in tasks.join_all().await {
                 planner.on_response(request, response);

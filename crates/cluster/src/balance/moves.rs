@@ -32,11 +32,6 @@ impl Round<'_> {
         for (id, open) in catalog.balance().moves() {
             self.taken.insert(id);
             let Some(shard) = catalog.live_shard(id) else { continue };
-            if open.reason == MoveReason::Merge {
-                // Rebalancing must not move the neighbour that this shard follows.
-                self.taken
-                    .extend(catalog.shard_before(shard.keyspace, &shard.start).map(|d| d.shard));
-            }
             match open.to.filter(|to| self.has_failed(shard, open, *to)) {
                 Some(to) => self.roll_back(shard, open, to),
                 None if self.view.is_settled(shard) => self.advance(shard, open),

@@ -175,14 +175,13 @@ impl Round<'_> {
         if !self.can_resize(left) || !self.can_resize(right) {
             return false;
         }
-        let Some((it, role)) = plan::merge::next_move(left, right) else {
+        // The merge itself moves witnesses and learners.
+        let Some((it, Role::Voter)) = plan::merge::next_move(left, right) else {
             self.actions.push(Action::Merge { left: left.shard, right: right.clone() });
             return true;
         };
         let is_pinned = self.view.catalog.balance().shard(right.shard).pin != Pin::None;
-        let accepts = |to| {
-            (role == Role::Witness || self.view.is_automatic(to)) && self.view.can_hold(right, to)
-        };
+        let accepts = |to| self.view.is_automatic(to) && self.view.can_hold(right, to);
         if it.from.is_some() && it.to.is_some_and(accepts) && !is_pinned {
             self.start_move(right, it);
         }

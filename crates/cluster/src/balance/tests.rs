@@ -33,6 +33,8 @@ struct Model {
     replicas: BTreeMap<(NodeId, ShardId), bool>,
     /// What every leader is waiting for.
     waiting_for: String,
+    /// Leaderless replicas refuse their deletion.
+    is_handing_over: bool,
     /// The keys of `default`, each with 1 KiB.
     keys: Vec<Bytes>,
     /// Requests per second to its first shard.
@@ -174,6 +176,7 @@ impl Model {
                     carry_out(&mut self.catalog, txn, &mut self.present);
                 }
             }
+            Action::Retire { .. } if self.is_handing_over => {}
             Action::Retire { shard, node, .. } => drop(self.replicas.remove(&(*node, *shard))),
             Action::Split { shard, at } => {
                 let mut keys = self.keys.iter().filter(|key| shard.contains(key));

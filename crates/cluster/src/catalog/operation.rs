@@ -53,7 +53,7 @@ pub struct Operation {
     pub id: u64,
     /// What it achieves.
     pub goal: Goal,
-    /// How long it waits for a step to become possible. A step that has begun has no limit.
+    /// How long a split or merge waits to begin, and a removal for a node that is down.
     pub wait: Duration,
     /// The shard in progress. Lower ids are done.
     pub(crate) shard: ShardId,

@@ -7,7 +7,7 @@ use atoll_base::{ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId
 use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 
-use super::pass::{Pass, Planned, Query, Stop, check_not_draining, wait};
+use super::pass::{CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait};
 use crate::balance::{Reports, replacement};
 use crate::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Stage};
@@ -91,6 +91,14 @@ impl Pass<'_> {
         goal: MemberGoal,
     ) -> Planned<Option<TxnOp>> {
         let (catalog, id, role) = (self.catalog, shard.shard, shard.role_of(node));
+        if self.operation.stage == Stage::Added
+            && goal != MemberGoal::Remove
+            && catalog.balance().node(node).is_lost
+            && self.ask((id, Some(node), Query::Status))?.as_ref().is_err_and(is_unreachable)
+        {
+            let text = format!("node {node} was lost while it was added to shard {id}");
+            return Err(Failure::new(Code::PreconditionFailed, text).into());
+        }
         if catalog.balance().move_of(id).is_some() {
             let text = "waits for a replica to finish moving (atoll cluster moves)";
             return Err(wait(id, text.to_owned()));
@@ -187,12 +195,21 @@ impl Pass<'_> {
     fn retire(&mut self, shard: &Descriptor, node: NodeId, index: LogIndex) -> Planned<()> {
         let id = shard.shard;
         let response = self.ask((id, Some(node), Query::Retire(shard.epoch, index)))?;
-        let Err(Failure { code, happened, message, .. }) = response.clone() else { return Ok(()) };
-        let is_down =
-            code == Code::Unreachable || (code, happened) == (Code::DeadlineExceeded, Happened::No);
-        let has_waited = self.waited("retire") >= NODE_TIMEOUT.min(self.operation.wait / 2);
-        if !(has_waited || is_down && self.memory.is_down || code == Code::PreconditionFailed) {
-            let text = format!("waits for node {node} to delete its replica: {message}");
+        let Err(failure) = response.clone() else { return Ok(()) };
+        let (is_down, Failure { code, message, .. }) = (is_unreachable(&failure), failure);
+        let text = format!("waits for node {node} to delete its replica: {message}");
+        // It hands over writes that no other replica has.
+        if code == Code::Overloaded && shard.protocol == Protocol::Leaderless {
+            return Err(wait(id, text));
+        }
+        let limit = match is_down {
+            true if self.memory.is_down => Duration::ZERO,
+            true => self.operation.wait.clamp(CONNECT_TIMEOUT, NODE_TIMEOUT),
+            false => NODE_TIMEOUT,
+        };
+        if self.waited(if is_down { "down" } else { "retire" }) < limit
+            && code != Code::PreconditionFailed
+        {
             return Err(Stop::Retry(id, text));
         }
         self.memory.is_down = is_down;
@@ -233,4 +250,9 @@ impl Pass<'_> {
         let back = Move { from: Some(node), to, reason: MoveReason::Rollback };
         Ok((to.is_some() || !is_needed).then_some(back))
     }
+}
+
+fn is_unreachable(failure: &Failure) -> bool {
+    let was_never_sent = failure.happened == Happened::No;
+    failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
 }

@@ -8,11 +8,13 @@ use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, ShardId, Time}
 use atoll_state_machine::TxnOp;
 
 use crate::catalog::Catalog;
-use crate::catalog::operation::Operation;
+use crate::catalog::operation::{Goal, Operation};
 use crate::descriptor::Descriptor;
 use crate::plan;
 use crate::request::{Include, ReplicaStatus, RequestBody, ResponseBody};
 
+/// How long a member may be unreachable: the connection to a restarted node opens with a delay.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const LEASES_PER_PAGE: usize = 1000;
 
 /// A request to one node's replica of a shard, or else to the shard's leader.
@@ -150,10 +152,14 @@ impl Pass<'_> {
         Stop::Retry(shard, failure.message)
     }
 
-    /// Retries a plan that a split, merge or move has refused.
+    /// Retries a plan that a split, merge or move has refused. A recorded change of members does so
+    /// without a limit, because it may be half done.
     pub(super) fn unless_busy<T>(&mut self, planned: Result<T, Failure>) -> Planned<T> {
+        let Operation { id, shard, ref goal, .. } = self.operation;
+        let continues = id != 0 && matches!(goal, Goal::Members(..));
         planned.map_err(|failure| match failure.code {
-            Code::Overloaded => self.retry(self.operation.shard, failure),
+            Code::Overloaded if continues => wait(shard, format!("waits: {}", failure.message)),
+            Code::Overloaded => self.retry(shard, failure),
             _ => Stop::Fail(failure),
         })
     }

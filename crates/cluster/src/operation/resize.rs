@@ -7,7 +7,9 @@ use atoll_raft::Role;
 use atoll_state_machine::TxnOp;
 use bytes::Bytes;
 
-use super::pass::{Pass, Planned, Query, Stop, check_not_draining, replicas, wait};
+use super::pass::{
+    CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, replicas, wait,
+};
 use crate::catalog::balance::MoveReason;
 use crate::catalog::operation::{Goal, Operation, Stage};
 use crate::descriptor::{Descriptor, Merge};
@@ -17,8 +19,6 @@ use crate::request::ResponseBody;
 
 /// A merge is cancelled if the right shard is not closed on every member after this long.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member may be unreachable: the connection to a restarted node opens with a delay.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum lag of a member, in entries. More would stall the split.
 const LAG_MAX: u64 = 1000;
 /// A merge fails after this many moves: they are undone as fast as it makes them.

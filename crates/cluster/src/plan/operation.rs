@@ -9,7 +9,7 @@ use atoll_state_machine::TxnOp;
 use super::balance::{update_node, with_pin};
 use super::{join, members, merge, set};
 use crate::catalog::Catalog;
-use crate::catalog::balance::{NodeMode, Pin};
+use crate::catalog::balance::{MoveReason, NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Operation, Stage};
 use crate::descriptor::{Descriptor, Merge, Protocol};
 
@@ -23,13 +23,11 @@ pub const RECORDS_MAX: usize = 64;
 pub enum Submission {
     /// Nothing: this operation has the same goal.
     Running(Operation),
-    /// This transaction, which ends an operation that the goal contradicts. Then submit again.
-    Replace(TxnOp),
     /// This transaction, which records the operation with this id.
     Record(u64, TxnOp),
 }
 
-/// Plans to record a goal.
+/// Plans to record a goal. It replaces the operations that change the same node in the same shard.
 ///
 /// # Errors
 /// `Overloaded` (retry) at [`RUNNING_MAX`], `InvalidArgument` for an empty or oversized key;
@@ -43,26 +41,34 @@ pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submissi
     if let Some(same) = records.running().find(|it| it.goal == *goal) {
         return Ok(Submission::Running(same.clone()));
     }
-    let is_replaced = |old: &&Operation| match (&old.goal, goal) {
-        (Goal::Members(a, only, _), Goal::Members(b, shard, _)) => {
-            a == b && shard.is_none_or(|shard| shard == only.unwrap_or(old.shard))
+    // Concurrent submissions choose the same id, so only one of them commits.
+    let id = table.iter().last().map_or(1, |(id, _)| id.saturating_add(1));
+    let (mut new, mut txn) =
+        (Operation { id, ..Operation::new(goal.clone(), wait) }, TxnOp::default());
+    for old in records.running() {
+        let (&Goal::Members(a, only, _), &Goal::Members(b, shard, change)) = (&old.goal, goal)
+        else {
+            continue;
+        };
+        if a != b || shard.is_some_and(|shard| shard != only.unwrap_or(old.shard)) {
+            continue;
         }
-        _ => false,
-    };
-    if let Some(old) = records.running().find(is_replaced) {
-        let text = format!("operation {} was replaced by a later one: {goal}", old.id);
-        // The new operation continues from the members as they are.
-        let old = Operation { stage: old.stage.min(Stage::Changed), ..old.clone() };
-        return Ok(Submission::Replace(fail(catalog, old, text)));
+        let mut old = old.clone();
+        if shard.is_some() {
+            (new.shard, new.stage) = (old.shard, old.stage);
+        }
+        // A replica that is half added stays if the new operation continues with it.
+        if shard.is_some() || !matches!(change, MemberGoal::Add(_)) {
+            old.stage = Stage::Unchanged;
+        }
+        let text = format!("operation {} was replaced by operation {id}: {goal}", old.id);
+        join(&mut txn, fail(catalog, old, text));
     }
-    if records.running().count() >= RUNNING_MAX {
+    if txn.then.is_empty() && records.running().count() >= RUNNING_MAX {
         let text = format!("{RUNNING_MAX} operations are running: see atoll cluster operations");
         return Err(Failure::new(Code::Overloaded, text));
     }
-    // Concurrent submissions choose the same id, so only one of them commits.
-    let id = table.iter().last().map_or(1, |(id, _)| id.saturating_add(1));
-    let mut txn = TxnOp::default();
-    set(&mut txn, table, id, Some(&Operation { id, ..Operation::new(goal.clone(), wait) }));
+    set(&mut txn, table, id, Some(&new));
     let ended = records.operations().filter(|it| it.outcome.is_some());
     let first = ended.min_by_key(|it| table.revision(it.id));
     if let Some(first) = first.filter(|_| records.operations().count() >= RECORDS_MAX) {
@@ -142,12 +148,16 @@ pub fn shards<'a>(catalog: &'a Catalog, goal: &Goal) -> Vec<&'a Descriptor> {
     }
 }
 
-/// The shards that running operations work on. The balancer moves them only to keep data safe.
+/// The shards that the balancer moves only off draining and lost nodes: those that operations work
+/// on, and those to whose nodes a neighbour is moving for a merge.
 pub(crate) fn shards_in_use(catalog: &Catalog) -> impl Iterator<Item = ShardId> {
-    catalog.balance().running().flat_map(|it| match it.goal {
+    let used = catalog.balance().running().flat_map(|it| match it.goal {
         Goal::Members(_, only, _) => vec![only.unwrap_or(it.shard)],
         _ => shards(catalog, &it.goal).iter().map(|d| d.shard).collect(),
-    })
+    });
+    let moves = catalog.balance().moves().filter(|(_, it)| it.reason == MoveReason::Merge);
+    let right = moves.filter_map(|(id, _)| catalog.live_shard(id));
+    used.chain(right.filter_map(|d| Some(catalog.shard_before(d.keyspace, &d.start)?.shard)))
 }
 
 /// Plans the last step of an operation. A failed one takes back what it has begun in its current

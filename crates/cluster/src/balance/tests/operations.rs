@@ -60,6 +60,9 @@ impl Model {
             }
             Query::Report => ResponseBody::Report(LaneReport { node, ..Default::default() }),
             Query::Leases(_) => ResponseBody::Leases(Vec::new()),
+            Query::Retire(..) if d.protocol.is_hashed() && self.is_handing_over => {
+                return Err(Failure::new(Code::Overloaded, "handing over"));
+            }
             Query::Retire(..) => {
                 self.replicas.remove(&(node, shard));
                 ResponseBody::Retired
@@ -69,11 +72,15 @@ impl Model {
     }
 
     fn submit(&mut self, goal: &Goal) -> u64 {
-        match operation::submit(&self.catalog, goal, WAIT).unwrap() {
-            Submission::Running(it) => return it.id,
-            Submission::Replace(txn) | Submission::Record(_, txn) => self.apply(|_| Ok(Some(txn))),
+        // A change of members must not depend on the patience of its caller.
+        let wait = if let Goal::Members(..) = goal { Duration::ZERO } else { WAIT };
+        match operation::submit(&self.catalog, goal, wait).unwrap() {
+            Submission::Running(it) => it.id,
+            Submission::Record(id, txn) => {
+                self.apply(|_| Ok(Some(txn)));
+                id
+            }
         }
-        self.submit(goal)
     }
 
     /// Takes at most `steps` steps of the operation, and returns its outcome.
@@ -215,6 +222,35 @@ fn leaderless_voter_is_removed_after_the_last_change_unless_it_is_dead() {
     assert_eq!((model.operate(first, 1), model.members(id).len()), (None, 4));
     let second = model.submit(&members(5, Some(id), MemberGoal::Remove));
     assert_eq!([second, first].map(|it| model.operate(it, 3)), [Some(Ok(())), Some(Ok(()))]);
+}
+
+#[test]
+fn removal_waits_for_a_split_and_for_the_last_writes_of_the_node() {
+    let goal = members(3, None, MemberGoal::Remove);
+    let mut model = scene(&goal);
+    let split = plan::split(&model.catalog, "default", &"m".into()).unwrap().unwrap();
+    model.apply(|_| Ok(Some(split.txn)));
+    let id = model.submit(&goal);
+    assert_eq!(model.operate(id, 5), None);
+    model.apply(|c| plan::finish_split(c, split.child.shard));
+    model.is_handing_over = true;
+    assert_eq!(model.operate(id, 20), None);
+    model.is_handing_over = false;
+    assert_eq!(model.operate(id, 20), Some(Ok(())));
+}
+
+#[test]
+fn addition_of_a_lost_node_is_taken_back() {
+    for role in [Role::Voter, Role::Witness] {
+        let goal = members(5, None, MemberGoal::Add(role));
+        let mut model = scene(&goal);
+        model.apply(|c| balance::update_settings(c, |it| it.enabled = false));
+        model.down.insert(5);
+        let id = model.submit(&goal);
+        assert!(model.operate(id, 12).unwrap().unwrap_err().message.contains("was lost"));
+        assert!(model.shards().iter().all(|d| d.role_of(NodeId(5)).is_none()));
+        model.check_nothing_is_left(&goal, false);
+    }
 }
 
 #[test]
