@@ -68,12 +68,18 @@ async fn operations_of_killed_commands_end_by_themselves() {
         ("cluster remove 4", &[3, 3, 1, 1]),
     ];
     for (line, members) in commands {
+        let is_held = line == "cluster add 4";
+        if is_held {
+            cluster.kill_node(4);
+        }
         let id = kill(&cluster, &client, line).await;
-        if line == "cluster add 4" {
-            // The node that runs the operation goes as well.
+        if is_held {
+            // The node that runs the operation is killed in the middle as well.
+            reaches(&client, id, "running", "waits for node 4 to catch up").await;
             let runner = leader(&client, ShardId::SYSTEM).await;
             cluster.kill_node(runner);
             cluster.start_node(runner);
+            cluster.start_node(4);
         }
         reaches(&client, id, "done", "").await;
         check(&client, members).await;
