@@ -75,6 +75,10 @@ pub fn begin(catalog: &Catalog, keyspace: &str, key: &[u8]) -> Result<Option<Txn
 /// The next change that brings `right` to the nodes of `left`, and the role that it concerns.
 /// Witnesses stay a minority after each one.
 pub(crate) fn next_move(left: &Descriptor, right: &Descriptor) -> Option<(Move, Role)> {
+    // No move changes a role, so `begin` refuses these shards. A move could cost `right` a vote.
+    if right.members.iter().any(|m| left.role_of(m.node).is_some_and(|role| role != m.role)) {
+        return None;
+    }
     let find = |shard: &Descriptor, other: &Descriptor, role| {
         shard
             .members
