@@ -72,6 +72,10 @@ pub enum InjectedBug {
     AbortedUnasked,
     /// A commit with an unknown outcome is reported as aborted and safe to retry.
     UnknownCommitRetried,
+    /// A call reports the refusal of its last attempt, although an earlier one got no response.
+    EarlierAttemptForgotten,
+    /// Each attempt of a write takes a new command id.
+    RetriedWithNewId,
     /// A delayed duplicate of a prepare is applied again.
     PrepareRepeated,
     /// A prepared publish, ack or guard locks nothing.
@@ -195,6 +199,8 @@ impl InjectedBug {
         Self::TombstoneMissing,
         Self::AbortedUnasked,
         Self::UnknownCommitRetried,
+        Self::EarlierAttemptForgotten,
+        Self::RetriedWithNewId,
         Self::PrepareRepeated,
         Self::ResourcesNotLocked,
         Self::RangeNotCounted,

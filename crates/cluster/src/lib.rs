@@ -10,7 +10,7 @@
 //! - [`operation`]: commands that take several steps, such as adding a node.
 //! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
-//! - [`routing`], [`retry`]: how a caller finds a shard's leader and retries failed requests.
+//! - [`call`], [`routing`], [`retry`]: how a caller finds a shard's leader and retries a request.
 //! - [`txn`]: transactions over several shards; [`snapshot`]: several shards at one moment.
 //! - [`lease_walk`]: visits the copies of a lease after splits.
 //! - [`subjects`]: publish-subscribe: which subscriptions and peers get a message.
@@ -19,6 +19,7 @@ mod answer_form;
 pub mod auth;
 pub mod balance;
 pub mod cache;
+pub mod call;
 pub mod catalog;
 pub mod descriptor;
 pub mod job;

@@ -1,4 +1,5 @@
 //! The retry policy: whether, when and where to repeat a request. Time and randomness are inputs.
+//! Callers use it through [`Call`](crate::call::Call).
 //!
 //! A command with an idempotency key can always be retried; one without only if it had no effect.
 //! Backoff is exponential, with jitter over the upper half so that callers that failed together do
@@ -139,7 +140,7 @@ fn target(failure: &Failure) -> Target {
 }
 
 /// The failure to return: an earlier attempt may have taken effect even if the last one did not.
-fn settle(failure: Failure, attempts: Attempts) -> Failure {
+pub(crate) fn settle(failure: Failure, attempts: Attempts) -> Failure {
     match (failure.happened, attempts.uncertain) {
         (Happened::No, true) => failure.with_happened(Happened::Maybe),
         _ => failure,

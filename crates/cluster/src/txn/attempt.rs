@@ -26,6 +26,40 @@ pub enum Outcome {
     Failed(Failure),
 }
 
+impl Outcome {
+    /// The outcome of an attempt whose deciding command failed or was never sent.
+    #[must_use]
+    pub fn of_failure(failure: Failure) -> Self {
+        let is_passing = matches!(
+            failure.code,
+            Code::Conflict | Code::StaleEpoch | Code::SessionExpired | Code::ReplyForgotten
+        );
+        match failure.happened {
+            Happened::No if is_passing => Self::Repeat(failure),
+            Happened::Maybe if injected_bug!(UnknownCommitRetried) => Self::Repeat(failure),
+            _ => Self::Failed(failure),
+        }
+    }
+
+    /// Whether the transaction's id must be retired instead of acknowledged: its session has
+    /// expired, or the shard has to keep the reply for a later query.
+    #[must_use]
+    pub fn retires_id(&self) -> bool {
+        match self {
+            Self::Done { .. } => false,
+            Self::Repeat(failure) => failure.code == Code::SessionExpired,
+            Self::Failed(failure) => failure.happened == Happened::Maybe,
+        }
+    }
+
+    pub(super) fn is_applied(&self) -> bool {
+        match self {
+            Self::Done { succeeded, .. } => *succeeded,
+            Self::Repeat(failure) | Self::Failed(failure) => failure.happened == Happened::Yes,
+        }
+    }
+}
+
 enum Phase {
     Preparing,
     Committing,
@@ -119,7 +153,7 @@ impl Attempt {
         }
         if self.outcome.is_none() {
             // Without a commit there is no effect.
-            self.outcome = Some(refused(failure.with_happened(Happened::No)));
+            self.outcome = Some(Outcome::of_failure(failure.with_happened(Happened::No)));
         }
     }
 
@@ -153,7 +187,7 @@ impl Attempt {
             Err(failure) => failure,
         };
         let happened = failure.happened;
-        self.outcome = Some(refused(failure));
+        self.outcome = Some(Outcome::of_failure(failure));
         match happened {
             Happened::No => self.settle(Decision::Abort),
             // The lost reply may have reported failed conditions. Recovery gets the decision from
@@ -177,18 +211,6 @@ impl Attempt {
         let shard = self.parts[number].shard;
         let (succeeded, results) = (false, Vec::new());
         self.outcome = Some(Outcome::Done { shard, revision, succeeded, results });
-    }
-}
-
-fn refused(failure: Failure) -> Outcome {
-    let is_passing = matches!(
-        failure.code,
-        Code::Conflict | Code::StaleEpoch | Code::SessionExpired | Code::ReplyForgotten
-    );
-    match failure.happened {
-        Happened::No if is_passing => Outcome::Repeat(failure),
-        Happened::Maybe if injected_bug!(UnknownCommitRetried) => Outcome::Repeat(failure),
-        _ => Outcome::Failed(failure),
     }
 }
 

@@ -2,21 +2,23 @@
 //! protocol ([`Attempt`]) and recovery ([`Settlement`]). The participant's side is the module
 //! `intent` of `atoll_state_machine`.
 //!
-//! There is no IO here. The caller sends a batch of [`Message`]s concurrently and passes each reply
-//! back. The last reply yields the next batch, which is empty at the end.
+//! There is no IO here. [`Coordinator`] runs both protocols, and decides how each [`Message`] is
+//! retried and when the caller learns the outcome.
 
 mod attempt;
 mod branch;
+mod coordinator;
 mod merge;
 mod plan;
 mod range_read;
 mod settlement;
 
 use atoll_base::ShardId;
-use atoll_state_machine::{IntentOp, PartKey};
+use atoll_state_machine::{Decision, IntentOp, PartKey, TxnId};
 
 pub use attempt::{Attempt, Outcome};
 pub use branch::Branch;
+pub use coordinator::{Coordinator, Request, Step, is_lost_in_move, outcome_query, recorded_reply};
 pub use plan::{Division, Part, Plan};
 pub use range_read::RangeRead;
 pub use settlement::Settlement;
@@ -34,4 +36,15 @@ pub struct Message {
     /// The operation. A prepare needs its own command id, and a commit uses the transaction's. The
     /// others are idempotent and have none.
     pub op: IntentOp,
+}
+
+impl Message {
+    /// One message for each intent, with the decision.
+    fn resolve(txn: TxnId, decision: Decision, intents: Vec<PartKey>) -> Vec<Self> {
+        let message = |(number, to): (usize, PartKey)| {
+            let op = IntentOp::Resolve { txn, key: to.key.clone(), decision };
+            Self { number, to, shard: None, op }
+        };
+        intents.into_iter().enumerate().map(message).collect()
+    }
 }

@@ -84,11 +84,7 @@ impl Settlement {
             return self.forget();
         }
         (self.phase, self.open) = (Phase::Resolving(decision), intents.len());
-        let message = |(number, to): (usize, PartKey)| {
-            let op = IntentOp::Resolve { txn: self.txn, key: to.key.clone(), decision };
-            Message { number, to, shard: None, op }
-        };
-        intents.into_iter().enumerate().map(message).collect()
+        Message::resolve(self.txn, decision, intents)
     }
 
     fn forget(&mut self) -> Vec<Message> {

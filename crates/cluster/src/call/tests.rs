@@ -1,0 +1,108 @@
+//! The rules of each kind of call, with and without an earlier attempt of unknown outcome.
+
+use atoll_base::Happened::{Maybe, No};
+use atoll_base::NodeId;
+use atoll_state_machine::PutOp;
+
+use super::*;
+
+const SHARD: ShardId = ShardId(2);
+const LONG: Duration = Duration::from_secs(5);
+
+struct Case {
+    call: Call,
+    ids: CommandIds,
+    retries: Retries,
+    rng: Rng,
+}
+
+impl Case {
+    /// A call that was sent once.
+    fn new(kind: Kind) -> Self {
+        let (call, ids) = (Call::new(kind, None), CommandIds::default());
+        let retries = Retries::new(RetryPolicy::default(), Rng::new(1));
+        let mut case = Self { call, ids, retries, rng: Rng::new(2) };
+        case.send(SHARD).unwrap();
+        case
+    }
+
+    /// A call whose first response was lost.
+    fn lost(kind: Kind) -> Self {
+        let mut case = Self::new(kind);
+        assert_eq!(case.fail(Code::Indeterminate), None);
+        case
+    }
+
+    fn send(&mut self, shard: ShardId) -> Result<Option<CommandId>, Failure> {
+        let mut body = RequestBody::Command(Command::anonymous(Op::Put(PutOp::default())));
+        let take = |pool| self.ids.take(pool, None, || self.rng.next_u64());
+        self.call.on_route((shard, Protocol::Raft), &mut body, take)?;
+        let RequestBody::Command(command) = body else { unreachable!() };
+        Ok(command.id)
+    }
+
+    fn fail(&mut self, code: Code) -> Option<(Code, Happened)> {
+        let next = self.call.on_failure(Failure::new(code, "no"), LONG, &mut self.retries);
+        next.expired_id.into_iter().for_each(|id| self.ids.retire(id));
+        next.end.map(|failure| (failure.code, failure.happened))
+    }
+}
+
+#[test]
+fn lost_response_is_remembered_by_every_kind_of_write() {
+    use Kind::{Commit, Lock, Prepare, Recovery, Repeatable, Txn, Write};
+    for kind in [Repeatable, Write, Lock, Txn, Prepare(SHARD), Commit(SHARD), Recovery] {
+        for (mut case, happened) in [(Case::new(kind), No), (Case::lost(kind), Maybe)] {
+            for code in [Code::NotFound, Code::StaleEpoch, Code::Unreachable] {
+                let failure = case.call.on_no_route(Failure::new(code, "no"));
+                assert_eq!(failure.happened, happened, "{kind:?} {code:?}");
+                assert_ne!((failure.code, happened), (Code::StaleEpoch, Maybe));
+            }
+            assert_eq!(case.fail(Code::TooLarge), Some((Code::TooLarge, happened)), "{kind:?}");
+        }
+    }
+    let missing = Failure::new(Code::NotFound, "no");
+    assert_eq!(Case::lost(Kind::Read).call.on_no_route(missing).happened, No);
+    assert_eq!(Case::new(Kind::Once).fail(Code::Indeterminate), Some((Code::Indeterminate, Maybe)));
+}
+
+#[test]
+fn id_changes_only_if_the_old_one_had_no_effect() {
+    let expired = Some((Code::SessionExpired, Maybe));
+    let mut write = Case::new(Kind::Write);
+    let first = write.send(SHARD).unwrap().unwrap();
+    assert_eq!((write.fail(Code::NoLeader), write.send(ShardId(3))), (None, Ok(Some(first))));
+    assert_eq!(write.fail(Code::SessionExpired), None);
+    assert_ne!(write.send(SHARD).unwrap().unwrap().client, first.client);
+    assert_eq!(write.fail(Code::SessionExpired), expired);
+    assert_eq!(Case::lost(Kind::Write).fail(Code::SessionExpired), expired);
+    assert_eq!(Case::new(Kind::Repeatable).fail(Code::SessionExpired), expired);
+    assert_eq!(Case::lost(Kind::Txn).fail(Code::SessionExpired), expired);
+    assert_eq!(Case::new(Kind::Txn).fail(Code::SessionExpired), Some((Code::SessionExpired, No)));
+    assert_eq!(Case::lost(Kind::Lock).fail(Code::SessionExpired), None);
+}
+
+#[test]
+fn steps_of_a_transaction_stay_in_their_shard() {
+    for (kind, conflict) in [(Kind::Prepare(SHARD), Maybe), (Kind::Commit(SHARD), No)] {
+        assert_eq!(Case::new(kind).send(ShardId(3)), Err(moved()));
+        assert_eq!(Case::lost(kind).send(ShardId(3)), Err(moved().with_happened(Maybe)));
+        assert_eq!(Case::lost(kind).fail(Code::StaleEpoch), Some((Code::StaleEpoch, Maybe)));
+        assert_eq!(Case::lost(kind).fail(Code::Conflict), Some((Code::Conflict, conflict)));
+    }
+    assert_eq!(Case::new(Kind::Recovery).fail(Code::NotFound), None);
+}
+
+#[test]
+fn hint_is_followed_until_the_deadline() {
+    let Case { mut call, mut retries, .. } = Case::new(Kind::Lock);
+    let hint = || Failure::new(Code::NotLeader, "no").with_leader(Some(NodeId(3)));
+    assert_eq!(call.on_failure(hint(), LONG, &mut retries).target, Target::Node(NodeId(3)));
+    let at_deadline = |call: &mut Call, retries: &mut Retries| {
+        call.on_failure(hint(), Duration::ZERO, retries).end.unwrap().happened
+    };
+    assert_eq!(at_deadline(&mut call, &mut retries), No);
+    let late = Failure::new(Code::DeadlineExceeded, "no response");
+    assert_eq!(call.on_timeout(late, LONG, &mut retries), Next::AT_ONCE);
+    assert_eq!(at_deadline(&mut call, &mut retries), Maybe, "it may still be queued");
+}
