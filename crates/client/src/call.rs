@@ -1,36 +1,33 @@
-//! The request loop: locates the shard, sends the request and retries until the deadline.
+//! The request loop: locates the shard, sends the request, and waits or refreshes the shard map
+//! as the [`Call`] decides.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
+pub(crate) use atoll_cluster::call::unexpected;
+use atoll_cluster::call::{Call, Next, Retries};
 use atoll_cluster::leaderless::{only_leaderless, unsupported};
-use atoll_cluster::retry::{Attempts, Decision, Repeatable, RetryBudget, Target};
+use atoll_cluster::retry::Target;
 use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
-use atoll_state_machine::{
-    AcquireOp, Command, CommandId, Expiry, LockOp, LockReply, Op, PartKey, Reply, Wait,
-};
+use atoll_state_machine::{Command, Expiry, Op, PartKey, Reply};
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::ids::{CommandIds, random};
+use crate::ids::{CommandIdGuard, random};
 use crate::keys::Keys;
 use crate::link::Connector;
-use crate::map::{Outcome, Route, ShardMap, ShardState};
-use crate::node_connection::CallSpec;
+use crate::map::{Outcome, Route, ShardMap};
+use crate::node_connection::{CallSpec, WatchStream};
 use crate::options::Options;
 
 /// Delay between shard map refreshes while a lookup keeps failing.
 const REFRESH_BACKOFF: Duration = Duration::from_millis(20);
-
-/// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
-/// unnoticed.
-const LOCK_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The advice for a refusal that holds only until a node is back or has caught up.
 pub(crate) const RETRY_LATER: Retry = Retry::After(Duration::from_secs(1));
@@ -52,11 +49,6 @@ pub(crate) struct Inner {
     retries: Mutex<Retries>,
     /// The number of unfinished cross-shard transactions.
     pub(crate) transactions: watch::Sender<usize>,
-}
-
-struct Retries {
-    budget: RetryBudget,
-    rng: Rng,
 }
 
 /// Selects the shard of a request.
@@ -89,6 +81,7 @@ impl Inner {
         outcome: watch::Receiver<Outcome>,
     ) -> Self {
         Self {
+            retries: Mutex::new(Retries::new(options.retry, Rng::new(random()))),
             options,
             links,
             map: ArcSwap::from_pointee(ShardMap::new(seeds)),
@@ -96,8 +89,41 @@ impl Inner {
             outcome,
             refreshes: AtomicU64::new(0),
             calls: AtomicU64::new(0),
-            retries: Mutex::new(Retries { budget: RetryBudget::new(), rng: Rng::new(random()) }),
             transactions: watch::Sender::new(0),
+        }
+    }
+
+    /// Runs a call to its end. `body` makes the request of each attempt.
+    pub(crate) async fn run(
+        &self,
+        call: &mut Call,
+        dest: Where<'_>,
+        deadline: Instant,
+        body: impl Fn(&Route) -> RequestBody,
+    ) -> Result<(ShardId, ResponseBody), Failure> {
+        let mut id_guard: Option<CommandIdGuard> = None;
+        loop {
+            let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
+            let mut body = body(&route);
+            let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
+            call.on_route((route.shard, route.protocol), &mut body, take_id)?;
+            let until =
+                call.attempt_timeout().map_or(deadline, |it| deadline.min(Instant::now() + it));
+            let failure = match self.attempt(&route, body, until).await {
+                Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
+                Ok(response) => return Ok((route.shard, response)),
+            };
+            let now = Instant::now();
+            let remaining = deadline.saturating_duration_since(now);
+            let next =
+                match failure.code == Code::DeadlineExceeded && until <= now && until < deadline {
+                    true => call.on_timeout(failure, remaining, &mut self.retries()),
+                    false => call.on_failure(failure, remaining, &mut self.retries()),
+                };
+            if let Some(expired) = id_guard.take_if(|it| Some(it.id) == next.expired_id) {
+                expired.retire();
+            }
+            self.follow(next, &route, deadline).await?;
         }
     }
 
@@ -108,120 +134,35 @@ impl Inner {
         body: RequestBody,
         deadline: Instant,
     ) -> Result<(ShardId, ResponseBody), Failure> {
-        let mut attempts = Attempts::NONE;
-        loop {
-            let route = self.locate(dest, deadline).await?;
-            match self.attempt(&route, body.clone(), deadline).await {
-                Ok(response) => return Ok((route.shard, response)),
-                Err(failure) => {
-                    self.after(failure, &mut attempts, &route, deadline).await?;
-                }
-            }
-        }
+        self.run(&mut Call::of(&body), dest, deadline, |_| body.clone()).await
     }
 
     /// Executes a write exactly once.
-    pub(crate) async fn command(
+    pub(crate) fn command(
         &self,
         dest: Where<'_>,
         op: Op,
         deadline: Instant,
-    ) -> Result<Applied, Failure> {
-        self.command_or(dest, op, deadline, |_| false).await
+    ) -> impl Future<Output = Result<Applied, Failure>> {
+        self.execute(dest, Command::anonymous(op), deadline)
     }
 
-    /// As `command`, but does not retry an error matching `is_final` if no attempt had an effect.
-    pub(crate) async fn command_or(
+    /// As `command`, under the command's own id if it has one.
+    pub(crate) async fn execute(
         &self,
         dest: Where<'_>,
-        op: Op,
+        command: Command,
         deadline: Instant,
-        is_final: impl Fn(&Failure) -> bool,
     ) -> Result<Applied, Failure> {
-        let mut attempts = Attempts::NONE;
-        let mut id_guard: Option<CommandIdGuard> = None;
-        let mut has_new_id = false;
-        loop {
-            let route = self.locate(dest, deadline).await;
-            let route = route.map_err(|failure| routing_error(failure, attempts))?;
-            let id = match &id_guard {
-                Some(id_guard) => id_guard.id,
-                None => id_guard.insert(CommandIdGuard::new(&route)?).id,
-            };
-            let body = RequestBody::Command(Command { id: Some(id), op: op.clone() });
-            let failure = match self.attempt(&route, body, deadline).await {
-                Ok(ResponseBody::Command(Reply::Failed(failure))) => failure,
-                Ok(ResponseBody::Command(reply)) => {
-                    return Ok(Applied { shard: route.shard, reply });
-                }
-                Ok(other) => return Err(unexpected("a command", &other)),
-                Err(failure) => failure,
-            };
-            if failure.code == Code::SessionExpired {
-                let name = id_guard.take().expect("an id was sent");
-                name.state.ids.retire(name.id);
-                if !attempts.uncertain && !std::mem::replace(&mut has_new_id, true) {
-                    // No attempt had an effect, so a retry with a new id is safe.
-                    attempts.failed += 1;
-                    continue;
-                }
-                return Err(failure);
-            }
-            if is_final(&failure) && failure.happened == Happened::No && !attempts.uncertain {
-                return Err(failure);
-            }
-            self.after(failure, &mut attempts, &route, deadline).await?;
+        let mut call = Call::command(&command);
+        match self.run(&mut call, dest, deadline, |_| RequestBody::Command(command.clone())).await?
+        {
+            (shard, ResponseBody::Command(reply)) => Ok(Applied { shard, reply }),
+            (_, other) => Err(unexpected("a command", &other)),
         }
     }
 
-    /// Requests a lock. All attempts carry the same lock request id, which keeps the queue position
-    /// across nodes and connections. Returns when the lock is granted or denied, or at the
-    /// deadline; in that case the request may still be queued.
-    pub(crate) async fn acquire(
-        &self,
-        dest: Where<'_>,
-        op: &AcquireOp,
-        wait_ends: Instant,
-        deadline: Instant,
-    ) -> Result<LockReply, Failure> {
-        let mut attempts = Attempts::NONE;
-        let mut id_guard: Option<CommandIdGuard> = None;
-        loop {
-            let route = self.locate(dest, deadline).await?;
-            let id = match &id_guard {
-                Some(id_guard) => id_guard.id,
-                None => id_guard.insert(CommandIdGuard::for_wait(&route)?).id,
-            };
-            let mut op = op.clone();
-            if let Wait::For(_) = op.wait {
-                let left = wait_ends.saturating_duration_since(Instant::now()).as_millis();
-                op.wait = Wait::For(u64::try_from(left).unwrap_or(u64::MAX).max(1));
-            }
-            let body =
-                RequestBody::Command(Command { id: Some(id), op: Op::Lock(LockOp::Acquire(op)) });
-            let until = deadline.min(Instant::now() + LOCK_ATTEMPT_TIMEOUT);
-            let failure = match self.attempt(&route, body, until).await {
-                Ok(ResponseBody::Command(Reply::Lock(reply))) => return Ok(reply),
-                Ok(other) => return Err(unexpected("a request for a lock", &other)),
-                Err(failure) => failure,
-            };
-            match failure.code {
-                // Session and request number identify the waiter, so the command id may change.
-                Code::SessionExpired => {
-                    let name = id_guard.take().expect("an id was sent");
-                    name.state.wait_ids.retire(name.id);
-                    self.after(retry_now(failure), &mut attempts, &route, deadline).await?;
-                }
-                // Only this attempt timed out; the request keeps its queue position.
-                Code::DeadlineExceeded if until <= Instant::now() && until < deadline => {
-                    attempts = Attempts::NONE;
-                }
-                Code::DeadlineExceeded if failure.happened == Happened::No => return Err(failure),
-                _ => self.after(failure, &mut attempts, &route, deadline).await?,
-            }
-        }
-    }
-
+    /// Sends a request once.
     pub(crate) async fn attempt(
         &self,
         route: &Route,
@@ -254,6 +195,17 @@ impl Inner {
         drop(map);
         let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
         sessions.session().call_leader(request, || Box::pin(self.new_leader(route))).await
+    }
+
+    /// Starts a watch or an observation, once.
+    pub(crate) fn watch(
+        &self,
+        route: &Route,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<WatchStream, Failure> {
+        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
+        self.map.load().node(route.node)?.session().watch(request)
     }
 
     /// Sends a request to one node's replica, without retries.
@@ -377,38 +329,35 @@ impl Inner {
         }
     }
 
-    /// Applies the retry policy: returns the error, or picks the next node and backs off.
+    /// For calls that send by themselves, such as watches: returns the failure that ends the call,
+    /// or picks the next node and backs off.
     pub(crate) async fn after(
         &self,
         failure: Failure,
-        attempts: &mut Attempts,
+        call: &mut Call,
         route: &Route,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if failure.code == Code::StaleEpoch
-            && let Some(child) = &route.child
-        {
-            child.leave_parent();
-        }
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let decision = {
-            let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
-            let Retries { budget, rng } = &mut *retries;
-            budget.observe(self.calls.load(Ordering::Relaxed));
-            let policy = self.options.retry;
-            policy.decide(failure.clone(), attempts, Repeatable::Always, remaining, budget, rng)
-        };
-        let (wait, target) = match decision {
-            Decision::GiveUp(failure) => return Err(failure),
-            Decision::Retry { wait, target } => (wait, target),
-        };
-        let (shard, node) = (route.shard, route.node);
-        tracing::trace!(%shard, %node, ?wait, ?target, %failure, "retry");
+        let next = call.on_failure(failure, remaining, &mut self.retries());
+        self.follow(next, route, deadline).await
+    }
+
+    fn retries(&self) -> MutexGuard<'_, Retries> {
+        let mut retries = self.retries.lock().unwrap_or_else(PoisonError::into_inner);
+        retries.observe(self.calls.load(Ordering::Relaxed));
+        retries
+    }
+
+    async fn follow(&self, next: Next, route: &Route, deadline: Instant) -> Result<(), Failure> {
+        let Next { target, wait, end, .. } = next;
+        tracing::trace!(shard = %route.shard, node = %route.node, ?wait, ?target, ?end, "retry");
         match target {
             Target::Same => {}
             Target::Node(node) => route.state.learn_leader(Some(node)),
             Target::Another => route.state.learn_leader(self.another(route)),
             Target::Refreshed => {
+                route.child.iter().for_each(|child| child.leave_parent());
                 route.state.learn_leader(None);
                 let soon = deadline.min(Instant::now() + Duration::from_secs(1));
                 // A failed refresh is not fatal: the retry may still succeed.
@@ -418,11 +367,11 @@ impl Inner {
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
-        Ok(())
+        end.map_or(Ok(()), Err)
     }
 
     /// The next replica to try, or the one that a concurrent call has already switched to.
-    pub(crate) fn another(&self, route: &Route) -> Option<NodeId> {
+    fn another(&self, route: &Route) -> Option<NodeId> {
         let current = route.state.leader();
         if current.is_some_and(|leader| leader != route.node) {
             return current;
@@ -431,67 +380,4 @@ impl Inner {
         let descriptor: &Descriptor = map.shard(route.shard).ok()?;
         routing::next_member(descriptor, route.node)
     }
-}
-
-/// Converts a routing error to `Indeterminate` if the command's keys were split across shards after
-/// an attempt with unknown outcome.
-fn routing_error(failure: Failure, attempts: Attempts) -> Failure {
-    match failure.code {
-        Code::StaleEpoch if attempts.uncertain => {
-            let text = format!("{}, and an earlier attempt got no response", failure.message);
-            Failure::new(Code::Indeterminate, text)
-        }
-        _ => failure,
-    }
-}
-
-/// Marks a failure as immediately retryable.
-fn retry_now(failure: Failure) -> Failure {
-    Failure { retry: Retry::Now, ..failure }
-}
-
-/// A command id in use. Dropping it acknowledges the id, also when the call is cancelled.
-pub(crate) struct CommandIdGuard {
-    pub(crate) id: CommandId,
-    state: Arc<ShardState>,
-    ids: fn(&ShardState) -> &CommandIds,
-}
-
-impl CommandIdGuard {
-    pub(crate) fn new(route: &Route) -> Result<Self, Failure> {
-        Self::for_user(route, None)
-    }
-
-    pub(crate) fn for_user(route: &Route, user: Option<&str>) -> Result<Self, Failure> {
-        Self::from(route, user, |state| &state.ids)
-    }
-
-    /// Stops using this client id, whose session has expired on the shard.
-    pub(crate) fn retire(&self) {
-        (self.ids)(&self.state).retire(self.id);
-    }
-
-    fn for_wait(route: &Route) -> Result<Self, Failure> {
-        Self::from(route, None, |state| &state.wait_ids)
-    }
-
-    fn from(
-        route: &Route,
-        user: Option<&str>,
-        ids: fn(&ShardState) -> &CommandIds,
-    ) -> Result<Self, Failure> {
-        let id = ids(&route.state).take(user)?;
-        Ok(Self { id, state: Arc::clone(&route.state), ids })
-    }
-}
-
-impl Drop for CommandIdGuard {
-    fn drop(&mut self) {
-        (self.ids)(&self.state).acknowledge(self.id);
-    }
-}
-
-/// The error for a response of the wrong type.
-pub(crate) fn unexpected(request: &str, response: &ResponseBody) -> Failure {
-    Failure::new(Code::Internal, format!("unexpected response to {request}: {response:?}"))
 }

@@ -120,7 +120,9 @@ impl Keyspace {
         match self.put_with(PutOp { lease, ..op.clone() }).await {
             // The lease was revoked, or the put was delayed beyond its end.
             Err(failure) if failure.code == Code::NotFound => {
-                let lease = Some(self.shared_lease(&op, ttl, lease).await?);
+                let lease = self.shared_lease(&op, ttl, lease).await;
+                // If the keyspace is gone, the put may have been applied.
+                let lease = Some(lease.map_err(|it| it.with_happened(failure.happened))?);
                 self.put_with(PutOp { lease, ..op }).await
             }
             result => result,

@@ -433,12 +433,7 @@ impl Keyspace {
             }
             op => op,
         };
-        let body = RequestBody::Command(Command { id, op });
-        match self.inner().read(dest, body, self.deadline()).await? {
-            (_, ResponseBody::Command(Reply::Failed(failure))) => Err(failure),
-            (_, ResponseBody::Command(reply)) => Ok(reply),
-            (_, other) => Err(unexpected("a command", &other)),
-        }
+        Ok(self.inner().execute(dest, Command { id, op }, self.deadline()).await?.reply)
     }
 
     async fn command(&self, key: &Bytes, op: Op) -> Result<Applied, Failure> {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, LeaseId, Revision};
+use atoll_cluster::call::Call;
 use atoll_cluster::lease_walk::LeaseWalk;
-use atoll_cluster::retry::Attempts;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
 use bytes::Bytes;
@@ -152,6 +152,8 @@ impl Inner {
                     let (newest, sum) = ended.unwrap_or_default();
                     ended = Some((newest.max(revision), sum + deleted));
                 }
+                // The keyspace is dropped.
+                Err(failure) if self.end_of_shard(&at).is_err() => return Err(failure),
                 Err(failure) if failure.code == Code::NotFound => missing = Some(failure),
                 other => return other,
             }
@@ -176,15 +178,7 @@ impl Inner {
         (id, op): (Option<CommandId>, LeaseOp),
         deadline: Instant,
     ) -> Result<Reply, Failure> {
-        let (dest, op) = (Where::Owner(at), Op::Lease(op));
-        if id.is_none() {
-            return Ok(self.command(dest, op, deadline).await?.reply);
-        }
-        match self.read(dest, RequestBody::Command(Command { id, op }), deadline).await?.1 {
-            ResponseBody::Command(Reply::Failed(failure)) => Err(failure),
-            ResponseBody::Command(reply) => Ok(reply),
-            other => Err(unexpected("a command on a lease", &other)),
-        }
+        Ok(self.execute(Where::Owner(at), Command { id, op: Op::Lease(op) }, deadline).await?.reply)
     }
 
     /// The response of the walk's next shard; `None` at its end.
@@ -195,7 +189,7 @@ impl Inner {
         request: impl Fn(Vec<LeaseId>) -> RequestBody,
         deadline: Instant,
     ) -> Result<Option<ResponseBody>, Failure> {
-        let mut attempts = Attempts::NONE;
+        let mut call = Call::read();
         loop {
             let next = walk.next(&self.map.load().catalog, home.keyspace);
             let Some((key, leases)) = next else { return Ok(None) };
@@ -210,7 +204,7 @@ impl Inner {
             let response = self.attempt(&route, body, deadline).await;
             match response.and_then(|response| walk.on_response(response)) {
                 Ok(response) => return Ok(Some(response)),
-                Err(failure) => self.after(failure, &mut attempts, &route, deadline).await?,
+                Err(failure) => self.after(failure, &mut call, &route, deadline).await?,
             }
         }
     }

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
+use atoll_cluster::call::Call;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    AcquireOp, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, Op, PartKey, Reply, Wait,
+    AcquireOp, Command, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, Op, PartKey, Reply, Wait,
 };
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -134,7 +135,21 @@ impl Keyspace {
             Wait::Forever => (deadline, deadline),
         };
         let dest = Where::Key { keyspace: &self.name, key: &op.claim.lock };
-        self.inner().acquire(dest, op, wait_ends, deadline).await
+        // All attempts carry the same lock request id, which keeps the queue position across nodes
+        // and connections.
+        let command = || {
+            let mut op = op.clone();
+            if let Wait::For(_) = op.wait {
+                let left = wait_ends.saturating_duration_since(Instant::now()).as_millis();
+                op.wait = Wait::For(u64::try_from(left).unwrap_or(u64::MAX).max(1));
+            }
+            Command::anonymous(Op::Lock(LockOp::Acquire(op)))
+        };
+        let (mut call, body) = (Call::command(&command()), |_: &_| RequestBody::Command(command()));
+        match self.inner().run(&mut call, dest, deadline, body).await?.1 {
+            ResponseBody::Command(Reply::Lock(reply)) => Ok(reply),
+            other => Err(unexpected("a request for a lock", &other)),
+        }
     }
 
     async fn read_at_key(&self, key: &Bytes, body: RequestBody) -> Result<ResponseBody, Failure> {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::expiry::SharedLeases;
-use crate::ids::CommandIds;
+use crate::ids::SharedIds;
 use crate::leader_search::LastRound;
 use crate::link::Connector;
 use crate::node_connection::NodeConnection;
@@ -34,10 +34,7 @@ pub(crate) struct ShardState {
     pub(crate) last_round: LastRound,
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
-    /// Command ids for writes.
-    pub(crate) ids: CommandIds,
-    /// Command ids for lock requests. Separate, because a long wait blocks its window.
-    pub(crate) wait_ids: CommandIds,
+    pub(crate) ids: SharedIds,
     /// Leases that keys with a TTL share.
     pub(crate) ttl_leases: SharedLeases,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
-use atoll_cluster::retry::Attempts;
+use atoll_cluster::call::Call;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use atoll_state_machine::{KeyRange, KeyValue};
@@ -210,19 +210,8 @@ async fn send(
     body: RequestBody,
     deadline: Instant,
 ) -> Result<ResponseBody, Failure> {
-    let mut attempts = Attempts::NONE;
-    loop {
-        let route = inner.locate(Where::Shard(shard), deadline).await?;
-        let failure = match inner.attempt(&route, body.clone(), deadline).await {
-            Ok(response) => return Ok(response),
-            Err(failure) => failure,
-        };
-        let is_delay = matches!(body, RequestBody::DelayWrites { .. });
-        if failure.code == Code::StaleEpoch || is_delay && failure.code == Code::Overloaded {
-            return Err(failure);
-        }
-        inner.after(failure, &mut attempts, &route, deadline).await?;
-    }
+    let mut call = Call::of(&body).ending_if_moved();
+    Ok(inner.run(&mut call, Where::Shard(shard), deadline, |_| body.clone()).await?.1)
 }
 
 /// Ends the write delay early. If a request is lost, the delay expires.

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
-use atoll_cluster::retry::Attempts;
+use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Outcome, Plan, RangeRead};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{
@@ -174,11 +174,9 @@ impl Client {
     ) -> Result<bool, Failure> {
         let mut running = JoinSet::new();
         for (part, compares) in shards {
-            let (inner, mut attempts) = (Arc::clone(self.inner()), Attempts::NONE);
+            let (inner, mut call) = (Arc::clone(self.inner()), Call::read().ending_if_moved());
             let body = RequestBody::Check { compares };
-            running.spawn(
-                async move { inner.read_in_one(&part, body, &mut attempts, deadline).await },
-            );
+            running.spawn(async move { inner.read_in_one(&part, body, &mut call, deadline).await });
         }
         while let Some(response) = running.join_next().await {
             match response.expect("a check neither panics nor is aborted")? {

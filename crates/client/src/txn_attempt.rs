@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, ShardId};
-use atoll_cluster::retry::Attempts;
-use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry, ShardId};
+use atoll_cluster::call::{Call, IdPool, moved};
+use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, GuardedOp, Op, PartKey, Reply};
+use atoll_state_machine::{Command, CommandId, GuardedOp, Op, PartKey, Reply};
 use tokio::time::Instant;
 
-use crate::call::{CommandIdGuard, Inner, Where, unexpected};
+use crate::call::{Inner, Where, unexpected};
 use crate::txn_ticket::with_ticket;
 
 impl Inner {
@@ -33,13 +33,15 @@ impl Inner {
                     guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
                 };
                 let route = self.locate(Where::Part(&key), deadline).await?;
-                let id_guard = CommandIdGuard::for_user(&route, user)?;
-                let outcome = self.commit_in_one(&id_guard, &key, op, selected, deadline).await;
-                outcome.map_err(|failure| with_ticket(failure, &id_guard, &key, selected))
+                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
+                let done =
+                    self.commit_in_one((id_guard.id, route.shard), &key, op, selected, deadline);
+                let outcome = done.await.unwrap_or_else(Outcome::of_failure);
+                Ok(with_ticket(outcome, &id_guard, &key, selected))
             }
             Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, user, deadline).await,
             // A range that was read lies in several shards now.
-            Ok(Division::ReadFirst) if selected.is_some() => Err(crate::coordinator::moved()),
+            Ok(Division::ReadFirst) if selected.is_some() => Err(moved()),
             Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, user, deadline)).await,
             Err(failure) => Err(failure),
         };
@@ -55,48 +57,28 @@ impl Inner {
 
     async fn commit_in_one(
         &self,
-        id_guard: &CommandIdGuard,
+        (id, shard): (CommandId, ShardId),
         key: &PartKey,
         op: Op,
         selected: Option<bool>,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let mut attempts = Attempts::NONE;
+        let mut call = Call::txn(id);
+        if selected.is_some() {
+            // The lock's holder most likely changes what was read, so read again first.
+            call = call.ending_on(Code::Conflict);
+        }
+        let body = |_: &_| RequestBody::Command(Command::anonymous(op.clone()));
         loop {
-            let route = match self.locate(Where::Part(key), deadline).await {
-                Err(failure) if attempts.uncertain => {
-                    return Err(failure.with_happened(Happened::Maybe));
+            match self.run(&mut call, Where::Part(key), deadline, body).await {
+                Ok((shard, response)) => return done(shard, response),
+                Err(failure) if !is_lost_in_move(&failure) => return Err(failure),
+                // Format 1 has neither splits nor outcome queries.
+                Err(_) if self.map.load().catalog.format() < ClusterFormat::V2 => {}
+                Err(_) => {
+                    let reply = self.recorded_reply(id.into(), key, deadline).await?;
+                    return done(shard, ResponseBody::Command(reply.ok_or_else(moved)?));
                 }
-                route => route?,
-            };
-            let body = RequestBody::Command(Command { id: Some(id_guard.id), op: op.clone() });
-            let failure = match self.attempt(&route, body, deadline).await {
-                Ok(ResponseBody::Command(Reply::Failed(failure))) | Err(failure) => failure,
-                Ok(ResponseBody::Command(reply)) => return done(route.shard, reply),
-                Ok(other) => return Err(unexpected("a transaction", &other)),
-            };
-            if failure.code == Code::SessionExpired && !attempts.uncertain {
-                // No attempt was applied, so a retry with a new client id is safe.
-                id_guard.retire();
-                return Ok(Outcome::Repeat(failure));
-            }
-            if failure.code == Code::Conflict && selected.is_some() && !attempts.uncertain {
-                // The lock's holder most likely changes what was read, so read again first.
-                return Ok(Outcome::Repeat(failure));
-            }
-            self.after(failure.clone(), &mut attempts, &route, deadline).await?;
-            if failure.code != Code::StaleEpoch {
-                continue;
-            }
-            // A split may have separated the keys, so the plan must be divided again.
-            if !attempts.uncertain {
-                return Ok(Outcome::Repeat(failure));
-            }
-            if self.map.load().catalog.format() >= ClusterFormat::V2 {
-                return match self.recorded_reply(id_guard.id.into(), key, deadline).await? {
-                    Some(reply) => done(route.shard, reply),
-                    None => Ok(Outcome::Repeat(failure)),
-                };
             }
         }
     }
@@ -123,7 +105,7 @@ impl Inner {
         mut read: RangeRead,
         deadline: Instant,
     ) -> Result<RangeRead, Failure> {
-        let mut attempts = Attempts::NONE;
+        let mut call = Call::read().ending_if_moved();
         loop {
             let next = {
                 let map = self.map.load();
@@ -132,7 +114,7 @@ impl Inner {
             let Some((key, query)) = next else { return Ok(read) };
             let body =
                 RequestBody::Range { query: query.clone(), consistency: Consistency::Linearizable };
-            match self.read_in_one(&key, body, &mut attempts, deadline).await? {
+            match self.read_in_one(&key, body, &mut call, deadline).await? {
                 Some(ResponseBody::Range { page, .. }) => read.on_page(query, page)?,
                 Some(other) => return Err(unexpected("a read", &other)),
                 None => {}
@@ -145,29 +127,22 @@ impl Inner {
         &self,
         key: &PartKey,
         body: RequestBody,
-        attempts: &mut Attempts,
+        call: &mut Call,
         deadline: Instant,
     ) -> Result<Option<ResponseBody>, Failure> {
-        loop {
-            let route = self.locate(Where::Part(key), deadline).await?;
-            let failure = match self.attempt(&route, body.clone(), deadline).await {
-                Ok(response) => return Ok(Some(response)),
-                Err(failure) => failure.with_happened(Happened::No),
-            };
-            let has_moved = failure.code == Code::StaleEpoch;
-            self.after(failure, attempts, &route, deadline).await?;
-            if has_moved {
-                return Ok(None);
-            }
+        match self.run(call, Where::Part(key), deadline, |_| body.clone()).await {
+            Ok((_, response)) => Ok(Some(response)),
+            Err(it) if it.code == Code::StaleEpoch && it.retry != Retry::Never => Ok(None),
+            Err(failure) => Err(failure.with_happened(Happened::No)),
         }
     }
 }
 
-fn done(shard: ShardId, reply: Reply) -> Result<Outcome, Failure> {
-    match reply {
-        Reply::Txn { revision, succeeded, results } => {
+fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {
+    match response {
+        ResponseBody::Command(Reply::Txn { revision, succeeded, results }) => {
             Ok(Outcome::Done { shard, revision, succeeded, results })
         }
-        other => Err(unexpected("a transaction", &ResponseBody::Command(other))),
+        other => Err(unexpected("a transaction", &other)),
     }
 }

@@ -7,12 +7,13 @@ use std::fmt;
 use std::str::FromStr;
 
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
-use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{Command, CommandId, IntentOp, IntentReply, Op, PartKey, Reply, TxnId};
+use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
+use atoll_state_machine::{IntentReply, PartKey, Reply, TxnId};
 use tokio::time::Instant;
 
-use crate::call::{CommandIdGuard, Inner, Where, unexpected};
+use crate::call::{Inner, Where};
 use crate::client::Client;
+use crate::ids::CommandIdGuard;
 
 /// The text before the ticket in a failure's message.
 const MARKER: &str = "; outcome unknown, ticket ";
@@ -54,19 +55,21 @@ impl TxnTicket {
     }
 }
 
-/// Appends the ticket to a failure whose outcome is unknown.
+/// Appends the ticket to an unknown outcome, and retires the id if the outcome calls for that.
 pub(crate) fn with_ticket(
-    mut failure: Failure,
+    mut outcome: Outcome,
     id_guard: &CommandIdGuard,
     anchor: &PartKey,
     selected: Option<bool>,
-) -> Failure {
-    if failure.happened == Happened::Maybe {
+) -> Outcome {
+    if outcome.retires_id() {
         id_guard.retire();
-        let ticket = TxnTicket { txn: id_guard.id.into(), anchor: anchor.clone(), selected };
-        failure.message += &format!("{MARKER}{ticket}");
+        if let Outcome::Failed(failure) = &mut outcome {
+            let ticket = TxnTicket { txn: id_guard.id.into(), anchor: anchor.clone(), selected };
+            failure.message += &format!("{MARKER}{ticket}");
+        }
     }
-    failure
+    outcome
 }
 
 /// The failure of a transaction that writes nothing: its outcome does not matter.
@@ -128,20 +131,8 @@ impl Inner {
         anchor: &PartKey,
         deadline: Instant,
     ) -> Result<Option<Reply>, Failure> {
-        let TxnId { client, sequence } = txn;
-        let id = Some(CommandId { client, sequence, first_unacknowledged: Sequence(1) });
-        let op = Op::Intent(IntentOp::Outcome { txn, key: anchor.key.clone() });
-        let body = RequestBody::Command(Command { id, op });
-        match self.read(Where::Part(anchor), body, deadline).await {
-            Ok((_, ResponseBody::Command(Reply::Intent(IntentReply::Outcome(None))))) => Ok(None),
-            Ok((_, ResponseBody::Command(reply))) => Ok(Some(reply)),
-            Ok((_, other)) => Err(unexpected("a request for an outcome", &other)),
-            // "Happened" is about the transaction, not about this request.
-            Err(failure) if failure.happened == Happened::No => {
-                Err(failure.with_happened(Happened::Maybe))
-            }
-            Err(failure) => Err(failure),
-        }
+        let response = self.read(Where::Part(anchor), outcome_query(txn, anchor), deadline).await;
+        recorded_reply(response.map(|(_, body)| body))
     }
 }
 
@@ -170,7 +161,12 @@ impl Client {
         let deadline = self.default_deadline();
         let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
         if let Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) = reply {
-            self.inner().confirm_commit(ticket.txn, &ticket.anchor, deadline).await?;
+            let mut confirmation = Coordinator::confirm(ticket.txn, ticket.anchor.clone());
+            if let Some(Outcome::Failed(failure)) =
+                self.inner().coordinate(&mut confirmation, deadline).await
+            {
+                return Err(failure);
+            }
         }
         let held = match reply? {
             None => return Ok(TxnOutcome::Aborted),

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
-use atoll_cluster::retry::Attempts;
+use atoll_cluster::call::Call;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
 use atoll_state_machine::{Event, PartKey};
 use bytes::Bytes;
@@ -26,8 +26,7 @@ use crate::call::Where;
 use crate::keys::Keys;
 use crate::keyspace::Keyspace;
 use crate::link::BoxFuture;
-use crate::map::Route;
-use crate::node_connection::{CallSpec, WatchItem, WatchStream};
+use crate::node_connection::{WatchItem, WatchStream};
 use crate::position::WatchPosition;
 
 /// Batches queued for the consumer. Further ones wait in the connections' watch buffers.
@@ -340,7 +339,7 @@ impl ShardWatch {
     }
 
     async fn follow(&mut self) -> Result<(), Failure> {
-        let mut attempts = Attempts::NONE;
+        let mut call = Call::read();
         loop {
             let deadline = match self.on_started {
                 Some(_) => self.deadline,
@@ -354,19 +353,20 @@ impl ShardWatch {
             let dest = Where::Part(&first);
             let route = self.keyspace.inner().locate(dest, deadline).await?;
             let before = self.spec.from;
-            let end = match self.connect(&route, deadline) {
+            let body = RequestBody::Watch(self.spec.clone());
+            let end = match self.keyspace.inner().watch(&route, body, deadline) {
                 Ok(stream) => self.drain(stream, deadline).await,
                 Err(failure) => End::Failed(failure),
             };
             if self.spec.from != before {
-                attempts = Attempts::NONE;
+                call = Call::read();
             }
             match end {
                 End::Dropped => return Ok(()),
                 End::Again => {}
                 End::Failed(failure) => {
                     let inner = self.keyspace.inner();
-                    inner.after(failure, &mut attempts, &route, deadline).await?;
+                    inner.after(failure, &mut call, &route, deadline).await?;
                 }
             }
         }
@@ -410,13 +410,6 @@ impl ShardWatch {
         }
         while tasks.join_next().await.is_some() {}
         Ok(())
-    }
-
-    fn connect(&self, route: &Route, deadline: Instant) -> Result<WatchStream, Failure> {
-        let map = self.keyspace.inner().map.load();
-        let body = RequestBody::Watch(self.spec.clone());
-        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
-        map.node(route.node)?.session().watch(request)
     }
 
     async fn drain(&mut self, mut stream: WatchStream, deadline: Instant) -> End {

@@ -7,11 +7,14 @@ mod fake;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_base::{ClientId, Sequence};
 use atoll_client::{
-    Bytes, Code, EventKind, Failure, Happened, Keys, KeyspaceSpec, Options, Previous, ReadOptions,
-    Revision, ShardId, when,
+    Bytes, Code, Copies, EventKind, Failure, Happened, Keys, Keyspace, KeyspaceSpec, NewMessage,
+    Options, Previous, Protocol, PutOp, ReadOptions, Revision, ShardId, when,
 };
+use atoll_cluster::RequestBody;
 use atoll_cluster::catalog::{ClusterRecord, Record};
+use atoll_state_machine::{Command, CommandId, Op};
 use fake::{Fake, Fault};
 
 fn short() -> Options {
@@ -94,6 +97,64 @@ async fn lost_response_is_retried_exactly_once() {
     assert_eq!(commands.len(), 3);
     let (sent, again) = (commands[1].id.unwrap(), commands[2].id.unwrap());
     assert_eq!((sent.client, sent.sequence), (again.client, again.sequence));
+}
+
+/// One write of each kind, by number. The last two need a leaderless keyspace.
+async fn write_of_kind(kind: u32, keys: &Keyspace) -> Result<(), Failure> {
+    let (key, ttl) = (Bytes::from("a"), Duration::from_secs(60));
+    let put = || Op::Put(PutOp { key: key.clone(), ..PutOp::default() });
+    let sequence = Sequence(1);
+    let id = Some(CommandId { client: ClientId(7), sequence, first_unacknowledged: sequence });
+    match kind {
+        0 => keys.put("a", "1").await.map(drop),
+        1 => keys.put_with_ttl("a", "1", ttl).await.map(drop),
+        2 => keys.delete("a").await.map(drop),
+        3 => keys.delete_range(Keys::prefix("a"), Previous::Drop).await.map(drop),
+        4 => keys.batch().put("a", "1").put("b", "1").commit().await.map(drop),
+        5 => keys.txn().put("a", "1").commit().await.map(drop),
+        6 => keys.carry_out(&key, Command { id, op: put() }).await.map(drop),
+        7 => keys.carry_out(&key, Command::anonymous(put())).await.map(drop),
+        8 => keys.stream("s").publish(NewMessage::default()).await.map(drop),
+        9 => keys.grant_lease(None, None, (ttl, Duration::ZERO)).await.map(drop),
+        10 => keys.lock("l").acquire().await.map(drop),
+        11 => keys.clone().copies(Copies::Quorum).put("a", "1").await.map(drop),
+        _ => keys.add("a", 1).await.map(drop),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn write_with_a_lost_response_may_have_happened_when_its_keyspace_is_gone() {
+    for (kind, is_renamed) in (0..=12).flat_map(|kind| [(kind, false), (kind, true)]) {
+        let fake = Fake::new(3);
+        let client = fake.client().await;
+        let protocol = if kind < 11 { Protocol::Raft } else { Protocol::Leaderless };
+        let spec = KeyspaceSpec { protocol, shards: Some(1), ..KeyspaceSpec::new("old") };
+        client.create_keyspace(&spec).await.unwrap();
+        let (sender, mut attempts) = tokio::sync::mpsc::channel(1);
+        fake.filter(move |request| match &request.body {
+            _ if request.shard == ShardId::SYSTEM => None,
+            // The session of the lock.
+            RequestBody::Command(Command { op: Op::Lease(_), .. }) if kind == 10 => None,
+            RequestBody::Command(_) | RequestBody::Leaderless(_) => {
+                let _ = sender.try_send(());
+                Some(Fault::Refuse(Code::Indeterminate))
+            }
+            _ => None,
+        });
+        let remove = async {
+            attempts.recv().await;
+            match is_renamed {
+                true => client.rename_keyspaces(&[("old".into(), "new".into())]).await,
+                false => client.drop_keyspace("old").await,
+            }
+        };
+        let keys = client.keyspace("old");
+        let (lost, removed) = tokio::join!(write_of_kind(kind, &keys), remove);
+        removed.unwrap();
+        assert_eq!(lost.unwrap_err().happened, Happened::Maybe, "kind {kind}, {is_renamed}");
+        let unsent = write_of_kind(kind, &keys).await.unwrap_err();
+        assert_eq!((unsent.code, unsent.happened), (Code::NotFound, Happened::No), "kind {kind}");
+    }
 }
 
 #[tokio::test]
@@ -384,7 +445,7 @@ async fn range_delete_that_fails_in_a_later_shard_may_have_happened() {
 #[tokio::test(start_paused = true)]
 async fn leaderless_requests_prefer_a_seed_given_as_a_url() {
     let fake = Fake::new(3);
-    let protocol = atoll_client::Protocol::Leaderless;
+    let protocol = Protocol::Leaderless;
     let spec = KeyspaceSpec { protocol, ..KeyspaceSpec::new("carts") };
     fake.filter(|it| (it.shard != ShardId::SYSTEM).then_some(Fault::Refuse(Code::TooLarge)));
     fake.client().await.create_keyspace(&spec).await.unwrap();

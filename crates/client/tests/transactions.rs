@@ -381,6 +381,39 @@ async fn prepare_that_is_applied_and_then_rejected_is_released() {
     client.keyspace("split").txn().put("a", "1").put("z", "1").commit().await.unwrap();
 }
 
+#[tokio::test(start_paused = true)]
+async fn commit_that_is_lost_while_its_keys_move_is_applied_once() {
+    for (second, lost) in ["b", "z"].into_iter().flat_map(|key| {
+        [Fault::Disconnect, Fault::Refuse(Code::Indeterminate)].map(|fault| (key, fault))
+    }) {
+        let (fake, client) = cluster().await;
+        let (sender, mut first_commit) = tokio::sync::mpsc::channel(1);
+        let mut commits = 0;
+        fake.filter(move |request| {
+            let RequestBody::Command(Command { op, .. }) = &request.body else { return None };
+            let is_commit = matches!(op, Op::Txn(_) | Op::Intent(IntentOp::Commit { .. }));
+            commits += u32::from(is_commit);
+            match commits {
+                1 if is_commit => {
+                    sender.try_send(()).ok().map(|()| Fault::Refuse(Code::Overloaded))
+                }
+                3 if is_commit => Some(Fault::Refuse(Code::StaleEpoch)),
+                _ => None,
+            }
+        });
+        let split = client.keyspace("split");
+        let lose_second = async { first_commit.recv().await.inspect(|()| fake.fault(lost)) };
+        let (done, _) =
+            tokio::join!(split.txn().put("a", "1").put(second, "1").commit(), lose_second);
+        assert!(done.unwrap().succeeded);
+        let is_query = |it: &Command| matches!(it.op, Op::Intent(IntentOp::Outcome { .. }));
+        assert!(fake.applied().iter().any(is_query), "{second} {lost:?}");
+        for key in ["a", second] {
+            assert_eq!(split.get(key).await.unwrap().unwrap().version, 1, "{second} {lost:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn snapshot_does_not_read_a_new_keyspace_of_the_same_name() {
     let (_fake, client) = cluster().await;

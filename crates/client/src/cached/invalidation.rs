@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, Retry, Revision, Time};
-use atoll_cluster::retry::Attempts;
+use atoll_cluster::call::Call;
 use atoll_cluster::{Include, RequestBody, ResponseBody, WatchEvents, WatchSpec};
 use atoll_state_machine::{KeyRange, PartKey};
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use crate::call::{Where, unexpected};
 use crate::clock::now;
 use crate::keys::Keys;
 use crate::map::Route;
-use crate::node_connection::{CallSpec, WatchItem, WatchStream};
+use crate::node_connection::{WatchItem, WatchStream};
 
 /// How long a node may take to start a watch or to confirm a check.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,15 +86,13 @@ impl RangeWatch {
     async fn follow(&self, starting: &mut Starting) -> Result<Infallible, Failure> {
         let inner = self.shared.keyspace.inner();
         let first = PartKey { keyspace: self.shared.id, key: self.keys.start().clone() };
-        let (mut from, mut attempts) = (None, Attempts::NONE);
+        let (mut from, mut call) = (None, Call::read().ending_if_moved());
         loop {
             let route = inner.locate(Where::Part(&first), Instant::now() + ATTEMPT_TIMEOUT).await?;
             // The node checks the range; changes of members don't matter.
             let route = Route { epoch: Epoch::ZERO, ..route };
             let Err(failure) = self.attempt(&route, &mut from, starting).await;
-            let has_moved = (failure.code == Code::StaleEpoch).then(|| failure.clone());
-            inner.after(failure, &mut attempts, &route, Instant::now() + ATTEMPT_TIMEOUT).await?;
-            has_moved.map_or(Ok(()), Err)?;
+            inner.after(failure, &mut call, &route, Instant::now() + ATTEMPT_TIMEOUT).await?;
         }
     }
 
@@ -131,9 +129,7 @@ impl RangeWatch {
             progress: Include::Yes,
             values: Include::No,
         });
-        let deadline = Instant::now() + ATTEMPT_TIMEOUT;
-        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
-        self.shared.keyspace.inner().map.load().node(route.node)?.session().watch(request)
+        self.shared.keyspace.inner().watch(route, body, Instant::now() + ATTEMPT_TIMEOUT)
     }
 
     fn on_item(&self, item: WatchItem, from: &mut Option<Revision>) -> Result<(), Failure> {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_cluster::call::Call;
 use atoll_cluster::leaderless::unsupported;
-use atoll_cluster::retry::Attempts;
 use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
@@ -23,6 +23,7 @@ pub use session::SessionToken;
 use crate::batch::{BYTES_MAX, BatchResponse, STEPS_MAX};
 use crate::call::{Applied, Where, unexpected};
 use crate::keyspace::Keyspace;
+use crate::map::Route;
 use crate::versions::Written;
 use session::Session;
 
@@ -176,25 +177,17 @@ impl Keyspace {
         }
         let (inner, session) = (self.inner(), self.leaderless.session.as_deref());
         let copies = self.leaderless.copies.unwrap_or_default();
-        let mut attempts = Attempts::NONE;
-        loop {
-            let route = inner.locate(dest, deadline).await?;
-            let after = session.map(|session| session.seen(route.shard)).unwrap_or_default();
-            let body = RequestBody::Leaderless(LeaderlessRequest { op: op.clone(), copies, after });
-            match inner.attempt(&route, body, deadline).await {
-                Ok(ResponseBody::Leaderless(response)) => {
-                    if let Some(session) = session {
-                        session.observe(route.shard, &response.seen);
-                    }
-                    return Ok((route.shard, response));
+        let body =
+            |after| RequestBody::Leaderless(LeaderlessRequest { op: op.clone(), copies, after });
+        let seen = |route: &Route| session.map(|it| it.seen(route.shard)).unwrap_or_default();
+        match inner.run(&mut Call::leaderless(&op), dest, deadline, |to| body(seen(to))).await? {
+            (shard, ResponseBody::Leaderless(response)) => {
+                if let Some(session) = session {
+                    session.observe(shard, &response.seen);
                 }
-                Ok(other) => return Err(unexpected("a leaderless request", &other)),
-                Err(failure) if failure.happened != Happened::No && !op.is_repeatable() => {
-                    route.state.learn_leader(inner.another(&route));
-                    return Err(Failure { retry: atoll_base::Retry::Never, ..failure });
-                }
-                Err(failure) => inner.after(failure, &mut attempts, &route, deadline).await?,
+                Ok((shard, response))
             }
+            (_, other) => Err(unexpected("a leaderless request", &other)),
         }
     }
 }

@@ -99,7 +99,11 @@ impl AcquireSpec {
                 return Err(failure);
             }
             // `NotFound` may refer to the session, the semaphore or the keyspace.
-            if self.is_alive(&lock_session).await? {
+            if self
+                .is_alive(&lock_session)
+                .await
+                .map_err(|it| it.with_happened(failure.happened))?
+            {
                 return Err(failure);
             }
             let session = lock_session.session();

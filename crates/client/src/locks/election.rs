@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::RequestBody;
-use atoll_cluster::retry::Attempts;
+use atoll_cluster::call::Call;
 use atoll_state_machine::{Leadership, LockOp, Mode};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::keyspace::Keyspace;
 use crate::locks_and_leases::WAIT_MAX;
 use crate::map::Route;
-use crate::node_connection::{CallSpec, WatchItem, WatchStream};
+use crate::node_connection::{WatchItem, WatchStream};
 
 /// A handle to a leader election.
 ///
@@ -97,7 +97,7 @@ impl Election {
             keyspace: self.spec.keyspace.clone(),
             name: self.spec.name.clone(),
             stream: None,
-            attempts: Attempts::NONE,
+            call: Call::read(),
             last: None,
         }
     }
@@ -147,7 +147,7 @@ pub struct Observation {
     keyspace: Keyspace,
     name: Bytes,
     stream: Option<(WatchStream, Route)>,
-    attempts: Attempts,
+    call: Call,
     /// The last value returned, to suppress duplicates.
     last: Option<Option<Leadership>>,
 }
@@ -168,7 +168,7 @@ impl Observation {
             };
             let failure = match stream.next().await {
                 WatchItem::Observed(leadership) => {
-                    self.attempts = Attempts::NONE;
+                    self.call = Call::read();
                     if self.last.as_ref() == Some(&leadership) {
                         continue;
                     }
@@ -187,7 +187,7 @@ impl Observation {
             if let Some(failure) = failure {
                 let deadline = Instant::now() + WAIT_MAX;
                 let inner = self.keyspace.inner();
-                inner.after(failure, &mut self.attempts, &route, deadline).await?;
+                inner.after(failure, &mut self.call, &route, deadline).await?;
             }
         }
     }
@@ -198,15 +198,9 @@ impl Observation {
         let dest = Where::Key { keyspace: &self.keyspace.name, key: &self.name };
         let route = inner.locate(dest, deadline).await?;
         let body = RequestBody::Observe { lock: self.name.clone() };
-        let request = CallSpec { shard: route.shard, epoch: route.epoch, deadline, body };
-        let map = inner.map.load();
-        let session = map.node(route.node).map(|node| node.session().watch(request));
-        match session.and_then(|stream| stream) {
+        match inner.watch(&route, body, deadline) {
             Ok(stream) => self.stream = Some((stream, route)),
-            Err(failure) => {
-                drop(map);
-                inner.after(failure, &mut self.attempts, &route, deadline).await?;
-            }
+            Err(failure) => inner.after(failure, &mut self.call, &route, deadline).await?,
         }
         Ok(())
     }
