@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Happened, NodeId, ShardId};
+use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
 use atoll_cluster::plan::{Change, KeyspaceSpec};
 use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::call::unexpected;
 use crate::client::Client;
+use crate::link::NodeInfo;
 
 /// How long the shards of a new keyspace may take to elect their leaders.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,28 +27,6 @@ pub struct KeyspaceInfo {
     pub keyspace: KeyspaceRecord,
     /// Its shards, in key order. The first member of each is its preferred leader.
     pub shards: Vec<Descriptor>,
-}
-
-/// Version and resource usage reported by a node.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NodeInfo {
-    /// The version of its binary.
-    pub version: String,
-    /// The newest cluster format that its build supports.
-    pub format_max: ClusterFormat,
-    /// The cluster format that the node currently writes.
-    pub format: ClusterFormat,
-    /// Time since the process started.
-    pub uptime: Duration,
-    /// How far its wall clock is at least ahead of the caller's (negative: behind), in
-    /// milliseconds. `None` if its build does not report the clock.
-    pub clock_offset_ms: Option<i64>,
-    /// Bytes of its engine and log on disk.
-    pub disk_used_bytes: u64,
-    /// Free bytes on its disk.
-    pub disk_free_bytes: u64,
-    /// Its resident memory.
-    pub memory_bytes: u64,
 }
 
 /// The status of all nodes of a cluster.

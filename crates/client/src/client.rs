@@ -14,10 +14,9 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use crate::address::{self, HasTls};
-use crate::admin::NodeInfo;
 use crate::call::{Inner, Where};
 use crate::catalog_watcher::{CatalogWatcher, is_unreachable};
-use crate::link::{BoxFuture, Connector, Credentials, Link, RemoteLinks};
+use crate::link::{BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks};
 use crate::locks::LeaseKeeper;
 use crate::map::{NodeSessions, Outcome};
 use crate::options::Options;

@@ -4,11 +4,9 @@
 //! lease that is never renewed. Leases per shard are limited, so puts with the same TTL share a
 //! lease for a short window, which is added to the lease's TTL.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_base::{Code, Epoch, Failure, Happened, LeaseId, Timestamp};
+use atoll_base::{Code, Failure, Happened, LeaseId, Timestamp};
 use atoll_cluster::ResponseBody;
 use atoll_state_machine::{Expiry, LeaseOp, LeaseReply, Op, PutOp, Reply};
 use bytes::Bytes;
@@ -16,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::call::{Where, unexpected};
 use crate::keyspace::{Keyspace, PutResponse};
+use crate::map::SharedLease;
 
 /// A lease is shared for a twentieth of the TTL, and at most this long.
 const WINDOW_MAX: Duration = Duration::from_secs(60);
@@ -25,24 +24,6 @@ const LEASE_BYTES_MAX: usize = 4 << 20;
 const PAIR_BYTES_MIN: usize = 1 << 10;
 /// Maximum number of shared leases cached per shard.
 const SHARED_MAX: usize = 256;
-
-/// The leases of one shard that still accept keys, by TTL.
-#[derive(Debug, Default)]
-pub(crate) struct SharedLeases(Mutex<BTreeMap<Duration, SharedLease>>);
-
-impl SharedLeases {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Duration, SharedLease>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-#[derive(Debug)]
-struct SharedLease {
-    id: LeaseId,
-    epoch: Epoch,
-    window_end: Instant,
-    bytes: usize,
-}
 
 impl Keyspace {
     /// Sets a key that is deleted after `ttl`, unless it is overwritten first.

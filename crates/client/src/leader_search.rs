@@ -5,7 +5,6 @@ use std::time::Duration;
 use atoll_base::{Epoch, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_raft::Role;
-use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -18,9 +17,6 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// By then the keepalive has closed a dead connection.
 const SEARCH_MAX: Duration = Duration::from_secs(8);
-
-/// The time and result of a shard's last round, which all its slow calls share.
-pub(crate) type LastRound = Mutex<Option<(Instant, Option<NodeId>)>>;
 
 impl Inner {
     /// Completes only if a node other than the route's reports that it leads the shard.

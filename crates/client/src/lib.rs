@@ -30,7 +30,7 @@
 //!   locks (also semaphores, elections, leases), job
 //!              coordinator                        cross-shard transactions
 //!   subjects (publish-subscribe, over a connection of its own)
-//!              call (locate, send, retry)         the request loop
+//!              call (locate, send, retry)         runs `atoll_cluster::call`
 //!      map + catalog_watcher   ids                routing; command ids
 //!              node_connection (slots, watch)     one multiplexed connection
 //!              link (remote | local)              the network, or the node in this process
@@ -102,7 +102,7 @@ mod upgrade;
 mod versions;
 mod watch;
 
-pub use admin::{ClusterStatus, KeyspaceInfo, NodeInfo, NodeStatus};
+pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus};
 pub use atoll_base::{
     ClusterFormat, Code, Failure, Happened, KeyspaceId, LeaseId, NodeId, Retry, Revision, ShardId,
 };
@@ -151,6 +151,7 @@ pub use job::{ATTEMPTS_MAX, JobHandle, JobResults, Jobs, JobsFeed};
 pub use keys::Keys;
 pub use keyspace::{DeleteResponse, GetResponse, Keyspace, Previous, PutResponse, ReadOptions};
 pub use leaderless::{Listing, SessionToken};
+pub use link::NodeInfo;
 pub use load::{LoadedKeyspace, Loader};
 pub use locks::{
     Candidacy, Election, HeldLock, Leader, Lease, LeaseState, Leases, Lock, Observation, Semaphore,

@@ -8,8 +8,9 @@ mod remote;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, ShardId};
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -20,8 +21,6 @@ pub use remote::{RemoteLink, RemoteLinks};
 // Deprecated aliases.
 #[doc(hidden)]
 pub use self::{Connector as Links, InProcessNode as Port};
-
-use crate::admin::NodeInfo;
 
 /// A boxed future. Links are called once per batch, which amortizes the allocation.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -43,6 +42,28 @@ pub struct Call {
 
 /// The id of a call and its result.
 pub type Reply = (u64, Result<ResponseBody, Failure>);
+
+/// Version and resource usage reported by a node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeInfo {
+    /// The version of its binary.
+    pub version: String,
+    /// The newest cluster format that its build supports.
+    pub format_max: ClusterFormat,
+    /// The cluster format that the node currently writes.
+    pub format: ClusterFormat,
+    /// Time since the process started.
+    pub uptime: Duration,
+    /// How far its wall clock is at least ahead of the caller's (negative: behind), in
+    /// milliseconds. `None` if its build does not report the clock.
+    pub clock_offset_ms: Option<i64>,
+    /// Bytes of its engine and log on disk.
+    pub disk_used_bytes: u64,
+    /// Free bytes on its disk.
+    pub disk_free_bytes: u64,
+    /// Its resident memory.
+    pub memory_bytes: u64,
+}
 
 /// Connects to one node.
 pub trait Link: Send + Sync + 'static {

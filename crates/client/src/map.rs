@@ -5,18 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, KeyspaceId, NodeId, ShardId};
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{Catalog, Descriptor, Protocol, routing};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::expiry::SharedLeases;
 use crate::ids::SharedIds;
-use crate::leader_search::LastRound;
 use crate::link::Connector;
 use crate::node_connection::NodeConnection;
 use crate::options::Options;
@@ -31,7 +29,8 @@ pub(crate) struct ShardState {
     leader: AtomicU64,
     /// When `leader` was last set.
     learned: Mutex<Option<Instant>>,
-    pub(crate) last_round: LastRound,
+    /// The time and result of the last search for a leader, which all slow calls share.
+    pub(crate) last_round: tokio::sync::Mutex<Option<(Instant, Option<NodeId>)>>,
     /// Whether the parent shard has stopped serving this shard's keys.
     is_split_off: AtomicBool,
     pub(crate) ids: SharedIds,
@@ -63,6 +62,24 @@ impl ShardState {
     }
 }
 
+/// The leases of one shard that still accept keys, by TTL.
+#[derive(Debug, Default)]
+pub(crate) struct SharedLeases(Mutex<BTreeMap<Duration, SharedLease>>);
+
+impl SharedLeases {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<Duration, SharedLease>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SharedLease {
+    pub(crate) id: LeaseId,
+    pub(crate) epoch: Epoch,
+    pub(crate) window_end: Instant,
+    pub(crate) bytes: usize,
+}
+
 /// The connections to one node.
 pub(crate) struct NodeSessions {
     pub(crate) address: String,
@@ -78,7 +95,7 @@ impl NodeSessions {
     ) -> Result<Self, Failure> {
         let count = options.connections_per_node.clamp(1, 4);
         let link = links.link(address)?;
-        let start = |_| NodeConnection::start(address, Arc::clone(&link), options.session());
+        let start = |_| NodeConnection::start(address, Arc::clone(&link), options);
         let sessions = (0..count).map(start).collect();
         Ok(Self { address: address.to_owned(), sessions, turn: AtomicUsize::new(0) })
     }

@@ -34,26 +34,14 @@ use self::slots::{Notice, Slot, Slots};
 pub(crate) use self::watch::{WatchItem, WatchStream};
 use crate::ids::random;
 use crate::link::{BoxFuture, Call, CallSink, Connection, Link, Reply};
+use crate::options::Options;
 
 /// Interval between deadline checks, and so the maximum lateness of a timeout.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum calls per batch.
 const BATCH_MAX: usize = 1024;
-
-/// Limits of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SessionLimits {
-    /// Maximum calls in flight; further calls wait.
-    pub(crate) in_flight_max: usize,
-    /// A separate limit for long-running calls, such as lock requests.
-    pub(crate) waiting_max: usize,
-    /// Bytes of undelivered events that a watch may hold.
-    pub(crate) watch_bytes_max: usize,
-    /// How long a connection attempt may take.
-    pub(crate) connect_timeout: Duration,
-    /// The longest pause between connection attempts.
-    pub(crate) reconnect_max: Duration,
-}
+/// The longest pause between connection attempts.
+const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
 /// A connection to a node that reconnects on demand.
 pub(crate) struct NodeConnection {
@@ -63,7 +51,7 @@ pub(crate) struct NodeConnection {
 
 struct Shared {
     address: String,
-    limits: SessionLimits,
+    limits: Options,
     state: Mutex<State>,
     /// Wakes the writer.
     wake: Notify,
@@ -100,7 +88,10 @@ pub(crate) struct CallSpec {
 
 impl NodeConnection {
     /// Starts connecting immediately. Must be called within a tokio runtime.
-    pub(crate) fn start(address: &str, link: Arc<dyn Link>, limits: SessionLimits) -> Self {
+    pub(crate) fn start(address: &str, link: Arc<dyn Link>, options: &Options) -> Self {
+        let (in_flight_max, waiting_max) =
+            (options.in_flight_max.max(1), options.waiting_max.max(1));
+        let limits = Options { in_flight_max, waiting_max, ..*options };
         let shared = Arc::new(Shared {
             address: address.to_owned(),
             limits,
@@ -111,8 +102,8 @@ impl NodeConnection {
             }),
             wake: Notify::new(),
             busy: Notify::new(),
-            in_flight: Semaphore::new(limits.in_flight_max),
-            waiting: Semaphore::new(limits.waiting_max),
+            in_flight: Semaphore::new(in_flight_max),
+            waiting: Semaphore::new(waiting_max),
         });
         let task = tokio::spawn(run(Arc::clone(&shared), link));
         Self { shared, task }
@@ -384,7 +375,7 @@ async fn run(shared: Arc<Shared>, link: Arc<dyn Link>) {
         tracing::debug!(address = %shared.address, %failure, "disconnected");
         failures += 1;
         let full = Duration::from_millis(10) * (1 << failures.min(10));
-        let pause = full.min(shared.limits.reconnect_max).as_millis() as u64;
+        let pause = full.min(RECONNECT_MAX).as_millis() as u64;
         let jittered = Duration::from_millis(pause / 2 + rng.below(pause / 2 + 1));
         shared.go_down(failure, jittered);
         shared.needed().await;

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use atoll_cluster::retry::RetryPolicy;
 
-use crate::node_connection::SessionLimits;
-
 /// Settings of a client. All have defaults; every queue and wait is bounded by one of them.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -39,18 +37,6 @@ impl Default for Options {
             watch_bytes_max: 4 << 20,
             message_bytes_max: 16 << 20,
             retry: RetryPolicy::default(),
-        }
-    }
-}
-
-impl Options {
-    pub(crate) fn session(&self) -> SessionLimits {
-        SessionLimits {
-            in_flight_max: self.in_flight_max.max(1),
-            waiting_max: self.waiting_max.max(1),
-            watch_bytes_max: self.watch_bytes_max,
-            connect_timeout: self.connect_timeout,
-            reconnect_max: Duration::from_secs(1),
         }
     }
 }

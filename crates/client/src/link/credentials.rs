@@ -16,8 +16,6 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::remote::root_cause;
-
 /// Obtains tokens and renews them. The default has none.
 #[derive(Clone, Default)]
 pub struct Credentials(Option<Arc<Source>>);
@@ -149,4 +147,13 @@ fn failure(status: Status) -> Failure {
         failure.message = root_cause(source);
     }
     failure
+}
+
+/// The message of the innermost error, which is the most specific one.
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    cause.to_string()
 }

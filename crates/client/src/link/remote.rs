@@ -20,11 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
+use super::credentials::root_cause;
 use super::{
-    AnswerSource, BoxFuture, Call, CallSink, Connection, Connector, Credentials, Link, Reply,
+    AnswerSource, BoxFuture, Call, CallSink, Connection, Connector, Credentials, Link, NodeInfo,
+    Reply,
 };
 use crate::address::has_port;
-use crate::admin::NodeInfo;
 
 /// Frames that may wait for flow control. Small, because calls are batched only while they are
 /// still in the connection's queue.
@@ -181,15 +182,6 @@ impl Link for RemoteLink {
             Ok(Connection { calls: Box::new(calls), answers: Box::new(RemoteResponses { stream }) })
         })
     }
-}
-
-/// The message of the innermost error, which is the most specific one.
-pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
 }
 
 struct RemoteCalls {
