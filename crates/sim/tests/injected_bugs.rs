@@ -129,6 +129,17 @@ fn a_watch_that_resumes_late_is_caught() {
     is_caught(InjectedBug::WatchResumesLate, &["watch", "durability"]);
 }
 
+#[test]
+fn a_refusal_after_a_lost_response_is_caught() {
+    is_caught(InjectedBug::EarlierAttemptForgotten, CALL_CHECKERS);
+}
+
+#[test]
+fn a_retry_under_a_new_id_is_caught() {
+    is_caught(InjectedBug::RetriedWithNewId, CALL_CHECKERS);
+}
+
+const CALL_CHECKERS: &[&str] = &["no lies", "exactly once", "linearizability", "lists"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];
 const LATE_COMMITS: &str = "transactions_with_late_commits.txt";
 const RESHAPES: &str = "shards_split_and_merge.txt";

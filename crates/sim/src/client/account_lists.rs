@@ -57,14 +57,13 @@ impl AccountLists {
         lists
     }
 
-    /// Records the first outcome of the transaction that began at `called`.
-    pub(super) fn on_outcome(&mut self, called: Stamp, outcome: Option<&Outcome>, now: Stamp) {
+    /// Records the outcome of the transaction that began at `called`.
+    pub(super) fn on_outcome(&mut self, called: Stamp, outcome: &Outcome, now: Stamp) {
         let Some((_, append)) = self.appends.get_mut(&called) else { return };
-        append.ended = match outcome.filter(|_| append.ended == Ended::Unknown) {
-            None => return,
-            Some(Outcome::Done { succeeded: true, .. }) => Ended::Done(now),
-            Some(Outcome::Failed(failure)) if failure.happened != Happened::No => Ended::Unknown,
-            Some(_) => Ended::Refused,
+        append.ended = match outcome {
+            Outcome::Done { succeeded: true, .. } => Ended::Done(now),
+            Outcome::Failed(failure) if failure.happened != Happened::No => Ended::Unknown,
+            _ => Ended::Refused,
         };
     }
 

@@ -1,46 +1,69 @@
-//! A client's requests in flight: one slot per operation, one stream per node, and the command ids
-//! that make retries safe.
+//! A client's requests in flight: one slot per operation and one stream per node.
 //!
-//! The owner starts jobs and receives their outcomes; this module routes and retries them.
+//! The owner starts jobs and receives their outcomes. Retries and command ids are those of the
+//! client library ([`atoll_cluster::call`]); this module adds short timeouts, requests to wrong
+//! nodes and delayed duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{ClientId, Epoch, NodeId, Rng, Sequence, ShardId, Time};
-use atoll_cluster::{CallerId, RequestBody, ShardRequest, ShardResponse};
-use atoll_state_machine::{CommandId, TxnId};
+use atoll_base::{Code, Epoch, Failure, Happened, NodeId, Rng, ShardId, Time};
+use atoll_cluster::call::{CommandIds, IdPool, Next, Retries};
+use atoll_cluster::retry::{RetryPolicy, Target};
+use atoll_cluster::{CallerId, Protocol, RequestBody, ResponseBody, ShardRequest, ShardResponse};
+use atoll_state_machine::CommandId;
 
-use super::retrying_call::{End, Next, RetryingCall};
+use super::retrying_call::{End, RetryingCall};
 use super::{ClientContext, jobs};
 use crate::fabric::{Event, Token};
 use crate::network::Place;
 
+/// The range of attempt timeouts.
+const ATTEMPT_MS: (u64, u64) = (150, 1_500);
+/// Shorter than the default backoff, like the elections of a run.
+const BACKOFF: RetryPolicy =
+    RetryPolicy { backoff_min: Duration::from_millis(2), backoff_max: Duration::from_millis(25) };
+
 /// The slots of one client.
 pub(crate) struct RequestSlots<J> {
     number: u32,
-    id: ClientId,
     rng: Rng,
     slots: Vec<Slot<J>>,
     streams: BTreeMap<NodeId, CallerId>,
     /// The last known leader of each shard.
     leaders: BTreeMap<ShardId, NodeId>,
     last_request: u64,
-    sequences: BTreeMap<ShardId, Sequences>,
-    /// The client id and last sequence number for transaction ids, per anchor shard.
-    names: BTreeMap<ShardId, (ClientId, Sequence)>,
+    retries: Retries,
+    ids: BTreeMap<ShardId, CommandIds>,
+    /// Children of a split whose keys the parent has refused.
+    split_off: BTreeSet<ShardId>,
     /// A delayed duplicate of a finished call.
     late: Option<(ShardId, RequestBody)>,
 }
 
-/// A client's mutating calls to one shard.
-#[derive(Default)]
-struct Sequences {
-    last: Sequence,
-    open: BTreeSet<Sequence>,
+/// A call in progress.
+struct Running<J> {
+    job: J,
+    retrying: RetryingCall,
+    /// The id that it took, and for which shard.
+    id: Option<(ShardId, CommandId)>,
+    /// The child of a split, if the newest attempt went to its parent instead.
+    child: Option<ShardId>,
+    /// When the newest attempt left.
+    sent: Time,
+    state: State,
+}
+
+enum State {
+    /// Waits for the response with this request id, on this stream.
+    Sent(u64, CallerId, NodeId),
+    BackingOff,
+    /// It can't be sent, and ends with the next timer.
+    Failed(Failure),
 }
 
 struct Slot<J> {
-    job: Option<(J, RetryingCall)>,
+    job: Option<Running<J>>,
     /// The current timer; all others are stale.
     timer: u64,
 }
@@ -51,22 +74,22 @@ pub(crate) enum SlotOutcome<J> {
     Open,
     /// A slot without a job is due.
     Free(usize),
-    /// A slot's job ended; its last attempt left at `sent`.
-    Ended { slot: usize, job: J, shard: ShardId, end: End, sent: Time },
+    /// A slot's job ended; its last attempt left at `sent`. `cause` explains an unknown end.
+    Ended { slot: usize, job: J, shard: ShardId, end: End, sent: Time, cause: Option<Failure> },
 }
 
 impl<J> RequestSlots<J> {
     pub(crate) fn new(number: u32, slots: usize, mut rng: Rng) -> Self {
         Self {
             number,
-            id: ClientId(rng.next_u64() | 1),
+            retries: Retries::new(BACKOFF, rng.fork()),
             rng,
             slots: (0..slots).map(|_| Slot { job: None, timer: 0 }).collect(),
             streams: BTreeMap::new(),
             leaders: BTreeMap::new(),
             last_request: 0,
-            sequences: BTreeMap::new(),
-            names: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            split_off: BTreeSet::new(),
             late: None,
         }
     }
@@ -96,41 +119,31 @@ impl<J> RequestSlots<J> {
         ctx.fabric.queue.after(delay, Event::Client { client: self.number, token });
     }
 
-    /// Starts a call. A command gets an id, so that it happens once.
+    /// Starts a call.
     pub(crate) fn start_call(
         &mut self,
         slot: usize,
         job: J,
-        mut retrying: RetryingCall,
+        retrying: RetryingCall,
         ctx: &mut ClientContext<'_>,
     ) {
-        let is_command = matches!(retrying.body, RequestBody::Command(_));
-        if is_command && !retrying.is_anonymous && retrying.sequence.is_none() {
-            let sequences = self.sequences.entry(retrying.shard).or_default();
-            sequences.last = sequences.last.next();
-            sequences.open.insert(sequences.last);
-            retrying.sequence = Some((self.id, sequences.last));
-        }
-        self.slots[slot].job = Some((job, retrying));
+        let (sent, state) = (ctx.fabric.now(), State::BackingOff);
+        self.slots[slot].job = Some(Running { job, retrying, id: None, child: None, sent, state });
         self.attempt(slot, ctx);
     }
 
-    /// The next id for a transaction that `shard` decides.
-    pub(crate) fn reserve(&mut self, shard: ShardId) -> TxnId {
-        let rng = &mut self.rng;
-        let new = || (ClientId(rng.next_u64() | 1), Sequence::default());
-        let (client, last) = self.names.entry(shard).or_insert_with(new);
-        *last = last.next();
-        TxnId { client: *client, sequence: *last }
+    /// The command ids of a shard.
+    pub(crate) fn ids(&mut self, shard: ShardId) -> &mut CommandIds {
+        self.ids.entry(shard).or_default()
     }
 
     /// Cancels the slot's job; its response is ignored.
     pub(crate) fn drop_job(&mut self, slot: usize) {
-        self.slots[slot].job = None;
+        self.take_job(slot);
         self.slots[slot].timer += 1;
     }
 
-    /// Simulates a client restart: cancels all calls and takes a new client id.
+    /// Simulates a client restart: cancels all calls and takes new client ids.
     pub(crate) fn abandon(&mut self, ctx: &mut ClientContext<'_>) {
         for slot in &mut self.slots {
             slot.job = None;
@@ -140,16 +153,8 @@ impl<J> RequestSlots<J> {
             let (client, node) = (Place::Client(self.number), Place::Node(node));
             ctx.fabric.break_stream(client, node, origin);
         }
-        self.id = ClientId(self.rng.next_u64() | 1);
-        self.sequences.clear();
-        self.names.clear();
+        self.ids.clear();
         self.late = None;
-    }
-
-    fn close_sequence(&mut self, retrying: &RetryingCall) {
-        if let Some((_, sequence)) = retrying.sequence.filter(|(id, _)| *id == self.id) {
-            self.sequences.entry(retrying.shard).or_default().open.remove(&sequence);
-        }
     }
 
     /// A timer fired: an attempt timed out, a backoff ended, or an idle slot is due.
@@ -157,13 +162,11 @@ impl<J> RequestSlots<J> {
         if self.slots[token.slot].timer != token.number {
             return SlotOutcome::Open;
         }
-        match self.slots[token.slot].job.as_mut() {
+        match self.slots[token.slot].job.as_ref().map(|it| &it.state) {
             None => SlotOutcome::Free(token.slot),
-            Some((_, retrying)) if retrying.attempt.is_some() => {
-                let next = retrying.on_silence(ctx.fabric.now());
-                self.follow(token.slot, next, ctx)
-            }
-            Some(_) => {
+            Some(State::Sent(..)) => self.on_failure(token.slot, None, ctx),
+            Some(State::Failed(failure)) => self.end(token.slot, Err(failure.clone())),
+            Some(State::BackingOff) => {
                 self.attempt(token.slot, ctx);
                 SlotOutcome::Open
             }
@@ -180,13 +183,13 @@ impl<J> RequestSlots<J> {
         if self.streams.get(&node) == Some(&origin) {
             self.streams.remove(&node);
         }
-        let now = ctx.fabric.now();
         let mut outcomes = Vec::new();
         for slot in 0..self.slots.len() {
-            let Some((_, retrying)) = &mut self.slots[slot].job else { continue };
-            if retrying.attempt.is_some_and(|(_, o, _)| o == origin) {
-                let next = retrying.on_silence(now);
-                outcomes.push(self.follow(slot, next, ctx));
+            if let Some(Running { state: State::Sent(_, on, _), .. }) = self.slots[slot].job
+                && on == origin
+            {
+                let lost = Failure::new(Code::Indeterminate, "the stream broke");
+                outcomes.push(self.on_failure(slot, Some(lost), ctx));
             }
         }
         outcomes
@@ -198,63 +201,81 @@ impl<J> RequestSlots<J> {
         answer: ShardResponse,
         ctx: &mut ClientContext<'_>,
     ) -> SlotOutcome<J> {
-        let now = ctx.fabric.now();
         for slot in 0..self.slots.len() {
-            let Some((_, retrying)) = &mut self.slots[slot].job else { continue };
-            let Some((id, origin, node)) = retrying.attempt else { continue };
-            if (id, origin) == (answer.id, answer.origin) {
-                if answer.body.is_ok() {
-                    self.leaders.insert(retrying.shard, node);
-                }
-                let next = retrying.on_answer(now, answer.body, &mut self.rng);
-                return self.follow(slot, next, ctx);
+            if let Some(Running { state: State::Sent(id, origin, node), ref retrying, .. }) =
+                self.slots[slot].job
+                && (id, origin) == (answer.id, answer.origin)
+            {
+                self.leaders.insert(retrying.shard, node);
+                return match answer.body {
+                    Ok(body) => self.end(slot, Ok(body)),
+                    Err(failure) => self.on_failure(slot, Some(failure), ctx),
+                };
             }
         }
         SlotOutcome::Open
     }
 
-    fn follow(&mut self, slot: usize, next: Next, ctx: &mut ClientContext<'_>) -> SlotOutcome<J> {
-        match next {
-            Next::Retry(wait, hint) => {
-                let Some((_, retrying)) = &self.slots[slot].job else { return SlotOutcome::Open };
-                match hint {
-                    Some(node) => self.leaders.insert(retrying.shard, node),
-                    None => self.leaders.remove(&retrying.shard),
-                };
-                self.set_timer(slot, wait, ctx);
-                SlotOutcome::Open
+    /// The attempt failed; `None`: it timed out.
+    fn on_failure(
+        &mut self,
+        slot: usize,
+        failure: Option<Failure>,
+        ctx: &mut ClientContext<'_>,
+    ) -> SlotOutcome<J> {
+        let Some(running) = &mut self.slots[slot].job else { return SlotOutcome::Open };
+        let RetryingCall { shard, deadline, ref mut call, .. } = running.retrying;
+        let remaining = deadline.since(ctx.fabric.now());
+        self.retries.observe(self.last_request);
+        let Next { expired_id, target, wait, end, .. } = match failure {
+            Some(failure) => {
+                self.split_off.extend(running.child.filter(|_| failure.code == Code::StaleEpoch));
+                call.on_failure(failure, remaining, &mut self.retries)
             }
-            Next::End(end) => {
-                let Some((job, retrying)) = self.slots[slot].job.take() else {
-                    return SlotOutcome::Open;
-                };
-                self.close_sequence(&retrying);
-                self.keep_late(&retrying, &end);
-                if let Some((forgotten, _)) = retrying.sequence.filter(|_| retrying.is_forgotten) {
-                    self.names.retain(|_, (client, _)| *client != forgotten);
-                }
-                if retrying.is_forgotten && retrying.sequence.is_some_and(|(id, _)| id == self.id) {
-                    // The session has expired: continue with a new client id.
-                    self.id = ClientId(self.rng.next_u64() | 1);
-                    self.sequences.clear();
-                }
-                let (shard, sent) = (retrying.shard, retrying.attempted_at);
-                SlotOutcome::Ended { slot, job, shard, end, sent }
+            None => {
+                self.leaders.remove(&shard);
+                let late = Failure::new(Code::DeadlineExceeded, "no response came in time");
+                call.on_timeout(late, remaining, &mut self.retries)
             }
+        };
+        running.state = State::BackingOff;
+        if let Some((shard, id)) = running.id.take_if(|(_, id)| Some(*id) == expired_id) {
+            self.ids(shard).retire(id);
         }
+        match target {
+            Target::Same if end.is_none() => {}
+            Target::Node(node) => drop(self.leaders.insert(shard, node)),
+            Target::Same | Target::Another | Target::Refreshed => drop(self.leaders.remove(&shard)),
+        }
+        if let Some(failure) = end {
+            return self.end(slot, Err(failure));
+        }
+        self.set_timer(slot, wait, ctx);
+        SlotOutcome::Open
     }
 
-    /// Sometimes keeps a duplicate of a finished command for later delivery.
-    fn keep_late(&mut self, retrying: &RetryingCall, end: &End) {
-        let may_arrive = !matches!(end, End::Refused(_)) && self.rng.chance(1, 30);
-        if let (RequestBody::Command(command), Some((client, sequence)), true) =
-            (&retrying.body, retrying.sequence, may_arrive)
+    fn end(&mut self, slot: usize, result: Result<ResponseBody, Failure>) -> SlotOutcome<J> {
+        let Some(running) = self.take_job(slot) else { return SlotOutcome::Open };
+        let Running { job, retrying: RetryingCall { shard, body, .. }, sent, .. } = running;
+        let (end, cause) = match result {
+            Ok(body) => (End::Answered(Box::new(body)), None),
+            Err(failure) if failure.happened == Happened::No => (End::Refused(failure), None),
+            Err(failure) => (End::Unknown, Some(failure)),
+        };
+        // Sometimes a duplicate of a finished command is delivered later.
+        if matches!(&body, RequestBody::Command(command) if command.id.is_some())
+            && !matches!(end, End::Refused(_))
+            && self.rng.chance(1, 30)
         {
-            let mut command = command.clone();
-            let first_unacknowledged = Sequence(1);
-            command.id = Some(CommandId { client, sequence, first_unacknowledged });
-            self.late = Some((retrying.shard, RequestBody::Command(command)));
+            self.late = Some((shard, body));
         }
+        SlotOutcome::Ended { slot, job, shard, end, sent, cause }
+    }
+
+    fn take_job(&mut self, slot: usize) -> Option<Running<J>> {
+        let running = self.slots[slot].job.take()?;
+        running.id.into_iter().for_each(|(shard, id)| self.ids(shard).acknowledge(id));
+        Some(running)
     }
 
     /// Sends the delayed duplicate. Its response is ignored.
@@ -266,16 +287,42 @@ impl<J> RequestSlots<J> {
         ctx.send(self.number, node, request, Duration::from_secs(1));
     }
 
+    /// Finds the call's shard and makes the request for it.
+    fn route(&mut self, slot: usize, ctx: &ClientContext<'_>) -> Option<RequestBody> {
+        let running = self.slots[slot].job.as_mut()?;
+        let RetryingCall { shard, key, body, call, .. } = &mut running.retrying;
+        let mut protocol = Protocol::Raft;
+        if let Some(home) = key.as_ref().and_then(|to| ctx.shard_of(to.keyspace, &to.key)) {
+            // Like the client library, use the parent of a split until that refuses the key: the
+            // split waits for the parent's intents.
+            let parent = ctx.record.catalog.descriptors().find(|it| it.child == Some(home.shard));
+            let parent = parent.filter(|_| !self.split_off.contains(&home.shard));
+            (*shard, protocol) = (parent.unwrap_or(home).shard, home.protocol);
+            running.child = parent.map(|_| home.shard);
+        }
+        let take_id = |pool: IdPool| {
+            let id =
+                self.ids.entry(*shard).or_default().take(pool, None, || self.rng.next_u64())?;
+            Ok(running.id.insert((*shard, id)).1)
+        };
+        if let Err(failure) = call.on_route((*shard, protocol), body, take_id) {
+            running.state = State::Failed(failure);
+            return None;
+        }
+        Some(body.clone())
+    }
+
     fn attempt(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
-        let Some((_, retrying)) = &mut self.slots[slot].job else { return };
-        let shard = retrying.shard;
+        let (Some(mut body), Some(running)) = (self.route(slot, ctx), &self.slots[slot].job) else {
+            return self.set_timer(slot, Duration::ZERO, ctx);
+        };
+        let RetryingCall { shard, epoch, node, .. } = running.retrying;
         let members = ctx.shell.members(shard);
         // Any member answers a read, by asking the leader.
-        let is_read = matches!(retrying.body, RequestBody::Get { .. } | RequestBody::Range { .. });
+        let is_read = matches!(body, RequestBody::Get { .. } | RequestBody::Range { .. });
         let anywhere = is_read && self.rng.chance(1, 4);
         let believed = self.leaders.get(&shard).copied().filter(|_| !anywhere);
-        let node = retrying
-            .node
+        let node = node
             .or_else(|| believed.filter(|_| !self.rng.chance(1, 50)))
             .or_else(|| self.rng.pick(&members).copied())
             .unwrap_or(NodeId(1));
@@ -284,27 +331,17 @@ impl<J> RequestSlots<J> {
         if is_late && self.rng.chance(1, 4) {
             self.send_late(node, origin, ctx);
         }
-        let Some((_, retrying)) = &mut self.slots[slot].job else { return };
+        let Some(running) = &mut self.slots[slot].job else { return };
         self.last_request += 1;
         let id = self.last_request;
-        let mut body = retrying.body.clone();
         if anywhere {
             // Like the etcd API, read from any replica. The read must still be linearizable.
             jobs::allow_no_age(&mut body);
         }
-        if let (RequestBody::Command(command), Some((client, sequence))) =
-            (&mut body, retrying.sequence)
-        {
-            let open = self.sequences.get(&shard).and_then(|s| s.open.first().copied());
-            // Responses to other client ids are never acknowledged.
-            let first = open.filter(|_| client == self.id).unwrap_or(Sequence(1));
-            let first_unacknowledged = first.min(sequence);
-            command.id = Some(CommandId { client, sequence, first_unacknowledged });
-        }
-        retrying.attempted_at = ctx.fabric.now();
-        let within = retrying.begin((id, origin, node), &mut self.rng);
-        let (epoch, deadline) = (retrying.epoch, Time::ZERO);
-        let request = ShardRequest { origin, id, shard, epoch, deadline, body };
+        running.sent = ctx.fabric.now();
+        running.state = State::Sent(id, origin, node);
+        let within = Duration::from_millis(self.rng.range(ATTEMPT_MS.0, ATTEMPT_MS.1));
+        let request = ShardRequest { origin, id, shard, epoch, deadline: Time::ZERO, body };
         ctx.send(self.number, node, request, within);
         self.set_timer(slot, within, ctx);
     }

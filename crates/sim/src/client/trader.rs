@@ -2,16 +2,16 @@
 //! in a transaction or a snapshot. Each may crash at any step; its transaction is then recovered
 //! when a shard's leader reports it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision, Rng, ShardId, Time};
+use atoll_cluster::call::IdPool;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
-use atoll_cluster::txn::{Attempt, Division, Message, Outcome, Plan, Settlement};
+use atoll_cluster::txn::{self, Division, Outcome, Plan, Step};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    Command, IntentOp, IntentReply, KeyEnd, Op, PartKey, RangeQuery, Reply, TxnId, TxnResult,
-    TxnStep, Unsettled,
+    CommandId, IntentReply, KeyEnd, RangeQuery, Reply, TxnResult, TxnStep, Unsettled,
 };
 
 use super::ClientContext;
@@ -47,8 +47,6 @@ const REPORTS_MAX: usize = 64;
 pub(crate) struct Job {
     coordinator: usize,
     message: usize,
-    /// The child of a split, if the message was sent to its parent instead.
-    child: Option<ShardId>,
 }
 
 /// What a transaction is for.
@@ -63,30 +61,20 @@ enum Goal {
 }
 
 enum Work {
-    Attempt {
-        attempt: Box<Attempt>,
-        goal: Goal,
-        is_counted: bool,
-    },
-    Settlement(Settlement),
+    /// Commits a transaction, or recovers one, which has no goal.
+    Txn(Box<txn::Coordinator>, Option<Goal>),
     /// Takes a snapshot.
-    Rounds {
-        rounds: SnapshotRounds,
-        acknowledged: u64,
-    },
+    Rounds { rounds: SnapshotRounds, acknowledged: u64 },
     /// Reads one.
-    Read {
-        found: Vec<(Group, Pair)>,
-        acknowledged: u64,
-    },
+    Read { found: Vec<(Group, Pair)>, acknowledged: u64 },
 }
 
 /// One coordinator's task and its number of pending messages.
 #[derive(Default)]
 struct Coordinator {
     work: Option<Work>,
-    /// The id of its transaction's commit.
-    name: Option<TxnId>,
+    /// The id of its transaction's commit, and the shard that it is for.
+    id: Option<(ShardId, CommandId)>,
     open: usize,
     /// When its work began.
     began: Stamp,
@@ -99,8 +87,6 @@ pub(crate) struct Trader {
     requests: RequestSlots<Job>,
     rng: Rng,
     groups: Vec<Group>,
-    /// Children whose keys the parent has refused.
-    split_off: BTreeSet<ShardId>,
     coordinators: Vec<Coordinator>,
     reports: VecDeque<Unsettled>,
     /// The last read of all accounts, until a transfer uses it.
@@ -121,7 +107,6 @@ impl Trader {
             requests: RequestSlots::new(number, (COORDINATORS + 1) * WIDTH, rng.fork()),
             rng,
             groups,
-            split_off: BTreeSet::new(),
             coordinators,
             reports: VecDeque::new(),
             seen: None,
@@ -172,9 +157,9 @@ impl Trader {
         if at == COORDINATORS {
             return match self.reports.pop_front() {
                 Some(found) => {
-                    let (settlement, messages) = Settlement::begin(found);
-                    self.coordinators[at].work = Some(Work::Settlement(settlement));
-                    self.send(at, messages, ctx);
+                    let recovery = Box::new(txn::Coordinator::recover(found));
+                    self.coordinators[at].work = Some(Work::Txn(recovery, None));
+                    self.advance(at, ctx);
                 }
                 None => self.rest(at, 40, ctx),
             };
@@ -211,108 +196,101 @@ impl Trader {
             }
             other => return ctx.record.report("transfers", format!("divided as {other:?}")),
         };
+        let shard = parts[0].shard;
+        let id = self.requests.ids(shard).take(IdPool::Writes, None, || self.rng.next_u64());
+        let Ok(id) = id else { return self.rest(at, 40, ctx) };
         self.begun += u64::from(goal == Goal::Transfer);
         ctx.record.others.0 += 1;
-        let name = self.requests.reserve(parts[0].shard);
-        let (attempt, messages) = Attempt::begin(name, parts);
-        let attempt = Box::new(attempt);
-        let work = Some(Work::Attempt { attempt, goal, is_counted: false });
-        (self.coordinators[at].work, self.coordinators[at].name) = (work, Some(name));
-        self.send(at, messages, ctx);
+        let work = Some(Work::Txn(Box::new(txn::Coordinator::commit(id, parts)), Some(goal)));
+        (self.coordinators[at].work, self.coordinators[at].id) = (work, Some((shard, id)));
+        self.advance(at, ctx);
     }
 
-    fn send(&mut self, at: usize, messages: Vec<Message>, ctx: &mut ClientContext<'_>) {
-        let deadline = deadline(ctx);
-        self.coordinators[at].open += messages.len();
-        for Message { number, to, shard, op } in messages {
-            let (shard, child) = shard.map_or_else(|| self.route(&to, ctx), |it| (it, None));
-            let has_id = matches!(op, IntentOp::Prepare { .. } | IntentOp::Commit { .. });
-            let is_commit = matches!(op, IntentOp::Commit { .. });
-            let body = RequestBody::Command(Command::anonymous(Op::Intent(op)));
-            let mut retrying = RetryingCall::new(shard, body, deadline);
-            if is_commit {
-                let name = self.coordinators[at].name;
-                retrying.sequence = name.map(|name| (name.client, name.sequence));
-            } else if !has_id {
-                retrying = retrying.anonymous();
-            } else if ctx.shell.shape.reshapes {
-                // Splits copy sessions, so an id must be unique across shards.
-                let id = self.requests.reserve(shard);
-                retrying.sequence = Some((id.client, id.sequence));
+    /// Carries out the coordinator's steps until it waits for responses or ends.
+    fn advance(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
+        while let Coordinator { work: Some(Work::Txn(txn, goal)), open: open @ 0, .. } =
+            &mut self.coordinators[at]
+        {
+            match (txn.next_step(), *goal) {
+                (Step::Send(requests) | Step::Release(requests), _) => {
+                    *open = requests.len();
+                    for request in requests {
+                        let job = Job { coordinator: at, message: request.number };
+                        let retrying = RetryingCall::of_txn(request, deadline(ctx));
+                        self.requests.start_call(at * WIDTH + job.message, job, retrying, ctx);
+                    }
+                }
+                // The keyspaces of the accounts are never dropped.
+                (Step::FindKeyspace(_), _) => txn.on_keyspace(Ok(true)),
+                (Step::Report(outcome), Some(goal)) => self.on_outcome(at, goal, &outcome, ctx),
+                (Step::Report(_) | Step::End, _) => self.finish(at, ctx),
             }
-            let job = Job { coordinator: at, message: number, child };
-            self.requests.start_call(at * WIDTH + number, job, retrying, ctx);
         }
     }
 
-    /// The shard for a key, and [`Job::child`]. Like the client library, it uses the parent of a
-    /// split until that refuses the key: the split waits for the parent's intents.
-    fn route(&self, to: &PartKey, ctx: &ClientContext<'_>) -> (ShardId, Option<ShardId>) {
-        let home = ctx.shard_of(to.keyspace, &to.key).expect("every account has a shard").shard;
-        let parent = ctx.record.catalog.descriptors().find(|it| it.child == Some(home));
-        match parent.filter(|_| !self.split_off.contains(&home)) {
-            Some(parent) => (parent.shard, Some(home)),
-            None => (home, None),
-        }
-    }
-
-    /// Handles the response to a message, or its timeout.
-    fn answered(&mut self, job: Job, end: End, ctx: &mut ClientContext<'_>) {
-        let Job { coordinator: at, message, child } = job;
-        if matches!(&end, End::Refused(failure) if failure.code == Code::StaleEpoch) {
-            self.split_off.extend(child);
-        }
-        match &self.coordinators[at].work {
+    /// Handles the response to a message, or its failure.
+    fn answered(
+        &mut self,
+        job: Job,
+        result: Result<ResponseBody, Failure>,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let at = job.coordinator;
+        let (txn, goal) = match &mut self.coordinators[at].work {
             // A broken stream ends several calls at once, and the first has stopped the coordinator.
             None => return,
-            Some(Work::Rounds { .. } | Work::Read { .. }) => {
-                return self.snapshot_answered(job, end, ctx);
-            }
-            Some(_) => {}
-        }
-        let unknown = || Failure::new(Code::Indeterminate, "no answer came in time");
-        let reply: Result<IntentReply, Failure> = match end {
-            End::Answered(body) => match *body {
-                ResponseBody::Command(Reply::Intent(reply)) => Ok(reply),
-                other => {
-                    return ctx.record.report("transfers", format!("a step got {other:?}"));
-                }
-            },
-            End::Refused(failure) => Err(failure),
-            End::Unknown => Err(unknown()),
+            Some(Work::Txn(txn, goal)) => (txn, *goal),
+            Some(_) => return self.snapshot_answered(job, result, ctx),
         };
-        let acknowledged_before = self.acknowledged;
-        let coordinator = &mut self.coordinators[at];
-        coordinator.open -= 1;
-        let messages = match &mut coordinator.work {
-            None | Some(Work::Rounds { .. } | Work::Read { .. }) => Vec::new(),
-            Some(Work::Settlement(settlement)) => settlement.on_reply(reply),
-            Some(Work::Attempt { attempt, goal, is_counted }) => {
-                let messages = attempt.on_reply(message, reply);
-                let (began, ended) = (coordinator.began, ctx.record.history.stamp());
-                self.lists.on_outcome(began, attempt.outcome(), ended);
-                let is_done =
-                    matches!(attempt.outcome(), Some(Outcome::Done { succeeded: true, .. }));
-                if is_done && *goal == Goal::Transfer && !std::mem::replace(is_counted, true) {
-                    self.acknowledged += 1;
-                    let accesses = std::mem::take(&mut coordinator.accesses);
-                    self.history.push(Committed { began, ended, accesses });
-                }
-                messages
+        let is_decided = match &result {
+            Ok(ResponseBody::Command(Reply::Intent(reply))) => {
+                matches!(reply, IntentReply::Committed { succeeded: true, .. })
             }
+            Ok(other) => return ctx.record.report("transfers", format!("a step got {other:?}")),
+            Err(_) => false,
         };
+        txn.on_response(job.message, result);
+        self.coordinators[at].open -= 1;
         // Abandoned intents delay splits, so those runs mostly crash where a decision has to move.
         let crash_odds = match ctx.shell.shape.reshapes {
-            true if self.acknowledged > acknowledged_before => 2,
+            true if is_decided && goal == Some(Goal::Transfer) => 2,
             true => 200,
             false => 25,
         };
-        if !self.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
-            return self.stop(at, ctx);
+        match !self.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
+            true => self.stop(at, ctx),
+            false => self.advance(at, ctx),
         }
-        self.send(at, messages, ctx);
-        if self.coordinators[at].open == 0 {
-            self.finish(at, ctx);
+    }
+
+    fn on_outcome(
+        &mut self,
+        at: usize,
+        goal: Goal,
+        outcome: &Outcome,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let coordinator = &mut self.coordinators[at];
+        let (began, ended) = (coordinator.began, ctx.record.history.stamp());
+        self.lists.on_outcome(began, outcome, ended);
+        if let Some((shard, id)) = coordinator.id.filter(|_| outcome.retires_id()) {
+            self.requests.ids(shard).retire(id);
+        }
+        ctx.record.others.1 += u64::from(matches!(outcome, Outcome::Done { .. }));
+        match (outcome, goal) {
+            (Outcome::Done { results, .. }, Goal::Audit { acknowledged }) => {
+                self.on_audit(at, acknowledged, results, ctx);
+            }
+            (Outcome::Done { succeeded: true, .. }, Goal::Transfer) => {
+                self.acknowledged += 1;
+                let accesses = std::mem::take(&mut coordinator.accesses);
+                self.history.push(Committed { began, ended, accesses });
+            }
+            (Outcome::Done { .. }, Goal::Bootstrap) => self.must_create = false,
+            (Outcome::Repeat(_), _) => {
+                atoll_base::cov_mark!("a transaction met another one and is tried again");
+            }
+            _ => {}
         }
     }
 
@@ -335,18 +313,18 @@ impl Trader {
         self.coordinators[at].open = questions.len();
         for (message, body) in questions {
             let retrying = RetryingCall::new(self.groups[message].shard(ctx).shard, body, deadline);
-            let job = Job { coordinator: at, message, child: None };
+            let job = Job { coordinator: at, message };
             self.requests.start_call(at * WIDTH + message, job, retrying, ctx);
         }
     }
 
-    fn snapshot_answered(&mut self, job: Job, end: End, ctx: &mut ClientContext<'_>) {
-        let Job { coordinator: at, message, .. } = job;
-        let answer = match end {
-            End::Answered(body) => Ok(*body),
-            End::Refused(failure) => Err(failure),
-            End::Unknown => Err(Failure::new(Code::Indeterminate, "no answer came in time")),
-        };
+    fn snapshot_answered(
+        &mut self,
+        job: Job,
+        answer: Result<ResponseBody, Failure>,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let Job { coordinator: at, message } = job;
         self.coordinators[at].open -= 1;
         let is_last = self.coordinators[at].open == 0;
         match &mut self.coordinators[at].work {
@@ -404,28 +382,17 @@ impl Trader {
     /// Simulates a coordinator crash.
     fn stop(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
         atoll_base::cov_mark!("a coordinator of a transaction stopped");
-        self.coordinators[at] = Coordinator::default();
+        let crashed = std::mem::take(&mut self.coordinators[at]);
         (at * WIDTH..(at + 1) * WIDTH).for_each(|slot| self.requests.drop_job(slot));
+        // It never acknowledges its id, so a delayed commit may still be applied.
+        crashed.id.into_iter().for_each(|(shard, id)| self.requests.ids(shard).retire(id));
         self.rest(at, 300, ctx);
     }
 
     fn finish(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
-        let work = self.coordinators[at].work.take();
-        if let Some(Work::Attempt { attempt, goal, .. }) = work {
-            match (attempt.outcome(), goal) {
-                (Some(Outcome::Done { results, .. }), Goal::Audit { acknowledged }) => {
-                    ctx.record.others.1 += 1;
-                    self.on_audit(at, acknowledged, results, ctx);
-                }
-                (Some(Outcome::Done { .. }), goal) => {
-                    ctx.record.others.1 += 1;
-                    self.must_create &= goal != Goal::Bootstrap;
-                }
-                (Some(Outcome::Repeat(_)), _) => {
-                    atoll_base::cov_mark!("a transaction met another one and is tried again");
-                }
-                _ => {}
-            }
+        self.coordinators[at].work = None;
+        if let Some((shard, id)) = self.coordinators[at].id.take() {
+            self.requests.ids(shard).acknowledge(id);
         }
         let think_ms = u64::try_from(ctx.shell.shape.think.as_millis()).unwrap_or(100);
         self.rest(at, if self.is_closing { 20 } else { 2 * think_ms + 1 }, ctx);
@@ -567,7 +534,14 @@ impl Caller for Trader {
                     self.next(at, ctx);
                 }
             }
-            SlotOutcome::Ended { job, end, .. } => self.answered(job, end, ctx),
+            SlotOutcome::Ended { job, end: End::Answered(body), .. } => {
+                self.answered(job, Ok(*body), ctx);
+            }
+            SlotOutcome::Ended { job, end: End::Refused(failure), .. }
+            | SlotOutcome::Ended { job, cause: Some(failure), .. } => {
+                self.answered(job, Err(failure), ctx);
+            }
+            SlotOutcome::Ended { cause: None, .. } => unreachable!("an unknown end has a cause"),
         }
     }
 }

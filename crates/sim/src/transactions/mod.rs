@@ -15,10 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::injected_bug::{InjectedBug, inject};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Rng, Sequence, ShardId};
-use atoll_cluster::txn::{
-    Attempt, Branch, Division, Message, Outcome, Plan, RangeRead, Settlement,
-};
-use atoll_cluster::{Catalog, Descriptor};
+use atoll_cluster::txn::{Branch, Coordinator, Division, Outcome, Plan, RangeRead, Request, Step};
+use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
 use atoll_state_machine::{
     Command, CommandId, IntentOp, IntentReply, KeyRange, Op, Reply, TxnOp, TxnResult,
 };
@@ -59,8 +57,8 @@ struct Txn {
 enum Work {
     Reading(Option<RangeRead>),
     OneShard,
-    Attempt(Attempt),
-    Recovery(Settlement),
+    /// Commits or recovers a transaction over several shards.
+    Several(Box<Coordinator>),
 }
 
 /// A command on the network.
@@ -216,12 +214,11 @@ impl World {
             }
             Division::Several(parts) => {
                 txn.anchor = Some(parts[0].key.key.clone());
-                let (attempt, messages) = Attempt::begin(command_id(name).into(), parts);
-                self.send(name, messages);
-                Work::Attempt(attempt)
+                Work::Several(Box::new(Coordinator::commit(command_id(name), parts)))
             }
         };
         self.coordinators.insert(name, work);
+        self.advance(name);
     }
 
     /// Lets a coordinator that evaluates conditions read one page, unless that is locked.
@@ -249,23 +246,40 @@ impl World {
 
     fn recover(&mut self, shard: usize) {
         for found in self.shards[shard].state.unsettled().collect::<Vec<_>>() {
-            let (name, (settlement, messages)) = (self.next_serial(), Settlement::begin(found));
-            self.coordinators.insert(name, Work::Recovery(settlement));
-            self.send(name, messages);
+            let name = self.next_serial();
+            self.coordinators.insert(name, Work::Several(Box::new(Coordinator::recover(found))));
+            self.advance(name);
         }
     }
 
-    fn send(&mut self, sender: u64, messages: Vec<Message>) {
-        for Message { number, to, op, .. } in messages {
-            let serial = self.next_serial();
-            let id = match op {
-                IntentOp::Prepare { .. } => Some(command_id(serial)),
-                IntentOp::Commit { .. } => Some(command_id(sender)),
-                _ => None,
-            };
-            let command = Command { id, op: Op::Intent(op) };
-            self.awaited.push(Packet { serial, sender, number, key: to.key, command });
+    /// Carries out a coordinator's steps until it waits for replies or ends.
+    fn advance(&mut self, name: u64) {
+        while self.awaited.iter().all(|packet| packet.sender != name)
+            && let Some(Work::Several(coordinator)) = self.coordinators.get_mut(&name)
+        {
+            match coordinator.next_step() {
+                Step::Send(requests) | Step::Release(requests) => {
+                    requests.into_iter().for_each(|request| self.send(name, request));
+                }
+                Step::FindKeyspace(_) => coordinator.on_keyspace(Ok(true)),
+                Step::Report(outcome) => self.report(name, outcome),
+                Step::End => drop(self.coordinators.remove(&name)),
+            }
         }
+    }
+
+    fn report(&mut self, name: u64, outcome: Outcome) {
+        self.txns.get_mut(&name).expect("it has begun").outcome = Some(outcome);
+    }
+
+    fn send(&mut self, sender: u64, Request { number, to, mut body, mut call, .. }: Request) {
+        let (serial, home) = (self.next_serial(), &self.descriptors[shard_of(&to.key)]);
+        let routed =
+            call.on_route((home.shard, home.protocol), &mut body, |_| Ok(command_id(serial)));
+        let (Ok(()), RequestBody::Command(command)) = (routed, body) else {
+            unreachable!("a coordinator sends commands, and no key moves")
+        };
+        self.awaited.push(Packet { serial, sender, number, key: to.key, command });
     }
 
     /// Applies a command to its shard, and any transaction that it decides to the reference.
@@ -296,31 +310,24 @@ impl World {
 
     fn on_reply(&mut self, packet: &Packet, reply: Reply) {
         let name = packet.sender;
-        let Some(work) = self.coordinators.get_mut(&name) else { return };
-        let step = |reply| match reply {
-            Reply::Intent(reply) => Ok(reply),
-            Reply::Failed(failure) => Err(failure),
-            other => unreachable!("a step got {other:?}"),
-        };
-        let (messages, outcome) = match (work, reply) {
-            (Work::Recovery(settlement), reply) => (settlement.on_reply(step(reply)), None),
-            (Work::Attempt(attempt), reply) => {
-                (attempt.on_reply(packet.number, step(reply)), attempt.outcome().cloned())
+        match (self.coordinators.get_mut(&name), reply) {
+            (None, _) => {}
+            (Some(Work::Several(coordinator)), reply) => {
+                let result = match reply {
+                    Reply::Failed(failure) => Err(failure),
+                    reply => Ok(ResponseBody::Command(reply)),
+                };
+                coordinator.on_response(packet.number, result);
+                return self.advance(name);
             }
             (_, Reply::Txn { revision, succeeded, results }) => {
                 let shard = self.descriptors[shard_of(&packet.key)].shard;
-                (Vec::new(), Some(Outcome::Done { shard, revision, succeeded, results }))
+                self.report(name, Outcome::Done { shard, revision, succeeded, results });
             }
             // Its client would send it again under the same id, as a late copy does.
-            _ => (Vec::new(), None),
-        };
-        if let Some(txn) = self.txns.get_mut(&name) {
-            txn.outcome = outcome;
+            _ => {}
         }
-        self.send(name, messages);
-        if self.awaited.iter().all(|packet| packet.sender != name) {
-            self.coordinators.remove(&name);
-        }
+        self.coordinators.remove(&name);
     }
 
     /// Queries the outcome of every transaction. One that is reported aborted must stay so.
