@@ -136,10 +136,10 @@ fn a_refusal_after_a_lost_response_is_caught() {
 
 #[test]
 fn a_retry_under_a_new_id_is_caught() {
-    is_caught(InjectedBug::RetriedWithNewId, CALL_CHECKERS);
+    is_caught_by_script("votes_and_power_loss.txt", InjectedBug::RetriedWithNewId, CALL_CHECKERS);
 }
 
-const CALL_CHECKERS: &[&str] = &["no lies", "exactly once", "linearizability", "lists"];
+const CALL_CHECKERS: &[&str] = &["no lies", "exactly once", "linearizability", "lists", "imports"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];
 const LATE_COMMITS: &str = "transactions_with_late_commits.txt";
 const RESHAPES: &str = "shards_split_and_merge.txt";

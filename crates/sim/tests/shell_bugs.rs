@@ -61,6 +61,7 @@ fn committing_ahead_of_the_quorum_is_caught() {
         "committed entries stay",
         "state machine safety",
         "log matching",
+        "revision order",
     ];
     is_caught(ShellBug::CommitAhead, &checkers);
 }

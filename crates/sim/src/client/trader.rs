@@ -1,5 +1,5 @@
 //! Simulated coordinators of cross-shard transactions. They transfer money and read all accounts,
-//! in a transaction or a snapshot. Each may crash at any step; its transaction is then recovered
+//! in a transaction or a snapshot. Each may crash or pause at any step; its transaction is then recovered
 //! when a shard's leader reports it.
 
 use std::collections::VecDeque;
@@ -143,7 +143,7 @@ impl Trader {
         }
     }
 
-    /// Wakes an idle coordinator within `within_ms`.
+    /// Wakes an idle or paused coordinator within `within_ms`.
     fn rest(&mut self, at: usize, within_ms: u64, ctx: &mut ClientContext<'_>) {
         let delay = Duration::from_micros(self.rng.below(within_ms * 1_000) + 1);
         self.requests.set_timer(at * WIDTH, delay, ctx);
@@ -168,7 +168,8 @@ impl Trader {
             return self.rest(at, 40, ctx);
         }
         let is_last = self.is_closing;
-        if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.open > 0)) {
+        if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.work.is_some()))
+        {
             return self.rest(at, 40, ctx);
         }
         self.coordinators[at].began = ctx.record.history.stamp();
@@ -258,8 +259,15 @@ impl Trader {
             false => 25,
         };
         match !self.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
-            true => self.stop(at, ctx),
             false => self.advance(at, ctx),
+            // It only pauses, so that recovery may overtake its next step.
+            true if self.coordinators[at].open == 0
+                && !ctx.shell.shape.reshapes
+                && self.rng.chance(1, 2) =>
+            {
+                self.rest(at, 3_000, ctx);
+            }
+            true => self.stop(at, ctx),
         }
     }
 
@@ -418,7 +426,8 @@ impl Trader {
             return;
         }
         self.check_read(at, acknowledged, &seen, ctx);
-        self.seen = Some(seen);
+        // A read from before the accounts existed may be reported late.
+        self.seen = Some(seen).filter(|seen| !seen.is_empty());
         self.is_done = self.is_closing;
     }
 
@@ -528,12 +537,11 @@ impl Caller for Trader {
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => {}
-            SlotOutcome::Free(slot) => {
-                let at = slot / WIDTH;
-                if slot % WIDTH == 0 && self.coordinators[at].work.is_none() {
-                    self.next(at, ctx);
-                }
-            }
+            SlotOutcome::Free(slot) if slot % WIDTH != 0 => {}
+            SlotOutcome::Free(slot) => match self.coordinators[slot / WIDTH].work {
+                None => self.next(slot / WIDTH, ctx),
+                Some(_) => self.advance(slot / WIDTH, ctx),
+            },
             SlotOutcome::Ended { job, end: End::Answered(body), .. } => {
                 self.answered(job, Ok(*body), ctx);
             }
