@@ -101,10 +101,18 @@ impl Keyspace {
         match self.put_with(PutOp { lease, ..op.clone() }).await {
             // The lease was revoked, or the put was delayed beyond its end.
             Err(failure) if failure.code == Code::NotFound => {
-                let lease = self.shared_lease(&op, ttl, lease).await;
-                // If the keyspace is gone, the put may have been applied.
-                let lease = Some(lease.map_err(|it| it.with_happened(failure.happened))?);
-                self.put_with(PutOp { lease, ..op }).await
+                let again = async {
+                    let lease = Some(self.shared_lease(&op, ttl, lease).await?);
+                    self.put_with(PutOp { lease, ..op }).await
+                };
+                // If it is the keyspace that is gone, the first put may have been applied.
+                again.await.map_err(|it| {
+                    if it.happened == Happened::No {
+                        it.with_happened(failure.happened)
+                    } else {
+                        it
+                    }
+                })
             }
             result => result,
         }

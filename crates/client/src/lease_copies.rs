@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, LeaseId, Revision};
+use atoll_base::{Code, Failure, Happened, LeaseId, Revision};
 use atoll_cluster::call::Call;
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
@@ -144,20 +144,31 @@ impl Inner {
         let op = LeaseOp::Revoke { id };
         let (mut ended, mut missing) = (None::<(Revision, u64)>, None);
         let mut next = Some(range.start.clone());
-        while let Some(key) = next.filter(|key| range.contains(key)) {
-            let at = PartKey { keyspace: home.keyspace, key };
-            let before = self.end_of_shard(&at)?;
-            match self.lease_command_at(&at, (command_id, op.clone()), deadline).await {
-                Ok(Reply::Lease(LeaseReply::Ended { revision, deleted })) => {
-                    let (newest, sum) = ended.unwrap_or_default();
-                    ended = Some((newest.max(revision), sum + deleted));
+        let revoke = async {
+            while let Some(key) = next.take().filter(|key| range.contains(key)) {
+                let at = PartKey { keyspace: home.keyspace, key };
+                let before = self.end_of_shard(&at)?;
+                match self.lease_command_at(&at, (command_id, op.clone()), deadline).await {
+                    Ok(Reply::Lease(LeaseReply::Ended { revision, deleted })) => {
+                        let (newest, sum) = ended.unwrap_or_default();
+                        ended = Some((newest.max(revision), sum + deleted));
+                    }
+                    // The copy is missing, not the keyspace.
+                    Err(it) if it.code == Code::NotFound && self.end_of_shard(&at).is_ok() => {
+                        missing = Some(it);
+                    }
+                    other => return other.map(Some),
                 }
-                // The keyspace is dropped.
-                Err(failure) if self.end_of_shard(&at).is_err() => return Err(failure),
-                Err(failure) if failure.code == Code::NotFound => missing = Some(failure),
-                other => return other,
+                next = before.into_iter().chain(self.end_of_shard(&at)?).min();
             }
-            next = before.into_iter().chain(self.end_of_shard(&at)?).min();
+            Ok(None)
+        };
+        match revoke.await {
+            Ok(None) => {}
+            Ok(Some(other)) => return Ok(other),
+            // Earlier copies have deleted their keys.
+            Err(failure) if ended.is_some() => return Err(failure.with_happened(Happened::Maybe)),
+            Err(failure) => return Err(failure),
         }
         if let (None, Some(failure)) = (ended, missing) {
             return Err(failure);
