@@ -71,7 +71,7 @@ impl Inner {
                     coordinator.on_keyspace(self.newest_map(deadline).await.map(exists));
                 }
                 Step::Report(outcome) => return Some(outcome),
-                Step::End => return None,
+                _ => return None,
             }
         }
     }

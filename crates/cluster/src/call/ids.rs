@@ -27,6 +27,7 @@ pub struct CommandIds {
 
 /// Which calls share identities.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum IdPool {
     /// Writes.
     Writes,

@@ -253,8 +253,10 @@ impl Call {
             (Kind::Txn | Kind::Prepare(_) | Kind::Commit(_), Code::SessionExpired) => {
                 Next::end(self.with_earlier_attempts(failure.with_happened(Happened::No)))
             }
-            // The request's wait limit has passed, and it has left the queue.
-            (Kind::Lock, Code::DeadlineExceeded) if is_refusal => Next::end(failure),
+            // Its wait limit has passed. Or it was not sent, and an earlier attempt may be granted.
+            (Kind::Lock, Code::DeadlineExceeded) if is_refusal => {
+                Next::end(self.with_earlier_attempts(failure))
+            }
             // The shard records this rejection for the id, so earlier attempts get it too.
             (Kind::Commit(_), Code::Conflict) => Next::end(failure),
             // A leader may reject a prepare without checking whether an earlier copy was applied.

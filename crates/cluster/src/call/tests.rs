@@ -106,3 +106,22 @@ fn hint_is_followed_until_the_deadline() {
     assert_eq!(call.on_timeout(late, LONG, &mut retries), Next::AT_ONCE);
     assert_eq!(at_deadline(&mut call, &mut retries), Maybe, "it may still be queued");
 }
+
+#[test]
+fn unsent_lock_request_may_have_been_granted_earlier() {
+    for (mut case, happened) in [(Case::new(Kind::Lock), No), (Case::lost(Kind::Lock), Maybe)] {
+        let unsent = Failure::new(Code::DeadlineExceeded, "not sent").with_happened(No);
+        let next = case.call.on_failure(unsent, LONG, &mut case.retries);
+        assert_eq!(next.end.unwrap().happened, happened);
+    }
+}
+
+#[test]
+fn transaction_sends_its_own_id() {
+    let mut case = Case::new(Kind::Read);
+    let id = case.ids.take(IdPool::Writes, None, || 7).unwrap();
+    for call in [Call::txn(id), Call::new(Kind::Commit(SHARD), Some(id))] {
+        case.call = call;
+        assert_eq!(case.send(SHARD), Ok(Some(id)));
+    }
+}

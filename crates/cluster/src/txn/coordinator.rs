@@ -38,6 +38,7 @@ pub struct Coordinator {
 
 /// What a coordinator needs next.
 #[derive(Debug)]
+#[non_exhaustive]
 pub enum Step {
     /// Run these calls concurrently until the transaction's deadline, and pass each result to
     /// [`Coordinator::on_response`].

@@ -228,10 +228,7 @@ impl<J> RequestSlots<J> {
         let remaining = deadline.since(ctx.fabric.now());
         self.retries.observe(self.last_request);
         let Next { expired_id, target, wait, end, .. } = match failure {
-            Some(failure) => {
-                self.split_off.extend(running.child.filter(|_| failure.code == Code::StaleEpoch));
-                call.on_failure(failure, remaining, &mut self.retries)
-            }
+            Some(failure) => call.on_failure(failure, remaining, &mut self.retries),
             None => {
                 self.leaders.remove(&shard);
                 let late = Failure::new(Code::DeadlineExceeded, "no response came in time");
@@ -239,6 +236,7 @@ impl<J> RequestSlots<J> {
             }
         };
         running.state = State::BackingOff;
+        self.split_off.extend(running.child.filter(|_| target == Target::Refreshed));
         if let Some((shard, id)) = running.id.take_if(|(_, id)| Some(*id) == expired_id) {
             self.ids(shard).retire(id);
         }
@@ -292,7 +290,8 @@ impl<J> RequestSlots<J> {
         let running = self.slots[slot].job.as_mut()?;
         let RetryingCall { shard, key, body, call, .. } = &mut running.retrying;
         let mut protocol = Protocol::Raft;
-        if let Some(home) = key.as_ref().and_then(|to| ctx.shard_of(to.keyspace, &to.key)) {
+        if let Some(to) = key {
+            let home = ctx.shard_of(to.keyspace, &to.key).expect("every account has a shard");
             // Like the client library, use the parent of a split until that refuses the key: the
             // split waits for the parent's intents.
             let parent = ctx.record.catalog.descriptors().find(|it| it.child == Some(home.shard));

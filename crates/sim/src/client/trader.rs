@@ -224,7 +224,7 @@ impl Trader {
                 // The keyspaces of the accounts are never dropped.
                 (Step::FindKeyspace(_), _) => txn.on_keyspace(Ok(true)),
                 (Step::Report(outcome), Some(goal)) => self.on_outcome(at, goal, &outcome, ctx),
-                (Step::Report(_) | Step::End, _) => self.finish(at, ctx),
+                _ => self.finish(at, ctx),
             }
         }
     }

@@ -263,7 +263,7 @@ impl World {
                 }
                 Step::FindKeyspace(_) => coordinator.on_keyspace(Ok(true)),
                 Step::Report(outcome) => self.report(name, outcome),
-                Step::End => drop(self.coordinators.remove(&name)),
+                _ => drop(self.coordinators.remove(&name)),
             }
         }
     }
