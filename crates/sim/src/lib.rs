@@ -12,12 +12,11 @@
 //! [`check`] has one file per property. [`shell_bug`] lists bugs that can be injected to test the
 //! checkers.
 //!
-//! Separate simulations cover publish-subscribe ([`subjects`]), [`leaderless`] shards, the near
-//! [`cache`], and all forms of cross-shard [`transactions`].
+//! The [`models`] run without lanes: publish-subscribe, the near cache, jobs, and all forms of
+//! cross-shard transactions.
 //!
 //! Reading order: [`mod@run`], `world`, `world::node`, `client`, [`check`].
 
-pub mod cache;
 pub mod check;
 mod client;
 pub mod clock;
@@ -25,9 +24,9 @@ mod errors;
 mod fabric;
 pub mod faults;
 pub mod history;
-pub mod jobs;
 pub mod leaderless;
 pub mod marks;
+pub mod models;
 pub mod moment;
 pub mod network;
 pub mod options;
@@ -37,13 +36,12 @@ pub mod script;
 pub mod shape;
 mod shell;
 pub mod shell_bug;
-pub mod subjects;
 pub mod trace;
-pub mod transactions;
 pub mod value;
 mod world;
 
 pub use faults::FaultKind;
+pub use models::{cache, jobs, subjects, transactions};
 pub use options::Options;
 pub use run::{Outcome, run};
 pub use script::Script;

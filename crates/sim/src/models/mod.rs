@@ -1,0 +1,7 @@
+//! Simulations of one component against a model of the rest. They have no lanes, and each has its
+//! own events and faults.
+
+pub mod cache;
+pub mod jobs;
+pub mod subjects;
+pub mod transactions;
