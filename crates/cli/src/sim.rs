@@ -33,7 +33,7 @@ pub struct SimArgs {
     /// Range of seeds to run; B is exclusive
     #[arg(long, value_name = "A..B", value_parser = parse_seeds)]
     seeds: Option<std::ops::RangeInclusive<u64>>,
-    /// Run the separate simulation of this component
+    /// Simulate only this component
     #[arg(long, value_enum, conflicts_with_all = [
         "nodes", "faults", "script", "steps", "jobs", "bug", "lines", "trace"
     ])]
@@ -64,11 +64,14 @@ pub struct SimArgs {
     trace: bool,
 }
 
-/// A component with a separate simulation.
+/// A leaderless shard with little else on its nodes, or one of the models.
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Component {
     Leaderless,
     Cache,
+    Jobs,
+    Subjects,
+    Transactions,
 }
 
 impl Component {
@@ -77,6 +80,9 @@ impl Component {
             let violation = match self {
                 Self::Leaderless => atoll_sim::leaderless::run_leaderless(*seed, None).err(),
                 Self::Cache => atoll_sim::cache::run_cache(*seed, None).err(),
+                Self::Jobs => atoll_sim::jobs::run_job(*seed, None).err(),
+                Self::Subjects => atoll_sim::subjects::run_subjects(*seed, None).err(),
+                Self::Transactions => atoll_sim::transactions::run_transactions(*seed, None).err(),
             };
             show!("seed {seed}: {}", violation.as_ref().map_or("ok".into(), ToString::to_string));
             violation.is_some()
