@@ -1,0 +1,323 @@
+//! A client of the shards that keep their ranges: it runs one of the [`jobs`] in each of its slots.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{Revision, Rng, ShardId};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_state_machine::{RangePage, Reply};
+
+use super::ClientContext;
+use super::agent::Caller;
+use super::jobs::{self, Job, Scan, Then, bank};
+use super::request_slots::{RequestSlots, SlotOutcome};
+use super::retrying_call::{End, RetryingCall};
+use crate::history::{Call, Found, KeyNumber, Return};
+use crate::value::KEYS_END;
+
+/// The range of job timeouts.
+const TIMEOUT_MS: (u64, u64) = (500, 5_000);
+
+/// One client.
+pub(crate) struct Client {
+    requests: RequestSlots<Job>,
+    rng: Rng,
+    /// What each register held when last seen.
+    seen: BTreeMap<(ShardId, KeyNumber), Option<u64>>,
+    newest: BTreeMap<ShardId, Revision>,
+    /// No new jobs.
+    is_closing: bool,
+}
+
+impl Client {
+    pub(crate) fn new(number: u32, slots: u32, mut rng: Rng) -> Self {
+        Self {
+            requests: RequestSlots::new(number, slots as usize, rng.fork()),
+            rng,
+            seen: BTreeMap::new(),
+            newest: BTreeMap::new(),
+            is_closing: false,
+        }
+    }
+
+    /// Starts all slots.
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        for slot in 0..self.requests.slots() {
+            let delay = Duration::from_micros(self.rng.below(50_000));
+            self.requests.set_timer(slot, delay, ctx);
+        }
+    }
+
+    /// Takes no new jobs from now on.
+    pub(crate) fn close(&mut self) {
+        self.is_closing = true;
+    }
+
+    /// True when no call is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.is_idle()
+    }
+
+    /// Begins a job of the caller's choice in the first slot, which must be idle.
+    pub(crate) fn begin(
+        &mut self,
+        shard: ShardId,
+        within: Duration,
+        (job, body): (Job, RequestBody),
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let deadline = ctx.fabric.now().after(within);
+        self.requests.start_call(0, job, RetryingCall::new(shard, body, deadline), ctx);
+    }
+
+    fn new_job(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let shards = ctx.shell.user_shards();
+        let shard = *self.rng.pick(&shards).expect("a run has user shards");
+        let deadline = ctx
+            .fabric
+            .now()
+            .after(Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1)));
+        let (job, body) = self.choose(shard, ctx);
+        let retrying = RetryingCall::new(shard, body, deadline);
+        let retrying = if matches!(job, Job::Operator) { retrying.anonymous() } else { retrying };
+        self.requests.start_call(slot, job, retrying, ctx);
+    }
+
+    fn choose(&mut self, shard: ShardId, ctx: &mut ClientContext<'_>) -> (Job, RequestBody) {
+        let shape = &ctx.shell.shape;
+        let register = KeyNumber(self.rng.below(u64::from(shape.registers)) as u32);
+        let newest = self.newest.get(&shard).copied().unwrap_or_default();
+        let call = match self.rng.below(100) {
+            0..25 => Call::Get,
+            25..50 => Call::Put(ctx.record.next_value()),
+            50..58 => Call::Delete(ctx.record.next_value()),
+            58..70 => {
+                let expect = self.seen.get(&(shard, register)).copied().flatten();
+                Call::Swap { expect, value: ctx.record.next_value() }
+            }
+            70..78 => {
+                let call = Call::Put(ctx.record.next_value());
+                return self.operation(shard, jobs::counter(self.requests.number()), call, ctx);
+            }
+            78..84 => {
+                let at = self
+                    .rng
+                    .chance(1, 2)
+                    .then(|| Revision(newest.0.saturating_sub(self.rng.below(30)).max(1)));
+                let consistency = match at {
+                    Some(_) if self.rng.chance(1, 2) => Consistency::Linearizable,
+                    _ => {
+                        let max = self.rng.chance(1, 2).then(|| self.rng.range(1, 300));
+                        Consistency::Stale { max: max.map(Duration::from_millis) }
+                    }
+                };
+                return (Job::OldRead(register), jobs::get(shard, register, at, consistency));
+            }
+            84..97 => {
+                let then = if self.rng.chance(3, 4) { Then::Transfer } else { Then::Rest };
+                return self.scan(shard, then, ctx);
+            }
+            97..98 if newest.0 > 200 => {
+                return (Job::Operator, jobs::compact(Revision(newest.0 - 150)));
+            }
+            _ => {
+                let members = ctx.shell.members(shard);
+                let to = *self.rng.pick(&members).expect("every shard has members");
+                return (Job::Operator, jobs::transfer_leader(to));
+            }
+        };
+        self.operation(shard, register, call, ctx)
+    }
+
+    /// An operation that the history keeps.
+    pub(crate) fn operation(
+        &mut self,
+        shard: ShardId,
+        key: KeyNumber,
+        call: Call,
+        ctx: &mut ClientContext<'_>,
+    ) -> (Job, RequestBody) {
+        let now = ctx.fabric.now();
+        let number = ctx.record.history.call(now, self.requests.number(), (shard, key), call);
+        let body = jobs::request(shard, key, call, ctx.shell.shape.padding_max);
+        (Job::Operation(number), body)
+    }
+
+    /// A scan from its first page on.
+    pub(crate) fn scan(
+        &mut self,
+        shard: ShardId,
+        then: Then,
+        ctx: &mut ClientContext<'_>,
+    ) -> (Job, RequestBody) {
+        let called = ctx.record.history.stamp();
+        let scan = Scan { called, revision: None, pairs: Vec::new(), then };
+        (Job::Scan(scan), jobs::page(shard, None, None, self.rng.range(1, 8)))
+    }
+
+    fn ended(
+        &mut self,
+        slot: usize,
+        (job, shard): (Job, ShardId),
+        end: End,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        if let End::Answered(body) = &end {
+            self.note_revision(shard, body);
+        }
+        match (job, end) {
+            (Job::Operation(number) | Job::Transfer(number), End::Refused(failure)) => {
+                ctx.fabric.trace_line(format_args!(
+                    "client {} is refused: {failure}",
+                    self.requests.number()
+                ));
+                ctx.record.history.refused(number);
+            }
+            (Job::Operation(number) | Job::Transfer(number), End::Answered(body)) => {
+                self.operation_done(number, *body, ctx);
+            }
+            (Job::OldRead(key), End::Answered(body)) => old_read_done(shard, key, *body, ctx),
+            (Job::Scan(scan), End::Answered(body)) => {
+                if let ResponseBody::Range { page, .. } = *body {
+                    self.page_done(slot, shard, (scan, page), ctx);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn note_revision(&mut self, shard: ShardId, body: &ResponseBody) {
+        let revision = match body {
+            ResponseBody::Command(reply) => reply.revision(),
+            ResponseBody::Range { page, .. } => Some(page.revision),
+            _ => None,
+        };
+        let newest = self.newest.entry(shard).or_default();
+        *newest = revision.unwrap_or_default().max(*newest);
+    }
+
+    fn operation_done(
+        &mut self,
+        number: crate::history::OperationNumber,
+        body: ResponseBody,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let (shard, key) = ctx.record.history.target(number);
+        let (returned, revision) = match body {
+            ResponseBody::Command(Reply::Put { revision, .. }) => (Return::Put, revision),
+            ResponseBody::Command(Reply::Delete { revision, deleted, .. }) => {
+                (Return::Deleted(found(deleted > 0)), revision)
+            }
+            ResponseBody::Command(Reply::Txn { revision, succeeded, .. }) => {
+                (Return::Swapped(found(succeeded)), revision)
+            }
+            ResponseBody::Get { kv, revision, .. } => {
+                let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
+                let held = pair.flatten().map(|pair| pair.value);
+                self.seen.insert((shard, key), held);
+                let value = held;
+                let row = crate::check::reads::Row { shard, key, revision, value };
+                ctx.record.rows.push(row);
+                (Return::Got(held), revision)
+            }
+            other => {
+                ctx.record.report("answers", format!("shard {shard} answered {other:?}"));
+                return;
+            }
+        };
+        ctx.record.history.done(number, returned, revision);
+    }
+
+    fn page_done(
+        &mut self,
+        slot: usize,
+        shard: ShardId,
+        (mut scan, page): (Scan, RangePage),
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let revision = *scan.revision.get_or_insert(page.revision);
+        for kv in &page.kvs {
+            // Leased keys are created and deleted outside this history.
+            let pair = ctx.record.pair(shard, kv);
+            scan.pairs.extend(pair.filter(|pair| pair.key.0 < KEYS_END));
+        }
+        let now = ctx.fabric.now();
+        let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
+        if page.more.is_some() {
+            let body = jobs::page(shard, page.more, Some(revision), self.rng.range(1, 8));
+            let retrying = RetryingCall::new(shard, body, now.after(timeout));
+            self.requests.start_call(slot, Job::Scan(scan), retrying, ctx);
+            return;
+        }
+        let bank = bank(&ctx.shell.shape);
+        ctx.record.scan(shard, (scan.called, revision), &scan.pairs, bank);
+        match scan.then {
+            Then::Rest => {}
+            Then::Close => ctx.record.close(shard, revision, scan.pairs),
+            Then::Transfer => {
+                let (job, body) = self.transfer(shard, &scan, ctx);
+                let retrying = RetryingCall::new(shard, body, now.after(timeout));
+                self.requests.start_call(slot, job, retrying, ctx);
+            }
+        }
+    }
+
+    fn transfer(
+        &mut self,
+        shard: ShardId,
+        scan: &Scan,
+        ctx: &mut ClientContext<'_>,
+    ) -> (Job, RequestBody) {
+        let shape = &ctx.shell.shape;
+        let accounts: Vec<_> = scan.pairs.iter().filter(|pair| pair.is_account()).collect();
+        let (key, (call, body)) = if accounts.len() < 2 {
+            let record = &mut *ctx.record;
+            let initial = jobs::create_accounts(shard, shape, || record.next_value());
+            (KeyNumber(crate::value::ACCOUNTS_FROM), initial)
+        } else {
+            let from = self.rng.below(accounts.len() as u64) as usize;
+            let step = 1 + self.rng.below(accounts.len() as u64 - 1) as usize;
+            let pair = (*accounts[from], *accounts[(from + step) % accounts.len()]);
+            let value = ctx.record.next_value();
+            (pair.0.key, jobs::transfer(shard, shape, pair, value, &mut self.rng))
+        };
+        let now = ctx.fabric.now();
+        let number = ctx.record.history.call(now, self.requests.number(), (shard, key), call);
+        (Job::Transfer(number), body)
+    }
+}
+
+impl Caller for Client {
+    type Job = Job;
+
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
+    }
+
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        let (slot, job, shard, end) = match outcome {
+            SlotOutcome::Free(slot) if !self.is_closing => return self.new_job(slot, ctx),
+            SlotOutcome::Open | SlotOutcome::Free(_) => return,
+            SlotOutcome::Ended { slot, job, shard, end, .. } => (slot, job, shard, end),
+        };
+        self.ended(slot, (job, shard), end, ctx);
+        if self.requests.is_free(slot) {
+            let think = ctx.shell.shape.think.as_micros() as u64;
+            let delay = Duration::from_micros(self.rng.below(2 * think));
+            self.requests.set_timer(slot, delay, ctx);
+        }
+    }
+}
+
+fn found(yes: bool) -> Found {
+    if yes { Found::Yes } else { Found::No }
+}
+
+fn old_read_done(shard: ShardId, key: KeyNumber, body: ResponseBody, ctx: &mut ClientContext<'_>) {
+    if let ResponseBody::Get { kv, revision, .. } = body {
+        let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
+        let value = pair.flatten().map(|pair| pair.value);
+        let row = crate::check::reads::Row { shard, key, revision, value };
+        ctx.record.rows.push(row);
+    }
+}
