@@ -1,7 +1,8 @@
 //! Runs seeds without building the server: `cargo run --profile sim -p atoll-sim --example seeds --
-//! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]`.
+//! 0..100 [nodes=3] [script=FILE] [bug=ack-before-sync] [lines=200] [faults=crash,pause]
+//! [only=leaderless]`.
 
-use atoll_sim::{FaultKind, Options, Script, ShellBug, run};
+use atoll_sim::{FaultKind, Options, Outcome, Script, ShellBug, run};
 
 /// The server's allocator.
 #[global_allocator]
@@ -11,6 +12,7 @@ fn main() {
     let mut seeds = 0..20;
     let mut options = Options::new(0);
     let mut stop = true;
+    let mut run: fn(&Options) -> Outcome = run;
     for arg in std::env::args().skip(1) {
         let default = if arg == "go" { ("go", "") } else { ("seeds", arg.as_str()) };
         let (name, value) = arg.split_once("=").unwrap_or(default);
@@ -28,6 +30,7 @@ fn main() {
                 let text = std::fs::read_to_string(value).expect("a script can be read");
                 options.script = Some(Script::read(&text).expect("a script").into());
             }
+            "only" if value == "leaderless" => run = atoll_sim::leaderless::run,
             "go" => stop = false,
             "faults" => {
                 let kinds = value.split(',').filter(|name| !name.is_empty());

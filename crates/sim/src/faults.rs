@@ -92,6 +92,10 @@ impl FaultKind {
         }
     }
 
+    pub(crate) fn damages_logs(self) -> bool {
+        matches!(self, Self::BitFlip | Self::LostStretch)
+    }
+
     /// The kind with this name, if there is one.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
@@ -209,7 +213,7 @@ pub enum Damage {
     None,
     /// One bit of its log flips.
     BitFlip,
-    /// Its engine is lost, except for the copy of its replica records. Only in scripts.
+    /// Its engine is lost, except for the copy of its replica records.
     LostEngine,
     /// A section of its log is garbage.
     LostStretch,
@@ -301,7 +305,7 @@ impl Schedule {
     }
 }
 
-fn length(rng: &mut Rng, kind: FaultKind) -> Duration {
+pub(crate) fn length(rng: &mut Rng, kind: FaultKind) -> Duration {
     let ms = match kind {
         FaultKind::Pause => rng.range(1, 1_500),
         FaultKind::Crash | FaultKind::BitFlip | FaultKind::LostStretch | FaultKind::SyncFails => {

@@ -2,10 +2,11 @@
 //!
 //! # What runs
 //!
-//! Lanes, consensus, state machine and log are the server's code. These are simulated: the
-//! [`network`], disks (`MemDisk`, `MemEngine`), clocks ([`clock`]), threads (virtual time in
-//! `world`) and clients (`client`). A seed decides the cluster's size, settings, [`faults`] and
-//! workload; the same seed and build give the same run, event by event ([`trace`]).
+//! Lanes, all three replication protocols, state machine, log and planners are the server's code.
+//! These are simulated: the [`network`], disks (`MemDisk`, `MemEngine`), clocks ([`clock`]),
+//! threads (virtual time in `world`) and clients (`client`). A seed decides the cluster's size,
+//! settings, [`faults`] and workload; the same seed and build give the same run, event by event
+//! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard.
 //!
 //! # What is checked
 //!
@@ -26,6 +27,7 @@ pub mod faults;
 pub mod history;
 pub mod leaderless;
 pub mod marks;
+mod mix;
 pub mod models;
 pub mod moment;
 pub mod network;

@@ -11,6 +11,7 @@ use crate::check::Violation;
 use crate::errors;
 use crate::faults::FaultKind;
 use crate::history;
+use crate::mix::Focus;
 use crate::network::NetworkCounts;
 use crate::options::Options;
 use crate::world::World;
@@ -90,11 +91,16 @@ impl fmt::Display for Outcome {
 /// Runs a seed to its end. Panics of the code under test are violations too.
 #[must_use]
 pub fn run(options: &Options) -> Outcome {
+    run_with(options, Focus::Any).0
+}
+
+/// Also returns the event counts of the leaderless shard.
+pub(crate) fn run_with(options: &Options, focus: Focus) -> (Outcome, BTreeMap<&'static str, u64>) {
     atoll_base::injected_bug::inject(options.injected_bug);
     atoll_base::cov_mark::start();
     let mut world = None;
     let mut go = || {
-        let world = world.insert(World::new(options));
+        let world = world.insert(World::new(options, focus));
         let mut steps = 0;
         while world.step() {
             steps += 1;
@@ -107,7 +113,10 @@ pub fn run(options: &Options) -> Outcome {
     let finished = catch_unwind(AssertUnwindSafe(|| errors::kept_during(&mut go)));
     let marks = atoll_base::cov_mark::take();
     let mut outcome = Outcome { seed: options.seed, marks, ..Outcome::default() };
-    if let Some(world) = world {
+    let mut counts = BTreeMap::new();
+    if let Some(mut world) = world {
+        counts = std::mem::take(&mut world.observer.leaderless.counts);
+        counts.insert("crashes", world.crashes);
         describe(world, &mut outcome);
     }
     match finished {
@@ -119,7 +128,7 @@ pub fn run(options: &Options) -> Outcome {
             outcome.violation = Some(Violation::new("assertions", what));
         }
     }
-    outcome
+    (outcome, counts)
 }
 
 fn describe(world: World, outcome: &mut Outcome) {

@@ -9,6 +9,9 @@ use atoll_storage::LogOptions;
 
 use crate::network::NetworkProfile;
 
+/// The settings of all lanes of a run.
+pub(crate) type LaneSettings = (RaftSettings, Limits, Maintenance);
+
 /// Sizes and speeds of one run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub struct Shape {

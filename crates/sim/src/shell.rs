@@ -12,21 +12,23 @@ use atoll_cluster::{
     Consistency, Descriptor, Protocol, ReplicaMember, RequestBody, ResponseBody, ShardOptions,
     ShardRequest,
 };
-use atoll_node::{Limits, LogWrite, Maintenance, Output, RaftSettings};
+use atoll_node::{LogWrite, Output};
 use atoll_raft::{Body, Role};
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Op, Unsettled};
 use atoll_storage::{LogHardState, LogRecord};
 use bytes::Bytes;
 
-use crate::shape::Shape;
+use crate::mix::Mix;
+use crate::shape::{LaneSettings, Shape};
 use crate::shell_bug::ShellBug;
 use crate::value::shard_start;
 
 /// Settings and the injected bug.
 pub(crate) struct Shell {
     pub(crate) shape: Shape,
-    pub(crate) settings: (RaftSettings, Limits, Maintenance),
+    pub(crate) mix: Mix,
+    pub(crate) settings: LaneSettings,
     pub(crate) founding: Vec<Descriptor>,
     /// The newest descriptor of each shard that any node has received.
     described: BTreeMap<ShardId, Descriptor>,
@@ -45,13 +47,15 @@ pub(crate) struct Shell {
 impl Shell {
     pub(crate) fn new(
         shape: Shape,
-        settings: (RaftSettings, Limits, Maintenance),
+        mix: Mix,
+        settings: LaneSettings,
         shell_bug: Option<ShellBug>,
         rng: Rng,
     ) -> Self {
         let founding = founding(&shape);
         Self {
             shape,
+            mix,
             settings,
             described: founding.iter().map(|d| (d.shard, d.clone())).collect(),
             founding,
@@ -90,11 +94,6 @@ impl Shell {
         let shards = self.founding.iter().filter_map(|d| self.described.get(&d.shard));
         let mut homes = shards.filter(|d| d.keyspace == keyspace && d.contains(key));
         homes.next()
-    }
-
-    /// The shards whose members change.
-    pub(crate) fn workload_and_system(&self) -> Vec<ShardId> {
-        self.founding.iter().map(|d| d.shard).collect()
     }
 
     /// The initial descriptors of a node's replicas.

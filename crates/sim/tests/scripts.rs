@@ -53,6 +53,8 @@ macro_rules! scripts {
 }
 
 scripts! {
+    all_protocols_balanced,
+    automatic_splits_and_merges,
     damaged_catalog_voter_removed,
     drain_primary_backup,
     drain_with_crashes,

@@ -1,31 +1,61 @@
 //! The balancer keeps the votes of every shard (BALANCE-1), limits copies (BALANCE-3) and
-//! terminates (BALANCE-4).
+//! terminates (BALANCE-4). Operations end, and leave no pin, mode or replica that their goal does
+//! not ask for (OPERATION-2).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::ShardId;
-use atoll_cluster::Catalog;
-use atoll_cluster::balance::{COPIES_PER_NODE_MAX, NodeMode, Reports};
+use atoll_base::{NodeId, ShardId};
+use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports};
+use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
+use atoll_cluster::{Catalog, Protocol};
 use atoll_raft::Role;
 
-/// Checks successive states of a catalog that only the balancer changes.
+use super::Violation;
+
+/// Checks every transaction of the catalog.
 #[derive(Default, Debug)]
 pub(crate) struct Placement {
     /// The votes that each shard must keep.
     votes_min: BTreeMap<ShardId, usize>,
+    /// Nodes that an operation has made learners of all shards.
+    manual: BTreeSet<NodeId>,
+    /// Operations that have added their node to the shard in progress.
+    adding: BTreeMap<u64, ShardId>,
+    /// Operations whose goal has held while they ran.
+    reached: BTreeSet<u64>,
 }
 
 impl Placement {
-    pub(crate) fn observe(&mut self, catalog: &Catalog) -> Result<(), String> {
-        for d in catalog.descriptors() {
+    pub(crate) fn observe(&mut self, before: &Catalog, after: &Catalog) -> Result<(), Violation> {
+        let is_changed = |it: &&Operation| before.balance().operation(it.id) != Some(*it);
+        // OPERATION-1: a step changes the record of its operation.
+        // A submission also ends the older operations that it replaces.
+        let step = after.balance().operations().filter(is_changed).last();
+        self.check_moves(after, step).map_err(|what| Violation::new("placement", what))?;
+        let checked = self.check_operations(before, after, step);
+        checked.map_err(|what| Violation::new("operations", format!("{what} after {step:?}")))
+    }
+
+    fn check_moves(&mut self, catalog: &Catalog, step: Option<&Operation>) -> Result<(), String> {
+        for d in catalog.descriptors().filter(|d| !d.dropped) {
+            let is_removal = step.is_some_and(|it| match it.goal {
+                Goal::Members(_, only, MemberGoal::Remove) => only.is_none_or(|id| id == d.shard),
+                _ => false,
+            });
             let votes = d.members.iter().filter(|m| m.role.votes()).count();
-            let min = *self.votes_min.entry(d.shard).or_insert(votes.min(3));
-            if votes < min {
+            let inherited = d.parent.and_then(|parent| self.votes_min.get(&parent)).copied();
+            let min = self.votes_min.entry(d.shard).or_insert(inherited.unwrap_or(votes.min(3)));
+            if votes < *min && !is_removal {
                 return Err(format!("BALANCE-1: shard {} has {votes} of {min} votes", d.shard));
             }
+            *min = votes.min(*min);
         }
         for node in catalog.nodes().map(|node| node.id) {
-            let copies = catalog.descriptors().filter(|d| d.role_of(node) == Some(Role::Learner));
+            // A merge that a command asks for does not wait for other copies.
+            let copies = catalog.balance().moves().filter(|(shard, it)| {
+                let role = catalog.live_shard(*shard).and_then(|d| d.role_of(node));
+                (it.to, role) == (Some(node), Some(Role::Learner)) && it.reason != MoveReason::Merge
+            });
             if copies.count() > COPIES_PER_NODE_MAX {
                 return Err(format!("BALANCE-3: node {node} receives too many replicas"));
             }
@@ -33,16 +63,136 @@ impl Placement {
         Ok(())
     }
 
-    /// Whether all moves are done, replicas match the catalog, and drained nodes are empty.
-    pub(crate) fn is_final(catalog: &Catalog, reports: &Reports) -> bool {
-        let is_as_described = |node| {
-            let named = catalog.descriptors().filter(|d| d.role_of(node).is_some());
-            let may_hold = catalog.balance().node(node).mode != NodeMode::Draining;
-            reports.get(&node).is_some_and(|report| {
-                let held = &report.replicas;
-                named.map(|d| &d.shard).eq(held.keys()) && (may_hold || held.is_empty())
-            })
-        };
-        catalog.balance().moves().next().is_none() && catalog.nodes().all(|n| is_as_described(n.id))
+    fn check_operations(
+        &mut self,
+        before: &Catalog,
+        after: &Catalog,
+        step: Option<&Operation>,
+    ) -> Result<(), String> {
+        let reached = after.balance().running().chain(step).filter(|it| holds(&it.goal, after));
+        self.reached.extend(reached.map(|it| it.id));
+        if step.is_some_and(|it| it.outcome == Some(Ok(())) && !self.reached.contains(&it.id)) {
+            return Err("the goal has never held".to_owned());
+        }
+        let mut pinned = None;
+        if let Some(&Operation { id, goal: Goal::Members(node, only, goal), ref outcome, .. }) =
+            step
+        {
+            let role = |catalog: &Catalog, shard| catalog.live_shard(shard)?.role_of(node);
+            let is_added = |it: &ShardId| role(before, *it).is_none() && role(after, *it).is_some();
+            let is_shard_done =
+                step.and_then(|it| it.progress.last()).is_some_and(|it| it.1 == "done");
+            match (outcome, only) {
+                (None, _) if is_shard_done => _ = self.adding.remove(&id),
+                (None, _) => {
+                    let added = after.descriptors().map(|d| d.shard).find(is_added);
+                    self.adding.extend(added.map(|shard| (id, shard)));
+                }
+                (Some(Ok(())), Some(shard)) => pinned = Some(shard),
+                (Some(Ok(())), None) if goal == MemberGoal::Add(Role::Learner) => {
+                    self.manual.insert(node);
+                }
+                (Some(Ok(())), None) => _ = self.manual.remove(&node),
+                (Some(Err(_)), _) => {
+                    let shard = self.adding.remove(&id).and_then(|it| after.live_shard(it));
+                    match shard.and_then(|it| Some((it.shard, it.protocol, it.role_of(node)?))) {
+                        // Changes of the voters of a leaderless shard must not overlap.
+                        None | Some((_, Protocol::Leaderless, Role::Voter)) => {}
+                        Some((shard, ..)) => {
+                            return Err(format!("node {node} stays in shard {shard}"));
+                        }
+                    }
+                }
+            }
+        }
+        for shard in after.descriptors().map(|d| d.shard).filter(|it| Some(*it) != pinned) {
+            if after.balance().shard(shard).pin > before.balance().shard(shard).pin {
+                return Err(format!("shard {shard} is pinned"));
+            }
+        }
+        for node in after.nodes().map(|it| it.id).filter(|it| !self.manual.contains(it)) {
+            let reserves =
+                |it: &Operation| matches!(it.goal, Goal::Members(of, None, _) if of == node);
+            let is_manual = after.balance().node(node).mode == NodeMode::Manual;
+            if is_manual && !after.balance().running().any(reserves) {
+                return Err(format!("node {node} is manual"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the catalog has the goal, or no longer has what it is about.
+fn holds(goal: &Goal, catalog: &Catalog) -> bool {
+    let begins = |name: &str, key: &[u8]| {
+        Some(catalog.shard_of(catalog.keyspace(name)?.record.id, key)?.start == key)
+    };
+    match *goal {
+        Goal::Split(ref name, ref key) => begins(name, key) != Some(false),
+        Goal::Merge(ref name, ref key) => begins(name, key) != Some(true),
+        Goal::Members(node, None, goal) => {
+            goal != MemberGoal::Remove || catalog.node(node).is_none()
+        }
+        Goal::Members(node, Some(id), goal) => catalog.live_shard(id).is_none_or(|it| match goal {
+            MemberGoal::Add(Role::Voter) | MemberGoal::Promote => {
+                it.role_of(node) == Some(Role::Voter)
+            }
+            MemberGoal::Add(_) => it.role_of(node).is_some(),
+            MemberGoal::Remove => it.role_of(node).is_none(),
+            MemberGoal::Lead => it.members[0].node == node,
+        }),
+    }
+}
+
+/// Describes an operation or move that has not ended.
+pub(crate) fn in_progress(catalog: &Catalog) -> Option<String> {
+    let operation = operations(catalog).pop().map(|it| format!("{it:?} does not end"));
+    operation.or(catalog.balance().moves().next().map(|it| format!("{it:?} does not end")))
+}
+
+/// The same, or a node whose replicas don't match the catalog, or a drained one that has some.
+pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String> {
+    let mismatch = catalog.nodes().find_map(|node| {
+        let node = node.id;
+        let named = catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some());
+        let named: Vec<_> = named.map(|d| d.shard).collect();
+        let may_hold = catalog.balance().node(node).mode != NodeMode::Draining;
+        let held = reports.get(&node).map(|it| it.replicas.keys().copied().collect());
+        let is_final = held.as_ref() == Some(&named) && (may_hold || named.is_empty());
+        (!is_final).then(|| format!("node {node} has {held:?} and is a member of {named:?}"))
+    });
+    in_progress(catalog).or(mismatch)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_cluster::balance::Pin;
+    use atoll_cluster::plan::{self, BootstrapNode, balance};
+    use atoll_state_machine::{TxnOp, TxnStep};
+
+    use super::*;
+
+    fn apply(before: &Catalog, txn: Option<TxnOp>) -> Catalog {
+        let mut after = before.clone();
+        for step in txn.unwrap().then {
+            let TxnStep::Put(put) = step else { continue };
+            after.put(&put.key, &put.value, before.revision().next()).unwrap();
+        }
+        after
+    }
+
+    #[test]
+    fn pin_or_mode_without_an_operation_is_caught() {
+        let id = NodeId(1);
+        let [client_address, peer_address, http_address] = ["a:1", "a:2", ""].map(str::to_owned);
+        let node = BootstrapNode { id, client_address, peer_address, http_address };
+        let before = apply(&Catalog::new(), plan::bootstrap(7, &[node]).ok());
+        assert_eq!(Placement::default().observe(&before, &before), Ok(()));
+        let pin = balance::with_pin(&before, ShardId(2), Pin::Members, None);
+        let mode = balance::update_node(&before, id, |it| it.mode = NodeMode::Manual).unwrap();
+        for txn in [pin, mode] {
+            let found = Placement::default().observe(&before, &apply(&before, txn));
+            assert_eq!(found.unwrap_err().checker, "operations");
+        }
     }
 }

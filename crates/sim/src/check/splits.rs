@@ -4,12 +4,26 @@
 //! compacted, so a member that loses power may be unable to recreate the child from it.
 
 use atoll_base::NodeId;
-use atoll_cluster::Descriptor;
+use atoll_cluster::catalog::Record;
+use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::Role;
-use atoll_state_machine::StateMachine;
+use atoll_state_machine::{StateMachine, TxnOp, TxnStep};
 use atoll_storage::MemEngine;
 
 use super::Violation;
+
+/// The child of the split that a transaction on `catalog` finishes, if it does.
+pub(crate) fn finished_by(txn: &TxnOp, catalog: &Catalog) -> Option<Descriptor> {
+    txn.then.iter().find_map(|step| {
+        let TxnStep::Put(put) = step else { return None };
+        let Record::Shard(record) = Record::decode(&put.key, &put.value).ok()?? else {
+            return None;
+        };
+        let new = record.descriptor;
+        let old = catalog.live_shard(new.shard).filter(|old| old.epoch.next() == new.epoch)?;
+        catalog.live_shard(old.child.filter(|_| new.child.is_none())?).cloned()
+    })
+}
 
 /// Checks the members' engines when the split that created `child` is about to be finished.
 ///

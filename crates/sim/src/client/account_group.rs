@@ -8,8 +8,7 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 use super::ClientContext;
-use super::operator::SCRATCH;
-use super::range_user::{USERS, key_of};
+use super::range_user::{SCRATCH, USERS, key_of};
 use super::record::Pair;
 use crate::history::{KeyNumber, Value};
 use crate::shape::Shape;

@@ -1,12 +1,14 @@
-//! The catalog that the operator writes first.
+//! The catalog that the operator writes first, and the records of nodes that join later.
 
-use atoll_base::{KeyspaceId, NodeId, ShardId};
-use atoll_cluster::catalog::{NextRecord, Record, ShardRecord};
+use atoll_base::{ClusterFormat, Incarnation, KeyspaceId, NodeId, ShardId};
+use atoll_cluster::Catalog;
+use atoll_cluster::catalog::{NextRecord, NodeRecord, Record, ShardRecord};
 use atoll_cluster::plan::{self, BootstrapNode};
 use atoll_state_machine::{PutOp, TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::ClientContext;
+use crate::shape::Shape;
 
 /// The catalog's first records: what a new cluster writes, with the workload's shards in place of
 /// the default keyspace.
@@ -47,4 +49,18 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
         TxnStep::Put(PutOp { key, value, ..PutOp::default() })
     }));
     txn
+}
+
+/// Plans to register a node that the catalog lacks, if there is one.
+pub(super) fn register_node(catalog: &Catalog, shape: &Shape) -> Option<TxnOp> {
+    let id = (1..=shape.all_nodes() as u64).map(NodeId).find(|id| catalog.node(*id).is_none())?;
+    let record = NodeRecord {
+        id,
+        incarnation: Incarnation(1),
+        client_address: format!("{id}:1"),
+        peer_address: format!("{id}:2"),
+        http_address: String::new(),
+        unknown: Bytes::new(),
+    };
+    plan::members::put_node(catalog, &record.with_format(ClusterFormat::NEWEST)).ok()?
 }

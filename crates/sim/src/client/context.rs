@@ -19,7 +19,13 @@ pub(crate) struct ClientContext<'a> {
 
 impl ClientContext<'_> {
     /// Sends a request of this client over its stream to `node`.
-    pub(super) fn send(&mut self, client: u32, node: NodeId, request: ShardRequest, within: Duration) {
+    pub(super) fn send(
+        &mut self,
+        client: u32,
+        node: NodeId,
+        request: ShardRequest,
+        within: Duration,
+    ) {
         let (from, to, origin) = (Place::Client(client), Place::Node(node), request.origin);
         let packet = Packet::Request { request: Box::new(request), within };
         self.fabric.stream(from, to, origin, packet);

@@ -3,27 +3,28 @@
 //! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
 //! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`worker`] (streams)
-//! and [`operator`].
+//! and [`leaderless_user`]. The [`operator`] asks for changes of the cluster, and the [`controller`]
+//! carries them out.
 
 pub(crate) mod account_group;
 mod account_lists;
 pub(crate) mod agent;
 pub(crate) mod appender;
-mod balancing;
 mod bootstrap;
 mod context;
+pub(crate) mod controller;
+mod goals;
 pub(crate) mod holder;
 pub(crate) mod importer;
 pub(crate) mod jobs;
 mod key_user;
+pub(crate) mod leaderless_user;
 pub(crate) mod operator;
 pub(crate) mod range_user;
 pub(crate) mod range_watcher;
 pub(crate) mod record;
 pub(crate) mod request_slots;
-mod reshaping;
 pub(crate) mod retrying_call;
-mod scripted;
 pub(crate) mod trader;
 pub(crate) mod watcher;
 pub(crate) mod worker;

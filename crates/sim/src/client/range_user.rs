@@ -17,7 +17,6 @@ use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
-use super::operator::SCRATCH;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::Violation;
@@ -25,6 +24,8 @@ use crate::check::continuity::{Continuity, ensure};
 use crate::check::expiry::{ExpiringKey, LONG, PAST};
 use crate::check::holding::trusted;
 
+/// The keyspace. In runs without these clients the operator creates and drops it.
+pub(crate) const SCRATCH: &str = "scratch";
 /// Clients of the keyspace. Shards split between their keys.
 pub(crate) const USERS: u8 = 4;
 const TTL_MS: u64 = 600;

@@ -1,8 +1,10 @@
 //! The observations of all clients, for the final checks.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use atoll_base::{Revision, ShardId};
+use atoll_base::{NodeId, Revision, ShardId};
+use atoll_cluster::{Catalog, Descriptor};
 use atoll_state_machine::KeyValue;
 
 use crate::check::Violation;
@@ -16,10 +18,18 @@ use crate::value::{ACCOUNTS_FROM, GUARDED_FROM, decode_key, decode_value};
 /// All client observations, and the first violation found during the run.
 #[derive(Default)]
 pub(crate) struct Record {
-    /// The catalog as the operator read it last. Clients that route by key use it.
-    pub(crate) catalog: atoll_cluster::Catalog,
-    /// The child of a split that the operator finishes in this step.
-    pub(crate) finished_split: Option<atoll_cluster::Descriptor>,
+    /// The catalog as the controller read it last. The operator and clients that route by key use it.
+    pub(crate) catalog: Rc<Catalog>,
+    /// The operator has written the catalog since.
+    pub(crate) is_catalog_stale: bool,
+    /// The children of the splits that the controller finishes in this step.
+    pub(crate) finished_splits: Vec<Descriptor>,
+    /// After the faults, a round of the balancer found nothing to do.
+    pub(crate) is_balanced: bool,
+    /// The node that lost its log or engine, until the leaderless shard is healthy again.
+    pub(crate) rebuilt: Option<NodeId>,
+    /// The id of the last operation that the operator has sent.
+    pub(crate) submitted: Option<u64>,
     pub(crate) history: History,
     pub(crate) observations: Vec<ObservedRevision>,
     pub(crate) rows: Vec<Row>,
@@ -52,6 +62,13 @@ impl Pair {
 }
 
 impl Record {
+    /// Whether an operation is running or about to be recorded.
+    pub(crate) fn is_operating(&self) -> bool {
+        let records = self.catalog.balance();
+        records.running().next().is_some()
+            || self.submitted.is_some_and(|id| records.operation(id).is_none())
+    }
+
     /// Reserves two unique values and returns the first.
     pub(crate) fn next_value(&mut self) -> Value {
         self.last_value += 2;

@@ -19,11 +19,14 @@
 //! * `set NAME NUMBER`: one of [`SETTINGS`]; `nodes`, `shards` and `duration-ms` must be set.
 //!   `backups`, `min-in-sync` and `primary-lease` make the user shards primary-backup shards.
 //! * `network calm`: no loss, no repetition, short delays.
+//! * `keyspace leaderless`: adds such a keyspace, with clients.
 //! * `operator random`: the operator makes random changes, as in a run without a script.
 //! * `operator T CHANGE`: from T on, and after the change before it. A change is `add node N to
 //!   shard S [as witness]`, `promote node N in shard S`, `remove node N from shard S`, `prefer node
-//!   N in shard S`, or `create` and `drop`, of a keyspace of its own.
-//! * `operator balance`: it only runs the balancer. `operator T drain node N` adds a drain to that.
+//!   N in shard S`, or `create` and `drop`, of a keyspace of its own. `add node N to shard S
+//!   directly` only writes the descriptor, without an operation.
+//! * `operator balance`: the balancer is on, and with `set reshapes 1` it splits and merges shards.
+//!   `operator T drain node N` adds a drain to that.
 //! * `operator late`: replicas are retired only at the end of the run.
 //! * `at T [on MOMENT [after T] [within T]] FAULT for T`: a fault and how long it lasts. A moment
 //!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
@@ -41,14 +44,12 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use atoll_base::{NodeId, ShardId, Time};
-use atoll_node::{Limits, Maintenance, RaftSettings};
 use atoll_raft::Role;
 
 use crate::faults::Planned;
 use crate::network::NetworkProfile;
-use crate::shape::Shape;
+use crate::shape::{LaneSettings, Shape};
 
-type LaneSettings = (RaftSettings, Limits, Maintenance);
 /// Sets one number of a run.
 type Setter = fn(&mut Shape, &mut LaneSettings, u64);
 
@@ -100,6 +101,8 @@ fn millis(ms: u64) -> std::time::Duration {
 pub(crate) enum Change {
     /// Adds a member.
     Add(NodeId, ShardId, Role),
+    /// Adds a learner without an operation, which would wait for the group to start.
+    AddDirectly(NodeId, ShardId),
     /// Promotes a learner.
     Promote(NodeId, ShardId),
     /// Removes a member.
@@ -133,8 +136,10 @@ pub struct Script {
     pub(crate) operating: Operating,
     /// Replicas are retired only at the end of the run.
     pub(crate) is_late: bool,
-    /// Set when the operator runs the balancer: the nodes that it drains, and when.
+    /// Set when the balancer is on: the nodes that are drained, and when.
     pub(crate) drains: Option<Vec<(Time, NodeId)>>,
+    /// Whether the run has a leaderless keyspace.
+    pub(crate) has_leaderless: bool,
     /// Coverage marks that the script's runs must reach.
     pub reach: Vec<String>,
 }
@@ -191,7 +196,7 @@ impl Script {
             it.min_in_sync = it.min_in_sync.clamp(1, it.replicas as u32);
         }
         shape.changes |= self.drains.is_some();
-        shape.changes |= shape.reshapes;
+        shape.changes |= shape.reshapes || self.has_leaderless;
         shape.has_transfers &= shape.reshapes || shape.shards > 1;
     }
 }

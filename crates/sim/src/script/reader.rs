@@ -88,6 +88,10 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
             words.expect("calm")?;
             script.network = Some(NetworkProfile::CALM);
         }
+        "keyspace" => {
+            words.expect("leaderless")?;
+            script.has_leaderless = true;
+        }
         "operator" => {
             words.1 = Some(Size::of(script)?);
             operator(script, &mut words)?;
@@ -105,7 +109,7 @@ fn statement(script: &mut Script, line: &str) -> Read<()> {
         }
         other => {
             return Err(format!(
-                "`{other}` is not a statement; known: set, network, operator, at, reach"
+                "`{other}` is not a statement; known: set, network, keyspace, operator, at, reach"
             ));
         }
     }
@@ -151,7 +155,10 @@ fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
             let (node, shard) = words.replica("to")?;
             let is_witness = words.may("as") && words.expect("witness").map(|()| true)?;
             let role = if is_witness { Role::Witness } else { Role::Learner };
-            Change::Add(node, shard, role)
+            match !is_witness && words.may("directly") {
+                true => Change::AddDirectly(node, shard),
+                false => Change::Add(node, shard, role),
+            }
         }
         "promote" => words.replica("in").map(|(node, shard)| Change::Promote(node, shard))?,
         "remove" => words.replica("from").map(|(node, shard)| Change::Remove(node, shard))?,

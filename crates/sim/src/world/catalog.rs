@@ -85,7 +85,8 @@ impl SimNode {
             return;
         }
         let revision = running.view.revision();
-        if let Some(peer) = self.rng.pick(peers).copied() {
+        let is_informed = fabric.now() >= self.uninformed_until;
+        if let Some(peer) = self.rng.pick(peers).copied().filter(|_| is_informed) {
             fabric.send(me, peer, Packet::AskCatalog(revision));
         }
     }

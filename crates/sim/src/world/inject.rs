@@ -11,7 +11,8 @@ use atoll_storage::{Disk, Engine, Location, MemEngine};
 use super::log::log_dir;
 use super::{World, index};
 use crate::fabric::Event;
-use crate::faults::{Damage, Direction, Fault, Planned, Reach, Target};
+use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target, length};
+use crate::mix::Focus;
 use crate::moment::Moment;
 use crate::network::{LinkOrder, NetworkProfile, Place};
 
@@ -74,6 +75,14 @@ impl World {
         let open = self.waits.iter().filter(|(_, wait)| **wait == Wait::Open);
         let triggers = open.filter_map(|(i, _)| self.schedule.faults[*i].trigger);
         self.observer.triggers.arm_triggers(triggers.map(|trigger| trigger.moment));
+    }
+
+    /// Injects a fault that is not scheduled.
+    pub(super) fn inject_now(&mut self, kind: FaultKind, fault: Fault) {
+        let from = self.fabric.now();
+        let until = from.after(length(&mut self.rng, kind)).min(self.healed);
+        self.schedule.faults.push(Planned { from, until, kind, fault, trigger: None });
+        self.inject(self.schedule.faults.len() - 1, until);
     }
 
     fn inject(&mut self, i: usize, until: Time) {
@@ -190,7 +199,7 @@ impl World {
         }
     }
 
-    fn is_healed(&self) -> bool {
+    pub(super) fn is_healed(&self) -> bool {
         self.fabric.now() >= self.healed
     }
 
@@ -198,8 +207,8 @@ impl World {
         self.nodes.iter().map(|node| Place::Node(node.id)).collect()
     }
 
-    fn client_places(&self) -> Vec<Place> {
-        (0..self.agents.count()).map(Place::Client).collect()
+    fn client_places(&mut self) -> Vec<Place> {
+        (0..self.agents.all().count() as u32).map(Place::Client).collect()
     }
 
     /// The node that `target` currently refers to.
@@ -272,16 +281,25 @@ impl World {
         (it.engine, it.has_lost_engine) = (MemEngine::default(), true);
         let restored = it.engine.write(copy.restore()).and_then(|()| it.engine.persist());
         restored.expect("a new engine has no faults");
+        self.observer.leaderless.lost_updates(node);
+    }
+
+    /// Whether the groups with a leader tolerate damage on this node too.
+    pub(super) fn may_damage(&self, node: NodeId) -> bool {
+        let is_fixed = self.shell.mix.focus == Focus::Leaderless;
+        let is_free = |node| is_fixed && self.shell.initial_descriptors(node).is_empty();
+        let damaged = self.nodes.iter().filter(|it| it.is_damaged || it.has_lost_engine);
+        let others = damaged.filter(|it| it.id != node && !is_free(it.id));
+        is_free(node) || others.count() < self.damaged_max
     }
 
     /// Damages durable log records from before the node's last write, on no more nodes than a group
     /// tolerates.
     fn damage_log(&mut self, node: NodeId, damage: Damage) {
-        let damaged = self.nodes.iter().filter(|node| node.is_damaged).count();
-        let it = &mut self.nodes[index(node)];
-        if !it.is_damaged && damaged >= self.damaged_max {
+        if !self.may_damage(node) {
             return;
         }
+        let it = &mut self.nodes[index(node)];
         let old = it.running.as_ref().and_then(|running| running.log.older()).or(it.old_entry);
         let Some(Location { segment, offset, len }) = old else { return };
         let path = log_dir().join(format!("{segment:016x}.seg"));

@@ -16,6 +16,8 @@ mod catalog;
 mod final_check;
 mod in_sync;
 mod inject;
+mod leaderless;
+mod leaderless_observer;
 pub(crate) mod log;
 pub(crate) mod node;
 mod notable;
@@ -38,11 +40,12 @@ use crate::errors;
 use crate::fabric::{Event, Fabric, Life, Packet, lane_of_alarm};
 use crate::faults::{FaultKind, Scale, Schedule};
 use crate::history::{Call, OperationNumber};
+use crate::mix::{Focus, Mix};
 use crate::moment::Moment;
 use crate::network::{Network, NetworkCounts, Place};
 use crate::options::Options;
 use crate::queue::Due;
-use crate::shape::{PrimaryBackupShape, Shape, lane_settings};
+use crate::shape::{Shape, lane_settings};
 use crate::shell::Shell;
 use crate::trace::Trace;
 use agents::Agents;
@@ -113,41 +116,23 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options, focus: Focus) -> Self {
         let mut rng = Rng::new(options.seed);
         let mut shape = Shape::random(&mut rng, options.nodes, options.duration);
         let mut settings = lane_settings(&mut rng, options.seed);
         let script = options.script.as_deref();
-        match script {
-            Some(script) => script.apply(&mut shape, &mut settings),
-            None => {
-                shape.primary_backup = PrimaryBackupShape::random(options.seed, shape.nodes);
-                // Their records are in the catalog, which the operator bootstraps.
-                shape.changes |= shape.primary_backup.is_some();
-                shape.imported = crate::shape::imported(options.seed);
-                shape.reshapes = shape.changes && crate::shape::reshapes(options.seed);
-                shape.has_expiry = options.seed % 2 == 1;
-                shape.has_list = crate::shape::has_list(options.seed);
-                let shards = shape.shards + usize::from(shape.reshapes);
-                shape.has_transfers = crate::shape::has_transfers(options.seed, shards);
-                shape.has_stream = crate::shape::has_stream(options.seed);
-            }
-        }
-        if shape.reshapes {
-            // Its clients repeat a command until they have its result.
-            settings.1.state_machine.clients_max = 100_000;
-        }
+        let mix = Mix::new(options, focus, &mut shape, &mut settings);
         let (nodes, shards) = (shape.all_nodes(), shape.shards + 1);
         let scale = Scale { nodes, shards, duration: shape.duration };
         let schedule = match script {
             Some(script) => Schedule { faults: script.faults.clone() },
-            None => Schedule::random(&mut rng, scale, &options.faults),
+            None => mix.schedule(&mut rng, scale, &options.faults),
         };
-        let damages_logs = |kind| matches!(kind, FaultKind::BitFlip | FaultKind::LostStretch);
-        shape.damages_logs = schedule.faults.iter().any(|planned| damages_logs(planned.kind));
+        shape.damages_logs = schedule.faults.iter().any(|planned| planned.kind.damages_logs())
+            || mix.leaderless.is_some() && mix.reactions.contains(&FaultKind::LostStretch);
         let network = Network::new(rng.fork(), shape.network);
         let mut fabric = Fabric::new(network, Trace::new(options.lines_max), rng.fork());
-        fabric.trace_line(format_args!("{shape:?}"));
+        fabric.trace_line(format_args!("{shape:?} {mix:?}"));
         fabric.trace_line(format_args!("{settings:?}"));
         let nodes = (1..=nodes as u64)
             .map(|id| {
@@ -159,9 +144,8 @@ impl World {
         let spare = shape.primary_backup.map_or(usize::MAX, |it| it.min_in_sync as usize - 1);
         let damaged_max = spare.min((shape.replicas - 1) / 2);
         let healed = Time::ZERO.after(shape.duration);
-        let shell = Shell::new(shape, settings, options.shell_bug, rng.fork());
-        let shards = shell.user_shards();
-        let agents = Agents::new(&shell.shape, &shards, script, &mut rng);
+        let shell = Shell::new(shape, mix, settings, options.shell_bug, rng.fork());
+        let agents = Agents::new(&shell, script, &mut rng);
         let mut world = Self {
             fabric,
             nodes,
@@ -222,8 +206,11 @@ impl World {
             Due::Alarm(place) => self.turn(place),
             Due::Event(event) => self.dispatch(event),
         }
-        if let Some(child) = self.record.finished_split.take() {
+        while let Some(child) = self.record.finished_splits.pop() {
             self.observer.note(splits::check(&child, |node| &self.nodes[index(node)].engine));
+        }
+        if let Some(node) = self.observer.leaderless_removal.take() {
+            self.on_leaderless_removal(node);
         }
         while let Some((moment, node)) = self.observer.triggers.take() {
             self.on_moment(moment, node);
@@ -280,11 +267,11 @@ impl World {
             }
             Event::Client { client, token } => {
                 let (agents, mut ctx) = self.ctx();
-                agents.on_timer(client, token, &mut ctx);
+                agents.who(client).on_timer(token, &mut ctx);
             }
             Event::Broken { client, node, origin } => {
                 let (agents, mut ctx) = self.ctx();
-                agents.on_broken(client, node, origin, &mut ctx);
+                agents.who(client).on_broken(node, origin, &mut ctx);
             }
             Event::StartFault(i) => self.inject_or_wait(i),
             Event::EndFault(i) => self.end_fault(i),
@@ -306,12 +293,14 @@ impl World {
                 it.on_peer(from, packet, &mut self.fabric, &mut self.shell);
             }
             (Place::Client(client), Place::Node(to), Packet::Request { request, within }) => {
+                let wall = self.nodes[index(to)].clock.wall(self.fabric.now());
+                self.observer.leaderless.on_request(to, wall, &request);
                 let ctx = (&mut self.fabric, &mut self.shell);
                 self.nodes[index(to)].on_request(client, *request, within, ctx);
             }
             (_, Place::Client(client), Packet::Answer(answer)) => {
                 let (agents, mut ctx) = self.ctx();
-                agents.on_answer(client, *answer, &mut ctx);
+                agents.who(client).on_answer(*answer, &mut ctx);
             }
             (from, to, packet) => unreachable!("{packet:?} from {from:?} to {to:?}"),
         }
@@ -362,6 +351,10 @@ impl World {
     }
 
     fn inspect_nodes(&mut self, scrutiny: CheckLevel) {
+        if scrutiny != CheckLevel::Glance {
+            let compared = self.leaderless_vectors();
+            self.observer.note(compared.map(drop));
+        }
         for node in &self.nodes {
             let (waiting, unsynced) = node.backlogs();
             let observer = &mut self.observer;

@@ -49,6 +49,10 @@ pub(crate) struct SimNode {
     pub(crate) old_entry: Option<Location>,
     pub(crate) is_damaged: bool,
     pub(crate) has_lost_engine: bool,
+    /// Its whole log was lost, and its replicas may not have recorded that yet.
+    pub(super) has_lost_log: bool,
+    /// It does not poll its peers for the catalog until then.
+    pub(super) uninformed_until: Time,
     pub(crate) turns: u64,
     pub(super) rng: Rng,
 }
@@ -100,6 +104,8 @@ impl SimNode {
             old_entry: None,
             is_damaged: false,
             has_lost_engine: false,
+            has_lost_log: false,
+            uninformed_until: Time::ZERO,
             turns: 0,
             rng,
         }
@@ -131,7 +137,10 @@ impl SimNode {
         for warning in &recovered.warnings {
             fabric.trace_line(format_args!("n{} log: {warning}", self.id));
         }
-        self.compare_recovered(&recovered.shards, observer);
+        if self.has_lost_log {
+            recovered.unexplained = Some("the log is unreadable".to_owned());
+        }
+        observer.recovered(self.id, self.is_damaged, &recovered);
         let now = self.clock.monotonic(fabric.now());
         let engine: Arc<dyn Engine> = Arc::new(self.engine.clone());
         let mut lanes = Vec::new();
@@ -179,39 +188,6 @@ impl SimNode {
             self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
         }
         Ok(())
-    }
-
-    fn compare_recovered(
-        &self,
-        shards: &BTreeMap<ShardId, atoll_storage::RecoveredShard>,
-        observer: &mut Observer,
-    ) {
-        let present = shards.keys().copied().collect();
-        match self.is_damaged {
-            true => observer.may_have_lost(self.id, &present),
-            false => observer.present(self.id, &present),
-        }
-        for (shard, recovered) in shards {
-            let log = &recovered.log;
-            let (first, last) = (log.first_index(), log.last_index());
-            let mut entries = Vec::new();
-            let read = match last < first {
-                true => Ok(()),
-                false => log.entries(first, last.next(), usize::MAX, &mut entries),
-            };
-            let result = match read {
-                Ok(()) if recovered.damaged.is_some() => {
-                    observer.damaged(self.id, *shard, first, &entries);
-                    Ok(())
-                }
-                Ok(()) => observer.logs.recovered(self.id, *shard, first, &entries),
-                Err(error) => Err(crate::check::Violation::new(
-                    "log durability",
-                    format!("node {} shard {shard}: recovered log can't be read: {error}", self.id),
-                )),
-            };
-            observer.note(result);
-        }
     }
 
     /// On an undamaged disk there must be no gap between the engine and the log.
@@ -320,7 +296,7 @@ impl SimNode {
             let what = format!("node {} lane {lane}: now {mono:?}, next {next:?}", self.id);
             observer.report("idle turns", what);
         }
-        observer.output(self.id, &output);
+        observer.output(self.id, wall, &output);
         self.carry_out(lane, &mut output, fabric, shell);
         if let Some(running) = &mut self.running {
             running.output = Some(output);

@@ -1,15 +1,15 @@
 //! Passes the nodes' messages, writes and states to the online checkers.
 
-use std::collections::BTreeSet;
-
-use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term};
+use atoll_base::{Entry, EntryKind, LogIndex, NodeId, ShardId, Term, Timestamp};
 use atoll_cluster::catalog::Record;
+use atoll_cluster::{Catalog, Protocol};
 use atoll_node::{LogWrite, Output};
 use atoll_raft::{Body, InSyncRecord, Message};
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Event, EventKind};
-use atoll_storage::{LogRecord, StartReason, StoredLogLoss};
+use atoll_storage::{LogRecord, Recovered, StartReason, StoredLogLoss};
 
+use super::leaderless_observer::LeaderlessObserver;
 use crate::check::Violation;
 use crate::check::bounds::Bounds;
 use crate::check::cut::Cuts;
@@ -17,6 +17,7 @@ use crate::check::election::Elections;
 use crate::check::in_sync::InSyncSets;
 use crate::check::logs::{Kept, Logs, Stage};
 use crate::check::machines::Machines;
+use crate::check::placement::Placement;
 use crate::moment::{FaultTriggers, Moment};
 
 /// All observers, and the first violation that any of them found.
@@ -25,9 +26,15 @@ pub(crate) struct Observer {
     pub(crate) elections: Elections,
     pub(crate) logs: Logs,
     in_sync: InSyncSets,
+    placement: Placement,
     pub(crate) machines: Machines,
     pub(crate) bounds: Bounds,
     pub(crate) cuts: Cuts,
+    pub(crate) leaderless: LeaderlessObserver,
+    /// The newest catalog that any replica has applied.
+    pub(super) catalog: Catalog,
+    /// The node that the catalog has just removed from the leaderless shard.
+    pub(super) leaderless_removal: Option<NodeId>,
     pub(crate) triggers: FaultTriggers,
     violation: Option<Violation>,
 }
@@ -50,14 +57,19 @@ impl Observer {
     }
 
     /// Checks the output of a lane of `node`.
-    pub(crate) fn output(&mut self, node: NodeId, output: &Output) {
+    pub(crate) fn output(&mut self, node: NodeId, wall: Timestamp, output: &Output) {
         output.catalog.iter().for_each(|event| self.catalog_changed(event));
+        let known = self.catalog.revision();
+        let changes = output.catalog.chunk_by(|a, b| a.revision == b.revision);
+        changes.filter(|events| events[0].revision > known).for_each(|it| self.follow_catalog(it));
         if let Some(write) = &output.write {
             self.records(Stage::Issued, node, write);
         }
         for message in output.messages.values().flatten() {
             self.message(node, message);
         }
+        let result = self.leaderless.on_turn(node, wall, &output.answers);
+        self.note(result);
     }
 
     /// A log write of `node` is durable, so the messages that waited for it are sent.
@@ -68,32 +80,69 @@ impl Observer {
         }
     }
 
-    /// `node` restarted with logs of these shards.
-    pub(crate) fn present(&mut self, node: NodeId, shards: &BTreeSet<ShardId>) {
-        match self.logs.present(node, shards) {
-            Ok(gone) => gone.into_iter().for_each(|shard| self.gone(node, shard)),
-            Err(violation) => self.note(Err(violation)),
+    /// `node` restarted with these logs. After damage it may have lost whole shards.
+    pub(crate) fn recovered(&mut self, node: NodeId, is_damaged: bool, recovered: &Recovered) {
+        let present = recovered.shards.keys().copied().collect();
+        if is_damaged {
+            for shard in self.logs.absent(node, &present) {
+                self.damaged(node, shard, LogIndex(1), &[]);
+            }
+        } else {
+            match self.logs.present(node, &present) {
+                Ok(gone) => gone.into_iter().for_each(|shard| self.gone(node, shard)),
+                Err(violation) => self.note(Err(violation)),
+            }
         }
-    }
-
-    /// `node` restarted after log damage, and may have lost all shards but these.
-    pub(crate) fn may_have_lost(&mut self, node: NodeId, shards: &BTreeSet<ShardId>) {
-        for shard in self.logs.absent(node, shards) {
-            self.damaged(node, shard, LogIndex(1), &[]);
+        let leaderless = self.leaderless.shard;
+        let log = leaderless.and_then(|shard| recovered.shards.get(&shard));
+        if is_damaged && log.map_or(recovered.unexplained.is_some(), |it| it.damaged.is_some()) {
+            self.leaderless.lost_updates(node);
+        }
+        for (shard, it) in recovered.shards.iter().filter(|(id, _)| Some(**id) != leaderless) {
+            let (first, last) = (it.log.first_index(), it.log.last_index());
+            let mut entries = Vec::new();
+            let read = match last < first {
+                true => Ok(()),
+                false => it.log.entries(first, last.next(), usize::MAX, &mut entries),
+            };
+            match read {
+                Ok(()) if it.damaged.is_some() => self.damaged(node, *shard, first, &entries),
+                Ok(()) => {
+                    let result = self.logs.recovered(node, *shard, first, &entries);
+                    self.note(result);
+                }
+                Err(error) => self.report(
+                    "log durability",
+                    format!("node {node} shard {shard}: recovered log can't be read: {error}"),
+                ),
+            }
         }
     }
 
     /// `node` restarted with a damaged log of `shard` that has these entries left.
-    pub(crate) fn damaged(
-        &mut self,
-        node: NodeId,
-        shard: ShardId,
-        first: LogIndex,
-        entries: &[Entry],
-    ) {
+    fn damaged(&mut self, node: NodeId, shard: ShardId, first: LogIndex, entries: &[Entry]) {
         self.logs.damaged(node, shard, first, entries);
         self.in_sync.damaged(shard, node);
         self.elections.forgot(shard, node);
+    }
+
+    /// Applies the events of one transaction.
+    fn follow_catalog(&mut self, events: &[Event]) {
+        let before = self.catalog.clone();
+        let changed: Vec<_> = events.iter().flat_map(|event| self.catalog.apply(event)).collect();
+        for shard in changed.iter().flatten().filter(|it| it.protocol == Protocol::Leaderless) {
+            if self.leaderless.shard.replace(shard.shard).is_some() {
+                self.leaderless.count("changes of members");
+            }
+            let mut members = before
+                .live_shard(shard.shard)
+                .into_iter()
+                .flat_map(|it| &it.members)
+                .map(|m| m.node);
+            self.leaderless_removal = members.find(|node| shard.role_of(*node).is_none());
+        }
+        let result = self.placement.observe(&before, &self.catalog);
+        self.note(result);
     }
 
     fn catalog_changed(&mut self, event: &Event) {
@@ -119,6 +168,10 @@ impl Observer {
                 self.triggers.came(moment, node);
             }
             let result = match record {
+                _ if Some(record.shard()) == self.leaderless.shard => match stage {
+                    Stage::Issued => self.leaderless.on_record(node, record),
+                    Stage::Durable => Ok(()),
+                },
                 LogRecord::Entry { shard, entry } => self.logs.append(stage, node, *shard, entry),
                 LogRecord::HardState { shard, state } if stage == Stage::Durable => {
                     // Its term and vote are lost. The votes that it sent are still checked.
@@ -159,6 +212,9 @@ impl Observer {
     }
 
     fn message(&mut self, node: NodeId, message: &PeerMessage) {
+        if let PeerBody::Leaderless(message) = &message.body {
+            return self.leaderless.on_message(node, message);
+        }
         let PeerBody::Raft(Message { from, to, term, body }) = &message.body else { return };
         if *from != node {
             self.report("forged sender", format!("node {node} sends as node {from}: {body:?}"));
@@ -217,6 +273,7 @@ impl Observer {
         self.logs.crashed(node);
         self.in_sync.crashed(node);
         self.machines.crashed(node);
+        self.leaderless.crashed(node);
     }
 }
 

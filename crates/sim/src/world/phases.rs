@@ -9,8 +9,9 @@ use super::{
     CHECK_EVERY, COMPARE_EVERY, CheckLevel, INSPECT_INTERVAL, LIVENESS_BOUND, Phase, World,
 };
 use crate::check::liveness::Liveness;
+use crate::check::placement;
 use crate::client::jobs::{Job, Then};
-use crate::client::operator::SCRATCH;
+use crate::client::range_user::SCRATCH;
 use crate::fabric::Event;
 use crate::history::{Call, KeyNumber};
 
@@ -83,6 +84,7 @@ impl World {
     /// Inspects all nodes, and advances the phase when it is complete.
     pub(super) fn inspect(&mut self) {
         self.inspections += 1;
+        self.observer.leaderless.quiet_inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
         self.inspect_nodes(match self.inspections {
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
@@ -91,7 +93,8 @@ impl World {
         });
         let now = self.fabric.now();
         match self.phase.clone() {
-            Phase::Safety | Phase::Over => {}
+            Phase::Safety => self.disrupt_leaderless(),
+            Phase::Over => {}
             Phase::Liveness(mut liveness) => {
                 for shard in self.shell.user_shards() {
                     if self.has_served(shard) {
@@ -116,7 +119,7 @@ impl World {
                 }
                 Some(who) => self.expect_end(&who, now),
             },
-            Phase::Closing => match self.laggard_ordered() {
+            Phase::Closing => match self.unfinished() {
                 None => {
                     self.inspect_nodes(CheckLevel::Check);
                     self.final_check();
@@ -139,17 +142,11 @@ impl World {
         }
     }
 
-    /// Like `laggard`, but first retires replicas that reappeared after log damage.
-    fn laggard_ordered(&mut self) -> Option<String> {
-        let damaged = self.nodes.iter().filter(|node| node.is_damaged);
-        let held = damaged.flat_map(|node| {
-            node.lanes().flat_map(|lane| lane.conditions()).map(|(shard, ..)| (shard, node.id))
-        });
-        let back: Vec<_> = held.filter(|(shard, node)| !self.is_member(*node, *shard)).collect();
-        for (shard, node) in back {
-            self.agents.operator.iter_mut().for_each(|o| o.order_again(shard, node));
-        }
-        self.laggard()
+    /// Describes what the final checks still wait for.
+    fn unfinished(&mut self) -> Option<String> {
+        let changing =
+            self.agents.pending_work().or(placement::in_progress(&self.observer.catalog));
+        changing.or_else(|| self.leaderless_laggard()).or_else(|| self.laggard())
     }
 
     /// Describes a replica or watcher that is behind the final scan of its shard.
@@ -169,7 +166,7 @@ impl World {
             for node in &self.nodes {
                 for status in node.lanes().flat_map(|lane| lane.statuses()) {
                     // A witness has no revisions; it only has to be initialized.
-                    let is_behind = match self.role_of(node.id, shard) {
+                    let is_behind = match self.shell.descriptor(shard)?.role_of(node.id) {
                         Some(Role::Witness) => status.state != "witness",
                         _ => status.revision < *revision,
                     };
@@ -184,12 +181,12 @@ impl World {
                 }
             }
         }
-        self.leftover().or_else(|| self.unfinished_range())
+        self.leftover().or_else(|| self.unsettled()).or_else(|| self.unfinished_range())
     }
 
     /// A member of a shard that splits and merges whose replica is missing or has other keys.
     fn unfinished_range(&self) -> Option<String> {
-        let catalog = &self.record.catalog;
+        let catalog = &self.observer.catalog;
         let keyspace = catalog.keyspace(SCRATCH).filter(|_| self.shell.shape.reshapes)?.record.id;
         for shard in catalog.shards_in(keyspace, b"", None) {
             for member in shard.members.iter().filter(|m| m.role != Role::Witness) {
@@ -214,9 +211,16 @@ impl World {
         descriptor.is_none_or(|d| !d.dropped && d.members.iter().any(|m| m.node == node))
     }
 
-    fn role_of(&self, node: NodeId, shard: ShardId) -> Option<Role> {
-        let descriptor = self.shell.descriptor(shard)?;
-        descriptor.members.iter().find(|m| m.node == node).map(|m| m.role)
+    /// Describes a group whose members differ from its descriptor.
+    fn unsettled(&self) -> Option<String> {
+        self.observer.catalog.descriptors().filter(|d| !d.dropped).find_map(|d| {
+            let differs = |it: &ReplicaStatus| {
+                it.members.len() != d.members.len()
+                    || it.members.iter().any(|m| d.role_of(m.node) != Some(m.role))
+            };
+            let leader = self.progress_of(d.shard).into_iter().find(differs)?;
+            Some(format!("{leader:?} does not match {d:?}"))
+        })
     }
 
     /// Describes a replica that should have been deleted.

@@ -1,0 +1,475 @@
+//! The work of the node that leads the catalog: it runs the real [`Planner`] in rounds, and one
+//! [`OperationPlanner`] for each unfinished operation.
+//!
+//! It sends the planners' requests over the simulated network, and checks the preconditions of an
+//! [`Action`] as the client library's balancer does. At random steps it loses all planners, as a
+//! change of the catalog's leader does. It also delays and repeats retire requests, which nodes
+//! must reject if they are stale.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Rng, ShardId, Time, cov_mark};
+use atoll_cluster::balance::{Action, NodeReport, Planner, Reports, SplitAt};
+use atoll_cluster::operation::{
+    Goal, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
+};
+use atoll_cluster::{Catalog, Consistency, Descriptor, RequestBody, ResponseBody};
+use atoll_state_machine::{Command, KeyEnd, Op, RangeQuery, Reply, TxnOp};
+use bytes::Bytes;
+
+use super::ClientContext;
+use super::agent::Caller;
+use super::request_slots::{RequestSlots, SlotOutcome};
+use super::retrying_call::{End, RetryingCall};
+use crate::check::{placement, splits};
+
+/// Calls at once. The first slot reads the catalog.
+const SLOTS: usize = 32;
+/// The timeouts of a call to the catalog, and of any other.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_millis(200);
+/// The longest pause between two reads of the catalog, while there is work and while there is none.
+const BUSY_PAUSE_MS: u64 = 30;
+const IDLE_PAUSE: Duration = Duration::from_millis(200);
+/// How long an automatic split or merge waits for a step to become possible.
+const RESIZE_WAIT: Duration = Duration::from_secs(2);
+/// Retire requests kept for repetition.
+const RETIRES_MAX: usize = 16;
+
+/// What a call is for.
+pub(crate) enum Job {
+    /// A page of the catalog, after these records.
+    Read(Box<Catalog>),
+    /// A query of this task, or else its transaction or scan.
+    Task(u64, Option<Request>),
+    /// Its result is ignored.
+    Repeat,
+}
+
+/// Work that proceeds by itself.
+struct Task {
+    work: Work,
+    /// The catalog that its calls were planned from.
+    catalog: Rc<Catalog>,
+    open_calls: usize,
+}
+
+enum Work {
+    /// Collects the reports for a round.
+    Round(Reports),
+    /// Collects what an action of the round needs.
+    Prepare(Action, Vec<ResponseBody>),
+    /// Waits for the last call of an action.
+    Execute,
+    /// Runs an operation: for its record, or for an action.
+    Operate(Box<OperationPlanner>, Option<Action>),
+}
+
+pub(crate) struct Controller {
+    requests: RequestSlots<Job>,
+    rng: Rng,
+    planner: Planner,
+    tasks: BTreeMap<u64, Task>,
+    last_task: u64,
+    /// Calls that wait for a slot.
+    queued: VecDeque<(Job, RetryingCall)>,
+    retires: VecDeque<Request>,
+    next_read: Time,
+    /// `None` during a round.
+    next_round: Option<Time>,
+    /// What the last round found unfinished.
+    unfinished: Option<String>,
+    is_closing: bool,
+}
+
+impl Controller {
+    pub(crate) fn new(number: u32, mut rng: Rng) -> Self {
+        Self {
+            requests: RequestSlots::new(number, SLOTS, rng.fork()),
+            rng,
+            planner: Planner::default(),
+            tasks: BTreeMap::new(),
+            last_task: 0,
+            queued: VecDeque::new(),
+            retires: VecDeque::new(),
+            next_read: Time::ZERO,
+            next_round: Some(Time::ZERO),
+            unfinished: None,
+            is_closing: false,
+        }
+    }
+
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, BUSY_PAUSE_MS)), ctx);
+    }
+
+    /// Keeps its planners from now on, and delays nothing.
+    pub(crate) fn close(&mut self) {
+        self.is_closing = true;
+        self.unfinished = Some("the balancer makes no round".to_owned());
+    }
+
+    pub(crate) fn pending_work(&self) -> Option<String> {
+        self.unfinished.clone()
+    }
+
+    fn on_tick(&mut self, ctx: &mut ClientContext<'_>) {
+        let has_moves = ctx.record.catalog.balance().moves().next().is_some();
+        let is_busy = has_moves || ctx.record.is_operating() || self.operations().next().is_some();
+        let is_stale = std::mem::take(&mut ctx.record.is_catalog_stale);
+        if is_busy || is_stale || ctx.fabric.now() >= self.next_read {
+            self.next_read = ctx.fabric.now().after(IDLE_PAUSE);
+            self.read(Box::default(), Bytes::new(), ctx);
+        }
+    }
+
+    fn read(&mut self, catalog: Box<Catalog>, from: Bytes, ctx: &mut ClientContext<'_>) {
+        let mut query = RangeQuery::new(from, KeyEnd::ToEnd);
+        query.at = (!query.start.is_empty()).then(|| catalog.revision());
+        query.limit = self.rng.chance(1, 4).then(|| self.rng.range(3, 40));
+        let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+        let call = call(ShardId::SYSTEM, body, CATALOG_TIMEOUT, ctx);
+        self.requests.start_call(0, Job::Read(catalog), call, ctx);
+    }
+
+    fn on_page(&mut self, mut catalog: Box<Catalog>, read: Response, ctx: &mut ClientContext<'_>) {
+        let Ok(ResponseBody::Range { page, .. }) = read else { return };
+        // Clients share the last catalog, so it must not go back.
+        if page.revision > ctx.record.catalog.revision() {
+            for kv in &page.kvs {
+                if let Err(error) = catalog.put(&kv.key, &kv.value, kv.mod_revision) {
+                    ctx.record.report("catalog", error.to_string());
+                }
+            }
+            catalog.advance(page.revision);
+            match page.more {
+                Some(next) => return self.read(catalog, next, ctx),
+                None => ctx.record.catalog = catalog.into(),
+            }
+        }
+        self.on_catalog(ctx);
+    }
+
+    /// Starts what is due, and continues the operations that have paused.
+    fn on_catalog(&mut self, ctx: &mut ClientContext<'_>) {
+        for new in unfinished(&ctx.record.catalog) {
+            let is_same = |it: &Operation| it.id == new.id && it.goal == new.goal;
+            if !self.operations().any(is_same) {
+                self.spawn(Work::Operate(Box::new(OperationPlanner::new(new)), None), ctx);
+            }
+        }
+        let paused = self.tasks.iter().filter(|(_, task)| task.open_calls == 0);
+        for id in paused.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.tasks.entry(id).and_modify(|task| task.catalog = ctx.record.catalog.clone());
+            self.advance(id, ctx);
+        }
+        let now = ctx.fabric.now();
+        if self.next_round.take_if(|at| *at <= now).is_some() {
+            let id = self.spawn(Work::Round(Reports::new()), ctx);
+            let lane = NodeReport::default().next_lane().expect("a node has a lane");
+            for node in ctx.record.catalog.clone().nodes() {
+                self.ask(id, (lane, Some(node.id), Query::Report), ctx);
+            }
+            self.advance(id, ctx);
+            let stale = self.retires.get(self.rng.below(4 * RETIRES_MAX as u64) as usize);
+            if let Some(stale) = stale.filter(|_| !self.is_closing && !ctx.shell.mix.retires_late) {
+                self.queued.push_back((Job::Repeat, query(*stale, ctx)));
+            }
+        }
+        // The next round sees a catalog that was read after the last action.
+        if self.tasks.values().all(|task| matches!(task.work, Work::Operate(..))) {
+            self.next_round.get_or_insert(now);
+        }
+    }
+
+    fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.tasks.values().filter_map(|task| match &task.work {
+            Work::Operate(planner, _) => Some(planner.operation()),
+            _ => None,
+        })
+    }
+
+    fn spawn(&mut self, work: Work, ctx: &ClientContext<'_>) -> u64 {
+        self.last_task += 1;
+        let task = Task { work, catalog: ctx.record.catalog.clone(), open_calls: 0 };
+        self.tasks.insert(self.last_task, task);
+        self.last_task
+    }
+
+    fn send(&mut self, id: u64, request: Option<Request>, call: RetryingCall) {
+        self.tasks.entry(id).and_modify(|task| task.open_calls += 1);
+        self.queued.push_back((Job::Task(id, request), call));
+    }
+
+    fn ask(&mut self, id: u64, request: Request, ctx: &mut ClientContext<'_>) {
+        if let Query::Retire(..) = request.2 {
+            ctx.fabric.trace_line(format_args!("controller: {request:?}"));
+            if !self.retires.contains(&request) {
+                self.retires.truncate(RETIRES_MAX - 1);
+                self.retires.push_front(request);
+            }
+            // The node may be a member again before it gets the request.
+            if !self.is_closing && (ctx.shell.mix.retires_late || self.rng.chance(1, 3)) {
+                if let Some(Work::Operate(planner, _)) =
+                    self.tasks.get_mut(&id).map(|it| &mut it.work)
+                {
+                    planner.on_response(request, Err(Failure::new(Code::Unreachable, "delayed")));
+                }
+                return;
+            }
+        }
+        self.send(id, Some(request), query(request, ctx));
+    }
+
+    fn commit(&mut self, id: u64, txn: TxnOp, ctx: &mut ClientContext<'_>) {
+        ctx.record.finished_splits.extend(splits::finished_by(&txn, &ctx.record.catalog));
+        let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
+        self.send(id, None, call(ShardId::SYSTEM, body, CATALOG_TIMEOUT, ctx));
+    }
+
+    fn on_response(
+        &mut self,
+        (id, request): (u64, Option<Request>),
+        response: Response,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let Some(task) = self.tasks.get_mut(&id) else { return };
+        task.open_calls -= 1;
+        match (&mut task.work, request, response) {
+            (Work::Round(reports), Some((_, Some(node), _)), Ok(ResponseBody::Report(lane))) => {
+                let report = reports.entry(node).or_default();
+                report.add(lane);
+                if let Some(lane) = report.next_lane() {
+                    self.ask(id, (lane, Some(node), Query::Report), ctx);
+                }
+            }
+            (Work::Round(reports), Some((_, Some(node), _)), _) => drop(reports.remove(&node)),
+            (Work::Prepare(_, responses), _, response) => responses.extend(response.ok()),
+            (Work::Operate(planner, _), Some(request), response) => {
+                planner.on_response(request, response);
+            }
+            (Work::Operate(planner, _), None, response) => {
+                let has_succeeded =
+                    |it| matches!(it, ResponseBody::Command(Reply::Txn { succeeded: true, .. }));
+                // It continues with the next catalog.
+                return planner.on_commit(response.map(has_succeeded));
+            }
+            _ => {}
+        }
+        self.advance(id, ctx);
+    }
+
+    /// Takes the next step of a task that has all its responses.
+    fn advance(&mut self, id: u64, ctx: &mut ClientContext<'_>) {
+        let Some(task) = self.tasks.get_mut(&id).filter(|it| it.open_calls == 0) else { return };
+        let catalog = task.catalog.clone();
+        match std::mem::replace(&mut task.work, Work::Execute) {
+            Work::Round(reports) => self.plan(&catalog, &reports, ctx),
+            Work::Prepare(action, responses) => self.execute(id, action, &responses, ctx),
+            Work::Execute => {}
+            Work::Operate(mut planner, action) => {
+                let step = planner.next(ctx.fabric.now(), &catalog);
+                let Step::End(result) = step else {
+                    let goal = &planner.operation().goal;
+                    ctx.fabric.trace_line(format_args!("controller: {goal}: {step:?}"));
+                    task.work = Work::Operate(planner, action);
+                    return match step {
+                        Step::Ask(all) => all.into_iter().for_each(|it| self.ask(id, it, ctx)),
+                        Step::Commit(txn) => self.commit(id, txn, ctx),
+                        _ => {}
+                    };
+                };
+                ctx.fabric.trace_line(format_args!("controller: {:?}", planner.operation()));
+                match result {
+                    Ok(()) => cov_mark!("an operation succeeded"),
+                    Err(_) => cov_mark!("an operation failed or was cancelled"),
+                }
+                action.inspect(|action| self.on_resized(action, &result, ctx));
+            }
+        }
+        self.tasks.retain(|_, it| it.open_calls > 0 || !matches!(it.work, Work::Execute));
+    }
+
+    fn plan(&mut self, catalog: &Catalog, reports: &Reports, ctx: &mut ClientContext<'_>) {
+        let actions = self.planner.plan(ctx.fabric.now(), catalog, reports);
+        let acting = actions.first().map(|it| format!("the balancer does not end: {it:?}"));
+        let operating = || self.operations().next().map(|it| format!("{it:?} does not end"));
+        self.unfinished = acting.or_else(operating).or(placement::unfinished(catalog, reports));
+        ctx.record.is_balanced |= self.is_closing && self.unfinished.is_none();
+        if actions.is_empty() && catalog.balance().moves().next().is_none() {
+            self.next_round = Some(ctx.fabric.now().after(IDLE_PAUSE / 2));
+        }
+        for action in actions {
+            ctx.fabric.trace_line(format_args!("balancer: {action:?}"));
+            let id = self.spawn(Work::Prepare(action.clone(), Vec::new()), ctx);
+            match action {
+                Action::Change { shard, .. } | Action::Retire { shard, .. } => {
+                    self.ask(id, (shard, None, Query::Members), ctx);
+                }
+                Action::CancelAdd { shard, node, .. } => {
+                    let members = catalog.live_shard(shard).into_iter().flat_map(|d| &d.members);
+                    for other in members.filter(|m| m.node != node) {
+                        self.ask(id, (shard, Some(other.node), Query::Status), ctx);
+                    }
+                }
+                Action::Split { shard, at: SplitAt::Rank(rank) } => {
+                    let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
+                    query.limit = Some(rank + 1);
+                    let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+                    self.send(id, None, call(shard.shard, body, TIMEOUT, ctx));
+                }
+                _ => {}
+            }
+            self.advance(id, ctx);
+        }
+    }
+
+    /// Carries out an action, if the responses allow it.
+    fn execute(
+        &mut self,
+        id: u64,
+        action: Action,
+        got: &[ResponseBody],
+        ctx: &mut ClientContext<'_>,
+    ) {
+        match (action, got) {
+            (Action::Commit(txn), _) => self.commit(id, txn, ctx),
+            (Action::Change { epoch, txn, .. }, [ResponseBody::Members { epoch: found, .. }])
+                if epoch == *found =>
+            {
+                self.commit(id, txn, ctx);
+            }
+            (
+                Action::Retire { shard, epoch, node },
+                [ResponseBody::Members { epoch: found, index }],
+            ) if epoch == *found => {
+                self.ask(id, (shard, Some(node), Query::Retire(epoch, *index)), ctx);
+            }
+            (Action::CancelAdd { node, txn, .. }, _) => {
+                let leaders = got.iter().filter_map(|response| match response {
+                    ResponseBody::Status(it) if it.state == "leader" => Some(it),
+                    _ => None,
+                });
+                let members = leaders.max_by_key(|it| it.term).map(|it| &it.members);
+                if members.is_some_and(|all| !all.iter().any(|m| m.node == node && m.role.votes()))
+                {
+                    self.commit(id, txn, ctx);
+                }
+            }
+            (action @ (Action::Split { .. } | Action::Merge { .. }), _) => {
+                match resize(&action, got, ctx) {
+                    Some(planner) => _ = self.spawn(Work::Operate(planner, Some(action)), ctx),
+                    None => self.on_resized(&action, &Err(()), ctx),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn on_resized<E>(&mut self, action: &Action, result: &Result<(), E>, ctx: &ClientContext<'_>) {
+        match (action, result) {
+            (Action::Split { .. }, Ok(())) => cov_mark!("the balancer split a shard"),
+            (Action::Merge { .. }, Ok(())) => cov_mark!("the balancer merged two shards"),
+            _ => {}
+        }
+        self.planner.on_resized(ctx.fabric.now(), action, result);
+    }
+
+    /// Sends the queued calls. Before and after one that changes something it may be replaced.
+    fn flush(&mut self, ctx: &mut ClientContext<'_>) {
+        let has_change = self.queued.iter().any(|(job, _)| matches!(job, Job::Task(_, None)));
+        let is_replaced = has_change && !self.is_closing && self.rng.chance(1, 10);
+        if !is_replaced || self.rng.chance(1, 2) {
+            for slot in 1..SLOTS {
+                let is_free = self.requests.is_free(slot);
+                if let Some((job, call)) = self.queued.pop_front_if(|_| is_free) {
+                    self.requests.start_call(slot, job, call, ctx);
+                }
+            }
+        }
+        if is_replaced {
+            cov_mark!("the planners were replaced");
+            ctx.fabric.trace_line(format_args!("the planners are replaced"));
+            (self.planner, self.tasks, self.queued) = Default::default();
+        }
+    }
+}
+
+impl Caller for Controller {
+    type Job = Job;
+
+    fn requests(&mut self) -> &mut RequestSlots<Job> {
+        &mut self.requests
+    }
+
+    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+        let slot = match outcome {
+            SlotOutcome::Free(0) => {
+                self.on_tick(ctx);
+                0
+            }
+            SlotOutcome::Open | SlotOutcome::Free(_) => return,
+            SlotOutcome::Ended { slot, job, end, .. } => {
+                let response = match end {
+                    End::Answered(body) => Ok(*body),
+                    End::Refused(failure) => Err(failure),
+                    End::Unknown => Err(Failure::new(Code::Indeterminate, "no response")),
+                };
+                match job {
+                    Job::Read(catalog) => self.on_page(catalog, response, ctx),
+                    Job::Task(id, request) => self.on_response((id, request), response, ctx),
+                    Job::Repeat => {}
+                }
+                slot
+            }
+        };
+        self.flush(ctx);
+        if slot == 0 && self.requests.is_free(0) {
+            self.start(ctx);
+        }
+    }
+}
+
+/// The planner of an automatic split or merge; `None` if it has no key to split at.
+fn resize(
+    action: &Action,
+    responses: &[ResponseBody],
+    ctx: &ClientContext<'_>,
+) -> Option<Box<OperationPlanner>> {
+    let catalog = &ctx.record.catalog;
+    let name = |shard: &Descriptor| catalog.keyspace_name(shard.keyspace).map(str::to_owned);
+    let planner = |goal| OperationPlanner::new(Operation::new(goal, RESIZE_WAIT));
+    let (shard, mut key) = match (action, responses) {
+        (Action::Merge { right, .. }, _) => {
+            return Some(Box::new(planner(Goal::Merge(name(right)?, right.start.clone()))));
+        }
+        (Action::Split { shard, at: SplitAt::Key(key) }, _) => (shard, key.clone()),
+        (Action::Split { shard, .. }, [ResponseBody::Range { page, .. }]) => {
+            (shard, page.kvs.last()?.key.clone())
+        }
+        _ => return None,
+    };
+    if ctx.shell.shape.has_transfers {
+        // That workload reads all accounts with the same first byte from one shard.
+        key.truncate(1);
+    }
+    let is_valid = key > shard.start && catalog.live_shard(shard.shard) == Some(shard);
+    is_valid.then_some(Box::new(planner(Goal::Split(name(shard)?, key)).mergeable()))
+}
+
+fn query((shard, node, query): Request, ctx: &ClientContext<'_>) -> RetryingCall {
+    // The planners need to know that a node has no replica.
+    let timeout = if query == Query::Status { Duration::from_millis(1) } else { TIMEOUT };
+    node.into_iter().fold(call(shard, query.body(), timeout, ctx), RetryingCall::to)
+}
+
+fn call(
+    shard: ShardId,
+    body: RequestBody,
+    within: Duration,
+    ctx: &ClientContext<'_>,
+) -> RetryingCall {
+    RetryingCall::new(shard, body, ctx.fabric.now().after(within))
+}

@@ -1,0 +1,201 @@
+//! Clients of a leaderless shard: all operations, with any number of copies, in and out of sessions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_base::{NodeId, Rng, VersionVector};
+use atoll_cluster::{
+    Copies, Descriptor, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
+    RequestBody, ResponseBody,
+};
+use atoll_raft::Role;
+use atoll_state_machine::versions::ListQuery;
+use atoll_state_machine::{Expiry, KeyEnd, Replaces, VersionId, Write};
+use bytes::Bytes;
+
+use super::ClientContext;
+use super::agent::Caller;
+use super::request_slots::{RequestSlots, SlotOutcome};
+use super::retrying_call::{End, RetryingCall};
+use crate::mix::Focus;
+
+/// The name of the keyspace.
+pub(super) const LEADERLESS: &str = "leaderless";
+/// The longest pause of a slot, and the longest time for which it retries a call.
+const PAUSE_MS: u64 = 200;
+/// The timeout of a final read.
+const FINAL_TIMEOUT: Duration = Duration::from_secs(1);
+const KEYS: [&str; 8] = ["a", "a\0", "ab", "b", "c", "d", "e", "f"];
+
+pub(crate) struct LeaderlessUser {
+    requests: RequestSlots<LeaderlessOp>,
+    rng: Rng,
+    session: VersionVector,
+    /// The versions last read of each key.
+    contexts: BTreeMap<Bytes, Vec<VersionId>>,
+    is_closing: bool,
+    /// The final reads that are left, and their nodes; `None` before they begin.
+    final_reads: Option<Vec<(NodeId, LeaderlessRequest)>>,
+}
+
+impl LeaderlessUser {
+    pub(crate) fn new(number: u32, focus: Focus, mut rng: Rng) -> Self {
+        let slots = if focus == Focus::Leaderless { 16 } else { 4 };
+        Self {
+            requests: RequestSlots::new(number, slots, rng.fork()),
+            rng,
+            session: VersionVector::EMPTY,
+            contexts: BTreeMap::new(),
+            is_closing: false,
+            final_reads: None,
+        }
+    }
+
+    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        (0..self.requests.slots()).for_each(|slot| self.rest(slot, ctx));
+    }
+
+    pub(crate) fn close(&mut self) {
+        self.is_closing = true;
+    }
+
+    pub(crate) fn pending_work(&self) -> Option<String> {
+        let is_busy = !self.requests.is_idle() || self.final_reads.iter().any(|it| !it.is_empty());
+        is_busy.then(|| "calls to the leaderless shard do not end".to_owned())
+    }
+
+    /// Reads all data from every voter, with all copies, after the updates in `has`.
+    pub(crate) fn read_all(
+        &mut self,
+        shard: &Descriptor,
+        has: &VersionVector,
+        ctx: &mut ClientContext<'_>,
+    ) {
+        let read = |op| LeaderlessRequest { op, copies: Copies::All, after: has.clone() };
+        let voters = shard.members.iter().filter(|m| m.role == Role::Voter);
+        let reads = voters.flat_map(|m| all_reads().into_iter().map(|op| (m.node, read(op))));
+        self.final_reads = Some(reads.collect());
+        self.requests.set_timer(0, Duration::ZERO, ctx);
+    }
+
+    pub(crate) fn has_read_all(&self) -> bool {
+        self.final_reads.is_some()
+    }
+
+    fn rest(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let most = if self.is_closing { 2 } else { PAUSE_MS };
+        self.requests.set_timer(slot, Duration::from_millis(self.rng.range(1, most)), ctx);
+    }
+
+    fn call(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let catalog = &ctx.record.catalog;
+        let keyspace = catalog.keyspace(LEADERLESS);
+        let Some(shard) = keyspace.and_then(|it| catalog.shard_of(it.record.id, b"")) else {
+            return self.rest(slot, ctx);
+        };
+        let (node, request, timeout) = match self.final_reads.as_mut().and_then(Vec::pop) {
+            Some((node, request)) => (Some(node), request, FINAL_TIMEOUT),
+            None if self.is_closing => return,
+            None => {
+                // Also nodes that were removed, or never were members.
+                let any = NodeId(1 + self.rng.below(ctx.shell.shape.all_nodes() as u64));
+                let member = self.rng.pick(&shard.members).map(|m| m.node);
+                let node = [None, member, Some(any)][self.rng.below(3) as usize];
+                let mut request = self.next_request();
+                if ctx.shell.shape.has_expiry {
+                    Self::add_expiry(&mut request.op, &mut self.rng);
+                }
+                (node, request, Duration::from_millis(self.rng.range(1, PAUSE_MS)))
+            }
+        };
+        let (op, body) = (request.op.clone(), RequestBody::Leaderless(request));
+        let call = RetryingCall::new(shard.shard, body, ctx.fabric.now().after(timeout));
+        ctx.record.others.0 += 1;
+        self.requests.start_call(slot, op, node.into_iter().fold(call, RetryingCall::to), ctx);
+    }
+
+    fn next_request(&mut self) -> LeaderlessRequest {
+        let rng = &mut self.rng.fork();
+        let op = match rng.chance(1, 2) {
+            true => LeaderlessOp::Write((0..rng.range(1, 3)).map(|_| self.write(rng)).collect()),
+            false => rng.pick(&all_reads()).expect("there are reads").clone(),
+        };
+        let copies = match rng.below(9) {
+            0..4 => Copies::One,
+            4..8 => Copies::Quorum,
+            _ => Copies::All,
+        };
+        if rng.chance(1, 50) {
+            self.session = VersionVector::EMPTY;
+        }
+        let after = if rng.chance(1, 5) { self.session.clone() } else { VersionVector::EMPTY };
+        LeaderlessRequest { op, copies, after }
+    }
+
+    /// Gives a TTL to some of the requests that have only puts.
+    fn add_expiry(op: &mut LeaderlessOp, rng: &mut Rng) {
+        if let LeaderlessOp::Write(writes) = op
+            && writes.iter().all(|write| matches!(write, Write::Put { .. }))
+            && rng.chance(3, 4)
+        {
+            *op =
+                LeaderlessOp::ExpiringWrite(std::mem::take(writes), Expiry::After(rng.below(3000)));
+        }
+    }
+
+    fn write(&self, rng: &mut Rng) -> Write {
+        let mut name = |count| Bytes::from(KEYS[rng.below(count) as usize]);
+        let (key, element) = (name(KEYS.len() as u64), name(2));
+        let context = self.contexts.get(&key).filter(|_| rng.chance(1, 3));
+        let replaces = context.cloned().map_or(Replaces::All, Replaces::These);
+        match rng.below(16) {
+            0 => Write::Delete { key, end: KeyEnd::ToEnd, replaces },
+            1..3 => Write::Delete { key, end: KeyEnd::Single, replaces },
+            3..6 => Write::Add { key, amount: i128::from(rng.below(7)) - 3 },
+            6..8 => Write::Insert { key, element },
+            8..10 => Write::Remove { key, element },
+            _ => Write::Put { key, value: rng.next_u64().to_string().into(), replaces },
+        }
+    }
+
+    fn observe(&mut self, op: &LeaderlessOp, response: &LeaderlessResponse) {
+        self.session.merge(&response.seen);
+        if let (LeaderlessOp::Versions { key }, LeaderlessResult::Versions(found)) =
+            (op, &response.result)
+        {
+            self.contexts.insert(key.clone(), found.iter().map(|version| version.id).collect());
+        }
+    }
+}
+
+impl Caller for LeaderlessUser {
+    type Job = LeaderlessOp;
+
+    fn requests(&mut self) -> &mut RequestSlots<LeaderlessOp> {
+        &mut self.requests
+    }
+
+    fn settle(&mut self, outcome: SlotOutcome<LeaderlessOp>, ctx: &mut ClientContext<'_>) {
+        let (slot, op, end) = match outcome {
+            SlotOutcome::Open => return,
+            SlotOutcome::Free(slot) => return self.call(slot, ctx),
+            SlotOutcome::Ended { slot, job, end, .. } => (slot, job, end),
+        };
+        if let End::Answered(body) = &end
+            && let ResponseBody::Leaderless(response) = &**body
+        {
+            ctx.record.others.1 += 1;
+            self.observe(&op, response);
+        } else if self.has_read_all() {
+            ctx.record.report("liveness", format!("the final read {op:?} failed: {end:?}"));
+        }
+        self.rest(slot, ctx);
+    }
+}
+
+/// Requests that together read all data.
+fn all_reads() -> Vec<LeaderlessOp> {
+    let all = ListQuery { end: KeyEnd::ToEnd, ..ListQuery::default() };
+    let values = KEYS.into_iter().map(|key| LeaderlessOp::Versions { key: key.into() });
+    values.chain([LeaderlessOp::Counters(all.clone()), LeaderlessOp::Elements(all)]).collect()
+}

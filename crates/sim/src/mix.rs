@@ -1,0 +1,155 @@
+//! Which capabilities meet in a run: protocols, workloads and the balancer.
+
+use std::time::Duration;
+
+use atoll_base::Rng;
+
+use crate::faults::{FaultKind, Scale, Schedule};
+use crate::options::Options;
+use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
+
+const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
+
+/// What a run concentrates on.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Focus {
+    /// The seed or the script decides.
+    #[default]
+    Any,
+    /// The operator changes only the members of the leaderless shard.
+    Leaderless,
+}
+
+/// What a run has besides its [`Shape`].
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Mix {
+    pub(crate) focus: Focus,
+    /// The initial replicas of the leaderless shard, if there is one.
+    pub(crate) leaderless: Option<usize>,
+    /// Whether the balancer is on. The planner carries out operations either way.
+    pub(crate) balances: bool,
+    /// Whether the scratch keyspace uses Raft even if the other shards are primary-backup shards.
+    pub(crate) has_raft_scratch: bool,
+    /// Whether replicas are retired only at the end of the run.
+    pub(crate) retires_late: bool,
+    /// The longest pause of the operator.
+    pub(crate) operator_pause: Duration,
+    /// The kinds of faults that are injected in reaction to the leaderless shard's state.
+    pub(crate) reactions: Vec<FaultKind>,
+}
+
+impl Mix {
+    /// Decides the capabilities of a run, and adjusts its shape and settings to them.
+    pub(crate) fn new(
+        options: &Options,
+        focus: Focus,
+        shape: &mut Shape,
+        settings: &mut LaneSettings,
+    ) -> Self {
+        let mut rng = Rng::new(options.seed ^ MIX_SEED);
+        let mut mix = Self { focus, operator_pause: Duration::from_millis(600), ..Self::default() };
+        match (options.script.as_deref(), focus) {
+            (Some(script), _) => {
+                script.apply(shape, settings);
+                (mix.balances, mix.retires_late) = (script.drains.is_some(), script.is_late);
+                mix.leaderless = script.has_leaderless.then_some(shape.replicas);
+            }
+            (None, Focus::Any) => mix.draw(options, shape, &mut rng),
+            (None, Focus::Leaderless) => mix.concentrate(options, shape, settings, &mut rng),
+        }
+        if shape.reshapes {
+            // Its clients repeat a command until they have its result.
+            settings.1.state_machine.clients_max = 100_000;
+            mix.operator_pause = Duration::from_millis(50);
+        }
+        mix
+    }
+
+    fn draw(&mut self, options: &Options, shape: &mut Shape, rng: &mut Rng) {
+        let seed = options.seed;
+        shape.primary_backup = PrimaryBackupShape::random(seed, shape.nodes);
+        // Their records are in the catalog, which the operator bootstraps.
+        shape.changes |= shape.primary_backup.is_some();
+        self.balances = shape.changes && rng.chance(1, 2);
+        self.leaderless = (shape.changes && rng.chance(1, 2)).then_some(shape.replicas);
+        self.retires_late = rng.chance(1, 8);
+        self.has_raft_scratch = rng.chance(1, 2);
+        self.reactions = options.faults.iter().copied().filter(|_| rng.chance(1, 2)).collect();
+        shape.imported = shape::imported(seed);
+        shape.reshapes =
+            shape.changes && shape::reshapes(seed) || self.balances && rng.chance(1, 3);
+        shape.has_expiry = seed % 2 == 1;
+        shape.has_list = shape::has_list(seed);
+        shape.has_transfers =
+            shape::has_transfers(seed, shape.shards + usize::from(shape.reshapes));
+        shape.has_stream = shape::has_stream(seed);
+    }
+
+    fn concentrate(
+        &mut self,
+        options: &Options,
+        shape: &mut Shape,
+        (_, limits, maintenance): &mut LaneSettings,
+        rng: &mut Rng,
+    ) {
+        let mut pick = |values: [u64; 3]| values[rng.below(3) as usize];
+        (shape.nodes, shape.spares, shape.shards, shape.replicas) =
+            (6, 0, 1, pick([1, 1, 3]) as usize);
+        (shape.clients, shape.slots, shape.holders, shape.watchers) = (1, 1, 0, 0);
+        (shape.changes, shape.has_expiry) = (true, options.seed % 4 == 3);
+        (shape.duration, shape.think) = (Duration::from_secs(16), Duration::from_millis(100));
+        shape.persist = Duration::from_millis(pick([10, 30, 100]));
+        maintenance.log_keep_entries = pick([0, 1, 1000]);
+        self.operator_pause = Duration::from_millis(pick([20, 600, 6_000]));
+        maintenance.persist_interval = Duration::from_millis(rng.range(100, 1000));
+        limits.snapshot_chunk_bytes = rng.range(100, 600) as usize;
+        self.leaderless = Some(rng.range(1, 7) as usize);
+        self.reactions.clone_from(&options.faults);
+    }
+
+    /// The faults of a run without a script.
+    pub(crate) fn schedule(&self, rng: &mut Rng, scale: Scale, kinds: &[FaultKind]) -> Schedule {
+        if self.focus == Focus::Any {
+            return Schedule::random(rng, scale, kinds);
+        }
+        // A single voter survives no damage. Logs are lost only while the shard can rebuild them.
+        let kinds: Vec<_> = kinds.iter().copied().filter(|kind| !kind.damages_logs()).collect();
+        let mut cuts = [FaultKind::Partition, FaultKind::Isolate].repeat(3);
+        cuts.retain(|kind| kinds.contains(kind));
+        let schedules = [&kinds, &cuts].map(|kinds| Schedule::random(rng, scale, kinds).faults);
+        let mut faults = schedules.concat();
+        faults.sort_by_key(|planned| planned.from);
+        Schedule { faults }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capabilities_meet_in_a_good_share_of_seeds() {
+        let draw = |seed| {
+            let mut rng = Rng::new(seed);
+            let mut shape = Shape::random(&mut rng, None, None);
+            let mut settings = shape::lane_settings(&mut rng, seed);
+            (Mix::new(&Options::new(seed), Focus::Any, &mut shape, &mut settings), shape)
+        };
+        let runs: Vec<_> = (0..1000).map(draw).collect();
+        let percent = |has: fn(&Mix, &Shape) -> bool| {
+            runs.iter().filter(|(mix, shape)| has(mix, shape)).count() / 10
+        };
+        let has_all = |mix: &Mix, shape: &Shape| {
+            mix.balances
+                && shape.reshapes
+                && mix.leaderless.is_some()
+                && shape.primary_backup.is_some()
+        };
+        assert!(percent(has_all) >= 2);
+        assert!(percent(|mix, _| mix.balances) >= 25);
+        assert!(percent(|mix, shape| mix.balances && shape.reshapes) >= 12);
+        assert!(
+            percent(|mix, shape| mix.leaderless.is_some() && shape.primary_backup.is_some()) >= 8
+        );
+    }
+}
