@@ -26,6 +26,7 @@ pub(crate) mod record;
 pub(crate) mod request_slots;
 pub(crate) mod retrying_call;
 pub(crate) mod trader;
+mod watch_stream;
 pub(crate) mod watcher;
 pub(crate) mod worker;
 
