@@ -137,7 +137,7 @@ fn describe(world: World, outcome: &mut Outcome) {
     outcome.events = world.fabric.trace.events();
     outcome.steps = world.fabric.trace.steps();
     outcome.simulated = world.fabric.now().since(Time::ZERO);
-    outcome.faults = world.fault_counts();
+    outcome.faults = world.schedule.counts();
     let operations = world.record.history.operations();
     let is_done = |op: &&history::Operation| matches!(op.outcome, history::Outcome::Done { .. });
     let (others, others_answered) = world.record.others;
@@ -151,7 +151,7 @@ fn describe(world: World, outcome: &mut Outcome) {
         crashes: world.crashes,
         states_compared: world.observer.machines.compared(),
         undecided: world.undecided,
-        network: world.network_counts(),
+        network: world.fabric.network.counts(),
     };
     outcome.lines = world.fabric.trace.into_lines();
 }

@@ -40,13 +40,6 @@ impl SimNode {
         self.notify_lanes(changed.into_values().collect(), fabric, shell);
     }
 
-    /// Sends new lanes the newest format in runs that need it; most have no catalog that sets it.
-    pub(super) fn begin_format(&mut self, fabric: &mut Fabric, shell: &Shell) {
-        if shell.shape.has_transfers || shell.shape.reshapes {
-            self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
-        }
-    }
-
     /// Sends the cluster format to the lanes if it changed.
     fn send_format(&mut self, before: ClusterFormat, fabric: &mut Fabric) {
         let Some(running) = &self.running else { return };

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Epoch, NodeId, Revision, ShardId, Time};
-use atoll_cluster::{CallerId, RequestBody, ShardRequest, plan};
+use atoll_base::{NodeId, Revision, ShardId};
+use atoll_cluster::{RequestBody, plan};
 use atoll_node::Input;
 use atoll_raft::InSyncRecord;
 use atoll_state_machine::{Command, Op, TxnOp};
@@ -43,14 +43,7 @@ impl SimNode {
 
     /// Submits a transaction to this node's replica of the catalog, and ignores the response.
     pub(super) fn propose_in_sync(&mut self, txn: TxnOp, fabric: &mut Fabric) {
-        let request = ShardRequest {
-            origin: CallerId(u64::MAX),
-            id: fabric.now().0,
-            shard: ShardId::SYSTEM,
-            epoch: Epoch::ZERO,
-            deadline: Time::MAX,
-            body: RequestBody::Command(Command::anonymous(Op::Txn(txn))),
-        };
-        self.give(self.lane_of(ShardId::SYSTEM), Input::Requests(vec![request]), fabric);
+        let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
+        self.request(ShardId::SYSTEM, body, fabric);
     }
 }

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{LaneId, NodeId, Time};
-use atoll_cluster::{CallerId, RequestBody, ShardRequest};
-use atoll_node::Input;
+use atoll_base::{NodeId, Time};
+use atoll_cluster::RequestBody;
 use atoll_node::records::RecordsCopy;
 use atoll_storage::{Disk, Engine, Location, MemEngine};
 
@@ -220,7 +219,7 @@ impl World {
                 None => self.nodes[self.rng.below(self.nodes.len() as u64) as usize].id,
             },
             Target::LeaderOf(i) => {
-                let shard = self.shards_all()[i];
+                let shard = self.shell.founding[i].shard;
                 let leads = |node: &&super::SimNode| node.lanes().any(|lane| lane.leads(shard));
                 let leader = self.nodes.iter().find(leads).map(|node| node.id);
                 let any = self.nodes[self.rng.below(self.nodes.len() as u64) as usize].id;
@@ -328,19 +327,10 @@ impl World {
     }
 
     fn transfer_leader(&mut self, shard: usize, to: usize) {
-        let shard = self.shards_all()[shard];
+        let shard = self.shell.founding[shard].shard;
         let to = self.nodes[to].id;
-        for i in 0..self.nodes.len() {
-            let request = ShardRequest {
-                origin: CallerId(u64::MAX),
-                id: self.fabric.now().0,
-                shard,
-                epoch: atoll_base::Epoch::ZERO,
-                deadline: Time::MAX,
-                body: RequestBody::Transfer(to),
-            };
-            let lane: LaneId = self.nodes[i].lane_of(shard);
-            self.nodes[i].give(lane, Input::Requests(vec![request]), &mut self.fabric);
+        for node in &mut self.nodes {
+            node.request(shard, RequestBody::Transfer(to), &mut self.fabric);
         }
     }
 }

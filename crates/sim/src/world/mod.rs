@@ -42,7 +42,7 @@ use crate::faults::{FaultKind, Scale, Schedule};
 use crate::history::{Call, OperationNumber};
 use crate::mix::{Focus, Mix};
 use crate::moment::Moment;
-use crate::network::{Network, NetworkCounts, Place};
+use crate::network::{Network, Place};
 use crate::options::Options;
 use crate::queue::Due;
 use crate::shape::{Shape, lane_settings};
@@ -401,18 +401,6 @@ impl World {
     /// The first violation of any checker.
     pub(crate) fn violation(&self) -> Option<&Violation> {
         self.observer.violation().or(self.record.violation.as_ref())
-    }
-
-    pub(crate) fn network_counts(&self) -> NetworkCounts {
-        self.fabric.network.counts()
-    }
-
-    pub(crate) fn shards_all(&self) -> Vec<ShardId> {
-        self.shell.founding.iter().map(|d| d.shard).collect()
-    }
-
-    pub(crate) fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
-        self.schedule.counts()
     }
 }
 

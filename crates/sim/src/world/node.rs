@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time};
-use atoll_cluster::{CallerId, Catalog, ShardRequest};
+use atoll_base::{ClusterFormat, Epoch, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time};
+use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::{Input, Lane, LaneStart, LogWrite, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
@@ -178,13 +178,12 @@ impl SimNode {
             beats: 0,
         });
         fabric.trace_line(format_args!("n{} boots, life {}", self.id, self.life.0));
-        self.begin_format(fabric, shell);
         for number in 0..shell.shape.lanes {
             self.schedule(LaneId(number), fabric);
         }
         fabric.queue.after(Duration::ZERO, Event::Heartbeat { node: self.id, life: self.life });
-        if !shell.shape.changes {
-            // Without an operator the catalog is empty and names no format.
+        // Without an operator the catalog is empty and names no format; the others need it at once.
+        if !shell.shape.changes || shell.shape.has_transfers || shell.shape.reshapes {
             self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
         }
         Ok(())
@@ -233,6 +232,14 @@ impl SimNode {
         for lane in 0..self.lane_count() {
             self.give(LaneId(lane), make(), fabric);
         }
+    }
+
+    /// Gives a lane a request whose response is ignored.
+    pub(super) fn request(&mut self, shard: ShardId, body: RequestBody, fabric: &mut Fabric) {
+        let (origin, id) = (CallerId(u64::MAX), fabric.now().0);
+        let request =
+            ShardRequest { origin, id, shard, epoch: Epoch::ZERO, deadline: Time::MAX, body };
+        self.give(self.lane_of(shard), Input::Requests(vec![request]), fabric);
     }
 
     fn lane_count(&self) -> u16 {
