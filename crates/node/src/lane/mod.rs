@@ -234,7 +234,7 @@ impl Lane {
     /// catalog reports none, so that its node reads the catalog remotely.
     #[must_use]
     pub fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.replicas.get(&shard)?.reported_leader()
+        self.replicas.get(&shard)?.reported_leader(self.turn.config.node)
     }
 
     /// The applied index of the local replica of `shard`.
@@ -519,7 +519,7 @@ impl Lane {
             }
             replica.timer = wanted;
         }
-        let leader = replica.reported_leader();
+        let leader = replica.reported_leader(self.turn.config.node);
         if self.leaders.insert(shard, leader) != Some(leader) {
             self.maintenance.leaders_changed.push((shard, leader));
         }

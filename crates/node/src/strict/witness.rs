@@ -30,13 +30,18 @@ impl Replica {
 
     /// The leader this replica reports. For the catalog's shard only while it serves data: a
     /// witness or a rebuilding replica can't supply the catalog and may not learn of its own
-    /// removal.
-    pub(crate) fn reported_leader(&self) -> Option<NodeId> {
+    /// removal. Nor may a learner whose promotion is described and has not reached it.
+    pub(crate) fn reported_leader(&self, node: NodeId) -> Option<NodeId> {
         let mut serves = matches!(self.condition, ReplicaState::Serving(_));
         if injected_bug!(CatalogHeardRebuilding) {
             serves |= matches!(self.condition, ReplicaState::Rebuilding { .. });
         }
-        self.group.core().leader().filter(|_| serves || self.shard() != ShardId::SYSTEM)
+        let core = self.group.core();
+        let is_promoted = || {
+            let mut voters = self.descriptor.members.iter().filter(|m| m.role == Role::Voter);
+            voters.any(|m| m.node == node && core.membership().role(node) == Some(Role::Learner))
+        };
+        core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && !is_promoted())
     }
 
     /// Starts a rebuild if the replica's state does not match its role (WITNESS-1).
