@@ -28,10 +28,13 @@ fn is_caught_among(faults: &[FaultKind], injected_bug: InjectedBug, checkers: &[
 
 /// The same with a script, which proves that the script would detect a regression.
 fn is_caught_by_script(name: &str, injected_bug: InjectedBug, checkers: &[&str]) {
+    is_caught_with(Options { script: script(name), ..Options::new(0) }, injected_bug, checkers);
+}
+
+fn script(name: &str) -> Option<Arc<Script>> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testscripts");
     let text = std::fs::read_to_string(folder.join(name)).expect("a script");
-    let script = Some(Arc::new(Script::read(&text).expect("a script")));
-    is_caught_with(Options { script, ..Options::new(0) }, injected_bug, checkers);
+    Some(Arc::new(Script::read(&text).expect("a script")))
 }
 
 fn is_caught_with(options: Options, injected_bug: InjectedBug, checkers: &[&str]) {
@@ -139,7 +142,8 @@ fn a_retry_under_a_new_id_is_caught() {
     is_caught_by_script("votes_and_power_loss.txt", InjectedBug::RetriedWithNewId, CALL_CHECKERS);
 }
 
-const CALL_CHECKERS: &[&str] = &["no lies", "exactly once", "linearizability", "lists", "imports"];
+const CALL_CHECKERS: &[&str] =
+    &["no lies", "exactly once", "linearizability", "lists", "imports", "streams"];
 const TXN_CHECKERS: &[&str] = &["transfers", "serial", "lists"];
 const LATE_COMMITS: &str = "transactions_with_late_commits.txt";
 const RESHAPES: &str = "shards_split_and_merge.txt";
@@ -235,7 +239,11 @@ fn reshape_merge_of_running_replica_is_caught() {
 
 #[test]
 fn reshape_overlapping_replica_is_caught() {
-    is_caught_by_script(RESHAPES, InjectedBug::RangesNotCompared, &["ranges"]);
+    // An overlap that ends between two inspections leaves a broken shard, which others report.
+    let (script, injected_bug) = (script(RESHAPES), Some(InjectedBug::RangesNotCompared));
+    let options = |seed| Options { script: script.clone(), injected_bug, ..Options::new(seed) };
+    let mut violations = (1..=SEEDS_MAX).filter_map(|seed| run(&options(seed)).violation);
+    assert!(violations.any(|violation| violation.checker == "ranges"));
 }
 
 #[test]
