@@ -8,11 +8,11 @@ use atoll_state_machine::{KeyEnd, KeyValue, PutOp, RangeQuery, TxnResult, TxnSte
 use bytes::Bytes;
 
 use crate::client::Client;
-use crate::keys::Keys;
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
+use crate::kv::watch::Watch;
 use crate::locks::Lease;
+use crate::rpc::keys::Keys;
 use crate::txn::when;
-use crate::watch::Watch;
 
 /// TTL of the leases that arrival keys are attached to.
 const TTL: Duration = Duration::from_secs(15);

@@ -13,13 +13,13 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::address::{self, HasTls};
-use crate::call::{Inner, Where};
-use crate::catalog_watcher::{CatalogWatcher, is_unreachable};
-use crate::link::{BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks};
 use crate::locks::LeaseKeeper;
-use crate::map::{NodeSessions, Outcome};
-use crate::options::Options;
+use crate::rpc::address::{self, HasTls};
+use crate::rpc::call::{Inner, Where};
+use crate::rpc::catalog_watcher::{CatalogWatcher, is_unreachable};
+use crate::rpc::link::{BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks};
+use crate::rpc::map::{NodeSessions, Outcome};
+use crate::rpc::options::Options;
 use crate::stream::Publishers;
 use crate::subjects::SubjectConnection;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::Keys;
+use crate::kv::scan::Scan;
 use crate::locks::{HeldLock, Lease, LeaseState, Lock};
-use crate::scan::Scan;
 
 // Enums are re-exported, because variants cannot be imported through a type alias.
 #[doc(hidden)]

@@ -24,17 +24,16 @@
 //! is applied at most once. Every error is a [`Failure`], which reports whether the request took
 //! effect, whether it may be retried, and on which node.
 //!
-//! ```text
-//!   keyspace, scan, txn, transaction, snapshot,
-//!   batch, watch, stream, admin                   public API
-//!   locks (also semaphores, elections, leases), job
-//!              coordinator                        cross-shard transactions
-//!   subjects (publish-subscribe, over a connection of its own)
-//!              call (locate, send, retry)         runs `atoll_cluster::call`
-//!      map + catalog_watcher   ids                routing; command ids
-//!              node_connection (slots, watch)     one multiplexed connection
-//!              link (remote | local)              the network, or the node in this process
-//! ```
+//! A folder imports only those above it.
+//!
+//! | folder | what it has |
+//! |---|---|
+//! | `rpc` | routing, connections, command ids, the request loop |
+//! | `kv` | the keyspace handle: keys, scans, snapshots, watches, leaderless calls |
+//! | `locks` | leases, locks, semaphores, elections |
+//! | `stream`, `txn`, `subjects` | streams; transactions over shards; publish-subscribe |
+//! | `admin` | keyspaces, users, members, operations |
+//! | `job`, `backup` | MapReduce jobs; backup and restore |
 //!
 //! # Invariants
 //! - CLIENT-1 All retries of a write carry the same command id, and no other write uses that id.
@@ -44,64 +43,29 @@
 //!
 //! `docs/design/client.md` explains the design.
 
-mod address;
 mod admin;
-mod auth;
 #[cfg(feature = "backup")]
 pub mod backup;
-mod balance;
 mod barrier;
-mod batch;
 mod cached;
-mod call;
-mod catalog_change;
-mod catalog_watcher;
-mod check;
 mod client;
-mod clock;
-mod coordinator;
 mod deprecated;
-mod expiry;
-mod expiry_times;
-mod gateway;
-mod ids;
 mod job;
 #[cfg(feature = "json")]
 pub mod json;
-mod keys;
-mod keyspace;
-mod large_delete;
-mod leader_search;
-mod leaderless;
-mod lease_copies;
-mod lease_grant;
-pub mod link;
-mod load;
-mod lock_list;
+mod kv;
 mod locks;
-mod locks_and_leases;
-mod map;
-mod members;
-mod merge;
-mod node_connection;
-mod operation;
-mod options;
-pub mod password;
-mod position;
-mod primary_backup;
-mod scan;
-mod snapshot;
-mod split;
+mod rpc;
 mod stream;
 mod subjects;
-mod transaction;
 mod txn;
-mod txn_attempt;
-mod txn_ticket;
-mod upgrade;
-mod versions;
-mod watch;
 
+pub use admin::auth::AuthResponse;
+pub use admin::balance::{Balancer, Drain, MoveFeed};
+pub use admin::check::ClusterCheck;
+pub use admin::members::{MemberChange, MemberProgress};
+pub use admin::operation::OperationInfo;
+pub use admin::password;
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus};
 pub use atoll_base::{
     ClusterFormat, Code, Failure, Happened, KeyspaceId, LeaseId, NodeId, Retry, Revision, ShardId,
@@ -127,48 +91,43 @@ pub use atoll_raft::{InSyncRecord, Role};
 pub use atoll_state_machine::stream::MESSAGE_KEY_BYTES_MAX;
 pub use atoll_state_machine::versions::Write;
 pub use atoll_state_machine::{
-    AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, DeleteOp, DeliveryId, Event,
-    EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp, LeaseReply,
-    ListedLock, LockHolder, LockInfo, LockOp, LockReply, LockRequestId, Message, Mode, NewMessage,
-    PutOp, RangePage, RangeQuery, Record, Relation, Retention, StreamInfo, StreamOptions,
-    StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp, TxnResult, TxnStep,
-    Unsettled, Wait,
+    AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
+    DeliveryId, Event, EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp,
+    LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply, LockRequestId,
+    Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation, Retention,
+    StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp,
+    TxnResult, TxnStep, Unsettled, Wait,
 };
-pub use atoll_state_machine::{ConsumerPosition, LoadData};
 pub use atoll_storage::Direction;
 pub use atoll_transport::{Tls, TlsError};
-pub use auth::AuthResponse;
-pub use balance::{Balancer, Drain, MoveFeed};
 pub use barrier::{Barrier, Latch};
-pub use batch::{Batch, BatchResponse};
 pub use bytes::Bytes;
 pub use cached::{CacheBuilder, CacheStats, Cached};
-pub use check::ClusterCheck;
 pub use client::{Client, ClientBuilder};
 #[allow(deprecated, reason = "old names stay usable")]
 pub use deprecated::*;
 pub use job::{ATTEMPTS_MAX, JobHandle, JobResults, Jobs, JobsFeed};
-pub use keys::Keys;
-pub use keyspace::{DeleteResponse, GetResponse, Keyspace, Previous, PutResponse, ReadOptions};
-pub use leaderless::{Listing, SessionToken};
-pub use link::NodeInfo;
-pub use load::{LoadedKeyspace, Loader};
+pub use kv::batch::{Batch, BatchResponse};
+pub use kv::keyspace::{DeleteResponse, GetResponse, Keyspace, Previous, PutResponse, ReadOptions};
+pub use kv::leaderless::{Listing, SessionToken};
+pub use kv::load::{LoadedKeyspace, Loader};
+pub use kv::position::WatchPosition;
+pub use kv::scan::{Page, Scan};
+pub use kv::snapshot::{Snapshot, SnapshotKeyspace, SnapshotPart};
+pub use kv::versions::{Context, Versions, Written};
+pub use kv::watch::{Watch, WatchBuilder, WatchResponse};
 pub use locks::{
     Candidacy, Election, HeldLock, Leader, Lease, LeaseState, Leases, Lock, Observation, Semaphore,
     TryAcquireResult,
 };
-pub use members::{MemberChange, MemberProgress};
-pub use operation::OperationInfo;
-pub use options::Options;
-pub use position::WatchPosition;
-pub use scan::{Page, Scan};
-pub use snapshot::{Snapshot, SnapshotKeyspace, SnapshotPart};
+pub use rpc::keys::Keys;
+pub use rpc::link;
+pub use rpc::link::NodeInfo;
+pub use rpc::options::Options;
 pub use stream::{Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream};
 pub use subjects::{
     PublishBuilder, Received, RequestBuilder, SubjectMessage, SubscribeBuilder, Subscription,
 };
-pub use transaction::Transaction;
+pub use txn::ticket::{TxnOutcome, TxnTicket};
+pub use txn::transaction::Transaction;
 pub use txn::{Txn, TxnResponse, when};
-pub use txn_ticket::{TxnOutcome, TxnTicket};
-pub use versions::{Context, Versions, Written};
-pub use watch::{Watch, WatchBuilder, WatchResponse};

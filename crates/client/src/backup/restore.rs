@@ -15,7 +15,7 @@ use super::files::manifest::{Manifest, SavedKeyspace, SavedRange};
 use super::leaderless;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
-use crate::load::publish;
+use crate::kv::load::publish;
 use crate::{
     Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LoadData, LoadedKeyspace,
     Loader, Protocol, PutOp, Revision,

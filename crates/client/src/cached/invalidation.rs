@@ -18,11 +18,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::shared::{Checks, Shared};
-use crate::call::{Where, unexpected};
-use crate::clock::now;
-use crate::keys::Keys;
-use crate::map::Route;
-use crate::node_connection::{WatchItem, WatchStream};
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::clock::now;
+use crate::rpc::keys::Keys;
+use crate::rpc::map::Route;
+use crate::rpc::node_connection::{WatchItem, WatchStream};
 
 /// How long a node may take to start a watch or to confirm a check.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);

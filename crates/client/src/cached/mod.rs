@@ -20,11 +20,11 @@ use tokio::time::{Instant, timeout_at};
 
 pub use stats::CacheStats;
 
-use crate::call::{Where, unexpected};
 use crate::client::Client;
-use crate::clock::now;
-use crate::keys::Keys;
-use crate::keyspace::{Keyspace, Previous, PutResponse};
+use crate::kv::keyspace::{Keyspace, Previous, PutResponse};
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::clock::now;
+use crate::rpc::keys::Keys;
 use shared::Shared;
 
 const MAX_AGE_RANGE: std::ops::RangeInclusive<Duration> =

@@ -11,7 +11,7 @@ use atoll_state_machine::KeyValue;
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
 
 pub(super) struct Shared {
     pub(super) keyspace: Keyspace,

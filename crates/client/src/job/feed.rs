@@ -5,9 +5,9 @@ use std::time::Instant;
 use atoll_base::{Code, Failure, Revision, Time};
 use atoll_cluster::job::Jobs;
 
-use crate::keys::Keys;
-use crate::keyspace::Keyspace;
-use crate::watch::Watch;
+use crate::kv::keyspace::Keyspace;
+use crate::kv::watch::Watch;
+use crate::rpc::keys::Keys;
 
 /// A view of one job or all jobs, kept current by a watch.
 pub struct JobsFeed {

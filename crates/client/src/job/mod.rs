@@ -14,10 +14,10 @@ pub use feed::JobsFeed;
 pub use results::JobResults;
 
 use crate::client::Client;
-use crate::ids::random;
-use crate::keys::Keys;
-use crate::keyspace::Keyspace;
-use crate::snapshot::{Snapshot, SnapshotPart};
+use crate::kv::keyspace::Keyspace;
+use crate::kv::snapshot::{Snapshot, SnapshotPart};
+use crate::rpc::ids::random;
+use crate::rpc::keys::Keys;
 
 /// Bytes of a page of a job's input.
 const PAGE_BYTES: usize = 256 << 10;

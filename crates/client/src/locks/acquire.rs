@@ -9,9 +9,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::lock_session::{LockSession, lock_session};
+use super::locks_and_leases::WAIT_MAX;
 use super::tracked_lease::LeaseState;
-use crate::keyspace::Keyspace;
-use crate::locks_and_leases::WAIT_MAX;
+use crate::kv::keyspace::Keyspace;
 
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(15);

@@ -12,12 +12,12 @@ use tokio::time::Instant;
 use super::acquire::AcquireSpec;
 use super::held_lock::{HeldLock, TryAcquireResult};
 use super::lock::busy_failure;
-use crate::call::Where;
+use super::locks_and_leases::WAIT_MAX;
 use crate::client::Client;
-use crate::keyspace::Keyspace;
-use crate::locks_and_leases::WAIT_MAX;
-use crate::map::Route;
-use crate::node_connection::{WatchItem, WatchStream};
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::Where;
+use crate::rpc::map::Route;
+use crate::rpc::node_connection::{WatchItem, WatchStream};
 
 /// A handle to a leader election.
 ///

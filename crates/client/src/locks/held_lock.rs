@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::acquire::{AcquireSpec, Outcome, release};
 use super::lock_session::LockSession;
 use super::tracked_lease::LeaseState;
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
 
 /// Timeout of the background release on drop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);

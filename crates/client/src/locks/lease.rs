@@ -8,11 +8,11 @@ use atoll_cluster::{Include, LeaseStatus};
 use atoll_state_machine::{LeaseOp, LeaseReply};
 use bytes::Bytes;
 
+use super::lease_grant::FIRST_KEY;
 use super::lease_keeper::spawn_revoke;
 use super::lock_session::track;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
-use crate::keyspace::Keyspace;
-use crate::lease_grant::FIRST_KEY;
+use crate::kv::keyspace::Keyspace;
 
 /// Page size when listing leases.
 const PAGE: usize = 1000;

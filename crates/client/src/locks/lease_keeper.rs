@@ -10,10 +10,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::lease_grant::FIRST_KEY;
 use super::lock_session::{LockSession, SessionKey};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
-use crate::call::Inner;
-use crate::lease_grant::FIRST_KEY;
+use crate::rpc::call::Inner;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
 const IDLE_ROUNDS_MAX: u32 = 12;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::acquire::AcquireSpec;
 use super::held_lock::{HeldLock, TryAcquireResult};
 use crate::client::Client;
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
 
 /// A handle to a distributed lock. Locks need not be created, and are granted in FIFO order.
 ///

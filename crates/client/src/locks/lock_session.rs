@@ -11,8 +11,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
-use crate::call::{Where, unexpected};
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
 
 /// Lock requests with the same key share a session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -33,9 +33,13 @@ mod acquire;
 mod election;
 mod held_lock;
 mod lease;
+pub(crate) mod lease_copies;
+pub(crate) mod lease_grant;
 mod lease_keeper;
 mod lock;
+pub(crate) mod lock_list;
 mod lock_session;
+pub(crate) mod locks_and_leases;
 mod semaphore;
 mod tracked_lease;
 

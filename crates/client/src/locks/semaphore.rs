@@ -10,7 +10,7 @@ use super::acquire::AcquireSpec;
 use super::held_lock::{HeldLock, TryAcquireResult};
 use super::lock::busy_failure;
 use crate::client::Client;
-use crate::keyspace::Keyspace;
+use crate::kv::keyspace::Keyspace;
 
 /// A handle to a counting semaphore. The limit is stored in the cluster, and permits are released
 /// when their holder's session ends. Requests are granted in FIFO order: a small one never

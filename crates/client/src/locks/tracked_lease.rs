@@ -8,7 +8,7 @@ use atoll_state_machine::PartKey;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::clock::suspended;
+use crate::rpc::clock::suspended;
 
 /// The client's view of a lease or lock.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -13,13 +13,13 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use crate::call::{Where, unexpected};
-use crate::client::Client;
-use crate::keyspace::Keyspace;
-
 pub use consumer::{Consumer, ConsumerBuilder, Delivery};
 pub(crate) use publisher::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
+
+use crate::client::Client;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
 
 /// A handle to a stream. Cloning is cheap.
 ///

@@ -9,7 +9,7 @@ use atoll_state_machine::{Message, MessagePage};
 use tokio::time::Instant;
 
 use super::Stream;
-use crate::call::unexpected;
+use crate::rpc::call::unexpected;
 
 /// Messages in one page, at most.
 const PAGE: u64 = 1000;

@@ -11,8 +11,9 @@ use atoll_transport::limits::READS_DENIED;
 use atoll_transport::status::from_status;
 use atoll_transport::stub::v1::subjects_client::SubjectsClient;
 use atoll_wire::v1 as pb;
-use pb::subjects_request::{self as request, Frame};
-use pb::subjects_response::{self as response, Frame as ResponseFrame};
+use pb::subjects_request::Frame;
+use pb::subjects_response::Frame as ResponseFrame;
+use pb::{subjects_request as request, subjects_response as response};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -21,7 +22,7 @@ use tonic::Streaming;
 
 use super::SubjectMessage;
 use super::mailbox::Mailbox;
-use crate::call::Inner;
+use crate::rpc::call::Inner;
 
 /// Capacity of the send queue. Publishers wait when it is full.
 const FRAMES_QUEUED: usize = 1024;

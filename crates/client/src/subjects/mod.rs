@@ -12,14 +12,16 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::subjects::{Headers, MESSAGE_BYTES_MAX, Pattern, check_subject};
-use atoll_wire::v1::{self as pb, subjects_request as request};
+use atoll_wire::v1 as pb;
+use atoll_wire::v1::subjects_request as request;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 pub(crate) use self::connection::SubjectConnection;
+
 use self::mailbox::Mailbox;
 use crate::client::Client;
-use crate::link::BoxFuture;
+use crate::rpc::link::BoxFuture;
 
 /// Receive buffer size per subscription.
 const MAILBOX_BYTES_MAX: usize = 16 << 20;

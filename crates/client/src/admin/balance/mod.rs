@@ -1,0 +1,187 @@
+//! Commands for the balancer: its settings, drains, and spreading a keyspace.
+//!
+//! `moves` follows its progress, and `runner` executes its plans on the node that leads the catalog.
+
+mod moves;
+mod runner;
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, NodeId};
+use atoll_cluster::balance::{
+    BalanceSettings, KeyspacePolicy, NodeMode, NodeReport, Reports, SplitAt, spread_splits,
+};
+use atoll_cluster::operation::{Goal, Operation, OperationPlanner};
+use atoll_cluster::plan::balance;
+use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use moves::{Drain, MoveFeed};
+pub use runner::Balancer;
+
+use crate::client::Client;
+use crate::rpc::keys::Keys;
+
+/// A node that takes longer to report counts as down.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause while leaders measure their shards.
+const MEASURE_PAUSE: Duration = Duration::from_millis(20);
+
+impl Client {
+    /// Changes the balancer's settings and returns them. `change` may be called more than once.
+    ///
+    /// # Errors
+    /// `InvalidArgument` naming a value and its limit, `PreconditionFailed` before the cluster is
+    /// upgraded; otherwise as a put.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
+    /// let settings = client.balance(|settings| settings.split_size = 256 << 20).await?;
+    /// println!("lost nodes are replaced after {:?}", settings.replace_after);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn balance(
+        &self,
+        change: impl Fn(&mut BalanceSettings),
+    ) -> Result<BalanceSettings, Failure> {
+        let plan = |catalog: &Catalog| balance::update_settings(catalog, &change);
+        self.change_if_needed(plan, self.default_deadline()).await?;
+        Ok(self.inner().map.load().catalog.balance().settings())
+    }
+
+    /// Changes how a keyspace splits and merges, and returns its policy.
+    ///
+    /// # Errors
+    /// `NotFound`, `PreconditionFailed` for a keyspace that keeps its shards; otherwise as
+    /// [`Client::balance`].
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
+    /// client.balance_keyspace("orders", |policy| policy.target_shards = 8).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn balance_keyspace(
+        &self,
+        keyspace: &str,
+        change: impl Fn(&mut KeyspacePolicy),
+    ) -> Result<KeyspacePolicy, Failure> {
+        let deadline = self.default_deadline();
+        let plan = |catalog: &Catalog| balance::update_keyspace(catalog, keyspace, &change);
+        self.change_if_needed(plan, deadline).await?;
+        let id = self.inner().keyspace_id(keyspace, deadline).await?;
+        Ok(self.inner().map.load().catalog.balance().keyspace(id))
+    }
+
+    /// Unpins all shards whose members or leader were set manually, so that they are balanced
+    /// again.
+    ///
+    /// # Errors
+    /// As a put.
+    pub async fn unpin_shards(&self) -> Result<(), Failure> {
+        while balance::unpin(&self.newest_catalog().await?).is_some() {
+            self.change_if_needed(|c| Ok(balance::unpin(c)), self.default_deadline()).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the zone of a node. Each node does so itself when it starts.
+    ///
+    /// # Errors
+    /// `NotFound`; otherwise as [`Client::balance`].
+    #[deprecated = "start the node with --zone"]
+    pub async fn set_zone(&self, node: NodeId, zone: &str) -> Result<(), Failure> {
+        let plan = |c: &Catalog| balance::update_node(c, node, |it| zone.clone_into(&mut it.zone));
+        self.change_if_needed(plan, self.default_deadline()).await
+    }
+
+    /// Splits a keyspace now towards its [`KeyspacePolicy::target_shards`], as the balancer does
+    /// within seconds. Does nothing without a target, or while balancing is off.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` when it takes longer than a request may; otherwise as [`Client::split`].
+    pub async fn spread(&self, keyspace: &str) -> Result<(), Failure> {
+        let deadline = self.default_deadline();
+        let id = self.inner().keyspace_id(keyspace, deadline).await?;
+        while Instant::now() < deadline {
+            let map = self.inner().map.load_full();
+            let (catalog, policy) = (&map.catalog, map.catalog.balance().keyspace(id));
+            let is_on = policy.auto_split && catalog.balance().settings().enabled;
+            if !is_on || policy.target_shards <= 1 {
+                return Ok(());
+            }
+            match spread_splits(catalog, &self.reports().await, id) {
+                None => tokio::time::sleep(MEASURE_PAUSE).await,
+                Some(splits) if splits.is_empty() => return Ok(()),
+                Some(splits) => {
+                    for (shard, at) in splits.iter().take_while(|_| Instant::now() < deadline) {
+                        self.split_at(keyspace, shard, at).await?;
+                    }
+                }
+            }
+        }
+        let text = format!("keyspace {keyspace} is not spread yet; the balancer continues");
+        Err(Failure::new(Code::DeadlineExceeded, text))
+    }
+
+    /// Splits a shard that was measured, unless it has changed since.
+    async fn split_at(&self, keyspace: &str, d: &Descriptor, at: &SplitAt) -> Result<(), Failure> {
+        let key = match at {
+            SplitAt::Key(key) => Some(key.clone()),
+            SplitAt::Rank(rank) => {
+                let keys = Keys::all().clip(&d.start, d.end.as_ref());
+                let mut scan = self.keyspace(keyspace).scan(keys).keys_only().limit(rank + 1);
+                let mut last = None;
+                while let Some(kv) = scan.next().await? {
+                    last = Some(kv.key);
+                }
+                last
+            }
+        };
+        let map = self.inner().map.load_full();
+        let is_unchanged = map.catalog.live_shard(d.shard) == Some(d)
+            && map.catalog.balance().keyspace(d.keyspace).auto_split;
+        let Some(key) = key.filter(|key| is_unchanged && *key > d.start) else { return Ok(()) };
+        let split =
+            Operation::new(Goal::Split(keyspace.to_owned(), key), self.inner().options.timeout);
+        self.run_here(OperationPlanner::new(split).mergeable()).await
+    }
+
+    async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {
+        let plan = |catalog: &Catalog| balance::update_node(catalog, node, |it| it.mode = mode);
+        self.change_if_needed(plan, self.default_deadline()).await
+    }
+
+    /// The reports of all nodes that respond.
+    pub(crate) async fn reports(&self) -> Reports {
+        let mut requests = JoinSet::new();
+        for node in self.known_nodes() {
+            let client = self.clone();
+            requests.spawn(async move { Some((node.id, client.report(node.id).await?)) });
+        }
+        requests.join_all().await.into_iter().flatten().collect()
+    }
+
+    async fn report(&self, node: NodeId) -> Option<NodeReport> {
+        let (mut report, deadline) = (NodeReport::default(), Instant::now() + REPORT_TIMEOUT);
+        while let Some(lane) = report.next_lane() {
+            match self.inner().call_node(lane, node, RequestBody::Report, deadline).await {
+                Ok(ResponseBody::Report(lane)) if lane.node == node => report.add(lane),
+                _ => return None,
+            }
+        }
+        Some(report)
+    }
+
+    /// Waits until the catalog is newer than `known`, at most for `limit`.
+    pub(crate) async fn catalog_change(&self, known: atoll_base::Revision, limit: Duration) {
+        let (inner, deadline) = (self.inner(), Instant::now() + limit);
+        let mut outcome = inner.outcome.clone();
+        let newer = outcome.wait_for(|_| inner.map.load().catalog.revision() > known);
+        let _ = tokio::time::timeout_at(deadline, newer).await;
+    }
+}

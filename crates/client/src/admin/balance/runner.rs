@@ -1,0 +1,184 @@
+//! Runs the planner: collects reports and executes actions. Also runs the cluster's operations.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
+use atoll_cluster::balance::{Action, Planner};
+use atoll_cluster::operation::{Goal, Operation, OperationPlanner, Query, unfinished};
+use atoll_cluster::{Descriptor, ResponseBody};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::admin::operation::Runner;
+use crate::client::Client;
+use crate::rpc::call::unexpected;
+
+/// The pause between rounds doubles from the first value to the second while nothing changes.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The balancer of a cluster. The node that leads the catalog runs it; applications do not.
+#[doc(hidden)]
+pub struct Balancer {
+    client: Client,
+    planner: Planner,
+    started: Instant,
+    /// Splits and merges, which may take longer than a round.
+    resizes: JoinSet<(Action, Result<(), Failure>)>,
+}
+
+impl Balancer {
+    /// Creates a balancer that resumes the operations recorded in the catalog.
+    #[must_use]
+    pub fn new(client: Client, etcd_keyspace: &str) -> Self {
+        let planner = Planner::new(etcd_keyspace);
+        Self { client, planner, started: Instant::now(), resizes: JoinSet::new() }
+    }
+
+    /// Runs until it is dropped. Cancel safe: yes.
+    pub async fn run(self) {
+        tokio::join!(run_operations(self.client.clone()), self.run_rounds());
+    }
+
+    async fn run_rounds(mut self) {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let revision = self.client.inner().map.load().catalog.revision();
+            self.round().await;
+            tokio::time::sleep(PAUSE_MIN).await;
+            self.client.catalog_change(revision, pause - PAUSE_MIN).await;
+            let has_changed = self.client.inner().map.load().catalog.revision() > revision;
+            pause = if has_changed { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
+        }
+    }
+
+    async fn round(&mut self) {
+        // The watched catalog may lag, which compare-and-set detects. A read would wake its group.
+        let map = self.client.inner().map.load_full();
+        let reports = self.client.reports().await;
+        let now = Time::ZERO.after(self.started.elapsed());
+        let mut steps = JoinSet::new();
+        for action in self.planner.plan(now, &map.catalog, &reports) {
+            let is_resize = matches!(action, Action::Split { .. } | Action::Merge { .. });
+            let tasks = if is_resize { &mut self.resizes } else { &mut steps };
+            let client = self.client.clone();
+            tasks.spawn(async move {
+                let result = execute(&client, &action).await;
+                (action, result)
+            });
+        }
+        while let Some(step) = steps.join_next().await {
+            if let Ok((_, Err(failure))) = step {
+                tracing::debug!(%failure, "balancer step will be retried");
+            }
+        }
+        while let Some(Ok((action, result))) = self.resizes.try_join_next() {
+            if let Err(failure) = &result {
+                tracing::info!(%failure, "automatic split or merge will be retried");
+            }
+            self.planner.on_resized(now, &action, &result);
+        }
+        let newest = self.client.inner().map.load();
+        for (shard, it) in newest.catalog.balance().moves() {
+            if map.catalog.balance().move_of(shard) != Some(it) {
+                let (from, to) = (it.from.map(|id| id.0), it.to.map(|id| id.0));
+                tracing::info!(
+                    shard = shard.0,
+                    from,
+                    to,
+                    reason = it.reason.name(),
+                    "move started"
+                );
+            }
+        }
+    }
+}
+
+/// Each operation has its own task, so that it waits neither for a round nor for another one.
+async fn run_operations(client: Client) {
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        let map = client.inner().map.load_full();
+        for it in unfinished(&map.catalog) {
+            let (client, key) = (client.clone(), (it.id, it.goal.to_string()));
+            if running.insert(key.clone()) {
+                tasks.spawn(async move {
+                    let (planner, tell) = (OperationPlanner::new(it), &mut |_, _| ());
+                    let result =
+                        client.drive(planner, Runner::ThisClient, Duration::MAX, tell).await;
+                    let failure = result.err().map(|it| it.message);
+                    tracing::info!(id = key.0, goal = key.1, failure, "operation stopped");
+                    tokio::time::sleep(PAUSE_MIN).await;
+                    key
+                });
+            }
+        }
+        tokio::select! {
+            () = client.catalog_change(map.catalog.revision(), PAUSE_MAX) => {}
+            Some(ended) = tasks.join_next() => match ended.map_err(|it| it.try_into_panic()) {
+                Ok(key) => drop(running.remove(&key)),
+                Err(Ok(panic)) => std::panic::resume_unwind(panic),
+                Err(Err(_)) => return,
+            }
+        }
+    }
+}
+
+async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
+    let deadline = client.default_deadline();
+    match action {
+        Action::Commit(txn) => client.commit_catalog_txn(txn.clone(), deadline).await.map(drop),
+        Action::Change { shard, epoch, txn } => {
+            confirm_members(client, *shard, *epoch).await?;
+            client.commit_catalog_txn(txn.clone(), deadline).await.map(drop)
+        }
+        Action::CancelAdd { shard, node, txn } => {
+            if lacks_vote(client, *shard, *node).await {
+                client.commit_catalog_txn(txn.clone(), deadline).await?;
+            }
+            Ok(())
+        }
+        &Action::Retire { shard, epoch, node } => {
+            let index = confirm_members(client, shard, epoch).await?;
+            client.send_query((shard, Some(node), Query::Retire(epoch, index))).await.map(drop)
+        }
+        Action::Split { shard, at } => {
+            client.split_at(&keyspace_of(client, shard)?, shard, at).await
+        }
+        Action::Merge { right, .. } => {
+            let goal = Goal::Merge(keyspace_of(client, right)?, right.start.clone());
+            let merge = Operation::new(goal, client.inner().options.timeout);
+            client.run_here(OperationPlanner::new(merge)).await
+        }
+    }
+}
+
+/// Waits until the group has committed the members of `epoch`; returns the index of that entry.
+async fn confirm_members(client: &Client, id: ShardId, epoch: Epoch) -> Result<LogIndex, Failure> {
+    match client.send_query((id, None, Query::Members)).await? {
+        ResponseBody::Members { epoch: found, index } if found == epoch => Ok(index),
+        ResponseBody::Members { epoch: found, .. } => {
+            let text = format!("shard {id} is at epoch {found}, the plan has epoch {epoch}");
+            Err(Failure::new(Code::StaleEpoch, text))
+        }
+        other => Err(unexpected("a request for members", &other)),
+    }
+}
+
+/// Whether the shard has a leader in whose configuration `node` does not vote.
+async fn lacks_vote(client: &Client, shard: ShardId, node: NodeId) -> bool {
+    let map = client.inner().map.load_full();
+    let Ok(descriptor) = map.shard(shard) else { return false };
+    let mut statuses = Vec::new();
+    for other in descriptor.members.iter().filter(|m| m.node != node) {
+        statuses.extend(client.replica_status(shard, other.node).await);
+    }
+    let leader = statuses.iter().filter(|it| it.state == "leader").max_by_key(|it| it.term);
+    leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))
+}
+
+fn keyspace_of(client: &Client, shard: &Descriptor) -> Result<String, Failure> {
+    let name = client.inner().map.load().catalog.keyspace_name(shard.keyspace).map(str::to_owned);
+    name.ok_or_else(|| Failure::new(Code::NotFound, format!("shard {} was dropped", shard.shard)))
+}

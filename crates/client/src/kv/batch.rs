@@ -1,0 +1,198 @@
+//! Batched writes.
+
+use std::collections::BTreeMap;
+
+use atoll_base::ordkey::successor;
+use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_cluster::Protocol;
+use atoll_state_machine::{DeleteOp, KeyEnd, Op, PutOp, Reply, TxnOp, TxnStep, Write};
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::keyspace::Keyspace;
+use crate::rpc::call::{Applied, Where};
+use crate::rpc::keys::Keys;
+use crate::rpc::link::BoxFuture;
+
+/// Maximum writes per shard transaction.
+pub(crate) const STEPS_MAX: usize = 512;
+/// Maximum bytes of keys and values per shard transaction.
+pub(crate) const BYTES_MAX: usize = 1 << 20;
+
+/// A batch of puts and deletes. It is sent as one transaction per shard, or several above 512
+/// writes or 1 MiB. Each such part is atomic, but the batch as a whole is not. If a key is written
+/// more than once, the last write wins.
+///
+/// ```no_run
+/// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
+/// let orders = client.keyspace("orders");
+/// let done = orders.batch().put("a", "1").put("b", "2").delete("c").commit().await?;
+/// println!("{} changes", done.changes);
+/// # Ok(())
+/// # }
+/// ```
+pub struct Batch {
+    keyspace: Keyspace,
+    steps: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+/// The result of a batch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BatchResponse {
+    /// The number of puts and deletes, including deletes of missing keys.
+    pub changes: u64,
+    /// The number of transactions used.
+    pub parts: u64,
+}
+
+impl Keyspace {
+    /// Starts a [`Batch`] of writes to any keys. It is not atomic as a whole.
+    #[must_use]
+    pub fn batch(&self) -> Batch {
+        Batch::new(self.clone())
+    }
+}
+
+impl Batch {
+    fn new(keyspace: Keyspace) -> Self {
+        Self { keyspace, steps: BTreeMap::new() }
+    }
+
+    /// Adds a put.
+    #[must_use]
+    pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.steps.insert(key.into(), Some(value.into()));
+        self
+    }
+
+    /// Adds a delete.
+    #[must_use]
+    pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
+        self.steps.insert(key.into(), None);
+        self
+    }
+
+    /// The number of distinct keys in the batch.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.steps.len()
+    }
+
+    /// Whether the batch has no writes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Commits all parts concurrently.
+    ///
+    /// # Errors
+    /// The first failure, with `Happened::Maybe` if another part may have been applied. Repeating
+    /// the batch writes the same values again.
+    pub async fn commit(self) -> Result<BatchResponse, Failure> {
+        let deadline = self.keyspace.deadline();
+        if let Some(key) = self.steps.keys().next() {
+            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            if self.keyspace.inner().locate(dest, deadline).await?.protocol == Protocol::Leaderless
+            {
+                let writes = self.steps.into_iter().map(|(key, value)| match value {
+                    Some(value) => Write::put(key, value),
+                    None => Write::delete(key),
+                });
+                return self.keyspace.write_all(writes.collect()).await;
+            }
+        }
+        let changes = self.steps.len() as u64;
+        let parts = self.parts(deadline).await?;
+        let count = parts.len() as u64;
+        let mut running = JoinSet::new();
+        for (_, then) in parts {
+            running.spawn(commit_part(self.keyspace.clone(), then, deadline));
+        }
+        let (mut has_no_effect, mut failed) = (true, None);
+        while let Some(part) = running.join_next().await {
+            has_no_effect &= matches!(&part, Ok(Err(failure)) if failure.happened == Happened::No);
+            match part {
+                Ok(Ok(applied)) => {
+                    debug_assert!(
+                        matches!(applied.reply, Reply::Txn { .. }),
+                        "{:?}",
+                        applied.reply
+                    );
+                }
+                Ok(Err(failure)) => failed = failed.or(Some(failure)),
+                Err(panic) => {
+                    let text = format!("a part of the batch failed: {panic}");
+                    failed = failed.or(Some(Failure::new(Code::Internal, text)));
+                }
+            }
+        }
+        match failed {
+            None => Ok(BatchResponse { changes, parts: count }),
+            Some(failure) if has_no_effect || count == 1 => Err(failure),
+            Some(failure) => Err(failure.with_happened(Happened::Maybe)),
+        }
+    }
+
+    /// The transactions, in key order.
+    async fn parts(&self, deadline: Instant) -> Result<Vec<(ShardId, Vec<TxnStep>)>, Failure> {
+        let mut parts: Vec<(ShardId, Vec<TxnStep>)> = Vec::new();
+        let mut bytes = 0;
+        for (key, value) in &self.steps {
+            let dest = Where::Key { keyspace: &self.keyspace.name, key };
+            let shard = self.keyspace.inner().locate(dest, deadline).await?.shard;
+            let cost = key.len() + value.as_ref().map_or(0, Bytes::len);
+            let fits = parts.last().is_some_and(|(last, steps)| {
+                *last == shard && steps.len() < STEPS_MAX && bytes + cost <= BYTES_MAX
+            });
+            if !fits {
+                parts.push((shard, Vec::new()));
+                bytes = 0;
+            }
+            bytes += cost;
+            let (_, steps) = parts.last_mut().expect("one was pushed if there was none");
+            steps.push(step(key, value.as_ref()));
+        }
+        Ok(parts)
+    }
+}
+
+/// Commits one part, and divides it if its shard was split in the meantime.
+fn commit_part(
+    keyspace: Keyspace,
+    then: Vec<TxnStep>,
+    deadline: Instant,
+) -> BoxFuture<'static, Result<Applied, Failure>> {
+    Box::pin(async move {
+        let key = |step: &TxnStep| match step {
+            TxnStep::Put(put) => put.key.clone(),
+            TxnStep::Delete(delete) => delete.key.clone(),
+            TxnStep::Range(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => Bytes::new(),
+        };
+        let (Some(first), Some(last)) = (then.first().map(key), then.last().map(key)) else {
+            return Err(Failure::new(Code::InvalidArgument, "a part of a batch is empty"));
+        };
+        let keys = Keys::between(first, successor(&last));
+        let op = keyspace.guard(Op::Txn(TxnOp { then: then.clone(), ..TxnOp::default() }));
+        let dest = Where::Keys { keyspace: &keyspace.name, keys: &keys };
+        let failure = match keyspace.inner().command(dest, op, deadline).await {
+            Err(failure) if failure.code == Code::StaleEpoch && then.len() > 1 => failure,
+            other => return other,
+        };
+        let shards = keyspace.shards(&keys, deadline).await?;
+        let Some(cut) = shards.get(1).map(|shard| &shard.start) else { return Err(failure) };
+        let (left, right): (Vec<_>, Vec<_>) = then.into_iter().partition(|step| key(step) < *cut);
+        commit_part(keyspace.clone(), left, deadline).await?;
+        let right = commit_part(keyspace, right, deadline).await;
+        right.map_err(|failure| failure.with_happened(Happened::Maybe))
+    })
+}
+
+fn step(key: &Bytes, value: Option<&Bytes>) -> TxnStep {
+    let key = key.clone();
+    match value {
+        Some(value) => TxnStep::Put(PutOp { key, value: value.clone(), ..PutOp::default() }),
+        None => TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false }),
+    }
+}

@@ -1,0 +1,198 @@
+//! Requests to leaderless keyspaces: copies, sessions, counters and sets.
+
+mod collections;
+mod session;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_base::{Code, Failure, Happened, ShardId};
+use atoll_cluster::call::Call;
+use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::{
+    AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
+    RequestBody, ResponseBody,
+};
+use atoll_state_machine::{Command, KeyEnd, Op, Write};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use collections::Listing;
+pub use session::SessionToken;
+
+use super::batch::{BYTES_MAX, BatchResponse, STEPS_MAX};
+use super::keyspace::Keyspace;
+use super::versions::Written;
+use crate::rpc::call::{Applied, Where, unexpected};
+use crate::rpc::map::Route;
+use session::Session;
+
+/// The leaderless options of a keyspace handle.
+#[derive(Clone, Default)]
+pub(crate) struct LeaderlessOptions {
+    copies: Option<Copies>,
+    session: Option<Arc<Session>>,
+}
+
+impl LeaderlessOptions {
+    pub(crate) fn is_set(&self) -> bool {
+        self.copies.is_some() || self.session.is_some()
+    }
+}
+
+impl Keyspace {
+    /// Sets how many replicas of a leaderless keyspace must respond to each read and write through
+    /// this handle. The default is one.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client::{Client, Copies, Failure};
+    /// # async fn example(client: Client) -> Result<(), Failure> {
+    /// let carts = client.keyspace("carts").copies(Copies::Quorum);
+    /// carts.put("u1", "apple").await?;
+    /// assert!(carts.get("u1").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn copies(mut self, copies: Copies) -> Self {
+        self.leaderless.copies = Some(copies);
+        self
+    }
+
+    /// Applies writes of single keys to a leaderless keyspace with few requests: those of one shard
+    /// in order, the shards concurrently.
+    ///
+    /// # Errors
+    /// The first failure; `Maybe` when other parts may have been applied.
+    pub async fn write_all(&self, writes: Vec<Write>) -> Result<BatchResponse, Failure> {
+        let (deadline, changes) = (self.deadline(), writes.len() as u64);
+        let mut shards: BTreeMap<ShardId, Vec<(usize, Vec<Write>)>> = BTreeMap::new();
+        for write in writes {
+            if write.end() != KeyEnd::Single {
+                let text = "write_all takes single keys: use delete_range for a range";
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+            let dest = Where::Key { keyspace: &self.name, key: write.key() };
+            let parts = shards.entry(self.inner().locate(dest, deadline).await?.shard).or_default();
+            match parts.last_mut() {
+                Some((bytes, part))
+                    if part.len() < STEPS_MAX && *bytes + write.cost() <= BYTES_MAX =>
+                {
+                    *bytes += write.cost();
+                    part.push(write);
+                }
+                _ => parts.push((write.cost(), vec![write])),
+            }
+        }
+        let parts = shards.values().map(|parts| parts.len() as u64).sum();
+        let mut running = JoinSet::new();
+        for (shard, parts) in shards {
+            let keyspace = self.clone();
+            running.spawn(async move {
+                for (_, part) in parts {
+                    keyspace
+                        .request(Where::Shard(shard), LeaderlessOp::Write(part), deadline)
+                        .await?;
+                }
+                Ok::<(), Failure>(())
+            });
+        }
+        match running.join_all().await.into_iter().find_map(Result::err) {
+            None => Ok(BatchResponse { changes, parts }),
+            Some(failure) if parts == 1 || failure.code == Code::Unsupported => Err(failure),
+            Some(failure) => Err(failure.with_happened(Happened::Maybe)),
+        }
+    }
+
+    /// Runs an operation on one key of a leaderless keyspace; for gateways.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`]; `InvalidArgument` when it names a range or several keys.
+    pub async fn execute(&self, op: LeaderlessOp) -> Result<LeaderlessResponse, Failure> {
+        let mut ranges = op.ranges();
+        ranges.dedup();
+        let [(key, KeyEnd::Single)] = &ranges[..] else {
+            return Err(Failure::new(
+                Code::InvalidArgument,
+                "the request must name exactly one key",
+            ));
+        };
+        let dest = Where::Key { keyspace: &self.name, key };
+        Ok(self.request(dest, op, self.deadline()).await?.1)
+    }
+
+    /// Applies one write. Also returns whether it removed a version.
+    pub(crate) async fn write_one(&self, write: Write) -> Result<(Written, bool), Failure> {
+        match self.execute(LeaderlessOp::Write(vec![write])).await?.result {
+            LeaderlessResult::Written { replaced, copies, replicas } => {
+                Ok((Written { copies, replicas }, replaced > 0))
+            }
+            other => Err(mismatch(&other)),
+        }
+    }
+
+    /// Sends a request that all keyspaces share, with the handle's copies and session.
+    pub(crate) async fn send(
+        &self,
+        dest: Where<'_>,
+        body: RequestBody,
+        deadline: Instant,
+    ) -> Result<(ShardId, ResponseBody), Failure> {
+        if !self.leaderless.is_set() {
+            return self.inner().read(dest, body, deadline).await;
+        }
+        let op = LeaderlessOp::of(&body)
+            .map_err(|what| unsupported("a request with copies or a session", what))?;
+        let (shard, response) = Box::pin(self.request(dest, op, deadline)).await?;
+        Ok((shard, response.in_form(AnswerForm::of(&body))))
+    }
+
+    /// As `send`, for a put or delete.
+    pub(crate) async fn send_command(
+        &self,
+        dest: Where<'_>,
+        op: Op,
+        deadline: Instant,
+    ) -> Result<Applied, Failure> {
+        if !self.leaderless.is_set() {
+            return self.inner().command(dest, op, deadline).await;
+        }
+        let body = RequestBody::Command(Command::anonymous(op));
+        match Box::pin(self.send(dest, body, deadline)).await? {
+            (shard, ResponseBody::Command(reply)) => Ok(Applied { shard, reply }),
+            (_, other) => Err(unexpected("a command", &other)),
+        }
+    }
+
+    /// Tries one replica after the other until the deadline.
+    async fn request(
+        &self,
+        dest: Where<'_>,
+        op: LeaderlessOp,
+        deadline: Instant,
+    ) -> Result<(ShardId, LeaderlessResponse), Failure> {
+        if op.is_write() && !self.guards().is_empty() {
+            return Err(unsupported("this request", "guards"));
+        }
+        let (inner, session) = (self.inner(), self.leaderless.session.as_deref());
+        let copies = self.leaderless.copies.unwrap_or_default();
+        let body =
+            |after| RequestBody::Leaderless(LeaderlessRequest { op: op.clone(), copies, after });
+        let seen = |route: &Route| session.map(|it| it.seen(route.shard)).unwrap_or_default();
+        match inner.run(&mut Call::leaderless(&op), dest, deadline, |to| body(seen(to))).await? {
+            (shard, ResponseBody::Leaderless(response)) => {
+                if let Some(session) = session {
+                    session.observe(shard, &response.seen);
+                }
+                Ok((shard, response))
+            }
+            (_, other) => Err(unexpected("a leaderless request", &other)),
+        }
+    }
+}
+
+/// The error for a result of the wrong type.
+pub(crate) fn mismatch(result: &LeaderlessResult) -> Failure {
+    Failure::new(Code::Internal, format!("unexpected result of a leaderless request: {result:?}"))
+}

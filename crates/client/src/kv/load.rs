@@ -1,0 +1,144 @@
+//! Bulk loading into a new keyspace.
+
+use std::collections::BTreeMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use atoll_base::{Code, Failure, Revision};
+use atoll_cluster::subjects::Pattern;
+use atoll_cluster::{Catalog, plan};
+use atoll_state_machine::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
+use bytes::Bytes;
+
+use super::keyspace::Keyspace;
+use crate::client::Client;
+use crate::rpc::call::Where;
+use crate::rpc::keys::Keys;
+
+/// Fills a new strict keyspace faster than puts do, without history and watch events. Any other
+/// write to a shard ends its loading, and the shards must not be split or merged meanwhile.
+#[derive(Clone)]
+pub struct Loader {
+    keyspace: Keyspace,
+    revision: Revision,
+}
+
+/// A keyspace that was filled under another name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LoadedKeyspace {
+    /// Its temporary name.
+    pub hidden: String,
+    /// Its final name.
+    pub name: String,
+    /// The patterns of the subjects that feed its streams, by stream.
+    pub subjects: BTreeMap<Bytes, Vec<String>>,
+}
+
+impl Client {
+    /// As [`Client::rename_keyspaces`], and replaces the subjects of their streams in the same
+    /// transaction.
+    ///
+    /// # Errors
+    /// As [`Client::rename_keyspaces`], and `InvalidArgument` for an invalid pattern.
+    pub async fn publish_keyspaces(&self, loaded: &[LoadedKeyspace]) -> Result<(), Failure> {
+        let plan = |catalog: &Catalog| publish(catalog, loaded).map(Some);
+        self.change_if_needed(plan, self.default_deadline()).await
+    }
+}
+
+/// Plans the transaction of [`Client::publish_keyspaces`].
+pub(crate) fn publish(catalog: &Catalog, loaded: &[LoadedKeyspace]) -> Result<TxnOp, Failure> {
+    let names: Vec<_> = loaded.iter().map(|it| (it.hidden.clone(), it.name.clone())).collect();
+    let mut wanted = BTreeMap::new();
+    for LoadedKeyspace { name, subjects, .. } in loaded {
+        for (stream, texts) in subjects {
+            let parsed: Result<Vec<_>, _> =
+                texts.iter().map(|t| Pattern::new(t.as_str())).collect();
+            let parsed = parsed.map_err(|e| Failure::new(Code::InvalidArgument, e.to_string()));
+            wanted.insert((name.clone(), stream.clone()), parsed?);
+        }
+    }
+    let (mut txn, current) = (plan::rename_keyspaces(catalog, &names)?, catalog.stream_subjects());
+    for (stream, _) in current.iter().filter(|(stream, _)| !wanted.contains_key(*stream)) {
+        if loaded.iter().any(|it| it.name == stream.0) {
+            txn.then.extend(current.plan(stream, &[])?);
+        }
+    }
+    for (stream, patterns) in &wanted {
+        txn.then.extend(current.plan(stream, patterns)?);
+    }
+    Ok(txn)
+}
+
+impl Keyspace {
+    /// Starts loading, or continues at the revision of an earlier start. A first start moves all
+    /// shards to `revision_min` or to the time in microseconds, whichever is larger.
+    ///
+    /// # Errors
+    /// `PreconditionFailed` if the keyspace has had other writes; otherwise as a put.
+    pub async fn loader(&self, revision_min: Revision) -> Result<Loader, Failure> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let revision = match self.highest_revision().await? {
+            Revision(1) => revision_min.max(Revision(now.as_micros() as u64)),
+            started => started,
+        };
+        let loader = Loader { keyspace: self.clone(), revision };
+        for shard in self.shards(&Keys::all(), self.deadline()).await? {
+            loader.send(&shard.start, LoadData::Pairs(Vec::new())).await?;
+        }
+        Ok(loader)
+    }
+
+    /// The highest revision of its shards; 1 if no key was ever written.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`].
+    pub async fn highest_revision(&self) -> Result<Revision, Failure> {
+        let mut highest = Revision(1);
+        for shard in self.shards(&Keys::all(), self.deadline()).await? {
+            highest = highest.max(self.shard_revision(&shard, self.deadline()).await?);
+        }
+        Ok(highest)
+    }
+}
+
+impl Loader {
+    /// The revision of all shards. The revisions of loaded pairs must be below it.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Stores data of about 1 MiB. Of pairs with the same key the last one is kept.
+    ///
+    /// Cancel safe: a part may be stored, the lowest keys first. Repeating the call is harmless.
+    ///
+    /// # Errors
+    /// As [`Keyspace::loader`].
+    pub async fn load(&self, data: LoadData) -> Result<(), Failure> {
+        match data {
+            LoadData::Pairs(pairs) => self.load_pairs(pairs).await,
+            LoadData::Stream { ref stream, .. }
+            | LoadData::Messages { ref stream, .. }
+            | LoadData::Consumers { ref stream, .. } => self.send(&stream_home(stream), data).await,
+        }
+    }
+
+    async fn load_pairs(&self, mut pairs: Vec<KeyValue>) -> Result<(), Failure> {
+        pairs.sort_by(|a, b| a.key.cmp(&b.key));
+        while let Some(first) = pairs.first().map(|pair| pair.key.clone()) {
+            let key = Keys::one(first.clone());
+            let shard = self.keyspace.shards(&key, self.keyspace.deadline()).await?.pop();
+            let shard = shard.ok_or_else(|| Failure::new(Code::Internal, "a key has no shard"))?;
+            let rest = pairs.split_off(pairs.partition_point(|pair| shard.contains(&pair.key)));
+            self.send(&first, LoadData::Pairs(pairs)).await?;
+            pairs = rest;
+        }
+        Ok(())
+    }
+
+    async fn send(&self, key: &Bytes, data: LoadData) -> Result<(), Failure> {
+        let shard = Where::Key { keyspace: self.keyspace.name(), key };
+        let op = Op::Load(LoadOp { revision: self.revision, data });
+        self.keyspace.inner().command(shard, op, self.keyspace.deadline()).await.map(drop)
+    }
+}

@@ -1,0 +1,15 @@
+//! Keys and values: the keyspace handle, scans, snapshots, watches and expiry.
+
+pub(crate) mod batch;
+pub(crate) mod expiry;
+pub(crate) mod expiry_times;
+pub(crate) mod gateway;
+pub(crate) mod keyspace;
+pub(crate) mod large_delete;
+pub(crate) mod leaderless;
+pub(crate) mod load;
+pub(crate) mod position;
+pub(crate) mod scan;
+pub(crate) mod snapshot;
+pub(crate) mod versions;
+pub(crate) mod watch;

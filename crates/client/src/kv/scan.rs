@@ -1,0 +1,453 @@
+//! Reading many keys in order, with bounded memory.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use atoll_base::ordkey::successor;
+use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
+use atoll_cluster::{Consistency, Descriptor, RequestBody};
+use atoll_state_machine::{Expiries, KeyValue, RangePage, RangeQuery};
+use atoll_storage::Direction;
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::expiry_times::ExpiryTimes;
+use super::keyspace::Keyspace;
+use super::snapshot::{HistoryPin, check_not_replaced};
+use super::versions::remaining_after;
+use crate::rpc::call::{Where, unexpected};
+use crate::rpc::keys::Keys;
+
+/// The default page size in keys.
+const PAGE_KEYS: u64 = 1000;
+
+/// A scan of a range of keys, in key order, across shards.
+///
+/// Each shard is read at the revision of its first page, so different shards are read at different
+/// times. Only one page is held in memory. The keyspace handle's timeout applies per page.
+///
+/// ```no_run
+/// # use atoll_client::{Client, Failure, Keys};
+/// # async fn example(client: Client) -> Result<(), Failure> {
+/// let mut scan = client.keyspace("orders").scan(Keys::prefix("order/")).limit(100);
+/// while let Some(kv) = scan.next().await? {
+///     println!("{:?} = {:?}", kv.key, kv.value);
+/// }
+/// # Ok(())
+/// # }
+/// ```
+pub struct Scan {
+    keyspace: Keyspace,
+    /// The unread range.
+    rest: Option<Keys>,
+    direction: Direction,
+    left: Option<u64>,
+    page_keys: u64,
+    page_bytes: Option<u64>,
+    values: Values,
+    pub(crate) consistency: Consistency,
+    at: Option<Revision>,
+    /// The range and revision of the most recently read shard, as of its first page.
+    pinned: Option<(KeyspaceId, Keys, Revision)>,
+    /// The keyspace id and the snapshot to read from.
+    pub(crate) snapshot: Option<(KeyspaceId, Arc<HistoryPin>)>,
+    buffer: VecDeque<KeyValue>,
+    expiry: Option<ExpiryTimes>,
+}
+
+/// The range that the next pages may cover: keys of one shard at one revision.
+struct Section {
+    keyspace: KeyspaceId,
+    shard: ShardId,
+    keys: Keys,
+    at: Option<Revision>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Values {
+    Read,
+    Omit,
+}
+
+/// One page of a scan.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Page {
+    /// The shard that was read; 0 in a hash-partitioned keyspace, where pages span all shards.
+    pub shard: ShardId,
+    /// The revision at which the shard was read.
+    pub revision: Revision,
+    /// Upper bound on the staleness; zero for linearizable scans.
+    pub staleness: Duration,
+    /// In the scan's order; may be empty.
+    pub kvs: Vec<KeyValue>,
+}
+
+impl Keyspace {
+    /// Reads a range of keys in key order, page by page.
+    #[must_use]
+    pub fn scan(&self, keys: Keys) -> Scan {
+        Scan::new(self.clone(), keys)
+    }
+}
+
+impl Scan {
+    fn new(keyspace: Keyspace, keys: Keys) -> Self {
+        Self {
+            keyspace,
+            rest: Some(keys).filter(|k| !k.is_empty()),
+            direction: Direction::Forward,
+            left: None,
+            page_keys: PAGE_KEYS,
+            page_bytes: None,
+            values: Values::Read,
+            consistency: Consistency::Linearizable,
+            at: None,
+            pinned: None,
+            snapshot: None,
+            buffer: VecDeque::new(),
+            expiry: None,
+        }
+    }
+
+    /// Returns keys in descending order.
+    #[must_use]
+    pub fn descending(mut self) -> Self {
+        self.direction = Direction::Backward;
+        self
+    }
+
+    /// Limits the total number of keys.
+    #[must_use]
+    pub fn limit(mut self, keys: u64) -> Self {
+        self.left = Some(keys);
+        self
+    }
+
+    /// Limits the number of keys per page.
+    #[must_use]
+    pub fn page_keys(mut self, keys: u64) -> Self {
+        self.page_keys = keys.max(1);
+        self
+    }
+
+    /// Limits the bytes of keys and values per page. The node's own limit also applies. A key that
+    /// exceeds the limit by itself is still returned.
+    #[must_use]
+    pub fn page_bytes(mut self, bytes: u64) -> Self {
+        self.page_bytes = Some(bytes);
+        self
+    }
+
+    /// Uses the same revision as `other` for the shard that `other` read last.
+    #[must_use]
+    pub fn at_revision_of(mut self, other: &Self) -> Self {
+        self.pinned.clone_from(&other.pinned);
+        self
+    }
+
+    /// Also reads when keys expire, as [`Keyspace::get_with_expiry`] does: see [`Scan::expires_at`].
+    #[must_use]
+    pub fn with_expiry(mut self) -> Self {
+        self.expiry = Some(ExpiryTimes::default());
+        self
+    }
+
+    /// As [`Scan::with_expiry`], without the ends of leases, each of which costs a request.
+    #[must_use]
+    pub fn with_stored_expiry(mut self) -> Self {
+        self.expiry = Some(ExpiryTimes::stored_only());
+        self
+    }
+
+    /// When the key or a key of the page that was returned last expires. `None` if it does not,
+    /// and without [`Scan::with_expiry`].
+    #[must_use]
+    pub fn expires_at(&self, key: &[u8]) -> Option<SystemTime> {
+        self.expiry.as_ref()?.of(key)
+    }
+
+    /// Omits the values.
+    #[must_use]
+    pub fn keys_only(mut self) -> Self {
+        self.values = Values::Omit;
+        self
+    }
+
+    /// Reads from any replica that is at most `age` stale, or without a bound for `None`.
+    #[must_use]
+    pub fn stale(mut self, age: Option<Duration>) -> Self {
+        self.consistency = Consistency::Stale { max: age };
+        self
+    }
+
+    /// Reads at a past revision. Revisions are per shard, so the range should be within one shard.
+    #[must_use]
+    pub fn at(mut self, revision: Revision) -> Self {
+        self.at = Some(revision);
+        self
+    }
+
+    /// Refuses a scan [`at`](Scan::at) a revision whose range lies in several shards.
+    ///
+    /// # Errors
+    /// `InvalidArgument`; otherwise as [`Scan::next`].
+    pub async fn check_revision(&self) -> Result<(), Failure> {
+        let (Some(at), Some(keys)) = (self.at, &self.rest) else { return Ok(()) };
+        let shards = self.keyspace.shards(keys, self.keyspace.deadline()).await?;
+        if shards.len() <= 1 || shards[0].protocol.is_hashed() {
+            return Ok(());
+        }
+        let text = format!(
+            "revision {at} belongs to one shard, but the keys span {} shards: narrow the range",
+            shards.len()
+        );
+        Err(Failure::new(Code::InvalidArgument, text))
+    }
+
+    /// The range not yet fetched; `None` after the last page. A new scan of this range with the
+    /// same options continues this one.
+    #[must_use]
+    pub fn remaining(&self) -> Option<&Keys> {
+        self.rest.as_ref()
+    }
+
+    /// Returns the next key, or `None` at the end.
+    ///
+    /// Cancel safe: yes; an interrupted page is requested again.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`]; `Compacted` if the scan's revision was compacted. The scan can be
+    /// continued after an error.
+    pub async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+        loop {
+            if let Some(kv) = self.buffer.pop_front() {
+                return Ok(Some(kv));
+            }
+            match self.next_page().await? {
+                Some(page) => self.buffer.extend(page.kvs),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Returns the next page, or `None` at the end. Do not mix with [`Scan::next`]: the keys that
+    /// it has buffered would be skipped.
+    ///
+    /// Cancel safe: yes.
+    ///
+    /// # Errors
+    /// As [`Scan::next`].
+    pub async fn next_page(&mut self) -> Result<Option<Page>, Failure> {
+        let (Some(rest), Some(limit)) = (self.rest.clone(), self.page_limit()) else {
+            return Ok(None);
+        };
+        let deadline = self.keyspace.deadline();
+        if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
+            let (page, times, more) = self.merged_page(query, (shards, limit), deadline).await?;
+            self.read_expiry((page.shard, &page.kvs), times).await?;
+            self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
+            self.rest =
+                remaining_after(&rest, self.direction, more).filter(|keys| !keys.is_empty());
+            return Ok(Some(page));
+        }
+        let change = |query: RangeQuery| RangeQuery { limit: Some(limit), ..query };
+        let fetched = self.fetch(&rest, change, deadline).await?;
+        let Some((section, (page, times, staleness))) = fetched else {
+            self.rest = None;
+            return Ok(None);
+        };
+        self.read_expiry((section.shard, &page.kvs), times).await?;
+        self.left = self.left.map(|left| left.saturating_sub(page.kvs.len() as u64));
+        self.advance(&rest, &section, &page);
+        let (revision, kvs) = (page.revision, page.kvs);
+        Ok(Some(Page { shard: section.shard, revision, staleness, kvs }))
+    }
+
+    /// Reads all remaining keys into memory.
+    ///
+    /// # Errors
+    /// As [`Scan::next`].
+    pub async fn collect(mut self) -> Result<Vec<KeyValue>, Failure> {
+        let mut all: Vec<KeyValue> = self.buffer.drain(..).collect();
+        while let Some(page) = self.next_page().await? {
+            all.extend(page.kvs);
+        }
+        Ok(all)
+    }
+
+    /// Counts the remaining keys without fetching them. Ignores the limit.
+    ///
+    /// # Errors
+    /// As [`Scan::next`].
+    pub async fn count(mut self) -> Result<u64, Failure> {
+        let mut count = self.buffer.len() as u64;
+        self.direction = Direction::Forward;
+        while let Some(rest) = self.rest.clone() {
+            let deadline = self.keyspace.deadline();
+            if let Some((query, shards)) = self.hashed(&rest, deadline).await? {
+                return Ok(count + self.merged_count(query, &shards).await?);
+            }
+            let change = |query: RangeQuery| RangeQuery { count_only: true, ..query };
+            let fetched = self.fetch(&rest, change, deadline).await?;
+            let Some((section, (mut page, ..))) = fetched else { break };
+            count += page.count;
+            page.more = page.uncounted.take();
+            self.advance(&rest, &section, &page);
+        }
+        Ok(count)
+    }
+
+    async fn read_expiry(
+        &mut self,
+        page: (ShardId, &[KeyValue]),
+        stored: Expiries,
+    ) -> Result<(), Failure> {
+        let Some(times) = &mut self.expiry else { return Ok(()) };
+        Box::pin(times.read_page(&self.keyspace, page, stored, self.consistency)).await
+    }
+
+    pub(crate) fn request(&self, query: RangeQuery, consistency: Consistency) -> RequestBody {
+        match self.expiry {
+            Some(_) => RequestBody::ExpiringRange { query, consistency },
+            None => RequestBody::Range { query, consistency },
+        }
+    }
+
+    /// The size limit of the next page; `None` if the scan's limit is reached.
+    fn page_limit(&self) -> Option<u64> {
+        match self.left {
+            Some(0) => None,
+            Some(left) => Some(left.min(self.page_keys)),
+            None => Some(self.page_keys),
+        }
+    }
+
+    /// The query and shards for a hash-partitioned keyspace; `None` for other keyspaces.
+    async fn hashed(
+        &self,
+        rest: &Keys,
+        deadline: Instant,
+    ) -> Result<Option<(RangeQuery, Vec<Descriptor>)>, Failure> {
+        let shards = self.keyspace.shards(rest, deadline).await?;
+        let is_hashed = shards.first().is_some_and(|shard| shard.protocol.is_hashed());
+        if self.snapshot.is_some() || !is_hashed && !self.keyspace.leaderless.is_set() {
+            return Ok(None);
+        }
+        let whole = Section {
+            keyspace: shards[0].keyspace,
+            shard: ShardId(0),
+            keys: Keys::all(),
+            at: self.at,
+        };
+        Ok(Some((self.query(rest, &whole), shards)))
+    }
+
+    pub(crate) fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
+    /// Determines the shard, range and revision of the next page.
+    async fn section(&self, rest: &Keys, deadline: Instant) -> Result<Option<Section>, Failure> {
+        let mut shards = self.keyspace.shards(rest, deadline).await?;
+        let shard = match self.direction {
+            Direction::Forward => shards.into_iter().next(),
+            Direction::Backward => shards.pop(),
+        };
+        let Some(Descriptor { shard, start, end, keyspace, .. }) = shard else { return Ok(None) };
+        let mut keys = match end {
+            Some(end) => Keys::between(start, end),
+            None => Keys::from(start),
+        };
+        let mut at = self.at;
+        // Keys keep their revisions through splits and merges, so the rest of what was one shard is
+        // read at the same one.
+        if let Some((pinned, revision)) = self.pinned_for(keyspace, rest) {
+            keys = keys.clip(pinned.start(), pinned.end());
+            at = Some(revision);
+        }
+        if let Some((keyspace, held)) = &self.snapshot {
+            let wanted = rest.clip(keys.start(), keys.end());
+            let part = match self.direction {
+                Direction::Forward => held.part(*keyspace, wanted.start()),
+                Direction::Backward => held.last_part(*keyspace, wanted.end()),
+            };
+            if let Some(part) = part {
+                // The shard may have been split or merged since the snapshot.
+                keys = keys.clip(&part.range.start, part.range.end.as_ref());
+                at = Some(part.revision);
+            }
+        }
+        Ok(Some(Section { keyspace, shard, keys, at }))
+    }
+
+    /// The pinned keys and their revision, if the next page begins among them.
+    fn pinned_for(&self, keyspace: KeyspaceId, rest: &Keys) -> Option<(&Keys, Revision)> {
+        let (_, keys, revision) = self.pinned.as_ref().filter(|(id, ..)| *id == keyspace)?;
+        let part = rest.clip(keys.start(), keys.end());
+        let is_next = match self.direction {
+            Direction::Forward => part.start() == rest.start(),
+            Direction::Backward => part.end() == rest.end(),
+        };
+        (is_next && !part.is_empty()).then_some((keys, *revision))
+    }
+
+    fn query(&self, rest: &Keys, section: &Section) -> RangeQuery {
+        let part = rest.clip(section.keys.start(), section.keys.end());
+        RangeQuery {
+            direction: self.direction,
+            at: section.at,
+            bytes_max: self.page_bytes,
+            keys_only: self.values == Values::Omit,
+            ..RangeQuery::new(part.start().clone(), part.key_end())
+        }
+    }
+
+    /// Requests the next page; `None` after the last shard.
+    async fn fetch(
+        &self,
+        rest: &Keys,
+        change: impl Fn(RangeQuery) -> RangeQuery,
+        deadline: Instant,
+    ) -> Result<Option<(Section, (RangePage, Expiries, Duration))>, Failure> {
+        loop {
+            let Some(section) = self.section(rest, deadline).await? else { return Ok(None) };
+            let query = change(self.query(rest, &section));
+            let part = rest.clip(section.keys.start(), section.keys.end());
+            let body = self.request(query, self.consistency);
+            let dest = Where::Keys { keyspace: self.keyspace.name(), keys: &part };
+            let response = self.keyspace.inner().read(dest, body, deadline).await;
+            if let Some((id, _)) = self.snapshot {
+                check_not_replaced(&self.keyspace, id)?;
+            }
+            match response {
+                Ok((_, body)) => {
+                    let page = body.into_page().map_err(|other| unexpected("a range", &other))?;
+                    return Ok(Some((section, page)));
+                }
+                // The shard was split meanwhile.
+                Err(failure) if failure.code == Code::StaleEpoch => {}
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Advances past the page, or past the section if this was its last page.
+    fn advance(&mut self, rest: &Keys, section: &Section, page: &RangePage) {
+        if self.pinned_for(section.keyspace, rest).is_none() {
+            self.pinned = Some((section.keyspace, section.keys.clone(), page.revision));
+        }
+        let keys = &section.keys;
+        let unread = |start: &Bytes, end: Option<&Bytes>| match end {
+            Some(end) => Keys::between(start.clone(), end.clone()),
+            None => Keys::from(start.clone()),
+        };
+        let rest = match (self.direction, &page.more) {
+            (Direction::Forward, Some(next)) => Some(unread(next, rest.end())),
+            (Direction::Forward, None) => keys.end().map(|end| unread(end, rest.end())),
+            (Direction::Backward, Some(last)) => Some(unread(rest.start(), Some(&successor(last)))),
+            (Direction::Backward, None) => Some(unread(rest.start(), Some(keys.start()))),
+        };
+        self.rest = rest.filter(|keys| !keys.is_empty());
+    }
+}

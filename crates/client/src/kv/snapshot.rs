@@ -1,0 +1,335 @@
+//! Consistent point-in-time reads across shards and keyspaces.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
+use atoll_cluster::call::Call;
+use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
+use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
+use atoll_state_machine::{KeyRange, KeyValue};
+use bytes::Bytes;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::Instant;
+
+use super::keyspace::{Keyspace, ReadOptions};
+use super::scan::Scan;
+use crate::client::Client;
+use crate::rpc::call::{Inner, Where};
+use crate::rpc::keys::Keys;
+use crate::txn::Backoff;
+
+/// Interval for renewing a snapshot's history pins, which shards keep for one minute.
+const RENEW_EVERY: Duration = Duration::from_secs(10);
+
+/// A consistent view of whole keyspaces, while writes continue. It sees every change that was
+/// acknowledged before it was taken, and every transaction whole or not at all.
+///
+/// Cloning is cheap. Shards keep the history that it reads until the last clone, and the last scan
+/// made from one, is dropped.
+///
+/// ```no_run
+/// # use atoll_client::{Client, Failure, Keys};
+/// # async fn example(client: Client) -> Result<(), Failure> {
+/// let snapshot = client.snapshot(["accounts", "audit"]).await?;
+/// let accounts = snapshot.keyspace("accounts")?.scan(Keys::all()).collect().await?;
+/// let audit = snapshot.keyspace("audit")?.scan(Keys::all()).count().await?;
+/// # let _ = (accounts, audit);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Snapshot {
+    client: Client,
+    held: Arc<HistoryPin>,
+}
+
+/// A range of keys that was one shard when the snapshot was taken.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotPart {
+    /// The keyspace's name.
+    pub keyspace: String,
+    /// The shard.
+    pub shard: ShardId,
+    /// Its keys.
+    pub range: KeyRange,
+    /// The revision that the snapshot reads there.
+    pub revision: Revision,
+}
+
+/// Prevents compaction of the snapshot's revisions until dropped.
+pub(crate) struct HistoryPin {
+    /// By keyspace, in key order.
+    parts: Vec<(KeyspaceId, SnapshotPart)>,
+    renewing: JoinHandle<()>,
+}
+
+impl Drop for HistoryPin {
+    fn drop(&mut self) {
+        self.renewing.abort();
+    }
+}
+
+/// One keyspace of a [`Snapshot`].
+#[derive(Clone)]
+pub struct SnapshotKeyspace {
+    keyspace: Keyspace,
+    held: Arc<HistoryPin>,
+    id: KeyspaceId,
+}
+
+impl Client {
+    /// Takes a snapshot of all shards of these keyspaces. Costs a few reads per shard. Under
+    /// continuous write load, it delays writes for a few milliseconds.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown keyspace; as [`Keyspace::get`].
+    pub async fn snapshot<K: AsRef<str>>(
+        &self,
+        keyspaces: impl IntoIterator<Item = K>,
+    ) -> Result<Snapshot, Failure> {
+        let deadline = self.default_deadline();
+        let names: BTreeSet<String> =
+            keyspaces.into_iter().map(|name| name.as_ref().to_owned()).collect();
+        if names.is_empty() {
+            return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
+        }
+        let mut backoff = Backoff::new();
+        loop {
+            let shards = self.shards_of(&names, deadline).await?;
+            let failure = match take(self.inner(), &shards, deadline).await {
+                Ok(revisions) => return Ok(self.hold(shards, revisions)),
+                Err(failure) => failure,
+            };
+            if failure.code != Code::StaleEpoch {
+                return Err(failure);
+            }
+            backoff.pause(self.inner(), failure, deadline).await?;
+        }
+    }
+
+    /// Reopens a snapshot from its [parts](Snapshot::parts), for example in another process. Reads
+    /// fail with `Compacted` where the history was trimmed in between.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown keyspace.
+    pub async fn resume_snapshot(&self, saved: Vec<SnapshotPart>) -> Result<Snapshot, Failure> {
+        let deadline = self.default_deadline();
+        let mut parts = Vec::with_capacity(saved.len());
+        for part in saved {
+            parts.push((self.inner().keyspace_id(&part.keyspace, deadline).await?, part));
+        }
+        let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
+        Ok(Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) })
+    }
+
+    /// Asks the leaders of these keyspaces to delay new writes, for 200 ms at most; zero ends the
+    /// delay. Best effort: a leader that has delayed writes recently declines.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown keyspace.
+    pub async fn delay_writes(&self, keyspaces: &[String], time: Duration) -> Result<(), Failure> {
+        let deadline = self.default_deadline();
+        let mut requests = JoinSet::new();
+        for (_, shard) in self.shards_of(&keyspaces.iter().cloned().collect(), deadline).await? {
+            let (inner, body) = (Arc::clone(self.inner()), RequestBody::DelayWrites { time });
+            requests.spawn(async move { send(&inner, shard.shard, body, deadline).await });
+        }
+        while requests.join_next().await.is_some() {}
+        Ok(())
+    }
+
+    async fn shards_of(
+        &self,
+        names: &BTreeSet<String>,
+        deadline: Instant,
+    ) -> Result<Vec<(String, Descriptor)>, Failure> {
+        let mut all = Vec::new();
+        for name in names {
+            let shards = self.keyspace(name).shards(&Keys::all(), deadline).await?;
+            all.extend(shards.into_iter().map(|shard| (name.clone(), shard)));
+        }
+        Ok(all)
+    }
+
+    fn hold(&self, shards: Vec<(String, Descriptor)>, revisions: Vec<Revision>) -> Snapshot {
+        let part = |((keyspace, shard), revision): ((String, Descriptor), Revision)| {
+            let range = KeyRange { start: shard.start, end: shard.end };
+            (shard.keyspace, SnapshotPart { keyspace, shard: shard.shard, range, revision })
+        };
+        let parts: Vec<_> = shards.into_iter().zip(revisions).map(part).collect();
+        let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
+        Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) }
+    }
+}
+
+/// Finds a consistent cut: one revision per shard.
+async fn take(
+    inner: &Arc<Inner>,
+    shards: &[(String, Descriptor)],
+    deadline: Instant,
+) -> Result<Vec<Revision>, Failure> {
+    let range =
+        |shard: &Descriptor| KeyRange { start: shard.start.clone(), end: shard.end.clone() };
+    let ranges = shards.iter().map(|(_, shard)| range(shard)).collect();
+    let (mut rounds, mut requests) = SnapshotRounds::begin(ranges);
+    loop {
+        let mut tasks = JoinSet::new();
+        for (at, body) in requests {
+            let (inner, shard) = (Arc::clone(inner), shards[at].1.shard);
+            tasks.spawn(async move { (at, send(&inner, shard, body, deadline).await) });
+        }
+        let mut progress = Progress::Waiting;
+        while let Some(response) = tasks.join_next().await {
+            let (at, response) = response.expect("a request neither panics nor is aborted");
+            progress = rounds.on_answer(at, response);
+        }
+        match progress {
+            Progress::Ask(next) => requests = next,
+            Progress::Taken(revisions) => {
+                if rounds.has_delayed() {
+                    let shards: Vec<ShardId> = shards.iter().map(|(_, s)| s.shard).collect();
+                    tokio::spawn(end_delay(Arc::clone(inner), shards, deadline));
+                }
+                return Ok(revisions);
+            }
+            Progress::Failed(failure) => return Err(failure),
+            Progress::Waiting => {
+                let text = "the snapshot has no shards";
+                return Err(Failure::new(Code::Internal, text).with_happened(Happened::No));
+            }
+        }
+    }
+}
+
+/// Sends a request to a shard's leader. Does not retry `StaleEpoch`, which restarts the snapshot.
+async fn send(
+    inner: &Inner,
+    shard: ShardId,
+    body: RequestBody,
+    deadline: Instant,
+) -> Result<ResponseBody, Failure> {
+    let mut call = Call::of(&body).ending_if_moved();
+    Ok(inner.run(&mut call, Where::Shard(shard), deadline, |_| body.clone()).await?.1)
+}
+
+/// Ends the write delay early. If a request is lost, the delay expires.
+async fn end_delay(inner: Arc<Inner>, shards: Vec<ShardId>, deadline: Instant) {
+    let mut tasks = JoinSet::new();
+    for shard in shards {
+        let (inner, body) = (Arc::clone(&inner), RequestBody::DelayWrites { time: Duration::ZERO });
+        tasks.spawn(async move { send(&inner, shard, body, deadline).await });
+    }
+    while tasks.join_next().await.is_some() {}
+}
+
+/// Periodically renews the history pins on the shards that currently hold the parts.
+async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
+    let mut ticks = tokio::time::interval(RENEW_EVERY);
+    loop {
+        ticks.tick().await;
+        let deadline = Instant::now() + RENEW_EVERY;
+        // Concurrently, so that an unavailable shard does not delay the others.
+        let mut requests = JoinSet::new();
+        for (_, part) in &parts {
+            let (start, end) = (&part.range.start, part.range.end.as_ref());
+            let found = inner.map.load().find_range(&part.keyspace, start, end.map(|e| &e[..]));
+            for shard in found.unwrap_or_default() {
+                let keys = match end {
+                    Some(end) => Keys::between(start.clone(), end.clone()),
+                    None => Keys::from(start.clone()),
+                };
+                let keys = keys.clip(&shard.start, shard.end.as_ref());
+                let range = KeyRange { start: keys.start().clone(), end: keys.end().cloned() };
+                let body = keep_history(&range, part.revision);
+                let inner = Arc::clone(&inner);
+                requests.spawn(async move {
+                    if let Err(failure) = send(&inner, shard.shard, body, deadline).await {
+                        tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
+                    }
+                });
+            }
+        }
+        while requests.join_next().await.is_some() {}
+    }
+}
+
+impl HistoryPin {
+    /// The part of a keyspace that holds a key.
+    pub(crate) fn part(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&SnapshotPart> {
+        let mut parts = self.parts.iter().filter(|(id, _)| *id == keyspace);
+        parts.find(|(_, part)| part.range.contains(key)).map(|(_, part)| part)
+    }
+
+    /// The last part of a keyspace with keys before `end`.
+    pub(crate) fn last_part(
+        &self,
+        keyspace: KeyspaceId,
+        end: Option<&Bytes>,
+    ) -> Option<&SnapshotPart> {
+        let parts = self.parts.iter().rev().filter(|(id, _)| *id == keyspace).map(|(_, part)| part);
+        let mut before = parts.filter(|part| end.is_none_or(|end| part.range.start < *end));
+        before.next()
+    }
+}
+
+impl Snapshot {
+    /// All parts, ordered by keyspace and key. Useful for dividing work.
+    pub fn parts(&self) -> impl Iterator<Item = &SnapshotPart> {
+        self.held.parts.iter().map(|(_, part)| part)
+    }
+
+    /// Returns a read-only handle to one keyspace of the snapshot.
+    ///
+    /// # Errors
+    /// `NotFound` if the snapshot does not include it.
+    pub fn keyspace(&self, name: &str) -> Result<SnapshotKeyspace, Failure> {
+        let mut parts = self.held.parts.iter();
+        let Some((id, _)) = parts.find(|(_, part)| part.keyspace == name) else {
+            let text = format!("the snapshot does not include keyspace {name}");
+            return Err(Failure::new(Code::NotFound, text));
+        };
+        let (keyspace, held) = (self.client.keyspace(name), Arc::clone(&self.held));
+        Ok(SnapshotKeyspace { keyspace, held, id: *id })
+    }
+}
+
+impl Scan {
+    /// Makes the scan read at the snapshot's revisions.
+    fn of_snapshot(mut self, keyspace: KeyspaceId, held: Arc<HistoryPin>) -> Self {
+        self.snapshot = Some((keyspace, held));
+        self
+    }
+}
+
+impl SnapshotKeyspace {
+    /// Reads a range of keys in key order, as [`Keyspace::scan`] does.
+    #[must_use]
+    pub fn scan(&self, keys: Keys) -> Scan {
+        self.keyspace.scan(keys).of_snapshot(self.id, Arc::clone(&self.held))
+    }
+
+    /// Reads a key.
+    ///
+    /// # Errors
+    /// As [`Keyspace::get`].
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Failure> {
+        let key = key.into();
+        let at = self.held.part(self.id, &key).map(|part| part.revision);
+        let options = ReadOptions { consistency: Consistency::Linearizable, at };
+        let response = self.keyspace.get_with(key, options).await;
+        check_not_replaced(&self.keyspace, self.id)?;
+        Ok(response?.kv)
+    }
+}
+
+/// Checks, after a read by name, that the name still belongs to the snapshot's keyspace.
+pub(crate) fn check_not_replaced(keyspace: &Keyspace, id: KeyspaceId) -> Result<(), Failure> {
+    let name = keyspace.name();
+    if keyspace.inner().map.load().catalog.keyspace(name).is_some_and(|at| at.record.id == id) {
+        return Ok(());
+    }
+    let text = format!("keyspace {name} was dropped or replaced after the snapshot was taken");
+    Err(Failure::new(Code::NotFound, text))
+}

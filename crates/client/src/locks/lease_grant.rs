@@ -1,0 +1,177 @@
+//! Grants a lease for all keys of a keyspace, by creating a copy in every shard.
+//!
+//! Copies are created in key order. Each reply names the end of its shard, where the next copy
+//! starts, so a concurrent split leaves no gap. Each copy records that its neighbors have one too,
+//! so a lease whose grant was interrupted counts as lost and expires.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened, LeaseId};
+use atoll_cluster::lease_walk::grants_in_all_shards;
+use atoll_cluster::{Include, RequestBody, ResponseBody};
+use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Inner, Where, unexpected};
+
+/// Routes the lease requests that name no key.
+pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
+
+/// How often a grant starts over because shards merged.
+const RESTARTS_MAX: u32 = 8;
+
+/// A lease's id, its TTL, and where its next copy starts.
+type Granted = (LeaseId, Duration, Option<Bytes>);
+
+struct Grant<'a> {
+    inner: &'a Inner,
+    home: PartKey,
+    command_id: Option<CommandId>,
+    ttl_ms: u64,
+    lock_delay_ms: u64,
+    deadline: Instant,
+}
+
+impl Keyspace {
+    /// Grants a lease like those of [`Keyspace::leases`]. Returns its id and the granted TTL.
+    /// Intended for gateways, whose clients may send a command id.
+    ///
+    /// # Errors
+    /// As [`Leases::grant_only`](crate::Leases::grant_only).
+    pub async fn grant_lease(
+        &self,
+        command_id: Option<CommandId>,
+        id: Option<LeaseId>,
+        (ttl, lock_delay): (Duration, Duration),
+    ) -> Result<(LeaseId, Duration), Failure> {
+        let [ttl_ms, lock_delay_ms] =
+            [ttl, lock_delay].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let (deadline, home) = (self.deadline(), self.part_key(&FIRST_KEY).await?);
+        let has_copies = grants_in_all_shards(&self.inner().map.load().catalog, home.keyspace);
+        let grant =
+            Grant { inner: self.inner(), home, command_id, ttl_ms, lock_delay_ms, deadline };
+        if has_copies { grant.in_all_shards(id).await } else { grant.in_first_shard(id).await }
+    }
+}
+
+impl Grant<'_> {
+    async fn in_first_shard(&self, id: Option<LeaseId>) -> Result<(LeaseId, Duration), Failure> {
+        let op = LeaseOp::Grant { id, ttl_ms: self.ttl_ms, lock_delay_ms: self.lock_delay_ms };
+        self.send(FIRST_KEY, op).await.map(|(id, ttl, _)| (id, ttl))
+    }
+
+    async fn in_all_shards(&self, chosen: Option<LeaseId>) -> Result<(LeaseId, Duration), Failure> {
+        if let Some(id) = chosen {
+            self.check_unused(id).await?;
+        }
+        let mut restarts = 0;
+        loop {
+            let started = Instant::now();
+            let (id, ttl, end) = match self.copy(chosen, Bytes::new()).await {
+                Ok((id, ttl, None)) => return Ok((id, ttl)),
+                // The shard's leader has not seen the upgrade to format 2 yet.
+                Err(failure) if failure.code == Code::PreconditionFailed => {
+                    return self.in_first_shard(chosen).await;
+                }
+                other => other?,
+            };
+            let mut granted = KeyRange { start: Bytes::new(), end };
+            let Err(failure) = self.complete(id, &mut granted).await else { return Ok((id, ttl)) };
+            if !self.roll_back(id, granted, ttl.saturating_sub(started.elapsed())).await {
+                return Err(failure.with_happened(Happened::Maybe));
+            }
+            if failure.code != Code::PreconditionFailed || restarts == RESTARTS_MAX {
+                return Err(failure);
+            }
+            restarts += 1;
+        }
+    }
+
+    /// Refuses an id that a later shard uses, whose lease would be mistaken for a copy.
+    async fn check_unused(&self, id: LeaseId) -> Result<(), Failure> {
+        let mut next = self.inner.end_of_shard(&self.home)?;
+        // If the first shard has the id, it refuses the grant or recognizes it as a retry.
+        if next.is_none() || self.exists(id, &self.home).await? {
+            return Ok(());
+        }
+        while let Some(key) = next {
+            let at = PartKey { key, ..self.home };
+            let before = self.inner.end_of_shard(&at)?;
+            if self.exists(id, &at).await? {
+                let key = at.key.escape_ascii();
+                let text = format!("lease {id} already exists in the shard of key {key}");
+                return Err(Failure::new(Code::AlreadyExists, text));
+            }
+            next = before.into_iter().chain(self.inner.end_of_shard(&at)?).min();
+        }
+        Ok(())
+    }
+
+    async fn exists(&self, id: LeaseId, at: &PartKey) -> Result<bool, Failure> {
+        let body = RequestBody::Lease { id, keys: Include::No };
+        match self.inner.read(Where::Owner(at), body, self.deadline).await {
+            Err(failure) if failure.code == Code::NotFound => Ok(false),
+            other => other.map(|_| true),
+        }
+    }
+
+    /// Extends `granted` to all keys. Then renews the lease, which checks that no copy is missing.
+    async fn complete(&self, id: LeaseId, granted: &mut KeyRange) -> Result<(), Failure> {
+        while let Some(start) = granted.end.clone() {
+            let copied = self.copy(Some(id), start.clone()).await;
+            if copied.as_ref().is_err_and(|failure| failure.code == Code::PreconditionFailed) {
+                // A merge has extended the previous copy to the shard of `start`.
+                granted.end = Some([&start[..], &[0]].concat().into());
+            }
+            let (.., end) = copied?;
+            if end.as_ref().is_some_and(|end| *end <= start) {
+                // A merged shard returned the stored reply for an earlier copy.
+                break;
+            }
+            granted.end = end;
+        }
+        let kept = self.inner.keep_alive(&self.home, vec![id], self.deadline).await?;
+        if kept.iter().all(|kept| kept.ttl.is_some()) {
+            return Ok(());
+        }
+        let text = format!(
+            "lease {id} ended before all shards had it: grant another one, with a longer TTL or \
+             for the shard of one key"
+        );
+        Err(Failure::new(Code::PreconditionFailed, text))
+    }
+
+    /// Revokes the copies of a failed grant. Returns `false` if they are left to expire.
+    async fn roll_back(&self, id: LeaseId, granted: KeyRange, ttl_left: Duration) -> bool {
+        // Another call with this command id may have succeeded. After the TTL, the lease id may
+        // belong to another client.
+        if self.command_id.is_some() || ttl_left.is_zero() {
+            return false;
+        }
+        let now = Instant::now();
+        let deadline = now + ttl_left.min(self.deadline.saturating_duration_since(now));
+        self.inner.revoke_copies(&self.home, (None, id), granted, deadline).await.is_ok()
+    }
+
+    async fn copy(&self, id: Option<LeaseId>, start: Bytes) -> Result<Granted, Failure> {
+        let Self { ttl_ms, lock_delay_ms, .. } = *self;
+        self.send(start.clone(), LeaseOp::GrantCopy { id, ttl_ms, lock_delay_ms, start }).await
+    }
+
+    async fn send(&self, key: Bytes, op: LeaseOp) -> Result<Granted, Failure> {
+        let at = PartKey { key, ..self.home };
+        let reply = self.inner.lease_command_at(&at, (self.command_id, op), self.deadline).await?;
+        let (id, ttl_ms, end) = match reply {
+            Reply::Lease(LeaseReply::CopyGranted { id, ttl_ms, end }) => (id, ttl_ms, end),
+            Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => (id, ttl_ms, None),
+            _ if self.command_id.is_some() => {
+                let text = "the request's id belongs to an earlier request of another kind";
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+            other => return Err(unexpected("a lease grant", &ResponseBody::Command(other))),
+        };
+        Ok((id, Duration::from_millis(ttl_ms), end))
+    }
+}

@@ -1,0 +1,276 @@
+//! Keeps the shard map up to date: reads the catalog from any node that has it, then watches it.
+//!
+//! ```text
+//!   read (any replica, or the leader when asked to refresh) ──> watch from the next revision
+//!        ^                                                        │ lost, lagging, or refresh
+//!        └────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Invariants:
+//! - MAP-1 The map's revision never decreases: a response from a lagging replica is dropped.
+//! - MAP-2 A read completes only the refreshes requested before it began, so that "does not exist"
+//!   is never based on a stale map.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::{Code, Epoch, Failure, Happened, Revision, Rng, ShardId};
+use atoll_cluster::{
+    Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec,
+};
+use atoll_state_machine::{KeyEnd, RangeQuery};
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::call::Inner;
+use super::ids::random;
+use super::map::{NodeSessions, Outcome, ShardMap};
+use super::node_connection::{CallSpec, WatchItem, WatchStream};
+
+/// How long one node may take for one page of the catalog or for starting a watch.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum backoff while no node responds.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The task that follows the catalog.
+pub(crate) struct CatalogWatcher {
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) seeds: Vec<Arc<NodeSessions>>,
+    pub(crate) outcome: watch::Sender<Outcome>,
+}
+
+impl CatalogWatcher {
+    /// Runs until it is aborted.
+    pub(crate) async fn run(self) {
+        let mut rng = Rng::new(random());
+        let mut pause = Duration::from_millis(10);
+        loop {
+            let requested = self.inner.refreshes_requested();
+            match self.load_catalog(requested).await {
+                Ok(at) => {
+                    self.report(requested, None);
+                    pause = Duration::from_millis(10);
+                    self.watch(&at).await;
+                }
+                Err(failure) => {
+                    tracing::debug!(%failure, "catalog cannot be read");
+                    self.report(requested, Some(failure));
+                    let half = pause.as_millis() as u64 / 2;
+                    tokio::time::sleep(Duration::from_millis(half + rng.below(half + 1))).await;
+                    pause = (pause * 2).min(PAUSE_MAX);
+                }
+            }
+        }
+    }
+
+    /// Reads the catalog. The first read is a stale one, which works without a leader and provides
+    /// the node addresses. A requested refresh is linearizable.
+    async fn load_catalog(&self, requested: u64) -> Result<Arc<NodeSessions>, Failure> {
+        let is_known = self.inner.map.load().catalog.cluster().is_some();
+        if !is_known || requested == 0 {
+            let node = self.read(Consistency::Stale { max: None }).await?;
+            if requested == 0 {
+                return Ok(node);
+            }
+        }
+        self.read(Consistency::Linearizable).await
+    }
+
+    fn report(&self, served: u64, failure: Option<Failure>) {
+        self.outcome.send_replace(Outcome { served, failure });
+    }
+
+    /// The nodes to try: the likely leader of shard 1 first, the seeds last.
+    fn candidates(&self) -> Vec<Arc<NodeSessions>> {
+        let map = self.inner.map.load();
+        let mut candidates: Vec<Arc<NodeSessions>> = Vec::new();
+        if let Ok(descriptor) = map.shard(ShardId::SYSTEM) {
+            let leader = map.route(descriptor).ok().map(|p| p.node);
+            let members = descriptor.members.iter().map(|m| m.node);
+            let nodes = leader.into_iter().chain(members);
+            candidates.extend(nodes.filter_map(|n| map.node(n).ok()).cloned());
+        }
+        candidates.extend(self.seeds.iter().cloned());
+        let mut seen = std::collections::BTreeSet::new();
+        candidates.retain(|c| seen.insert(c.address.clone()));
+        candidates
+    }
+
+    /// Reads the whole catalog from the first node that serves it, and returns that node.
+    async fn read(&self, consistency: Consistency) -> Result<Arc<NodeSessions>, Failure> {
+        let mut last = Failure::new(Code::Unreachable, "no node is known");
+        for node in self.candidates() {
+            let mut node = node;
+            // Follow at most one leader hint.
+            for _ in 0..2 {
+                match self.read_from(&node, consistency).await {
+                    Ok(catalog) if catalog.cluster().is_none() => {
+                        let text = format!("node at {} has no catalog yet", node.address);
+                        last = Failure::new(Code::NoLeader, text);
+                        break;
+                    }
+                    Ok(catalog) => {
+                        self.install(catalog);
+                        if consistency == Consistency::Linearizable {
+                            self.prefer(&node);
+                        }
+                        return Ok(node);
+                    }
+                    Err(failure) => {
+                        let leader = failure.leader;
+                        // An error from a node is more informative than a connection error.
+                        if is_unreachable(&last) || !is_unreachable(&failure) {
+                            last = failure;
+                        }
+                        let map = self.inner.map.load();
+                        match leader.and_then(|l| map.node(l).ok()) {
+                            Some(leader) => node = Arc::clone(leader),
+                            None => break,
+                        }
+                    }
+                }
+            }
+        }
+        Err(last)
+    }
+
+    /// Sends the next requests to the node that responded, not to a former leader that is silent.
+    fn prefer(&self, node: &NodeSessions) {
+        let map = self.inner.map.load();
+        if let Ok(route) = map.shard(ShardId::SYSTEM).and_then(|system| map.route(system))
+            && let Some(record) = map.catalog.nodes().find(|it| it.client_address == node.address)
+        {
+            route.state.learn_leader(Some(record.id));
+        }
+    }
+
+    async fn read_from(
+        &self,
+        node: &NodeSessions,
+        consistency: Consistency,
+    ) -> Result<Catalog, Failure> {
+        let mut catalog = Catalog::new();
+        let mut query = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
+        loop {
+            let body = RequestBody::Range { query: query.clone(), consistency };
+            let deadline = Instant::now() + RESPONSE_TIMEOUT;
+            let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
+            let page = match node.session().call(request).await? {
+                ResponseBody::Range { page, .. } => page,
+                other => return Err(super::call::unexpected("a range", &other)),
+            };
+            for kv in &page.kvs {
+                if let Err(error) = catalog.put(&kv.key, &kv.value, kv.mod_revision) {
+                    tracing::warn!(%error, "catalog record ignored");
+                }
+            }
+            query.at = Some(page.revision);
+            match page.more {
+                Some(next) => query.start = next,
+                None => {
+                    catalog.advance(page.revision);
+                    return Ok(catalog);
+                }
+            }
+        }
+    }
+
+    /// Installs the catalog unless it is older than the current one (MAP-1).
+    fn install(&self, catalog: Catalog) {
+        let inner = &self.inner;
+        let old = inner.map.load();
+        let known = old.catalog.cluster().is_some();
+        if known && catalog.revision() < old.catalog.revision() {
+            return;
+        }
+        let new: ShardMap = old.next(catalog, &*inner.links, &inner.options);
+        inner.map.store(Arc::new(new));
+    }
+
+    /// Applies catalog changes until the watch fails or a refresh is requested.
+    async fn watch(&self, node: &Arc<NodeSessions>) {
+        let mut candidates = self.candidates();
+        candidates.insert(0, Arc::clone(node));
+        for node in candidates {
+            let Some(mut stream) = self.start_watch(&node) else { continue };
+            loop {
+                let item = tokio::select! {
+                    item = stream.next() => item,
+                    () = self.inner.refresh.notified() => return,
+                };
+                match item {
+                    WatchItem::Started(_) => {}
+                    WatchItem::Batch(batch) => self.apply_events(&batch),
+                    WatchItem::Lagging | WatchItem::Compacted(_) | WatchItem::Observed(_) => {
+                        return;
+                    }
+                    WatchItem::Ended(failure) => {
+                        tracing::debug!(%failure, "watch of the catalog ended");
+                        break;
+                    }
+                }
+            }
+        }
+        // No node accepted the watch: read again after a pause, or on request.
+        let _ = tokio::time::timeout(PAUSE_MAX, self.inner.refresh.notified()).await;
+    }
+
+    fn start_watch(&self, node: &NodeSessions) -> Option<WatchStream> {
+        let from = self.inner.map.load().catalog.revision().next();
+        let spec = WatchSpec {
+            start: Bytes::new(),
+            end: KeyEnd::ToEnd,
+            from: Some(from),
+            puts: Include::Yes,
+            deletes: Include::Yes,
+            previous: Include::No,
+            progress: Include::No,
+            values: Include::Yes,
+        };
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let body = RequestBody::Watch(spec);
+        node.session()
+            .watch(CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body })
+            .ok()
+    }
+
+    fn apply_events(&self, batch: &WatchEvents) {
+        let mut catalog = self.inner.map.load().catalog.clone();
+        for event in &batch.events {
+            if let Err(error) = catalog.apply(event) {
+                tracing::warn!(%error, "catalog record ignored");
+            }
+        }
+        catalog.advance(batch.through);
+        if !batch.events.is_empty() {
+            self.install(catalog);
+            let served = self.outcome.borrow().served;
+            self.report(served, None); // wakes `wait_for_revision`
+        }
+    }
+}
+
+/// Whether the failure means that the node could not be reached.
+pub(crate) fn is_unreachable(failure: &Failure) -> bool {
+    let was_never_sent = failure.happened == Happened::No;
+    failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
+}
+
+/// Waits until the map includes `revision` of shard 1.
+pub(crate) async fn wait_for_revision(
+    inner: &Inner,
+    mut outcome: watch::Receiver<Outcome>,
+    revision: Revision,
+    deadline: Instant,
+) {
+    let reached = async {
+        while inner.map.load().catalog.revision() < revision {
+            if outcome.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    // A timeout is harmless: a later request refreshes the map if needed.
+    let _ = tokio::time::timeout_at(deadline, reached).await;
+}

@@ -1,0 +1,314 @@
+//! The client's routing table: the catalog, connections to nodes, cached leaders and request ids.
+//!
+//! A [`ShardMap`] is immutable; the catalog watcher replaces it when the catalog changes.
+//! Successive maps share connections and per-shard state.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
+use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::{Catalog, Descriptor, Protocol, routing};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::ids::SharedIds;
+use super::link::Connector;
+use super::node_connection::NodeConnection;
+use super::options::Options;
+
+/// How long to avoid an unresponsive replica of a leaderless shard.
+const FALLBACK_DURATION: Duration = Duration::from_secs(30);
+
+/// The client's mutable state for one shard.
+#[derive(Debug, Default)]
+pub(crate) struct ShardState {
+    /// The last known leader, or the fallback replica of a leaderless shard; 0 for none.
+    leader: AtomicU64,
+    /// When `leader` was last set.
+    learned: Mutex<Option<Instant>>,
+    /// The time and result of the last search for a leader, which all slow calls share.
+    pub(crate) last_round: tokio::sync::Mutex<Option<(Instant, Option<NodeId>)>>,
+    /// Whether the parent shard has stopped serving this shard's keys.
+    is_split_off: AtomicBool,
+    pub(crate) ids: SharedIds,
+    /// Leases that keys with a TTL share.
+    pub(crate) ttl_leases: SharedLeases,
+}
+
+impl ShardState {
+    pub(crate) fn leave_parent(&self) {
+        self.is_split_off.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        match self.leader.load(Ordering::Relaxed) {
+            0 => None,
+            node => Some(NodeId(node)),
+        }
+    }
+
+    pub(crate) fn learn_leader(&self, node: Option<NodeId>) {
+        self.leader.store(node.map_or(0, |n| n.0), Ordering::Relaxed);
+        *self.learned.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// The replica to use instead of the nearest one, if that failed recently.
+    fn fallback(&self) -> Option<NodeId> {
+        let learned = *self.learned.lock().unwrap_or_else(PoisonError::into_inner);
+        self.leader().filter(|_| learned.is_some_and(|at| at.elapsed() < FALLBACK_DURATION))
+    }
+}
+
+/// The leases of one shard that still accept keys, by TTL.
+#[derive(Debug, Default)]
+pub(crate) struct SharedLeases(Mutex<BTreeMap<Duration, SharedLease>>);
+
+impl SharedLeases {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<Duration, SharedLease>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SharedLease {
+    pub(crate) id: LeaseId,
+    pub(crate) epoch: Epoch,
+    pub(crate) window_end: Instant,
+    pub(crate) bytes: usize,
+}
+
+/// The connections to one node.
+pub(crate) struct NodeSessions {
+    pub(crate) address: String,
+    sessions: Vec<NodeConnection>,
+    turn: AtomicUsize,
+}
+
+impl NodeSessions {
+    pub(crate) fn start(
+        address: &str,
+        links: &dyn Connector,
+        options: &Options,
+    ) -> Result<Self, Failure> {
+        let count = options.connections_per_node.clamp(1, 4);
+        let link = links.link(address)?;
+        let start = |_| NodeConnection::start(address, Arc::clone(&link), options);
+        let sessions = (0..count).map(start).collect();
+        Ok(Self { address: address.to_owned(), sessions, turn: AtomicUsize::new(0) })
+    }
+
+    /// Picks a connection round-robin.
+    pub(crate) fn session(&self) -> &NodeConnection {
+        match &*self.sessions {
+            [only] => only,
+            many => &many[self.turn.fetch_add(1, Ordering::Relaxed) % many.len()],
+        }
+    }
+}
+
+/// The shard and node that a request is sent to.
+#[derive(Clone)]
+pub(crate) struct Route {
+    pub(crate) shard: ShardId,
+    pub(crate) epoch: Epoch,
+    pub(crate) node: NodeId,
+    pub(crate) protocol: Protocol,
+    pub(crate) state: Arc<ShardState>,
+    /// Set if the request goes to this shard on behalf of a child that is being split off.
+    pub(crate) child: Option<Arc<ShardState>>,
+}
+
+/// The cluster as this client knows it.
+#[derive(Default)]
+pub(crate) struct ShardMap {
+    pub(crate) catalog: Catalog,
+    /// The configured seed addresses.
+    seeds: Arc<[String]>,
+    nodes: BTreeMap<NodeId, Arc<NodeSessions>>,
+    shards: BTreeMap<ShardId, Arc<ShardState>>,
+}
+
+impl ShardMap {
+    /// Builds the map for a newer catalog, reusing connections and shard state.
+    pub(crate) fn next(&self, catalog: Catalog, links: &dyn Connector, options: &Options) -> Self {
+        let mut nodes = BTreeMap::new();
+        for node in catalog.reachable_nodes() {
+            let kept = self.nodes.get(&node.id).filter(|s| s.address == node.client_address);
+            let sessions = match kept {
+                Some(sessions) => Ok(Arc::clone(sessions)),
+                None => NodeSessions::start(&node.client_address, links, options).map(Arc::new),
+            };
+            match sessions {
+                Ok(sessions) => drop(nodes.insert(node.id, sessions)),
+                Err(failure) => {
+                    tracing::warn!(node = %node.id, %failure, "node has no usable address")
+                }
+            }
+        }
+        let state = |d: &Descriptor| {
+            let state = self.shards.get(&d.shard).cloned().unwrap_or_default();
+            (d.shard, state)
+        };
+        let shards = catalog.descriptors().filter(|d| !d.dropped).map(state).collect();
+        Self { catalog, seeds: Arc::clone(&self.seeds), nodes, shards }
+    }
+
+    /// An empty map.
+    pub(crate) fn new(seeds: Vec<String>) -> Self {
+        Self { seeds: seeds.into(), ..Self::default() }
+    }
+
+    /// The preferred replica of a leaderless shard: one on a seed node, since other nodes may be
+    /// unreachable from this client.
+    fn nearest(&self, descriptor: &Descriptor) -> Option<NodeId> {
+        let is_near = |node: &NodeId| {
+            self.nodes.get(node).is_some_and(|sessions| self.seeds.contains(&sessions.address))
+        };
+        let voters = descriptor.members.iter().filter(|m| m.role.votes());
+        let near: Vec<NodeId> = voters.map(|m| m.node).filter(is_near).collect();
+        near.get(descriptor.shard.0 as usize % near.len().max(1)).copied()
+    }
+
+    /// The connections to a node.
+    pub(crate) fn node(&self, node: NodeId) -> Result<&Arc<NodeSessions>, Failure> {
+        self.nodes.get(&node).ok_or_else(|| {
+            let text = format!("node {node} has no address in the catalog of this cluster");
+            Failure::new(Code::Unreachable, text)
+        })
+    }
+
+    /// The shard that a key of the named keyspace belongs to.
+    pub(crate) fn find(&self, keyspace: &str, key: &[u8]) -> Result<&Descriptor, Failure> {
+        let Some(known) = self.catalog.keyspace(keyspace) else {
+            return Err(no_keyspace(keyspace));
+        };
+        self.find_in(known.record.id, key)
+    }
+
+    /// The shard that a key of a keyspace belongs to.
+    pub(crate) fn find_in(&self, id: KeyspaceId, key: &[u8]) -> Result<&Descriptor, Failure> {
+        self.catalog.shard_of(id, key).ok_or_else(|| {
+            let Some(keyspace) = self.catalog.keyspace_name(id) else {
+                return no_keyspace(&id.to_string());
+            };
+            let key = key.escape_ascii();
+            let text =
+                format!("no shard of keyspace {keyspace} holds key \"{key}\" at this moment");
+            Failure::new(Code::StaleEpoch, text)
+        })
+    }
+
+    /// As `find_in`, but rejects leaderless keyspaces, which have no transactions.
+    pub(crate) fn find_strict(&self, id: KeyspaceId, key: &[u8]) -> Result<&Descriptor, Failure> {
+        let found = self.find_in(id, key)?;
+        match found.protocol {
+            Protocol::Raft | Protocol::PrimaryBackup => Ok(found),
+            Protocol::Leaderless => Err(unsupported(self.holder(found.shard), "transactions")),
+        }
+    }
+
+    /// The shards of the named keyspace between two keys, in key order.
+    pub(crate) fn find_range(
+        &self,
+        keyspace: &str,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<Vec<Descriptor>, Failure> {
+        let Some(known) = self.catalog.keyspace(keyspace) else {
+            return Err(no_keyspace(keyspace));
+        };
+        let found = self.catalog.shards_in(known.record.id, start, end).cloned();
+        let whole = |mut shard: Descriptor| {
+            if shard.protocol.is_hashed() {
+                // It may hold any key of the range.
+                (shard.start, shard.end) = (Bytes::new(), None);
+            }
+            shard
+        };
+        Ok(found.map(whole).collect())
+    }
+
+    /// Routes a request for a shard.
+    pub(crate) fn route(&self, descriptor: &Descriptor) -> Result<Route, Failure> {
+        let shard = descriptor.shard;
+        let state = self.shards.get(&shard).ok_or_else(|| no_shard(shard))?;
+        // A leader that is missing from the catalog has no known address.
+        let is_known = |node: &NodeId| self.nodes.contains_key(node);
+        let hint = match descriptor.protocol {
+            Protocol::Raft | Protocol::PrimaryBackup => state.leader().filter(is_known),
+            Protocol::Leaderless => {
+                state.fallback().filter(is_known).or_else(|| self.nearest(descriptor))
+            }
+        };
+        let route = routing::route(descriptor, hint).ok_or_else(|| {
+            Failure::new(Code::NoLeader, format!("the catalog names no voter of shard {shard}"))
+        })?;
+        Ok(Route {
+            shard,
+            epoch: route.epoch,
+            node: route.node,
+            protocol: descriptor.protocol,
+            state: Arc::clone(state),
+            child: None,
+        })
+    }
+
+    /// Routes a request for keys of a shard. During a split it goes to the parent, until the parent
+    /// rejects it.
+    pub(crate) fn route_for_keys(&self, descriptor: &Descriptor) -> Result<Route, Failure> {
+        let parent = descriptor.parent.and_then(|parent| self.shard(parent).ok());
+        let parent = parent.filter(|parent| parent.child == Some(descriptor.shard));
+        let state = self.shards.get(&descriptor.shard);
+        match (parent, state.filter(|state| !state.is_split_off.load(Ordering::Relaxed))) {
+            (Some(parent), Some(state)) => {
+                // The parent's descriptor excludes these keys, so skip the epoch check.
+                let child = Some(Arc::clone(state));
+                Ok(Route { epoch: Epoch::ZERO, child, ..self.route(parent)? })
+            }
+            _ => self.route(descriptor),
+        }
+    }
+
+    /// The keyspace of a shard, for messages.
+    pub(crate) fn holder(&self, shard: ShardId) -> String {
+        let keyspace = self.catalog.shard(shard).map(|at| at.record.descriptor.keyspace);
+        match keyspace.and_then(|id| self.catalog.keyspace_name(id)) {
+            Some(name) => format!("keyspace {name}"),
+            None => format!("shard {shard}"),
+        }
+    }
+
+    /// A shard by its id.
+    pub(crate) fn shard(&self, id: ShardId) -> Result<&Descriptor, Failure> {
+        let at = self.catalog.shard(id).map(|s| &s.record.descriptor);
+        if let Some(left) = at.and_then(Descriptor::merged_into) {
+            let text = format!("shard {id} was merged into shard {left}");
+            return Err(Failure::new(Code::StaleEpoch, text));
+        }
+        at.filter(|d| !d.dropped).ok_or_else(|| no_shard(id))
+    }
+}
+
+/// The result of the last catalog read.
+#[derive(Clone, Debug)]
+pub(crate) struct Outcome {
+    /// Refresh requests up to this number are complete.
+    pub(crate) served: u64,
+    /// The error, if the read failed.
+    pub(crate) failure: Option<Failure>,
+}
+
+impl Outcome {
+    pub(crate) const NONE: Self = Self { served: 0, failure: None };
+}
+
+fn no_shard(shard: ShardId) -> Failure {
+    Failure::new(Code::NotFound, format!("shard {shard} does not exist"))
+}
+
+fn no_keyspace(name: &str) -> Failure {
+    Failure::new(Code::NotFound, format!("keyspace {name} does not exist"))
+}

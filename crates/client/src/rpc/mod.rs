@@ -1,0 +1,15 @@
+//! Sends requests to shards: routing, connections, command ids and retries.
+//!
+//! It imports nothing else of this crate. `call` is the one request loop.
+
+pub(crate) mod address;
+pub(crate) mod call;
+pub(crate) mod catalog_watcher;
+pub(crate) mod clock;
+pub(crate) mod ids;
+pub(crate) mod keys;
+pub(crate) mod leader_search;
+pub mod link;
+pub(crate) mod map;
+pub(crate) mod node_connection;
+pub(crate) mod options;

@@ -1,0 +1,148 @@
+//! One attempt of a transaction: divides it by shard and takes the cheapest way to commit it.
+
+use std::sync::Arc;
+
+use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry, ShardId};
+use atoll_cluster::call::{Call, IdPool, moved};
+use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
+use atoll_cluster::{Consistency, RequestBody, ResponseBody};
+use atoll_state_machine::{Command, CommandId, GuardedOp, Op, PartKey, Reply};
+use tokio::time::Instant;
+
+use super::ticket::with_ticket;
+use crate::rpc::call::{Inner, Where, unexpected};
+
+impl Inner {
+    /// Makes one commit attempt. If the client has already selected a branch, `selected` is whether
+    /// the caller's conditions held, and the plan's conditions only validate reads.
+    pub(crate) async fn attempt_plan(
+        self: &Arc<Self>,
+        plan: &Plan,
+        selected: Option<bool>,
+        user: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let division = {
+            let map = self.map.load();
+            plan.divide(|keyspace, key| map.find_strict(keyspace, key))
+        };
+        let outcome = match division {
+            Ok(Division::One { key, op }) => {
+                let op = match plan.guards.clone() {
+                    guards if guards.is_empty() => Op::Txn(op),
+                    guards => Op::Guarded(GuardedOp { guards, op: Box::new(Op::Txn(op)) }),
+                };
+                let route = self.locate(Where::Part(&key), deadline).await?;
+                let id_guard = route.state.ids.take(IdPool::Writes, user)?;
+                let done =
+                    self.commit_in_one((id_guard.id, route.shard), &key, op, selected, deadline);
+                let outcome = done.await.unwrap_or_else(Outcome::of_failure);
+                Ok(with_ticket(outcome, &id_guard, &key, selected))
+            }
+            Ok(Division::Several(parts)) => self.attempt_txn(parts, selected, user, deadline).await,
+            // A range that was read lies in several shards now.
+            Ok(Division::ReadFirst) if selected.is_some() => Err(moved()),
+            Ok(Division::ReadFirst) => Box::pin(self.commit_branch(plan, user, deadline)).await,
+            Err(failure) => Err(failure),
+        };
+        match outcome {
+            Err(failure)
+                if (failure.code, failure.happened) == (Code::StaleEpoch, Happened::No) =>
+            {
+                Ok(Outcome::Repeat(failure))
+            }
+            other => other,
+        }
+    }
+
+    async fn commit_in_one(
+        &self,
+        (id, shard): (CommandId, ShardId),
+        key: &PartKey,
+        op: Op,
+        selected: Option<bool>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let mut call = Call::txn(id);
+        if selected.is_some() {
+            // The lock's holder most likely changes what was read, so read again first.
+            call = call.ending_on(Code::Conflict);
+        }
+        let body = |_: &_| RequestBody::Command(Command::anonymous(op.clone()));
+        loop {
+            match self.run(&mut call, Where::Part(key), deadline, body).await {
+                Ok((shard, response)) => return done(shard, response),
+                Err(failure) if !is_lost_in_move(&failure) => return Err(failure),
+                // Format 1 has neither splits nor outcome queries.
+                Err(_) if self.map.load().catalog.format() < ClusterFormat::V2 => {}
+                Err(_) => {
+                    let reply = self.recorded_reply(id.into(), key, deadline).await?;
+                    return done(shard, ResponseBody::Command(reply.ok_or_else(moved)?));
+                }
+            }
+        }
+    }
+
+    /// Reads the compared keys, selects the branch and commits its steps.
+    async fn commit_branch(
+        self: &Arc<Self>,
+        plan: &Plan,
+        user: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let mut branch = Branch::new(plan);
+        while let Some(read) = branch.next_read() {
+            branch.on_read(self.read_range(read, deadline).await?);
+        }
+        let outcome =
+            self.attempt_plan(branch.plan(), Some(branch.succeeded()), user, deadline).await?;
+        Ok(branch.outcome(outcome))
+    }
+
+    /// Reads the whole range. On failure, the transaction has had no effect.
+    pub(crate) async fn read_range(
+        &self,
+        mut read: RangeRead,
+        deadline: Instant,
+    ) -> Result<RangeRead, Failure> {
+        let mut call = Call::read().ending_if_moved();
+        loop {
+            let next = {
+                let map = self.map.load();
+                read.next_query(|keyspace, key| map.find_strict(keyspace, key))?
+            };
+            let Some((key, query)) = next else { return Ok(read) };
+            let body =
+                RequestBody::Range { query: query.clone(), consistency: Consistency::Linearizable };
+            match self.read_in_one(&key, body, &mut call, deadline).await? {
+                Some(ResponseBody::Range { page, .. }) => read.on_page(query, page)?,
+                Some(other) => return Err(unexpected("a read", &other)),
+                None => {}
+            }
+        }
+    }
+
+    /// Reads keys of one shard; `None` when they may no longer lie in one.
+    pub(crate) async fn read_in_one(
+        &self,
+        key: &PartKey,
+        body: RequestBody,
+        call: &mut Call,
+        deadline: Instant,
+    ) -> Result<Option<ResponseBody>, Failure> {
+        match self.run(call, Where::Part(key), deadline, |_| body.clone()).await {
+            Ok((_, response)) => Ok(Some(response)),
+            Err(it) if it.code == Code::StaleEpoch && it.retry != Retry::Never => Ok(None),
+            Err(failure) => Err(failure.with_happened(Happened::No)),
+        }
+    }
+}
+
+fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {
+    match response {
+        ResponseBody::Command(Reply::Txn { revision, succeeded, results }) => {
+            Ok(Outcome::Done { shard, revision, succeeded, results })
+        }
+        other => Err(unexpected("a transaction", &other)),
+    }
+}

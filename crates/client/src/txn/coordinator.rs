@@ -1,0 +1,154 @@
+//! Runs the [`Coordinator`] of a cross-shard transaction: sends its requests and passes the
+//! responses back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::{ClusterFormat, Code, Failure};
+use atoll_cluster::RequestBody;
+use atoll_cluster::call::{IdPool, moved};
+use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
+use atoll_state_machine::Unsettled;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::ticket::with_ticket;
+use crate::client::Client;
+use crate::rpc::call::{Inner, Where};
+
+/// Time allowed to finish a decided transaction. After that, the nodes finish it.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a drop waits for recovery. A keyspace that is unavailable must still be droppable.
+const DROP_WAIT: Duration = Duration::from_secs(5);
+
+impl Inner {
+    /// Makes one commit attempt, in a task that continues if the caller is cancelled.
+    pub(crate) async fn attempt_txn(
+        self: &Arc<Self>,
+        parts: Vec<Part>,
+        selected: Option<bool>,
+        user: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let anchor = self.locate(Where::Part(&parts[0].key), deadline).await?;
+        if anchor.shard != parts[0].shard {
+            return Ok(Outcome::Repeat(moved()));
+        }
+        let id_guard = anchor.state.ids.take(IdPool::Writes, user)?;
+        let (caller, outcome) = oneshot::channel();
+        let open = Open::new(self);
+        tokio::spawn(async move {
+            let (inner, anchor) = (&open.inner, parts[0].key.clone());
+            let mut coordinator = Coordinator::commit(id_guard.id, parts);
+            if let Some(outcome) = inner.coordinate(&mut coordinator, deadline).await {
+                // The caller may have been cancelled.
+                let _ = caller.send(with_ticket(outcome, &id_guard, &anchor, selected));
+            }
+            inner.coordinate(&mut coordinator, deadline).await;
+            drop(open);
+        });
+        outcome.await.map_err(|_| {
+            let text = "the runtime ended while a transaction was being committed";
+            Failure::new(Code::Indeterminate, text)
+        })
+    }
+
+    /// Carries out the coordinator's steps until it reports an outcome or ends.
+    pub(crate) async fn coordinate(
+        self: &Arc<Self>,
+        coordinator: &mut Coordinator,
+        deadline: Instant,
+    ) -> Option<Outcome> {
+        loop {
+            match coordinator.next_step() {
+                Step::Send(requests) => self.exchange(coordinator, requests, deadline).await,
+                Step::Release(requests) => {
+                    self.exchange(coordinator, requests, Instant::now() + SETTLE_TIMEOUT).await;
+                }
+                Step::FindKeyspace(id) => {
+                    let exists = |()| self.map.load().catalog.keyspace_name(id).is_some();
+                    coordinator.on_keyspace(self.newest_map(deadline).await.map(exists));
+                }
+                Step::Report(outcome) => return Some(outcome),
+                _ => return None,
+            }
+        }
+    }
+
+    /// Runs the calls concurrently, the first one in this task.
+    async fn exchange(
+        self: &Arc<Self>,
+        coordinator: &mut Coordinator,
+        requests: Vec<Request>,
+        deadline: Instant,
+    ) {
+        let mut calls =
+            requests.into_iter().map(|Request { number, to, body, mut call, .. }| {
+                let inner = Arc::clone(self);
+                async move {
+                    let result =
+                        inner.run(&mut call, Where::Part(&to), deadline, |_| body.clone()).await;
+                    (number, result.map(|(_, response)| response))
+                }
+            });
+        let (first, others) = (calls.next(), calls.collect::<JoinSet<_>>());
+        let Some(first) = first else { return };
+        for (number, result) in std::iter::once(first.await).chain(others.join_all().await) {
+            coordinator.on_response(number, result);
+        }
+    }
+}
+
+/// Counts a transaction as unfinished until dropped.
+struct Open {
+    inner: Arc<Inner>,
+}
+
+impl Open {
+    fn new(inner: &Arc<Inner>) -> Self {
+        inner.transactions.send_modify(|open| *open += 1);
+        Self { inner: Arc::clone(inner) }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.inner.transactions.send_modify(|open| *open -= 1);
+    }
+}
+
+impl Client {
+    /// Waits, for a limited time, until no other shard needs the decisions in these keyspaces.
+    pub(crate) async fn await_resolved(&self, keyspaces: &[&str]) {
+        let deadline = self.default_deadline().min(Instant::now() + DROP_WAIT);
+        let is_current = self.inner().newest_map(deadline).await.is_ok();
+        let map = self.inner().map.load_full();
+        if !is_current || map.catalog.format() < ClusterFormat::V2 {
+            return;
+        }
+        let mut requests = JoinSet::new();
+        for name in keyspaces {
+            for shard in map.find_range(name, b"", None).unwrap_or_default() {
+                let (inner, dest) = (Arc::clone(self.inner()), Where::Shard(shard.shard));
+                requests.spawn(async move {
+                    inner.read(dest, RequestBody::AwaitResolved, deadline).await
+                });
+            }
+        }
+        while requests.join_next().await.is_some() {}
+    }
+
+    /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions
+    /// that their shards report. Idempotent.
+    pub async fn settle(&self, found: Unsettled) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        self.inner().coordinate(&mut Coordinator::recover(found), deadline).await;
+    }
+
+    /// Waits until no transaction of this client holds locks any more.
+    pub(crate) async fn transactions_ended(&self) {
+        // Cannot fail: `Inner` owns the sender.
+        let _ = self.inner().transactions.subscribe().wait_for(|open| *open == 0).await;
+    }
+}

@@ -1,0 +1,328 @@
+//! Transactions over any keys of strict keyspaces.
+
+pub(crate) mod attempt;
+pub(crate) mod coordinator;
+pub(crate) mod ticket;
+pub(crate) mod transaction;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, Rng, ShardId};
+use atoll_cluster::txn::{Outcome, Plan};
+use atoll_state_machine::{
+    Compare, DeleteOp, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep,
+};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::Inner;
+use crate::rpc::ids::random;
+use crate::rpc::keys::Keys;
+use crate::stream::Delivery;
+
+/// Maximum backoff after a conflict, in milliseconds.
+const PAUSE_MS_MAX: u64 = 50;
+
+/// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
+/// otherwise. It is atomic across shards and keyspaces.
+///
+/// Within one shard it costs as much as a put. Across shards it takes two round trips, during which
+/// its keys are locked and other requests to them wait.
+///
+/// ```no_run
+/// # use atoll_client::{Client, Failure, when};
+/// # async fn example(client: Client) -> Result<(), Failure> {
+/// let done = client
+///     .keyspace("orders")
+///     .txn()
+///     .when(when::missing("order/18"))
+///     .put("order/18", "new")
+///     .keyspace("audit")
+///     .put("2024-05-17/18", "created")
+///     .commit()
+///     .await?;
+/// println!("created: {}", done.succeeded);
+/// # Ok(())
+/// # }
+/// ```
+pub struct Txn {
+    home: Keyspace,
+    /// The keyspaces used so far.
+    keyspaces: Vec<Arc<str>>,
+    /// Index of the keyspace for new conditions and steps.
+    current: usize,
+    branch: Branch,
+    compares: Vec<(usize, Compare)>,
+    then: Vec<(usize, TxnStep)>,
+    otherwise: Vec<(usize, TxnStep)>,
+    /// The deliveries acknowledged in each branch.
+    acknowledged: Vec<(Branch, Arc<AtomicBool>)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Branch {
+    Then,
+    Otherwise,
+}
+
+/// The result of a transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxnResponse {
+    /// The shard that decided the outcome: usually that of the first key written.
+    pub shard: ShardId,
+    /// That shard's revision after the transaction.
+    pub revision: Revision,
+    /// Whether the conditions held.
+    pub succeeded: bool,
+    /// One result per executed step, in order.
+    pub results: Vec<TxnResult>,
+}
+
+impl Keyspace {
+    /// Starts a transaction, with this keyspace selected.
+    #[must_use]
+    pub fn txn(&self) -> Txn {
+        Txn::new(self.clone())
+    }
+
+    /// Commits a prebuilt transaction.
+    ///
+    /// # Errors
+    /// As [`Txn::commit`].
+    pub async fn transact(&self, op: TxnOp) -> Result<TxnResponse, Failure> {
+        let mut txn = self.txn();
+        txn.compares = op.compares.into_iter().map(|compare| (0, compare)).collect();
+        txn.then = op.then.into_iter().map(|step| (0, step)).collect();
+        txn.otherwise = op.otherwise.into_iter().map(|step| (0, step)).collect();
+        txn.commit().await
+    }
+}
+
+impl Txn {
+    fn new(home: Keyspace) -> Self {
+        Self {
+            keyspaces: vec![Arc::clone(&home.name)],
+            home,
+            current: 0,
+            branch: Branch::Then,
+            compares: Vec::new(),
+            then: Vec::new(),
+            otherwise: Vec::new(),
+            acknowledged: Vec::new(),
+        }
+    }
+
+    /// Selects the keyspace for the following conditions and steps.
+    #[must_use]
+    pub fn keyspace(mut self, name: &str) -> Self {
+        let known = self.keyspaces.iter().position(|known| **known == *name);
+        self.current = known.unwrap_or_else(|| {
+            self.keyspaces.push(Arc::from(name));
+            self.keyspaces.len() - 1
+        });
+        self
+    }
+
+    /// Adds a condition; all must hold. See [`when`] for the usual ones.
+    #[must_use]
+    pub fn when(mut self, condition: Compare) -> Self {
+        self.compares.push((self.current, condition));
+        self
+    }
+
+    /// Starts the else branch: the following steps run if a condition does not hold.
+    #[must_use]
+    pub fn otherwise(mut self) -> Self {
+        self.branch = Branch::Otherwise;
+        self
+    }
+
+    /// Adds any step.
+    #[must_use]
+    pub fn step(mut self, step: TxnStep) -> Self {
+        match self.branch {
+            Branch::Then => self.then.push((self.current, step)),
+            Branch::Otherwise => self.otherwise.push((self.current, step)),
+        }
+        self
+    }
+
+    /// Adds a put. A transaction may set each key only once.
+    #[must_use]
+    pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        let (key, value) = (key.into(), value.into());
+        self.step(TxnStep::Put(PutOp { key, value, ..PutOp::default() }))
+    }
+
+    /// Adds a delete.
+    #[must_use]
+    pub fn delete(self, keys: Keys) -> Self {
+        let (key, end) = span(&keys);
+        self.step(TxnStep::Delete(DeleteOp { key, end, prev_kv: false }))
+    }
+
+    /// Adds a read of one key.
+    #[must_use]
+    pub fn get(self, key: impl Into<Bytes>) -> Self {
+        self.step(TxnStep::Range(RangeQuery::new(key.into(), KeyEnd::Single)))
+    }
+
+    /// Adds a range read.
+    #[must_use]
+    pub fn range(self, keys: Keys) -> Self {
+        let (start, end) = span(&keys);
+        self.step(TxnStep::Range(RangeQuery::new(start, end)))
+    }
+
+    /// Adds a step that appends a message to a stream.
+    #[must_use]
+    pub fn publish(self, stream: impl Into<Bytes>, message: NewMessage) -> Self {
+        self.step(TxnStep::Stream(StreamStep::Publish { stream: stream.into(), message }))
+    }
+
+    /// Adds a step that acknowledges a delivery. If this worker no longer holds the message, the
+    /// transaction fails with `PreconditionFailed`.
+    #[must_use]
+    pub fn ack(mut self, delivery: &Delivery) -> Self {
+        self.acknowledged.push((self.branch, delivery.settled()));
+        let (current, ack) = (self.current, StreamStep::Ack(delivery.id().clone()));
+        Self { current, ..self.keyspace(delivery.keyspace()).step(TxnStep::Stream(ack)) }
+    }
+
+    /// Marks the deliveries of the executed branch as acknowledged.
+    fn note_acknowledged(&self, succeeded: bool) {
+        let done = if succeeded { Branch::Then } else { Branch::Otherwise };
+        for (_, settled) in self.acknowledged.iter().filter(|(branch, _)| *branch == done) {
+            settled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Commits the transaction. Cancel safe: a dropped commit is applied completely or not at all.
+    ///
+    /// # Errors
+    /// As [`Keyspace::put`]; `Conflict` if conflicts persist until the deadline; `TooLarge` for
+    /// more than 64 shards. A failed condition is not an error. If the outcome is unknown, the
+    /// failure contains a [`TxnTicket`](crate::TxnTicket).
+    pub async fn commit(self) -> Result<TxnResponse, Failure> {
+        let deadline = self.home.deadline();
+        let plan = self.plan(deadline).await?;
+        let user = self.home.user.as_deref();
+        let mut backoff = Backoff::new();
+        loop {
+            let failure = match self.home.inner().attempt_plan(&plan, None, user, deadline).await? {
+                Outcome::Done { shard, revision, succeeded, results } => {
+                    self.note_acknowledged(succeeded);
+                    return Ok(TxnResponse { shard, revision, succeeded, results });
+                }
+                Outcome::Failed(failure) => return Err(failure),
+                Outcome::Repeat(failure) => failure,
+            };
+            backoff.pause(self.home.inner(), failure, deadline).await?;
+        }
+    }
+
+    /// Builds the plan, resolving keyspace names to ids.
+    async fn plan(&self, deadline: Instant) -> Result<Plan, Failure> {
+        let mut ids: Vec<KeyspaceId> = Vec::new();
+        for name in &self.keyspaces {
+            ids.push(self.home.inner().keyspace_id(name, deadline).await?);
+        }
+        let steps = |steps: &[(usize, TxnStep)]| -> Vec<(KeyspaceId, TxnStep)> {
+            steps.iter().map(|(at, step)| (ids[*at], step.clone())).collect()
+        };
+        Ok(Plan {
+            compares: self.compares.iter().map(|(at, c)| (ids[*at], c.clone())).collect(),
+            then: steps(&self.then),
+            otherwise: steps(&self.otherwise),
+            guards: self.home.guards().to_vec(),
+        })
+    }
+}
+
+/// Converts a range for a step. A one-key range becomes a single key, which is cheaper to lock.
+pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
+    match *keys == Keys::one(keys.start().clone()) {
+        true => (keys.start().clone(), KeyEnd::Single),
+        false => (keys.start().clone(), keys.key_end()),
+    }
+}
+
+/// Exponential backoff with jitter between the attempts of one transaction.
+pub(crate) struct Backoff {
+    attempts: u32,
+    rng: Rng,
+}
+
+impl Backoff {
+    pub(crate) fn new() -> Self {
+        Self { attempts: 0, rng: Rng::new(random()) }
+    }
+
+    /// Waits after an attempt that had no effect; fails when there is no time for another one.
+    pub(crate) async fn pause(
+        &mut self,
+        inner: &Inner,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.attempts += 1;
+        let pause_ms = self.rng.below((1 << self.attempts.min(16)).min(PAUSE_MS_MAX)) + 1;
+        let pause = Duration::from_millis(pause_ms);
+        if Instant::now() + pause >= deadline {
+            let (attempts, why) = (self.attempts, failure.message);
+            let text = format!("transaction gave up after {attempts} attempts: {why}");
+            return Err(Failure::new(failure.code, text).with_happened(Happened::No));
+        }
+        if failure.code == Code::StaleEpoch {
+            // A failed refresh is not fatal: the next attempt may still succeed.
+            let _ = inner.refresh_map(deadline).await;
+        }
+        tokio::time::sleep(pause).await;
+        Ok(())
+    }
+}
+
+/// The usual conditions of transactions.
+pub mod when {
+    use atoll_base::Revision;
+    use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Relation};
+    use bytes::Bytes;
+
+    fn one(key: impl Into<Bytes>, relation: Relation, target: CompareTarget) -> Compare {
+        Compare { key: key.into(), end: KeyEnd::Single, target, relation }
+    }
+
+    /// The key exists.
+    #[must_use]
+    pub fn exists(key: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Greater, CompareTarget::Version(0))
+    }
+
+    /// The key does not exist.
+    #[must_use]
+    pub fn missing(key: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Version(0))
+    }
+
+    /// The range contains exactly `count` keys.
+    #[must_use]
+    pub fn count_is(keys: &crate::Keys, count: u64) -> Compare {
+        let (key, end) = super::span(keys);
+        Compare { key, end, target: CompareTarget::Count(count), relation: Relation::Equal }
+    }
+
+    /// The key was last changed at this revision.
+    #[must_use]
+    pub fn unchanged_since(key: impl Into<Bytes>, revision: Revision) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Mod(revision))
+    }
+
+    /// The key exists and has this value.
+    #[must_use]
+    pub fn value_is(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Compare {
+        one(key, Relation::Equal, CompareTarget::Value(value.into()))
+    }
+}

@@ -1,0 +1,188 @@
+//! Resolves the outcome of an indeterminate transaction.
+//!
+//! The deciding shard keeps its reply under the command id. After an unknown outcome the client
+//! retires that client id, so the reply is never acknowledged and stays until the session expires.
+
+use std::fmt;
+use std::str::FromStr;
+
+use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
+use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
+use atoll_state_machine::{IntentReply, PartKey, Reply, TxnId};
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::rpc::call::{Inner, Where};
+use crate::rpc::ids::CommandIdGuard;
+
+/// The text before the ticket in a failure's message.
+const MARKER: &str = "; outcome unknown, ticket ";
+
+/// Identifies a transaction whose outcome is unknown; see [`Client::txn_outcome`]. It is part of
+/// the failure's message, and its text can be stored or passed to another client.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxnTicket {
+    txn: TxnId,
+    anchor: PartKey,
+    /// Whether the conditions held, where the client evaluated them. The conditions that the shard
+    /// saw then only validate the client's reads.
+    selected: Option<bool>,
+}
+
+/// The final outcome of a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TxnOutcome {
+    /// It was applied.
+    Applied {
+        /// Whether its conditions held; if not, its else branch was applied.
+        succeeded: bool,
+    },
+    /// It had no effect and never will. It is safe to run it again.
+    Aborted,
+}
+
+impl TxnTicket {
+    /// The ticket in the failure of a transaction that may have happened.
+    #[must_use]
+    pub fn of(failure: &Failure) -> Option<Self> {
+        failure.message.rsplit_once(MARKER)?.1.parse().ok()
+    }
+
+    /// The key that locates the deciding shard. A query needs read or write permission for it.
+    #[must_use]
+    pub fn anchor(&self) -> &PartKey {
+        &self.anchor
+    }
+}
+
+/// Appends the ticket to an unknown outcome, and retires the id if the outcome calls for that.
+pub(crate) fn with_ticket(
+    mut outcome: Outcome,
+    id_guard: &CommandIdGuard,
+    anchor: &PartKey,
+    selected: Option<bool>,
+) -> Outcome {
+    if outcome.retires_id() {
+        id_guard.retire();
+        if let Outcome::Failed(failure) = &mut outcome {
+            let ticket = TxnTicket { txn: id_guard.id.into(), anchor: anchor.clone(), selected };
+            failure.message += &format!("{MARKER}{ticket}");
+        }
+    }
+    outcome
+}
+
+/// The failure of a transaction that writes nothing: its outcome does not matter.
+pub(crate) fn without_effect(mut failure: Failure) -> Failure {
+    if let Some(at) = failure.message.rfind(MARKER) {
+        failure.message.truncate(at);
+    }
+    failure.with_happened(Happened::No)
+}
+
+impl fmt::Display for TxnTicket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { txn: TxnId { client, sequence }, anchor, selected } = self;
+        let selected = selected.map_or(2, u8::from);
+        write!(f, "{:x}-{:x}-{selected}-{:x}-", client.0, sequence.0, anchor.keyspace.0)?;
+        anchor.key.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl FromStr for TxnTicket {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        parse(text).ok_or_else(|| {
+            Failure::new(Code::InvalidArgument, format!("{text:?} is not a transaction ticket"))
+        })
+    }
+}
+
+fn parse(text: &str) -> Option<TxnTicket> {
+    let fields: Vec<&str> = text.split('-').collect();
+    let [client, sequence, selected, keyspace, key] = fields[..] else { return None };
+    let number = |digits| u64::from_str_radix(digits, 16).ok();
+    let byte = |at| u8::from_str_radix(key.get(at..at + 2)?, 16).ok();
+    Some(TxnTicket {
+        txn: TxnId {
+            client: ClientId(number(client)?),
+            sequence: Sequence(number(sequence).filter(|n| *n > 0)?),
+        },
+        anchor: PartKey {
+            keyspace: KeyspaceId(number(keyspace)?.try_into().ok()?),
+            key: (0..key.len()).step_by(2).map(byte).collect::<Option<_>>()?,
+        },
+        selected: match selected {
+            "0" => Some(false),
+            "1" => Some(true),
+            "2" => None,
+            _ => return None,
+        },
+    })
+}
+
+impl Inner {
+    /// Returns the recorded reply to a transaction's deciding command. If there is none, aborts the
+    /// transaction and returns `None`.
+    pub(crate) async fn recorded_reply(
+        &self,
+        txn: TxnId,
+        anchor: &PartKey,
+        deadline: Instant,
+    ) -> Result<Option<Reply>, Failure> {
+        let response = self.read(Where::Part(anchor), outcome_query(txn, anchor), deadline).await;
+        recorded_reply(response.map(|(_, body)| body))
+    }
+}
+
+impl Client {
+    /// The outcome of a transaction that failed with [`Happened::Maybe`]. It is final: a
+    /// transaction that has not been applied yet is aborted. May be called repeatedly and by any
+    /// client, until the shard expires the idle session of the transaction's client.
+    ///
+    /// # Errors
+    /// `SessionExpired` when the shard no longer knows; `ReplyForgotten` when it was applied and
+    /// its reply was too large to keep; as [`Keyspace::put`](crate::Keyspace::put).
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # use atoll_client::{Client, Failure, TxnTicket};
+    /// # async fn example(client: Client) -> Result<(), Failure> {
+    /// let txn = client.keyspace("accounts").txn().put("alice", "90").put("bob", "110");
+    /// if let Err(failure) = txn.commit().await {
+    ///     let ticket = TxnTicket::of(&failure).ok_or(failure)?;
+    ///     println!("{:?}", client.txn_outcome(&ticket).await?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn txn_outcome(&self, ticket: &TxnTicket) -> Result<TxnOutcome, Failure> {
+        let deadline = self.default_deadline();
+        let reply = self.inner().recorded_reply(ticket.txn, &ticket.anchor, deadline).await;
+        if let Ok(Some(Reply::Intent(_))) | Err(Failure { happened: Happened::Yes, .. }) = reply {
+            let mut confirmation = Coordinator::confirm(ticket.txn, ticket.anchor.clone());
+            if let Some(Outcome::Failed(failure)) =
+                self.inner().coordinate(&mut confirmation, deadline).await
+            {
+                return Err(failure);
+            }
+        }
+        let held = match reply? {
+            None => return Ok(TxnOutcome::Aborted),
+            Some(Reply::Intent(IntentReply::Outcome(_))) => true,
+            Some(
+                Reply::Txn { succeeded, .. }
+                | Reply::Intent(IntentReply::Committed { succeeded, .. }),
+            ) => succeeded,
+            Some(_) => {
+                let text = format!("ticket {ticket} belongs to a request of another kind");
+                return Err(Failure::new(Code::InvalidArgument, text));
+            }
+        };
+        Ok(match ticket.selected {
+            Some(_) if !held => TxnOutcome::Aborted,
+            selected => TxnOutcome::Applied { succeeded: selected.unwrap_or(held) },
+        })
+    }
+}
