@@ -65,8 +65,7 @@ pub use admin::balance::{Balancer, Drain, MoveFeed};
 pub use admin::check::ClusterCheck;
 pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
-pub use admin::password;
-pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus};
+pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
 pub use atoll_base::{
     ClusterFormat, Code, Failure, Happened, KeyspaceId, LeaseId, NodeId, Retry, Revision, ShardId,
 };
@@ -109,25 +108,23 @@ pub use deprecated::*;
 pub use job::{ATTEMPTS_MAX, JobHandle, JobResults, Jobs, JobsFeed};
 pub use kv::batch::{Batch, BatchResponse};
 pub use kv::keyspace::{DeleteResponse, GetResponse, Keyspace, Previous, PutResponse, ReadOptions};
-pub use kv::leaderless::{Listing, SessionToken};
+pub use kv::leaderless::{Listing, SessionToken, Written};
 pub use kv::load::{LoadedKeyspace, Loader};
 pub use kv::position::WatchPosition;
 pub use kv::scan::{Page, Scan};
 pub use kv::snapshot::{Snapshot, SnapshotKeyspace, SnapshotPart};
-pub use kv::versions::{Context, Versions, Written};
+pub use kv::versions::{Context, Versions};
 pub use kv::watch::{Watch, WatchBuilder, WatchResponse};
 pub use locks::{
     Candidacy, Election, HeldLock, Leader, Lease, LeaseState, Leases, Lock, Observation, Semaphore,
     TryAcquireResult,
 };
 pub use rpc::keys::Keys;
-pub use rpc::link;
-pub use rpc::link::NodeInfo;
+pub use rpc::link::{self, NodeInfo};
 pub use rpc::options::Options;
 pub use stream::{Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream};
-pub use subjects::{
-    PublishBuilder, Received, RequestBuilder, SubjectMessage, SubscribeBuilder, Subscription,
-};
+pub use subjects::message::{Received, SubjectMessage};
+pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 pub use txn::ticket::{TxnOutcome, TxnTicket};
 pub use txn::transaction::Transaction;
 pub use txn::{Txn, TxnResponse, when};

@@ -11,7 +11,7 @@ use atoll_state_machine::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::leaderless::LeaderlessOptions;
+use super::leaderless::session::LeaderlessOptions;
 use crate::client::Client;
 use crate::rpc::call::{Applied, Inner, Where, unexpected};
 use crate::rpc::keys::Keys;

@@ -16,9 +16,9 @@ use tokio::time::Instant;
 use super::keyspace::{Keyspace, ReadOptions};
 use super::scan::Scan;
 use crate::client::Client;
+use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Inner, Where};
 use crate::rpc::keys::Keys;
-use crate::txn::Backoff;
 
 /// Interval for renewing a snapshot's history pins, which shards keep for one minute.
 const RENEW_EVERY: Duration = Duration::from_secs(10);

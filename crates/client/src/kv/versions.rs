@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
-use super::leaderless::mismatch;
+use super::leaderless::{Written, mismatch};
 use super::scan::{Page, Scan};
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
@@ -38,15 +38,6 @@ pub struct Versions {
 pub struct Context {
     /// The versions.
     pub versions: Vec<VersionId>,
-}
-
-/// The result of a write to a leaderless keyspace.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Written {
-    /// The number of replicas known to have stored it durably at the time of the response.
-    pub copies: u32,
-    /// The total number of replicas.
-    pub replicas: u32,
 }
 
 impl Keyspace {

@@ -8,9 +8,10 @@ use atoll_state_machine::{AcquireOp, Busy, LockOp, LockReply, LockRequestId, Mod
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::lock_session::{LockSession, lock_session};
+use super::lock_session::lock_session;
 use super::locks_and_leases::WAIT_MAX;
 use super::tracked_lease::LeaseState;
+use super::tracked_session::LockSession;
 use crate::kv::keyspace::Keyspace;
 
 /// The default session TTL.

@@ -8,8 +8,8 @@ use atoll_state_machine::{Busy, Guard, Mode, Token};
 use bytes::Bytes;
 
 use super::acquire::{AcquireSpec, Outcome, release};
-use super::lock_session::LockSession;
 use super::tracked_lease::LeaseState;
+use super::tracked_session::LockSession;
 use crate::kv::keyspace::Keyspace;
 
 /// Timeout of the background release on drop.

@@ -8,8 +8,7 @@ use atoll_cluster::{Include, LeaseStatus};
 use atoll_state_machine::{LeaseOp, LeaseReply};
 use bytes::Bytes;
 
-use super::lease_grant::FIRST_KEY;
-use super::lease_keeper::spawn_revoke;
+use super::lease_keeper::{FIRST_KEY, spawn_revoke};
 use super::lock_session::track;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::kv::keyspace::Keyspace;

@@ -13,11 +13,9 @@ use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Rep
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::lease_keeper::FIRST_KEY;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Inner, Where, unexpected};
-
-/// Routes the lease requests that name no key.
-pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// How often a grant starts over because shards merged.
 const RESTARTS_MAX: u32 = 8;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, ShardId};
 use atoll_state_machine::LeaseOp;
+use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::lease_grant::FIRST_KEY;
-use super::lock_session::{LockSession, SessionKey};
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
+use super::tracked_session::{LockSession, SessionKey};
 use crate::rpc::call::Inner;
 
 /// Keepalive rounds after which an unused session is revoked; equals two TTLs.
@@ -207,3 +207,6 @@ async fn revoke(inner: Arc<Inner>, tracked_lease: Arc<TrackedLease>) {
         tracing::debug!(lease = %id, %failure, "a lease was left to expire");
     }
 }
+
+/// Routes the lease requests that name no key.
+pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(&[0]);

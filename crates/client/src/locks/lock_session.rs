@@ -11,54 +11,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
+use super::tracked_session::{LockSession, SessionKey};
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
-
-/// Lock requests with the same key share a session.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SessionKey {
-    pub(crate) shard: ShardId,
-    pub(crate) ttl: Duration,
-    pub(crate) lock_delay: Duration,
-}
-
-/// The lease that lock requests are attached to.
-#[derive(Debug)]
-pub(crate) struct LockSession {
-    pub(crate) tracked_lease: Arc<TrackedLease>,
-    requests: AtomicU64,
-    idle_rounds: AtomicU32,
-}
-
-impl LockSession {
-    pub(crate) fn session(&self) -> LeaseId {
-        self.tracked_lease.lease
-    }
-
-    /// Returns a request number that is unique within the session.
-    pub(crate) fn next_request(&self) -> u64 {
-        self.requests.fetch_add(1, Ordering::Relaxed)
-    }
-
-    pub(crate) fn lease_state(&self) -> LeaseState {
-        self.tracked_lease.lease_state()
-    }
-
-    /// Marks the session as lost after the shard reported that it ended.
-    pub(crate) fn mark_lost(&self) {
-        self.tracked_lease.lose();
-    }
-
-    /// Records that the session is in use in this keepalive round.
-    pub(super) fn note_use(&self) {
-        self.idle_rounds.store(0, Ordering::Relaxed);
-    }
-
-    /// Records an idle round and returns the number of consecutive ones.
-    pub(super) fn note_idle(&self) -> u32 {
-        self.idle_rounds.fetch_add(1, Ordering::Relaxed) + 1
-    }
-}
 
 /// Returns the client's session for the shard of `key`, and creates one if none is alive.
 pub(crate) async fn lock_session(

@@ -42,6 +42,7 @@ mod lock_session;
 pub(crate) mod locks_and_leases;
 mod semaphore;
 mod tracked_lease;
+pub(crate) mod tracked_session;
 
 pub(crate) use acquire::TTL as SESSION_TTL;
 pub use election::{Candidacy, Election, Leader, Observation};
@@ -49,6 +50,7 @@ pub use held_lock::{HeldLock, TryAcquireResult};
 pub use lease::{Lease, Leases};
 pub(crate) use lease_keeper::LeaseKeeper;
 pub use lock::Lock;
-pub(crate) use lock_session::{LockSession, lock_session};
+pub(crate) use lock_session::lock_session;
 pub use semaphore::Semaphore;
 pub use tracked_lease::LeaseState;
+pub(crate) use tracked_session::LockSession;

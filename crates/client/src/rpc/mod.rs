@@ -3,6 +3,7 @@
 //! It imports nothing else of this crate. `call` is the one request loop.
 
 pub(crate) mod address;
+pub(crate) mod backoff;
 pub(crate) mod call;
 pub(crate) mod catalog_watcher;
 pub(crate) mod clock;

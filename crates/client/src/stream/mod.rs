@@ -2,6 +2,7 @@
 
 mod consumer;
 mod publisher;
+pub(crate) mod queues;
 mod reader;
 mod subjects;
 
@@ -14,7 +15,7 @@ use atoll_state_machine::{
 use bytes::Bytes;
 
 pub use consumer::{Consumer, ConsumerBuilder, Delivery};
-pub(crate) use publisher::Publishers;
+pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
 
 use crate::client::Client;
@@ -183,7 +184,7 @@ impl Stream {
     /// subject over 128,000 bytes, `Overloaded` when a work stream is full, and as
     /// [`Keyspace::put`].
     pub async fn publish(&self, message: NewMessage) -> Result<Appended, Failure> {
-        self.keyspace.client.publishers().publish(self, message).await
+        publisher::publish(self, message).await
     }
 
     /// Appends up to 1,000 messages atomically, with at most 1 MiB in total.

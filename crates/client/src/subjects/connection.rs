@@ -20,8 +20,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::SubjectMessage;
 use super::mailbox::Mailbox;
+use super::message::SubjectMessage;
 use crate::rpc::call::Inner;
 
 /// Capacity of the send queue. Publishers wait when it is full.

@@ -6,7 +6,7 @@ use atoll_base::Failure;
 use atoll_cluster::subjects::{Backlog, Received as Item};
 use tokio::sync::Notify;
 
-use super::{Received, SubjectMessage};
+use super::message::{Received, SubjectMessage};
 
 /// Fixed overhead charged per message.
 const MESSAGE_BYTES: usize = 64;

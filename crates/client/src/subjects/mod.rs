@@ -5,6 +5,7 @@
 
 mod connection;
 mod mailbox;
+pub(crate) mod message;
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -22,32 +23,10 @@ pub(crate) use self::connection::SubjectConnection;
 use self::mailbox::Mailbox;
 use crate::client::Client;
 use crate::rpc::link::BoxFuture;
+use message::{Received, SubjectMessage};
 
 /// Receive buffer size per subscription.
 const MAILBOX_BYTES_MAX: usize = 16 << 20;
-
-/// A message that was published.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SubjectMessage {
-    /// The subject that it was published to.
-    pub subject: String,
-    /// The reply subject; empty if there is none.
-    pub reply: String,
-    /// Names and values, in order.
-    pub headers: Vec<(String, String)>,
-    /// The content.
-    pub payload: Bytes,
-}
-
-/// An item of a subscription.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Received {
-    /// A message.
-    Message(SubjectMessage),
-    /// Messages were lost at this point: their number after a buffer overflow, or `None` after a
-    /// connection failure.
-    Lost(Option<u64>),
-}
 
 impl Client {
     /// Publishes a message to the current subscribers. Await the builder to send it.

@@ -18,13 +18,11 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::kv::keyspace::Keyspace;
+use crate::rpc::backoff::Backoff;
 use crate::rpc::call::Inner;
 use crate::rpc::ids::random;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
-
-/// Maximum backoff after a conflict, in milliseconds.
-const PAUSE_MS_MAX: u64 = 50;
 
 /// An if/then/else transaction: conditions, the steps to run if all hold, and the steps to run
 /// otherwise. It is atomic across shards and keyspaces.
@@ -247,41 +245,6 @@ pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
     match *keys == Keys::one(keys.start().clone()) {
         true => (keys.start().clone(), KeyEnd::Single),
         false => (keys.start().clone(), keys.key_end()),
-    }
-}
-
-/// Exponential backoff with jitter between the attempts of one transaction.
-pub(crate) struct Backoff {
-    attempts: u32,
-    rng: Rng,
-}
-
-impl Backoff {
-    pub(crate) fn new() -> Self {
-        Self { attempts: 0, rng: Rng::new(random()) }
-    }
-
-    /// Waits after an attempt that had no effect; fails when there is no time for another one.
-    pub(crate) async fn pause(
-        &mut self,
-        inner: &Inner,
-        failure: Failure,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        self.attempts += 1;
-        let pause_ms = self.rng.below((1 << self.attempts.min(16)).min(PAUSE_MS_MAX)) + 1;
-        let pause = Duration::from_millis(pause_ms);
-        if Instant::now() + pause >= deadline {
-            let (attempts, why) = (self.attempts, failure.message);
-            let text = format!("transaction gave up after {attempts} attempts: {why}");
-            return Err(Failure::new(failure.code, text).with_happened(Happened::No));
-        }
-        if failure.code == Code::StaleEpoch {
-            // A failed refresh is not fatal: the next attempt may still succeed.
-            let _ = inner.refresh_map(deadline).await;
-        }
-        tokio::time::sleep(pause).await;
-        Ok(())
     }
 }
 

@@ -19,10 +19,11 @@ use tokio::time::Instant;
 
 use super::ticket::without_effect;
 use crate::client::Client;
+use crate::rpc::backoff::Backoff;
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
-use crate::txn::{Backoff, span};
+use crate::txn::span;
 
 /// The handle through which a closure reads and writes; see [`Client::transaction`].
 #[derive(Clone)]

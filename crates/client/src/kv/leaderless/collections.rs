@@ -9,9 +9,8 @@ use atoll_state_machine::Write;
 use atoll_state_machine::versions::{ListPage, ListQuery};
 use bytes::Bytes;
 
-use super::mismatch;
+use super::{Written, mismatch};
 use crate::kv::keyspace::Keyspace;
-use crate::kv::versions::Written;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
 

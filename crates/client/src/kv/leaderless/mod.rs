@@ -4,7 +4,7 @@ mod collections;
 mod session;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::call::Call;
@@ -22,23 +22,9 @@ pub use session::SessionToken;
 
 use super::batch::{BYTES_MAX, BatchResponse, STEPS_MAX};
 use super::keyspace::Keyspace;
-use super::versions::Written;
 use crate::rpc::call::{Applied, Where, unexpected};
 use crate::rpc::map::Route;
 use session::Session;
-
-/// The leaderless options of a keyspace handle.
-#[derive(Clone, Default)]
-pub(crate) struct LeaderlessOptions {
-    copies: Option<Copies>,
-    session: Option<Arc<Session>>,
-}
-
-impl LeaderlessOptions {
-    pub(crate) fn is_set(&self) -> bool {
-        self.copies.is_some() || self.session.is_some()
-    }
-}
 
 impl Keyspace {
     /// Sets how many replicas of a leaderless keyspace must respond to each read and write through
@@ -195,4 +181,47 @@ impl Keyspace {
 /// The error for a result of the wrong type.
 pub(crate) fn mismatch(result: &LeaderlessResult) -> Failure {
     Failure::new(Code::Internal, format!("unexpected result of a leaderless request: {result:?}"))
+}
+
+impl Keyspace {
+    /// Starts a session on a leaderless keyspace, shared by the handle's clones. On any replica it
+    /// guarantees read-your-writes and monotonic reads, and its writes supersede the versions that
+    /// it has seen. Requests fail while no reachable replica has those versions.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
+    /// let carts = client.keyspace("carts").session();
+    /// carts.put("u1", "apple").await?;
+    /// let elsewhere = client.keyspace("carts").resume_session(carts.session_token());
+    /// assert!(elsewhere.get("u1").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn session(self) -> Self {
+        self.resume_session(SessionToken::default())
+    }
+
+    /// As [`Keyspace::session`], continuing after `token`.
+    #[must_use]
+    pub fn resume_session(mut self, token: SessionToken) -> Self {
+        self.leaderless.session = Some(Arc::new(Session(Mutex::new(token))));
+        self
+    }
+
+    /// The token of the handle's session; empty without a session.
+    #[must_use]
+    pub fn session_token(&self) -> SessionToken {
+        self.leaderless.session.as_ref().map(|session| session.lock().clone()).unwrap_or_default()
+    }
+}
+
+/// The result of a write to a leaderless keyspace.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Written {
+    /// The number of replicas known to have stored it durably at the time of the response.
+    pub copies: u32,
+    /// The total number of replicas.
+    pub replicas: u32,
 }

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, ShardId, VersionVector};
+use atoll_cluster::Copies;
+use atoll_state_machine::Write;
 use bytes::Bytes;
 
 use crate::kv::keyspace::Keyspace;
@@ -17,40 +19,6 @@ const VERSION: u8 = 1;
 pub struct SessionToken(BTreeMap<ShardId, VersionVector>);
 
 pub(super) struct Session(Mutex<SessionToken>);
-
-impl Keyspace {
-    /// Starts a session on a leaderless keyspace, shared by the handle's clones. On any replica it
-    /// guarantees read-your-writes and monotonic reads, and its writes supersede the versions that
-    /// it has seen. Requests fail while no reachable replica has those versions.
-    ///
-    /// # Examples
-    /// ```no_run
-    /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
-    /// let carts = client.keyspace("carts").session();
-    /// carts.put("u1", "apple").await?;
-    /// let elsewhere = client.keyspace("carts").resume_session(carts.session_token());
-    /// assert!(elsewhere.get("u1").await?.is_some());
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[must_use]
-    pub fn session(self) -> Self {
-        self.resume_session(SessionToken::default())
-    }
-
-    /// As [`Keyspace::session`], continuing after `token`.
-    #[must_use]
-    pub fn resume_session(mut self, token: SessionToken) -> Self {
-        self.leaderless.session = Some(Arc::new(Session(Mutex::new(token))));
-        self
-    }
-
-    /// The token of the handle's session; empty without a session.
-    #[must_use]
-    pub fn session_token(&self) -> SessionToken {
-        self.leaderless.session.as_ref().map(|session| session.lock().clone()).unwrap_or_default()
-    }
-}
 
 impl Session {
     pub(super) fn seen(&self, shard: ShardId) -> VersionVector {
@@ -97,5 +65,18 @@ impl SessionToken {
             token.0.insert(ShardId(r.varint("shard")?), VersionVector::read(&mut r)?);
         }
         Ok(token)
+    }
+}
+
+/// The leaderless options of a keyspace handle.
+#[derive(Clone, Default)]
+pub(crate) struct LeaderlessOptions {
+    copies: Option<Copies>,
+    session: Option<Arc<Session>>,
+}
+
+impl LeaderlessOptions {
+    pub(crate) fn is_set(&self) -> bool {
+        self.copies.is_some() || self.session.is_some()
     }
 }

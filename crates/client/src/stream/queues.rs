@@ -1,0 +1,55 @@
+//! The messages that wait to be published.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use atoll_base::Failure;
+use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use atoll_state_machine::{Appended, NewMessage};
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
+
+/// Keyspace and stream.
+type Name = (std::sync::Arc<str>, Bytes);
+
+/// Queues of messages to publish. A stream has an entry exactly while a task drains its queue.
+#[derive(Default)]
+pub(crate) struct Publishers {
+    queues: Mutex<BTreeMap<Name, VecDeque<Waiting>>>,
+}
+
+impl Publishers {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, VecDeque<Waiting>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a message. Returns true if no task drains its queue yet.
+    fn push(&self, name: &Name, waiting: Waiting) -> bool {
+        let mut queues = self.lock();
+        let is_idle = !queues.contains_key(name);
+        queues.entry(name.clone()).or_default().push_back(waiting);
+        is_idle
+    }
+
+    /// Takes the next batch. Removes the queue if it is empty.
+    fn take(&self, name: &Name) -> Vec<Waiting> {
+        let mut queues = self.lock();
+        let Some(queue) = queues.get_mut(name) else { return Vec::new() };
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while let Some((message, _)) = queue.front()
+            && (batch.len() as u64) < MESSAGES_PER_PUBLISH_MAX
+        {
+            bytes += message.cost();
+            if bytes > PUBLISH_BYTES_MAX {
+                break;
+            }
+            batch.extend(queue.pop_front());
+        }
+        if batch.is_empty() {
+            queues.remove(name);
+        }
+        batch
+    }
+}
