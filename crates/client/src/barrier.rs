@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, KeyValue, PutOp, RangeQuery, TxnResult, TxnStep};
 use atoll_base::{Code, Failure};
-use atoll_state_machine::{KeyEnd, KeyValue, PutOp, RangeQuery, TxnResult, TxnStep};
 use bytes::Bytes;
 
 use crate::client::Client;
@@ -92,7 +92,7 @@ fn number(kv: Option<&KeyValue>) -> Result<u64, Failure> {
 }
 
 /// The condition that a key has not changed since it was read.
-fn unchanged(key: &Bytes, found: Option<&KeyValue>) -> atoll_state_machine::Compare {
+fn unchanged(key: &Bytes, found: Option<&KeyValue>) -> atoll_api::Compare {
     match found {
         Some(kv) => when::unchanged_since(key.clone(), kv.mod_revision),
         None => when::missing(key.clone()),

@@ -66,8 +66,18 @@ pub use admin::check::ClusterCheck;
 pub use admin::members::{MemberChange, MemberProgress};
 pub use admin::operation::OperationInfo;
 pub use admin::{ClusterStatus, KeyspaceInfo, NodeStatus, password};
+pub use atoll_api::stream_op::MESSAGE_KEY_BYTES_MAX;
+pub use atoll_api::{
+    AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
+    DeliveryId, Event, EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp,
+    LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply, LockRequestId,
+    Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation, Retention,
+    StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp,
+    TxnResult, TxnStep, Unsettled, Wait, Write,
+};
 pub use atoll_base::{
-    ClusterFormat, Code, Failure, Happened, KeyspaceId, LeaseId, NodeId, Retry, Revision, ShardId,
+    ClusterFormat, Code, Direction, Failure, Happened, InSyncRecord, KeyspaceId, LeaseId, NodeId,
+    Retry, Revision, Role, ShardId,
 };
 pub use atoll_cluster::auth::{
     Action, Auth, AuthChange, AuthMode, Password, Permission, ROOT, RoleRecord, Secret, UserRecord,
@@ -86,18 +96,6 @@ pub use atoll_cluster::{
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,
 };
 pub use atoll_job::Job;
-pub use atoll_raft::{InSyncRecord, Role};
-pub use atoll_state_machine::stream::MESSAGE_KEY_BYTES_MAX;
-pub use atoll_state_machine::versions::Write;
-pub use atoll_state_machine::{
-    AcquireOp, Appended, Busy, Compare, CompareTarget, ConsumerInfo, ConsumerPosition, DeleteOp,
-    DeliveryId, Event, EventKind, Guard, Header, KeyEnd, KeyRange, KeyValue, Leadership, LeaseOp,
-    LeaseReply, ListedLock, LoadData, LockHolder, LockInfo, LockOp, LockReply, LockRequestId,
-    Message, Mode, NewMessage, PutOp, RangePage, RangeQuery, Record, Relation, Retention,
-    StreamInfo, StreamOptions, StreamReply, StreamStatus, StreamStep, StreamUpdate, Token, TxnOp,
-    TxnResult, TxnStep, Unsettled, Wait,
-};
-pub use atoll_storage::Direction;
 pub use atoll_transport::{Tls, TlsError};
 pub use barrier::{Barrier, Latch};
 pub use bytes::Bytes;

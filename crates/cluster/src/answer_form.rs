@@ -5,10 +5,8 @@
 
 use std::time::Duration;
 
+use atoll_api::{Command, DeleteOp, KeyValue, Op, PutOp, RangeQuery, Replaces, Reply, Write};
 use atoll_base::Revision;
-use atoll_state_machine::{
-    Command, DeleteOp, KeyValue, Op, PutOp, RangeQuery, Replaces, Reply, Write,
-};
 use bytes::Bytes;
 
 use crate::leaderless::{LeaderlessOp, LeaderlessResponse, LeaderlessResult};

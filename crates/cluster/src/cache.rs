@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use atoll_api::{KeyRange, KeyValue};
 use atoll_base::{Revision, Time, injected_bug};
-use atoll_state_machine::{KeyRange, KeyValue};
 use bytes::Bytes;
 
 /// Larger values are not stored.

@@ -1,8 +1,7 @@
 //! The shard descriptor: key range, members and options.
 
-use atoll_base::{Epoch, Incarnation, KeyspaceId, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::KeyRange;
+use atoll_api::KeyRange;
+use atoll_base::{Epoch, Incarnation, KeyspaceId, NodeId, Role, ShardId};
 use bytes::Bytes;
 
 /// The replication protocol of a keyspace. The numbers are persisted.

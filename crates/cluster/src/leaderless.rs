@@ -3,9 +3,10 @@
 use std::fmt::{self, Display};
 use std::str::FromStr;
 
+use atoll_api::{
+    Expiries, Expiry, KeyEnd, ListPage, ListQuery, RangePage, RangeQuery, Version, Write,
+};
 use atoll_base::{Code, Failure, Timestamp, VersionVector};
-use atoll_state_machine::versions::{ListPage, ListQuery};
-use atoll_state_machine::{Expiries, Expiry, KeyEnd, RangePage, RangeQuery, Version, Write};
 use bytes::Bytes;
 
 /// How many replicas a request waits for.

@@ -4,8 +4,8 @@
 //! only when all of its copies are. They lie in adjacent shards, and each response reports on which
 //! sides a lease continues, so a walk needs no current catalog to be complete.
 
+use atoll_api::KeyRange;
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, LeaseId};
-use atoll_state_machine::KeyRange;
 use bytes::Bytes;
 
 use crate::catalog::Catalog;

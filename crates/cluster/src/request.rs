@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term, Time};
-use atoll_raft::Member;
-use atoll_state_machine::{
+use atoll_api::{
     Command, Compare, Event, Expiries, KeyEnd, KeyRange, KeyValue, Leadership, ListedLock,
     LockInfo, LockOp, Op, RangePage, RangeQuery, Reply, Wait,
+};
+use atoll_base::{
+    Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, ShardId, Term, Time,
 };
 use bytes::Bytes;
 

@@ -3,8 +3,7 @@
 //! A wrong hint costs a redirect but never yields a wrong response, because the receiving node
 //! checks its own leadership.
 
-use atoll_base::{Epoch, NodeId};
-use atoll_raft::Role;
+use atoll_base::{Epoch, NodeId, Role};
 
 use crate::descriptor::Descriptor;
 

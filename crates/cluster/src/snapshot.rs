@@ -11,8 +11,8 @@
 
 use std::time::Duration;
 
+use atoll_api::KeyRange;
 use atoll_base::{Code, Failure, Revision, injected_bug};
-use atoll_state_machine::KeyRange;
 
 use crate::request::{RequestBody, ResponseBody};
 

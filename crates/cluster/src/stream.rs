@@ -1,6 +1,6 @@
 //! Read-only queries on streams.
 
-use atoll_state_machine::{Delivery, MessagePage, StreamStatus, Token, Worker};
+use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
 
 /// A read of a stream.

@@ -3,6 +3,7 @@
 //!
 //! - [`stub`]: generated services and clients.
 //! - [`link`]: connections between a node and its peers.
+//! - [`node_token`]: how a node's own client identifies itself.
 //! - [`outbox`]: a write buffer that many tasks share for one connection.
 //! - [`call`]: encoding and decoding of requests and responses.
 //! - [`status`]: conversions between failures and gRPC statuses.
@@ -15,7 +16,9 @@ pub mod call;
 mod connect;
 pub mod fatal;
 pub mod limits;
+#[cfg(feature = "links")]
 pub mod link;
+pub mod node_token;
 pub mod outbox;
 mod shared_stream;
 pub mod status;

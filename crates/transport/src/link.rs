@@ -31,25 +31,26 @@
 
 mod founding;
 mod foundings;
-mod node_token;
 mod outbound;
 mod queue;
 mod receiver;
 mod stats;
 mod subjects;
 
-pub use founding::{IsNew, ask_founding};
-pub use foundings::Foundings;
-pub use node_token::{MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token};
-pub use outbound::{Links, Peer};
-pub use receiver::Receiver;
-pub use stats::{LinkStats, LinkTotals};
-pub use subjects::{PeerSubjects, SubjectSink};
-
 use std::time::Duration;
 
 use atoll_base::NodeId;
 use atoll_replica::PeerMessage;
+
+pub use crate::node_token::{
+    MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
+};
+pub use founding::{IsNew, ask_founding};
+pub use foundings::Foundings;
+pub use outbound::{Links, Peer};
+pub use receiver::Receiver;
+pub use stats::{LinkStats, LinkTotals};
+pub use subjects::{PeerSubjects, SubjectSink};
 
 use crate::limits::WireLimits;
 

@@ -8,6 +8,7 @@
 //! Compatibility: fields are only ever added, numbers never reused, unknown fields ignored; the
 //! golden bytes in [`peer`]'s tests catch incompatible changes.
 
+#[cfg(feature = "peer")]
 pub mod peer;
 pub mod subjects;
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use atoll_api::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{
     ClientId, ClusterFormat, Code, Failure, Happened, KeyspaceId, Retry, Revision, Sequence,
     ShardId,
@@ -13,7 +14,6 @@ use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
 use atoll_cluster::plan::Change;
 use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Op, PartKey, Reply, TxnId, TxnOp};
 use atoll_transport::call::encode_change;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
+use atoll_base::{Code, Failure, NodeId, Revision, Role, ShardId};
 use atoll_cluster::catalog::{Catalog, NodeRecord};
 use atoll_cluster::operation::{self, Goal, MemberGoal, Operation, OperationPlanner};
 use atoll_cluster::plan::members;
 use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
-use atoll_raft::Role;
 
 use crate::client::Client;
 use crate::rpc::call::{RETRY_LATER, unexpected};

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, NodeId, ShardId};
+use atoll_api::Op;
+use atoll_base::{Code, Failure, InSyncRecord, NodeId, ShardId};
 use atoll_cluster::plan::{KeyspaceSpec, in_sync};
 use atoll_cluster::{ReplicaStatus, RequestBody, ResponseBody};
-use atoll_raft::InSyncRecord;
-use atoll_state_machine::Op;
 use tokio::time::Instant;
 
 use crate::admin::KeyspaceInfo;

@@ -3,9 +3,9 @@
 
 use std::time::SystemTime;
 
+use atoll_api::{Expiry, Replaces};
 use atoll_base::Timestamp;
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
-use atoll_state_machine::{Expiry, Replaces};
 
 use super::error::BackupError;
 use super::files::blocks::{BlockWriter, SavedPair, Summary, damaged, from_millis, millis};

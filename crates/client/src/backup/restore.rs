@@ -6,9 +6,9 @@
 
 use std::time::SystemTime;
 
+use atoll_api::Expiry;
 use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
-use atoll_state_machine::Expiry;
 
 use super::error::BackupError;
 use super::files::manifest::{Manifest, SavedKeyspace, SavedRange};

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_api::{KeyRange, PartKey};
 use atoll_base::{Code, Epoch, Failure, Retry, Revision, Time};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Include, RequestBody, ResponseBody, WatchEvents, WatchSpec};
-use atoll_state_machine::{KeyRange, PartKey};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

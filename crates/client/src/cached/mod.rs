@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_api::{KeyValue, PartKey};
 use atoll_base::{Code, Failure, Time};
 use atoll_cluster::cache::Access;
 use atoll_cluster::leaderless::unsupported;
 use atoll_cluster::{Consistency, Protocol, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyValue, PartKey};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};

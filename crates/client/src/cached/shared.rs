@@ -5,9 +5,9 @@ use std::ops::Bound::{Included, Unbounded};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use atoll_api::KeyValue;
 use atoll_base::{KeyspaceId, Time};
 use atoll_cluster::cache::{Access, Cache};
-use atoll_state_machine::KeyValue;
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, Reply, TxnOp, TxnStep, Write};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::Protocol;
-use atoll_state_machine::{DeleteOp, KeyEnd, Op, PutOp, Reply, TxnOp, TxnStep, Write};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

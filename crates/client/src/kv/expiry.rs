@@ -6,9 +6,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::{Expiry, LeaseOp, LeaseReply, Op, PutOp, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId, Timestamp};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{Expiry, LeaseOp, LeaseReply, Op, PutOp, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::{Expiries, KeyEnd, KeyValue, RangeQuery};
 use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::{Consistency, Include, RequestBody};
-use atoll_state_machine::{Expiries, KeyEnd, KeyValue, RangeQuery};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{Op, Reply};
 use atoll_base::{Failure, NodeId, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{Op, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 

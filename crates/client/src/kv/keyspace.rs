@@ -3,11 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, PutOp, Reply};
 use atoll_base::{Code, Failure, Happened, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
-use atoll_state_machine::{
-    Command, DeleteOp, Guard, GuardedOp, KeyEnd, KeyValue, Op, PutOp, Reply,
-};
 use bytes::Bytes;
 use tokio::time::Instant;
 

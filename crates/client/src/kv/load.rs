@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use atoll_api::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
-use atoll_state_machine::{KeyValue, LoadData, LoadOp, Op, TxnOp, stream_home};
 use bytes::Bytes;
 
 use super::keyspace::Keyspace;

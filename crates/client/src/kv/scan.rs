@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::{Expiries, KeyValue, RangePage, RangeQuery};
 use atoll_base::ordkey::successor;
-use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
+use atoll_base::{Code, Direction, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody};
-use atoll_state_machine::{Expiries, KeyValue, RangePage, RangeQuery};
-use atoll_storage::Direction;
 use bytes::Bytes;
 use tokio::time::Instant;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{KeyRange, KeyValue};
 use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyRange, KeyValue};
 use bytes::Bytes;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;

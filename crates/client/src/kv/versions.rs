@@ -3,13 +3,12 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use atoll_base::ordkey::successor;
-use atoll_base::{Failure, Revision, ShardId};
-use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
-use atoll_state_machine::{
+use atoll_api::{
     Expiries, KeyEnd, KeyValue, RangePage, RangeQuery, Replaces, Version, VersionId, Write,
 };
-use atoll_storage::Direction;
+use atoll_base::ordkey::successor;
+use atoll_base::{Direction, Failure, Revision, ShardId};
+use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

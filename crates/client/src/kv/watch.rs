@@ -13,10 +13,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::{Event, PartKey};
 use atoll_base::{Code, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Catalog, Descriptor, Include, RequestBody, WatchEvents, WatchSpec};
-use atoll_state_machine::{Event, PartKey};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

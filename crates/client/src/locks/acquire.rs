@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{AcquireOp, Busy, LockOp, LockReply, LockRequestId, Mode, Token, Wait};
 use atoll_base::{Code, Failure, Happened, LeaseId};
-use atoll_state_machine::{AcquireOp, Busy, LockOp, LockReply, LockRequestId, Mode, Token, Wait};
 use bytes::Bytes;
 use tokio::time::Instant;
 

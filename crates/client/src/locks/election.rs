@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{Leadership, LockOp, Mode};
 use atoll_base::{Code, Failure};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
-use atoll_state_machine::{Leadership, LockOp, Mode};
 use bytes::Bytes;
 use tokio::time::Instant;
 

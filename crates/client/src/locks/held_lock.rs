@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{Busy, Guard, Mode, Token};
 use atoll_base::{Failure, LeaseId};
-use atoll_state_machine::{Busy, Guard, Mode, Token};
 use bytes::Bytes;
 
 use super::acquire::{AcquireSpec, Outcome, release};

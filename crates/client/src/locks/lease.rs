@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{LeaseOp, LeaseReply};
 use atoll_base::{Failure, LeaseId};
 use atoll_cluster::{Include, LeaseStatus};
-use atoll_state_machine::{LeaseOp, LeaseReply};
 use bytes::Bytes;
 
 use super::lease_keeper::{FIRST_KEY, spawn_revoke};

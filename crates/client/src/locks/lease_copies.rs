@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId, Revision};
 use atoll_cluster::call::Call;
 use atoll_cluster::lease_walk::LeaseWalk;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, CommandId, KeyRange, LeaseOp, LeaseReply, Op, PartKey, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 

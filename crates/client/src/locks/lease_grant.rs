@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use atoll_api::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId};
 use atoll_cluster::lease_walk::grants_in_all_shards;
 use atoll_cluster::{Include, RequestBody, ResponseBody};
-use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 

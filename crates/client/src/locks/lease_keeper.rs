@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_api::LeaseOp;
 use atoll_base::{Code, Failure, ShardId};
-use atoll_state_machine::LeaseOp;
 use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

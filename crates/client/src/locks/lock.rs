@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use atoll_api::{Busy, LockInfo, Mode};
 use atoll_base::{Code, Failure, Happened};
-use atoll_state_machine::{Busy, LockInfo, Mode};
 use bytes::Bytes;
 
 use super::acquire::AcquireSpec;

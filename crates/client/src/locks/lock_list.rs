@@ -1,8 +1,8 @@
 //! Lists the locks of a keyspace.
 
+use atoll_api::ListedLock;
 use atoll_base::Failure;
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::ListedLock;
 
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};

@@ -1,16 +1,16 @@
 //! The client's session at one shard.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, LeaseId, ShardId};
+use atoll_api::{LeaseOp, LeaseReply, Op, PartKey, Reply};
+use atoll_base::{Code, Failure, Happened, LeaseId};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{LeaseOp, LeaseReply, Op, PartKey, Reply};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::tracked_lease::{LeaseState, Moment, TrackedLease};
+use super::tracked_lease::{Moment, TrackedLease};
 use super::tracked_session::{LockSession, SessionKey};
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};

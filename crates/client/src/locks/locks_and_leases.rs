@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use atoll_api::{
+    AcquireOp, Command, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, Op, PartKey, Reply, Wait,
+};
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId};
 use atoll_cluster::call::Call;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{
-    AcquireOp, Command, LeaseOp, LeaseReply, LockInfo, LockOp, LockReply, Op, PartKey, Reply, Wait,
-};
 use bytes::Bytes;
 use tokio::time::Instant;
 

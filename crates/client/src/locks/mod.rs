@@ -4,7 +4,7 @@
 //!   lock, semaphore, election      public API
 //!   held_lock                      a granted request: token, lease state, release
 //!   acquire                        a request until it is granted or cancelled
-//!   lock_session                   the lease shared by the requests to one shard
+//!   lock_session, tracked_session  the lease shared by the requests to one shard
 //!   lease_keeper, tracked_lease    renewal; remaining validity
 //! ```
 //!

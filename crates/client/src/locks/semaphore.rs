@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use atoll_api::{LockInfo, LockOp, Mode};
 use atoll_base::Failure;
-use atoll_state_machine::{LockInfo, LockOp, Mode};
 use bytes::Bytes;
 
 use super::acquire::AcquireSpec;

@@ -3,8 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_api::PartKey;
 use atoll_base::LeaseId;
-use atoll_state_machine::PartKey;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

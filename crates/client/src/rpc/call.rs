@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use atoll_api::{Command, Expiry, Op, PartKey, Reply};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Happened, KeyspaceId, NodeId, Retry, Rng, ShardId,
 };
@@ -13,7 +14,6 @@ use atoll_cluster::call::{Call, Next, Retries};
 use atoll_cluster::leaderless::{only_leaderless, unsupported};
 use atoll_cluster::retry::Target;
 use atoll_cluster::{Descriptor, LeaderlessOp, Protocol, RequestBody, ResponseBody, routing};
-use atoll_state_machine::{Command, Expiry, Op, PartKey, Reply};
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

@@ -14,11 +14,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{KeyEnd, RangeQuery};
 use atoll_base::{Code, Epoch, Failure, Happened, Revision, Rng, ShardId};
 use atoll_cluster::{
     Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec,
 };
-use atoll_state_machine::{KeyEnd, RangeQuery};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;

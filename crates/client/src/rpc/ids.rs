@@ -4,9 +4,9 @@ use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use atoll_api::CommandId;
 use atoll_base::Failure;
 use atoll_cluster::call::{CommandIds, IdPool};
-use atoll_state_machine::CommandId;
 
 /// The command ids of one shard.
 #[derive(Clone, Debug, Default)]

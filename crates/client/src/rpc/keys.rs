@@ -1,7 +1,7 @@
 //! Key ranges for scans, watches and deletes.
 
+use atoll_api::KeyEnd;
 use atoll_base::ordkey::{prefix_end, successor};
-use atoll_state_machine::KeyEnd;
 use bytes::Bytes;
 
 /// A range of keys.

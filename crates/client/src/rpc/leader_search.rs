@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{Epoch, NodeId, ShardId};
+use atoll_base::{Epoch, NodeId, Role, ShardId};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_raft::Role;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_base::{Code, Failure};
-use atoll_cluster::{StreamQuery, StreamQueryResponse};
-use atoll_state_machine::refusal::LEASE_NOT_FOUND;
-use atoll_state_machine::{
+use atoll_api::refusal::LEASE_NOT_FOUND;
+use atoll_api::{
     Delivery as Given, DeliveryId, JoinOp, Message, StreamOp, StreamReply, Token, Worker,
 };
+use atoll_base::{Code, Failure};
+use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

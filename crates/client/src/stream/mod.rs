@@ -6,12 +6,12 @@ pub(crate) mod queues;
 mod reader;
 mod subjects;
 
-use atoll_base::{Code, Failure};
-use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::{
+use atoll_api::{
     Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
     StreamStatus, StreamUpdate, dead_letters_of, stream_home,
 };
+use atoll_base::{Code, Failure};
+use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 
 pub use consumer::{Consumer, ConsumerBuilder, Delivery};

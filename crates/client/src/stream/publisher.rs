@@ -1,13 +1,9 @@
 //! Batches published messages. One request per stream is in flight, and messages that arrive
 //! meanwhile form the next one, which preserves their order.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX};
+use atoll_api::{Appended, NewMessage};
 use atoll_base::{Code, Failure};
-use atoll_state_machine::stream::{DELAY_MS_MAX, MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
-use atoll_state_machine::{Appended, NewMessage};
-use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::Stream;

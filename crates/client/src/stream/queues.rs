@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use atoll_api::stream_op::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
+use atoll_api::{Appended, NewMessage};
 use atoll_base::Failure;
-use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
-use atoll_state_machine::{Appended, NewMessage};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
 
 /// Keyspace and stream.
-type Name = (std::sync::Arc<str>, Bytes);
+pub(crate) type Name = (std::sync::Arc<str>, Bytes);
 
 /// Queues of messages to publish. A stream has an entry exactly while a task drains its queue.
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl Publishers {
     }
 
     /// Queues a message. Returns true if no task drains its queue yet.
-    fn push(&self, name: &Name, waiting: Waiting) -> bool {
+    pub(crate) fn push(&self, name: &Name, waiting: Waiting) -> bool {
         let mut queues = self.lock();
         let is_idle = !queues.contains_key(name);
         queues.entry(name.clone()).or_default().push_back(waiting);
@@ -34,7 +34,7 @@ impl Publishers {
     }
 
     /// Takes the next batch. Removes the queue if it is empty.
-    fn take(&self, name: &Name) -> Vec<Waiting> {
+    pub(crate) fn take(&self, name: &Name) -> Vec<Waiting> {
         let mut queues = self.lock();
         let Some(queue) = queues.get_mut(name) else { return Vec::new() };
         let (mut batch, mut bytes) = (Vec::new(), 0);

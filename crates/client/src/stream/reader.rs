@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_api::{Message, MessagePage};
 use atoll_base::{Code, Failure};
 use atoll_cluster::{MessagesQuery, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
-use atoll_state_machine::{Message, MessagePage};
 use tokio::time::Instant;
 
 use super::Stream;

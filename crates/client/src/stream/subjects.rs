@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
-use atoll_state_machine::{StreamOptions, TxnOp, is_dead_letters};
 use tokio::time::Instant;
 
 use super::Stream;

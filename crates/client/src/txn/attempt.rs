@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply};
 use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry, ShardId};
 use atoll_cluster::call::{Call, IdPool, moved};
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, CommandId, GuardedOp, Op, PartKey, Reply};
 use tokio::time::Instant;
 
 use super::ticket::with_ticket;

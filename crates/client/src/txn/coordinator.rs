@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::Unsettled;
 use atoll_base::{ClusterFormat, Code, Failure};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
-use atoll_state_machine::Unsettled;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -7,20 +7,17 @@ pub(crate) mod transaction;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, KeyspaceId, Revision, Rng, ShardId};
-use atoll_cluster::txn::{Outcome, Plan};
-use atoll_state_machine::{
+use atoll_api::{
     Compare, DeleteOp, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep,
 };
+use atoll_base::{Failure, KeyspaceId, Revision, ShardId};
+use atoll_cluster::txn::{Outcome, Plan};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::backoff::Backoff;
-use crate::rpc::call::Inner;
-use crate::rpc::ids::random;
 use crate::rpc::keys::Keys;
 use crate::stream::Delivery;
 
@@ -250,8 +247,8 @@ pub(crate) fn span(keys: &Keys) -> (Bytes, KeyEnd) {
 
 /// The usual conditions of transactions.
 pub mod when {
+    use atoll_api::{Compare, CompareTarget, KeyEnd, Relation};
     use atoll_base::Revision;
-    use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Relation};
     use bytes::Bytes;
 
     fn one(key: impl Into<Bytes>, relation: Relation, target: CompareTarget) -> Compare {

@@ -6,9 +6,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use atoll_api::{IntentReply, PartKey, Reply, TxnId};
 use atoll_base::{ClientId, Code, Failure, Happened, KeyspaceId, Sequence};
 use atoll_cluster::txn::{Coordinator, Outcome, outcome_query, recorded_reply};
-use atoll_state_machine::{IntentReply, PartKey, Reply, TxnId};
 use tokio::time::Instant;
 
 use crate::client::Client;

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use atoll_api::{
+    Compare, CompareTarget, DeleteOp, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp,
+    StreamStep, TxnStep,
+};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Outcome, Plan, RangeRead};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp,
-    StreamStep, TxnStep,
-};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep,
-};
 use bytes::Bytes;
 
 use super::rights::is_internal;

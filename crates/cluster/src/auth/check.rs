@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use atoll_base::Failure;
-use atoll_state_machine::{
+use atoll_api::{
     Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
     TxnStep, stream_home,
 };
+use atoll_base::Failure;
 use bytes::Bytes;
 
 use super::rights::is_internal;

@@ -1,7 +1,7 @@
 //! Describes changes of users for the audit log, without secrets.
 
+use atoll_api::{KeyEnd, PutOp, TxnStep};
 use atoll_base::Revision;
-use atoll_state_machine::{KeyEnd, PutOp, TxnStep};
 
 use super::{Auth, MODE_KEY, PREFIX, PREFIX_END, Permission, RoleRecord, UserRecord};
 

@@ -5,8 +5,8 @@
 //! without a permission on the whole keyspace a check ends in a [`LeaseCheck`], which the gateway
 //! completes. That result must come last: a check that it cuts short is never made.
 
+use atoll_api::{IntentOp, LockOp, Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home};
 use atoll_base::{Code, Failure, LeaseId};
-use atoll_state_machine::{IntentOp, LockOp, Op, PutOp, StreamOp, TxnOp, TxnStep, stream_home};
 use bytes::Bytes;
 
 use super::{Action, Check, Denied, Level};

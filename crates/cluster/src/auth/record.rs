@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use atoll_api::KeyEnd;
 use atoll_base::codec::{Reader, Writer};
-use atoll_state_machine::KeyEnd;
 use bytes::Bytes;
 
 use crate::catalog::RECORD_VERSION;

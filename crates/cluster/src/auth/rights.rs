@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_state_machine::{KeyEnd, KeyRange};
+use atoll_api::{KeyEnd, KeyRange};
 
 use super::{Action, MODE_KEY, PREFIX_END, Permission};
 use crate::subjects::Pattern;

@@ -11,8 +11,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_api::KeyEnd;
 use atoll_base::{Code, Failure};
-use atoll_state_machine::KeyEnd;
 use bytes::Bytes;
 
 use super::{Action, Auth, AuthChange, AuthMode, Check, Denied, Level, Permission, Rights};

@@ -1,8 +1,8 @@
-use atoll_base::{ClientId, KeyspaceId, LeaseId, Rng, Sequence};
-use atoll_state_machine::{
+use atoll_api::{
     Command, Decision, IntentOp, JoinOp, KeyEnd, Op, PartKey, PutOp, RangeQuery, StreamOp, TxnId,
     TxnOp, TxnStep, Worker,
 };
+use atoll_base::{ClientId, KeyspaceId, LeaseId, Rng, Sequence};
 
 use super::*;
 

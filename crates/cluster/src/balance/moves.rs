@@ -10,8 +10,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, cov_mark, injected_bug};
-use atoll_raft::Role;
+use atoll_base::{NodeId, Role, cov_mark, injected_bug};
 
 use super::report::WAITING_FOR_RESIZE;
 use super::round::{Action, Round};

@@ -1,7 +1,6 @@
 //! The progress of moves, splits and merges, derived from the catalog and the reports.
 
-use atoll_base::{NodeId, ShardId};
-use atoll_raft::Role;
+use atoll_base::{NodeId, Role, ShardId};
 
 use super::report::Reports;
 use super::view::View;

@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{KeyspaceId, ShardId};
-use atoll_raft::Role;
+use atoll_base::{KeyspaceId, Role, ShardId};
 
 use super::report::Reports;
 use super::round::{Action, Round, SplitAt};

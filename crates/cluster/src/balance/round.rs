@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::TxnOp;
 use atoll_base::{Epoch, NodeId, ShardId};
-use atoll_state_machine::TxnOp;
 use bytes::Bytes;
 
 use super::timers::{Condition, Timers};

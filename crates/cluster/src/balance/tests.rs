@@ -5,9 +5,8 @@ mod operations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, ShardId, Time};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, Revision, Rng, Role, ShardId, Time};
 use bytes::Bytes;
 
 use super::*;

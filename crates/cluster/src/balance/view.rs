@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{KeyspaceId, NodeId, ShardId};
-use atoll_raft::Role;
+use atoll_base::{KeyspaceId, NodeId, Role, ShardId};
 
 use super::report::{ReplicaReport, Reports, ShardSize};
 use crate::catalog::Catalog;

@@ -9,8 +9,8 @@
 //!
 //! An id is acknowledged when its call completes or is dropped, since no retry can follow.
 
+use atoll_api::CommandId;
 use atoll_base::{ClientId, Code, Failure, Sequence};
-use atoll_state_machine::CommandId;
 
 /// Maximum span between an identity's oldest unacknowledged sequence and its next one.
 const WINDOW: u32 = 128;

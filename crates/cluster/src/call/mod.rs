@@ -17,8 +17,8 @@ mod tests;
 
 use std::time::Duration;
 
+use atoll_api::{Command, CommandId, LockOp, Op};
 use atoll_base::{Code, Failure, Happened, Retry, Rng, ShardId, injected_bug};
-use atoll_state_machine::{Command, CommandId, LockOp, Op};
 
 pub use ids::{CommandIds, IdPool};
 

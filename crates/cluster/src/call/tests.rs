@@ -1,8 +1,8 @@
 //! The rules of each kind of call, with and without an earlier attempt of unknown outcome.
 
+use atoll_api::PutOp;
 use atoll_base::Happened::{Maybe, No};
 use atoll_base::NodeId;
-use atoll_state_machine::PutOp;
 
 use super::*;
 

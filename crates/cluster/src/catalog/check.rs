@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, injected_bug};
-use atoll_raft::Role;
-use atoll_state_machine::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
+use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, Role, injected_bug};
 
 use super::{Catalog, KeyspaceRecord};
 use crate::descriptor::Descriptor;
@@ -329,8 +328,8 @@ fn covered_keys(catalog: &Catalog) -> BTreeMap<KeyspaceId, Vec<KeyRange>> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::DeleteOp;
     use atoll_base::{Epoch, NodeId, ShardId};
-    use atoll_state_machine::DeleteOp;
 
     use super::*;
     use crate::plan::tests::{carry_out, cluster};

@@ -1,8 +1,7 @@
 //! The record `in_sync/<shard>` of a primary-backup shard.
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{NodeId, Revision, Term};
-use atoll_raft::InSyncRecord;
+use atoll_base::{InSyncRecord, NodeId, Revision, Term};
 
 pub(super) fn write(w: &mut Writer, record: &InSyncRecord) {
     w.varint(record.term.0).varint(record.primary.map_or(0, |node| node.0));

@@ -34,11 +34,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use atoll_api::{Event, EventKind};
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, ShardId,
+    ClusterFormat, Code, Epoch, Failure, InSyncRecord, Incarnation, KeyspaceId, NodeId, Revision,
+    Role, ShardId,
 };
-use atoll_raft::{InSyncRecord, Role};
-use atoll_state_machine::{Event, EventKind};
 use bytes::Bytes;
 
 pub use founding::Founding;

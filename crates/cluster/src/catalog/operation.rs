@@ -4,8 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{Code, Failure, Happened, NodeId, Retry, ShardId};
-use atoll_raft::Role;
+use atoll_base::{Code, Failure, Happened, NodeId, Retry, Role, ShardId};
 use bytes::Bytes;
 
 use super::record::{number, one_of, string};

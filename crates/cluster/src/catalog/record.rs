@@ -9,8 +9,9 @@
 use std::str;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
-use atoll_base::{ClusterFormat, Epoch, Incarnation, KeyspaceId, NodeId, Revision, ShardId};
-use atoll_raft::{InSyncRecord, Role};
+use atoll_base::{
+    ClusterFormat, Epoch, InSyncRecord, Incarnation, KeyspaceId, NodeId, Revision, Role, ShardId,
+};
 use bytes::Bytes;
 
 use crate::descriptor::{Descriptor, Merge, Protocol, ReplicaMember, ShardOptions};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_api::{DeleteOp, KeyEnd, PutOp, TxnStep};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{Code, Failure};
-use atoll_state_machine::{DeleteOp, KeyEnd, PutOp, TxnStep};
 use bytes::Bytes;
 
 use super::{RECORD_VERSION, RecordError};

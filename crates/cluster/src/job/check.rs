@@ -1,7 +1,7 @@
 //! What the leader of the jobs keyspace checks before it proposes a write.
 
+use atoll_api::{DeleteOp, IntentOp, KeyEnd, Op, PutOp, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
-use atoll_state_machine::{DeleteOp, IntentOp, KeyEnd, Op, PutOp, TxnOp, TxnStep};
 
 use super::plan::NEXT_KEY;
 use super::record::{ClaimRecord, DoneRecord, FailRecord, JobRecord, KEYSPACE};

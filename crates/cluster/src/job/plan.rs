@@ -3,11 +3,9 @@
 
 use std::mem::discriminant;
 
+use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep};
 use atoll_base::{LeaseId, Revision};
 use atoll_job::{cuts, parts};
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep,
-};
 use bytes::Bytes;
 
 use super::record::{ClaimRecord, DoneRecord, FailRecord, JobId, JobRecord, Phase, Task};

@@ -1,8 +1,8 @@
 //! Choices, plans and the bytes of records. `atoll_sim::jobs` runs them under faults.
 
+use atoll_api::TxnStep;
 use atoll_base::{NodeId, Revision, Time};
 use atoll_job::{InputFile, Job, PartSummary, ShardRange, Split, SplitRange};
-use atoll_state_machine::TxnStep;
 use bytes::Bytes;
 
 use super::*;

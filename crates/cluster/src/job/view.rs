@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::{Event, EventKind};
 use atoll_base::codec::DecodeError;
 use atoll_base::{NodeId, Revision, Time};
-use atoll_state_machine::{Event, EventKind};
 use bytes::Bytes;
 
 use super::record::{ClaimRecord, DoneRecord, FailRecord, JobId, JobRecord, Phase, Task};

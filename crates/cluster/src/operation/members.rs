@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, Role, ShardId};
 
 use super::pass::{CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait};
 use crate::balance::{Reports, replacement};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::TxnOp;
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, ShardId, Time};
-use atoll_state_machine::TxnOp;
 
 use crate::catalog::Catalog;
 use crate::catalog::operation::{Goal, Operation};

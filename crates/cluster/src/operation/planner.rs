@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use atoll_api::TxnOp;
 use atoll_base::{Code, Failure, Happened, Retry, Revision, ShardId, Time};
-use atoll_state_machine::TxnOp;
 
 use super::pass::{Memory, Pass, Request, Response, Stop};
 use crate::catalog::Catalog;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Role, ShardId};
 use bytes::Bytes;
 
 use super::pass::{

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Role, ShardId};
 
 use super::txn::compare;
 use super::{SHARDS_MAX, members, set, unchanged};

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{ClusterFormat, Code, Failure, Incarnation, KeyspaceId, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Code, Failure, Incarnation, KeyspaceId, NodeId, Role, ShardId};
 use bytes::Bytes;
 
 use super::{put, unchanged};

@@ -1,7 +1,7 @@
 //! A change of keyspaces or users as a client asks for it. The node that receives it plans it.
 
+use atoll_api::TxnOp;
 use atoll_base::{ClusterFormat, Failure};
-use atoll_state_machine::TxnOp;
 
 use super::{KeyspaceSpec, create_keyspace, drop_keyspace, in_sync, rename_keyspaces};
 use crate::auth::AuthChange;

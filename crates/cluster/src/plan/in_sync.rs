@@ -1,8 +1,7 @@
 //! Changes of the in-sync records of primary-backup shards.
 
-use atoll_base::{Code, Failure, NodeId, ShardId, injected_bug};
-use atoll_raft::{InSyncRecord, Role};
-use atoll_state_machine::{TxnOp, TxnStep};
+use atoll_api::{TxnOp, TxnStep};
+use atoll_base::{Code, Failure, InSyncRecord, NodeId, Role, ShardId, injected_bug};
 
 use super::{CreatePlan, KeyspaceSpec, delete, put, write};
 use crate::catalog::{Catalog, Record, RecordKey};

@@ -1,8 +1,9 @@
 //! Creating and dropping keyspaces.
 
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::{TxnOp, TxnStep};
+use atoll_api::{TxnOp, TxnStep};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Role, ShardId,
+};
 use bytes::Bytes;
 
 use super::spec::{KeyspaceSpec, validate_name};

@@ -5,10 +5,9 @@
 //! one step behind the catalog. Each function returns `None` if its step is done already, so a
 //! repeated command resumes.
 
-use atoll_base::{Code, Failure, Incarnation, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_raft::membership::VOTERS_MAX;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::member::VOTERS_MAX;
+use atoll_base::{Code, Failure, Incarnation, NodeId, Role, ShardId};
 
 use super::txn::change;
 use super::{delete, join, unchanged, write};

@@ -10,9 +10,8 @@
 //! [`next`] derives each step from the catalog and the replicas' statuses, so any caller can
 //! continue a merge. Before the commit it can be cancelled.
 
-use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId, Role, ShardId};
 
 use super::shards::{check_reshapable, quorum_waits_for};
 use super::txn::{change, join};

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, ShardId};
-use atoll_raft::Role;
-use atoll_state_machine::TxnOp;
+use atoll_api::TxnOp;
+use atoll_base::{ClusterFormat, Code, Failure, Role, ShardId};
 
 use super::balance::{update_node, with_pin};
 use super::{join, members, merge, set};

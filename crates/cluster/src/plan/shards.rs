@@ -4,8 +4,8 @@
 //! proposes the split, and every replica creates the child locally. [`finish_split`] clears the
 //! parent's `child` field once a quorum has the child on disk. Neither shard changes in between.
 
+use atoll_api::{CHILD_START, TxnOp};
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
-use atoll_state_machine::{CHILD_START, TxnOp};
 use bytes::Bytes;
 
 use super::spec::{SPLIT_KEY_BYTES_MAX, can_split};

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 
+use atoll_api::{Compare, CompareTarget, Relation, TxnOp, TxnStep};
 use atoll_base::{
-    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, Rng, ShardId,
+    ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Revision, Rng, Role,
+    ShardId,
 };
-use atoll_raft::Role;
-use atoll_state_machine::{Compare, CompareTarget, Relation, TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::*;
@@ -407,7 +407,7 @@ fn largest_keyspace_is_dropped_in_one_transaction() {
     assert!(carry_out(&mut catalog, &txn, &mut present));
     let txn = drop_keyspace(&catalog, "a").unwrap();
     let parts = (txn.compares.len() + txn.then.len()) as u64;
-    assert!(parts <= atoll_state_machine::CATALOG_TXN_PARTS_MAX, "{parts}");
+    assert!(parts <= atoll_api::CATALOG_TXN_PARTS_MAX, "{parts}");
     assert!(txn.then.iter().all(|it| !matches!(it, TxnStep::Put(put) if put.value.len() > 64)));
     assert!(carry_out(&mut catalog, &txn, &mut present));
     assert_eq!(catalog.descriptors().filter(|d| !d.dropped).count(), 2);

@@ -1,9 +1,7 @@
 //! The compare-and-set transactions that plans are made of.
 
+use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep};
 use atoll_base::Revision;
-use atoll_state_machine::{
-    Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep,
-};
 use bytes::Bytes;
 
 use crate::catalog::balance::{Kind, Table};

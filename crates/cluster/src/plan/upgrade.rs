@@ -1,7 +1,7 @@
 //! Raising the cluster's format after all nodes have a newer build.
 
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use atoll_base::{ClusterFormat, Code, Failure, Incarnation};
-use atoll_state_machine::{Compare, CompareTarget, KeyEnd, Relation, TxnOp};
 use bytes::Bytes;
 
 use super::{not_bootstrapped, write};

@@ -20,8 +20,8 @@ mod report;
 
 use std::collections::BTreeMap;
 
+use atoll_api::KeyRange;
 use atoll_base::{KeyspaceId, LogIndex, NodeId, VersionVector};
-use atoll_state_machine::KeyRange;
 
 pub use report::{CheckFinding, CheckOutcome, CheckReport, REPORT_KEY};
 

@@ -1,7 +1,7 @@
 //! One attempt to commit a transaction over several shards.
 
+use atoll_api::{Decision, IntentOp, IntentReply, TxnId, TxnResult};
 use atoll_base::{Code, Failure, Happened, Revision, ShardId, injected_bug};
-use atoll_state_machine::{Decision, IntentOp, IntentReply, TxnId, TxnResult};
 
 use super::merge::merge;
 use super::{Message, Part, Settlement};

@@ -2,8 +2,8 @@
 //! range over several shards. The coordinator reads what is compared, selects the steps, and commits
 //! them on condition that nothing it has read has changed.
 
+use atoll_api::{Compare, TxnResult, TxnStep};
 use atoll_base::{Code, Failure, KeyspaceId};
-use atoll_state_machine::{Compare, TxnResult, TxnStep};
 
 use super::{Outcome, Plan, RangeRead};
 

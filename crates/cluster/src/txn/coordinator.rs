@@ -6,11 +6,11 @@
 
 use std::mem::take;
 
-use atoll_base::{Code, Failure, Happened, KeyspaceId, Sequence};
-use atoll_state_machine::{
+use atoll_api::{
     Command, CommandId, Decision, IntentOp, IntentReply, Op, PartKey, Reply, TxnId, TxnStep,
     Unsettled,
 };
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Sequence};
 
 use super::{Attempt, Message, Outcome, Part, Settlement};
 use crate::call::{Call, Kind, moved, unexpected};

@@ -1,7 +1,7 @@
 //! Puts the results of all parts in the order of the steps, and joins those of a range that reaches
 //! over several shards.
 
-use atoll_state_machine::{RangePage, RangeQuery, TxnResult, TxnStep};
+use atoll_api::{RangePage, RangeQuery, TxnResult, TxnStep};
 
 use super::Part;
 

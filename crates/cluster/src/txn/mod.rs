@@ -1,6 +1,6 @@
 //! The coordinator of cross-shard transactions: partitioning by shard ([`Plan`]), the commit
 //! protocol ([`Attempt`]) and recovery ([`Settlement`]). The participant's side is the module
-//! `intent` of `atoll_state_machine`.
+//! `intent` of `atoll_api`.
 //!
 //! There is no IO here. [`Coordinator`] runs both protocols, and decides how each [`Message`] is
 //! retried and when the caller learns the outcome.
@@ -13,8 +13,8 @@ mod plan;
 mod range_read;
 mod settlement;
 
+use atoll_api::{Decision, IntentOp, PartKey, TxnId};
 use atoll_base::ShardId;
-use atoll_state_machine::{Decision, IntentOp, PartKey, TxnId};
 
 pub use attempt::{Attempt, Outcome};
 pub use branch::Branch;

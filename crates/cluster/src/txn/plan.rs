@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{Code, Failure, KeyspaceId, ShardId};
-use atoll_state_machine::{
+use atoll_api::{
     Compare, DeleteOp, Guard, KeyEnd, PartKey, RangeQuery, StreamStep, TxnOp, TxnStep, stream_home,
 };
+use atoll_base::{Code, Failure, KeyspaceId, ShardId};
 use bytes::Bytes;
 
 use crate::descriptor::Descriptor;

@@ -4,10 +4,10 @@
 //! A page is unchanged if none of its keys is newer than the revision that was read (no put) and
 //! their number is the same (no delete).
 
-use atoll_base::{Code, Failure, KeyspaceId, Revision, injected_bug};
-use atoll_state_machine::{
+use atoll_api::{
     Compare, CompareTarget, KeyEnd, KeyValue, PartKey, RangePage, RangeQuery, Relation,
 };
+use atoll_base::{Code, Failure, KeyspaceId, Revision, injected_bug};
 use bytes::Bytes;
 
 use super::plan::cut_at_end;

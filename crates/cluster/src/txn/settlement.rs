@@ -1,8 +1,8 @@
 //! Completes a cross-shard transaction: resolves every intent according to the decision, then
 //! deletes the decision.
 
+use atoll_api::{Decision, IntentOp, IntentReply, PartKey, TxnId, Unsettled};
 use atoll_base::{Failure, injected_bug};
-use atoll_state_machine::{Decision, IntentOp, IntentReply, PartKey, TxnId, Unsettled};
 
 use super::Message;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{IntentReply, LockReply, Reply};
 use atoll_base::{Code, Epoch, Failure, LeaseId, LogIndex, NodeId, Revision, ShardId, Term};
 use atoll_cluster::{FollowerStatus, ReplicaStatus, ResponseBody, ShardResponse};
-use atoll_state_machine::{IntentReply, LockReply, Reply};
 use atoll_wire::v1 as pb;
 
 use super::expiry::{decode_expiring_range, encode_expiring_page};

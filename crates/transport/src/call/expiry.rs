@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{Expiries, Expiry, Op, RangePage};
 use atoll_base::{Failure, ShardId, Timestamp};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{Expiries, Expiry, Op, RangePage};
 use atoll_wire::v1 as pb;
 
 use super::malformed;

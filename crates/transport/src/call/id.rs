@@ -1,7 +1,7 @@
 //! Encoding and decoding of command ids.
 
+use atoll_api::CommandId;
 use atoll_base::{ClientId, Sequence};
-use atoll_state_machine::CommandId;
 use atoll_wire::v1 as pb;
 
 /// Decodes a command id. An unset `first_unacknowledged` becomes 1, the first sequence number.

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use atoll_api::{ListPage, ListQuery, Replaces, Version, VersionId, Write};
 use atoll_base::{Failure, Incarnation, NodeId, ReplicaId, ShardId, Timestamp, VersionVector};
 use atoll_cluster::{
     Consistency, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
 };
-use atoll_state_machine::versions::{ListPage, ListQuery};
-use atoll_state_machine::{Replaces, Version, VersionId, Write};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 use pb::leaderless_request::{Copies as WireCopies, List, Read};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_api::{CommandId, KeyRange, LeaseOp, LeaseReply, Reply};
 use atoll_base::{Code, Failure, LeaseId, Revision};
 use atoll_cluster::lease_walk::LeaseExtent;
 use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
-use atoll_state_machine::{CommandId, KeyRange, LeaseOp, LeaseReply, Reply};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::lease_show_request::{Outside, Range};

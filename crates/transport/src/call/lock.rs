@@ -1,11 +1,11 @@
 //! Encoding and decoding of guards and of lock, semaphore and election calls.
 
-use atoll_base::{Code, Failure, Happened, KeyspaceId};
-use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{
+use atoll_api::{
     AcquireOp, Busy, CommandId, Guard, GuardedOp, Leadership, ListedLock, LockHolder, LockInfo,
     LockOp, LockReply, LockRequestId, Mode, Op, Reply, Token, Wait,
 };
+use atoll_base::{Code, Failure, Happened, KeyspaceId};
+use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::lock_mode::Kind;

@@ -4,23 +4,22 @@ pub(super) mod intent;
 
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, ShardId};
-use atoll_cluster::Consistency;
-use atoll_state_machine::{
+use atoll_api::{
     Compare, CompareTarget, DeleteOp, PutOp, Relation, Reply, StreamReply, TxnOp, TxnResult,
     TxnStep,
 };
+use atoll_base::{Code, Failure, Revision, ShardId};
+use atoll_cluster::Consistency;
 use atoll_wire::v1 as pb;
 
 use self::intent::encode_intent_reply;
 use super::lease::encode_lease_reply;
 use super::lock::encode_lock_reply;
-use super::malformed;
 use super::read::{
     decode_key_value, decode_page, decode_range, encode_end, encode_page, encode_range, key_value,
     lease, range_end,
 };
-use super::stream;
+use super::{malformed, stream};
 
 /// Maximum nesting depth of transactions; bounds the decoder's recursion.
 const TXN_DEPTH_MAX: usize = 8;

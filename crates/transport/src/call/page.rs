@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use atoll_api::{KeyValue, RangePage};
 use atoll_base::{Failure, LeaseId, Revision};
-use atoll_state_machine::{KeyValue, RangePage};
 use bytes::{Bytes, BytesMut};
 use prost::encoding::{
     DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint,

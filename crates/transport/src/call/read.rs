@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{Failure, LeaseId, Revision, ShardId};
+use atoll_api::{KeyEnd, KeyValue, RangePage, RangeQuery};
+use atoll_base::{Direction, Failure, LeaseId, Revision, ShardId};
 use atoll_cluster::Consistency;
-use atoll_state_machine::{KeyEnd, KeyValue, RangePage, RangeQuery};
-use atoll_storage::Direction;
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 

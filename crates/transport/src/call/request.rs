@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
+use atoll_api::{Command, CommandId, GuardedOp, LoadData, LoadOp, LockOp, Op};
+use atoll_base::{Code, Epoch, Failure, LogIndex, Member, NodeId, Role, ShardId, Time};
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
-use atoll_raft::{Member, Role};
-use atoll_state_machine::{Command, CommandId, GuardedOp, LoadData, LoadOp, LockOp, Op};
 use atoll_wire::v1 as pb;
 
 use super::expiry::{decode_put_op, encode_expiry};

@@ -1,8 +1,8 @@
 //! Steps of a check of files and replicas.
 
+use atoll_api::KeyRange;
 use atoll_base::{Failure, KeyspaceId, LogIndex, VersionVector};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
-use atoll_state_machine::KeyRange;
 use atoll_wire::v1 as pb;
 use pb::scrub_request::{Empty, Read, Step};
 use pb::scrub_response::{Damaged, Hash, State};

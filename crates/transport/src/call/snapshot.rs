@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use atoll_api::{Compare, KeyRange};
 use atoll_base::{Failure, Revision};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{Compare, KeyRange};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 

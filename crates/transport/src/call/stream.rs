@@ -1,13 +1,13 @@
 //! Encoding and decoding of stream commands, queries and responses.
 
-use atoll_base::{Code, Failure, LeaseId, Timestamp};
-use atoll_cluster::{
-    MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
-};
-use atoll_state_machine::{
+use atoll_api::{
     Appended, ConsumerInfo, Delivery, DeliveryId, Header, JoinOp, Message, MessagePage, NewMessage,
     Reply, Retention, StreamInfo, StreamOp, StreamOptions, StreamReply, StreamStatus, StreamStep,
     StreamUpdate, Token, Worker,
+};
+use atoll_base::{Code, Failure, LeaseId, Timestamp};
+use atoll_cluster::{
+    MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
 use atoll_wire::v1 as pb;
 use pb::stream_command::Command;

@@ -1,16 +1,14 @@
 use std::time::Duration;
 
+use atoll_api::*;
 use atoll_base::{
-    ClientId, Code, Epoch, Happened, LeaseId, LogIndex, NodeId, Revision, Rng, Sequence, ShardId,
-    Term, Time,
+    ClientId, Code, Direction, Epoch, Happened, LeaseId, LogIndex, Member, NodeId, Revision, Rng,
+    Role, Sequence, ShardId, Term, Time,
 };
 use atoll_cluster::{
     CallerId, Consistency, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, ReplicaStatus,
     RequestBody, ResponseBody, ShardRequest, ShardResponse, WatchEvents, WatchSpec,
 };
-use atoll_raft::{Member, Role};
-use atoll_state_machine::*;
-use atoll_storage::Direction;
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 use prost::Message;
@@ -414,7 +412,7 @@ fn coordinated() -> Vec<ResponseBody> {
         }),
         ResponseBody::Leases(vec![LeaseId(1), LeaseId(5)]),
         ResponseBody::Lock(None),
-        ResponseBody::Locks(vec![atoll_state_machine::ListedLock {
+        ResponseBody::Locks(vec![atoll_api::ListedLock {
             name: "a".into(),
             info: info.clone(),
             waiters: vec![LeaseId(4), LeaseId(3)],

@@ -1,8 +1,8 @@
 //! Encoding and decoding of watch requests and events.
 
+use atoll_api::{Event, EventKind, KeyValue, Record};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{Include, WatchEvents, WatchSpec};
-use atoll_state_machine::{Event, EventKind, KeyValue, Record};
 use atoll_wire::v1 as pb;
 use bytes::Bytes;
 

@@ -1,13 +1,10 @@
 //! One folder of certificates, read again when its files change.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
-use atoll_text::{Charset, Text};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring};
@@ -220,10 +217,10 @@ fn provider() -> CryptoProvider {
 /// Returns at least one item. The parser's error is left out: it may quote a line of a key.
 fn read_pem<T: PemObject>(folder: &Path, name: &str, what: &str) -> Result<Vec<T>, TlsError> {
     // Not as a string: comments between the items may have any encoding.
-    let mut text = Vec::new();
-    File::open(folder.join(name))
-        .and_then(|file| Text::new(file, Charset::Detect)?.read_to_end(&mut text))
-        .map_err(|error| refused(folder, name, &error))?;
+    let mut text =
+        std::fs::read(folder.join(name)).map_err(|error| refused(folder, name, &error))?;
+    // PEM is ASCII, so this drops a byte order mark and decodes UTF-16.
+    text.retain(|byte| (1..0x80).contains(byte));
     let items = parse_pem(&text);
     if items.is_empty() {
         return Err(refused(folder, name, &format!("it holds no {what} in PEM format")));

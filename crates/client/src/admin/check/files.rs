@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Failure, NodeId, ShardId};
+use atoll_base::{Failure, NodeId, Role, ShardId};
 use atoll_cluster::balance::Reports;
 use atoll_cluster::scrub::{CheckOutcome, ScrubRequest, ScrubResponse};
 use atoll_cluster::{Catalog, Descriptor, Protocol};
-use atoll_raft::Role;
 use tokio::time::Instant;
 
 use super::replicas::copies;

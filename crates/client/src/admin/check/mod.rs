@@ -8,10 +8,10 @@ mod replicas;
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_api::{PutOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
 use atoll_cluster::{RequestBody, ResponseBody};
-use atoll_state_machine::{PutOp, TxnOp, TxnStep};
 
 use crate::client::Client;
 use crate::rpc::call::unexpected;
@@ -115,7 +115,7 @@ impl ClusterCheck {
         } else {
             self.check_files().await?;
             for keyspace in catalog.keyspaces() {
-                self.check_range(keyspace.id, atoll_state_machine::KeyRange::ALL).await?;
+                self.check_range(keyspace.id, atoll_api::KeyRange::ALL).await?;
             }
         }
         self.record().await;

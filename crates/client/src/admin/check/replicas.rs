@@ -3,11 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{Code, Failure, KeyspaceId, NodeId};
+use atoll_api::KeyRange;
+use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role};
 use atoll_cluster::scrub::{CheckOutcome, ScrubPosition, ScrubRequest, ScrubResponse, right_hash};
 use atoll_cluster::{Descriptor, Protocol, RequestBody};
-use atoll_raft::Role;
-use atoll_state_machine::KeyRange;
 use bytes::Bytes;
 use tokio::time::Instant;
 

@@ -3,10 +3,9 @@
 
 use std::collections::VecDeque;
 
+use atoll_api::{ListPage, ListQuery, Write};
 use atoll_base::{Failure, ShardId};
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
-use atoll_state_machine::Write;
-use atoll_state_machine::versions::{ListPage, ListQuery};
 use bytes::Bytes;
 
 use super::{Written, mismatch};

@@ -1,11 +1,12 @@
 //! Requests to leaderless keyspaces: copies, sessions, counters and sets.
 
 mod collections;
-mod session;
+pub(crate) mod session;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use atoll_api::{Command, KeyEnd, Op, Write};
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::leaderless::unsupported;
@@ -13,7 +14,6 @@ use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
 };
-use atoll_state_machine::{Command, KeyEnd, Op, Write};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

@@ -6,10 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, ShardId, VersionVector};
 use atoll_cluster::Copies;
-use atoll_state_machine::Write;
 use bytes::Bytes;
-
-use crate::kv::keyspace::Keyspace;
 
 const VERSION: u8 = 1;
 
@@ -18,7 +15,7 @@ const VERSION: u8 = 1;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SessionToken(BTreeMap<ShardId, VersionVector>);
 
-pub(super) struct Session(Mutex<SessionToken>);
+pub(crate) struct Session(pub(super) Mutex<SessionToken>);
 
 impl Session {
     pub(super) fn seen(&self, shard: ShardId) -> VersionVector {
@@ -29,7 +26,7 @@ impl Session {
         self.lock().0.entry(shard).or_default().merge(seen);
     }
 
-    fn lock(&self) -> MutexGuard<'_, SessionToken> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, SessionToken> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -71,8 +68,8 @@ impl SessionToken {
 /// The leaderless options of a keyspace handle.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderlessOptions {
-    copies: Option<Copies>,
-    session: Option<Arc<Session>>,
+    pub(crate) copies: Option<Copies>,
+    pub(crate) session: Option<Arc<Session>>,
 }
 
 impl LeaderlessOptions {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_base::{Code, Failure};
 use atoll_cluster::auth::Secret;
 use atoll_transport::Tls;
-use atoll_transport::link::{
+use atoll_transport::node_token::{
     MEMBER_METADATA, NODE_CLAIM, PEER_ADDRESS_METADATA, request_node_token,
 };
 use atoll_transport::status::from_status;

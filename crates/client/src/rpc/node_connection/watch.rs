@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use atoll_api::Leadership;
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{ResponseBody, WatchEvents};
-use atoll_state_machine::Leadership;
 use tokio::sync::Notify;
 
 use super::WatchHandle;
@@ -97,7 +97,7 @@ impl WatchFeed {
         let (item, cost) = match response {
             Ok(ResponseBody::WatchStarted { from }) => (WatchItem::Started(from), 0),
             Ok(ResponseBody::Watch(batch)) => {
-                let events: u64 = batch.events.iter().map(atoll_state_machine::Event::cost).sum();
+                let events: u64 = batch.events.iter().map(atoll_api::Event::cost).sum();
                 let cost = events + BATCH_COST;
                 (WatchItem::Batch(batch), cost)
             }

@@ -1,9 +1,9 @@
 //! Steps of transactions over several shards.
 
-use atoll_base::{ClientId, Failure, KeyspaceId, Revision, Sequence};
-use atoll_state_machine::{
+use atoll_api::{
     CommandId, Decision, Guard, IntentOp, IntentReply, PartKey, Reply, TxnId, TxnOp, TxnResult,
 };
+use atoll_base::{ClientId, Failure, KeyspaceId, Revision, Sequence};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::response::Body as WireResponse;
