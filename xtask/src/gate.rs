@@ -1,5 +1,6 @@
 //! The gate: named steps, cheapest first, each printed with its time; the first failure stops it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
@@ -22,6 +23,8 @@ pub(crate) enum Step {
     Clippy,
     /// Clippy on the code behind features.
     ClippyFeatures,
+    /// The client without its default features: what it depends on, and clippy.
+    MinimalClient,
     /// Unit and integration tests.
     Test,
     /// Doc tests, which nextest does not run.
@@ -50,6 +53,7 @@ pub(crate) const ALL: &[Step] = &[
     Step::Tidy,
     Step::Clippy,
     Step::ClippyFeatures,
+    Step::MinimalClient,
     Step::Test,
     Step::DocTest,
     Step::Doc,
@@ -90,6 +94,7 @@ impl Step {
             Self::Format => "format",
             Self::Tidy => "tidy",
             Self::Clippy => "clippy",
+            Self::MinimalClient => "client without default features",
             Self::Test => "test",
             Self::DocTest => "doc tests",
             Self::Doc => "docs",
@@ -126,6 +131,7 @@ impl Step {
             Self::Walk => walk(root),
             Self::Simulate => simulate(root),
             Self::ClippyFeatures => cargo_line(root, CLIPPY_FEATURES),
+            Self::MinimalClient => minimal_client(root),
             Self::InjectedBugs => cargo_line(root, INJECTED_BUGS),
             Self::Wasm => cargo_line(root, WASM),
             Self::Upgrade => cargo_line(root, &format!("{IGNORED_PROCESS_TESTS} upgrade::")),
@@ -190,6 +196,22 @@ fn check_tidy(root: &Path) -> Result<Outcome> {
         0 => Outcome::Passed,
         1 => Outcome::Failed("1 finding".into()),
         n => Outcome::Failed(format!("{n} findings")),
+    })
+}
+
+fn minimal_client(root: &Path) -> Result<Outcome> {
+    const CLIENT: &str = "--locked -p atoll-client --no-default-features";
+    const PACKAGES_MAX: usize = 140;
+    const LEFT_OUT: [&str; 4] = ["fjall ", "atoll-raft ", "atoll-state-machine ", "ruzstd "];
+    let tree = format!("tree {CLIENT} --edges no-dev --prefix none");
+    let tree = command(root, &tree.split(' ').collect::<Vec<_>>()).output()?;
+    let tree = String::from_utf8_lossy(&tree.stdout);
+    let packages: BTreeSet<_> = tree.lines().map(|it| it.trim_end_matches(" (*)")).collect();
+    let unwanted = packages.iter().find(|it| LEFT_OUT.iter().any(|name| it.starts_with(name)));
+    Ok(match (unwanted, packages.len()) {
+        (Some(package), _) => Outcome::Failed(format!("it depends on {package}")),
+        (None, 1..=PACKAGES_MAX) => cargo_line(root, &format!("clippy {CLIENT} -- -D warnings"))?,
+        (None, count) => Outcome::Failed(format!("{count} packages, limit {PACKAGES_MAX}")),
     })
 }
 

@@ -21,8 +21,8 @@ usage: cargo x <task>
 
 tasks:
   check   the gate: everything up to `torture`, cheapest first; stops at the first failure
-  tidy    dependencies between crates, equal lints, links in documents
-  lint    formatting and clippy, warnings denied
+  tidy    dependencies between crates and modules, the released API, lints, links in documents
+  lint    formatting and clippy, warnings denied; the dependencies of the minimal client
   test    unit and integration tests (cargo nextest when it is installed), then doc tests
   doc     rustdoc of the workspace, warnings denied
   walk    one minute of the consensus core's random walk
@@ -57,9 +57,15 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
     match task {
         Some("check") => gate::run(&root, gate::ALL),
         Some("tidy") => gate::run(&root, &[gate::Step::Tidy]),
-        Some("lint") => {
-            gate::run(&root, &[gate::Step::Format, gate::Step::Clippy, gate::Step::ClippyFeatures])
-        }
+        Some("lint") => gate::run(
+            &root,
+            &[
+                gate::Step::Format,
+                gate::Step::Clippy,
+                gate::Step::ClippyFeatures,
+                gate::Step::MinimalClient,
+            ],
+        ),
         Some("test") => gate::run(&root, &[gate::Step::Test, gate::Step::DocTest]),
         Some("doc") => gate::run(&root, &[gate::Step::Doc]),
         Some("walk") => gate::run(&root, &[gate::Step::Walk]),

@@ -32,7 +32,6 @@ const DEV: u8 = 8;
 
 /// Allowed dependencies within a layer or upwards.
 const EDGES: &[(&str, &str, &str)] = &[
-    ("transport", "node", "links carry a node's inputs and outputs"),
     ("cli", "sim", "`atoll sim` is in the shipped binary"),
     ("server", "sim", "tests check the histories of real clusters, too"),
     ("bench", "sim", "simulated runs are measured too"),
