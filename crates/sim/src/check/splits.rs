@@ -1,4 +1,5 @@
-//! A split is finished only when a majority of the child's voters has persisted the child.
+//! A split is finished only when a majority of the child's voters has persisted the child, or
+//! with primary-backup its whole in-sync set: no other member can become its primary.
 //!
 //! Source: invariant SHARD-3 (`atoll_node`, module `split`). Afterwards the parent's log may be
 //! compacted, so a member that loses power may be unable to recreate the child from it.
@@ -23,6 +24,22 @@ pub(crate) fn finished_by(txn: &TxnOp, catalog: &Catalog) -> Option<Descriptor> 
         let old = catalog.live_shard(new.shard).filter(|old| old.epoch.next() == new.epoch)?;
         catalog.live_shard(old.child.filter(|_| new.child.is_none())?).cloned()
     })
+}
+
+/// As [`check`], but it suffices that each node of the child's in-sync set has it.
+pub(crate) fn check_in<'a>(
+    catalog: &Catalog,
+    child: &Descriptor,
+    engine_of: impl Fn(NodeId) -> &'a MemEngine,
+) -> Result<(), Violation> {
+    let is_persisted = |node: &NodeId| {
+        let members = child.members.iter().filter(|it| it.node == *node).copied().collect();
+        check(&Descriptor { members, ..child.clone() }, &engine_of).is_ok()
+    };
+    match catalog.in_sync(child.shard) {
+        Some(set) if !set.nodes.is_empty() && set.nodes.iter().all(is_persisted) => Ok(()),
+        _ => check(child, &engine_of),
+    }
 }
 
 /// Checks the members' engines when the split that created `child` is about to be finished.

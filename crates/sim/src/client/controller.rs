@@ -224,7 +224,9 @@ impl Controller {
     }
 
     fn commit(&mut self, id: u64, txn: TxnOp, ctx: &mut ClientContext<'_>) {
-        ctx.record.finished_splits.extend(splits::finished_by(&txn, &ctx.record.catalog));
+        let catalog = &self.tasks[&id].catalog;
+        let child = splits::finished_by(&txn, catalog);
+        ctx.record.finished_splits.extend(child.map(|child| (child, catalog.clone())));
         let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
         self.send(id, None, call(ShardId::SYSTEM, body, CATALOG_TIMEOUT, ctx));
     }

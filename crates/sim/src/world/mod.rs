@@ -206,8 +206,9 @@ impl World {
             Due::Alarm(place) => self.turn(place),
             Due::Event(event) => self.dispatch(event),
         }
-        while let Some(child) = self.record.finished_splits.pop() {
-            self.observer.note(splits::check(&child, |node| &self.nodes[index(node)].engine));
+        while let Some((child, catalog)) = self.record.finished_splits.pop() {
+            let engine_of = |node| &self.nodes[index(node)].engine;
+            self.observer.note(splits::check_in(&catalog, &child, engine_of));
         }
         if let Some(node) = self.observer.leaderless_removal.take() {
             self.on_leaderless_removal(node);
