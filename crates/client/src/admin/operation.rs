@@ -214,7 +214,7 @@ impl Client {
                 if runner == Runner::Cluster && matches!(request, (.., Query::Retire(..))) {
                     planner.on_response(
                         request,
-                        Err(Failure::new(Code::StaleEpoch, "not confirmed yet")),
+                        Err(Failure::new(Code::Indeterminate, "not confirmed yet")),
                     );
                     continue;
                 }

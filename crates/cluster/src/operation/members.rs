@@ -197,8 +197,12 @@ impl Pass<'_> {
         let Err(failure) = response.clone() else { return Ok(()) };
         let (is_down, Failure { code, message, .. }) = (is_unreachable(&failure), failure);
         let text = format!("waits for node {node} to delete its replica: {message}");
-        // It hands over writes that no other replica has.
-        if code == Code::Overloaded && shard.protocol == Protocol::Leaderless {
+        // It has yet to hear of its removal, or hands over writes that no other replica has.
+        if matches!(code, Code::Overloaded | Code::StaleEpoch)
+            && shard.protocol == Protocol::Leaderless
+        {
+            self.memory.is_down = false;
+            self.memory.timers.retain(|what, _| !["retire", "down"].contains(what));
             return Err(wait(id, text));
         }
         let limit = match is_down {
