@@ -174,10 +174,16 @@ impl Round<'_> {
         if !self.can_resize(left) || !self.can_resize(right) {
             return false;
         }
-        // The merge itself moves witnesses and learners.
-        let Some((it, Role::Voter)) = plan::merge::next_move(left, right) else {
-            self.actions.push(Action::Merge { left: left.shard, right: right.clone() });
-            return true;
+        let mut voters = right.members.iter().filter(|member| member.role == Role::Voter);
+        let it = match plan::merge::next_move(left, right) {
+            Some((it, Role::Voter)) => it,
+            // The merge would go on to remove voters, whatever the pin.
+            Some(_) if voters.any(|voter| left.role_of(voter.node).is_none()) => return false,
+            // The merge itself moves witnesses and learners.
+            _ => {
+                self.actions.push(Action::Merge { left: left.shard, right: right.clone() });
+                return true;
+            }
         };
         let is_pinned = self.view.catalog.balance().shard(right.shard).pin != Pin::None;
         let accepts = |to| self.view.is_automatic(to) && self.view.can_hold(right, to);
