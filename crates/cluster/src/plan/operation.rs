@@ -54,10 +54,12 @@ pub fn submit(catalog: &Catalog, goal: &Goal, wait: Duration) -> Result<Submissi
         }
         let mut old = old.clone();
         if shard.is_some() {
-            (new.shard, new.stage) = (old.shard, old.stage);
+            let is_member = catalog.live_shard(old.shard).is_some_and(|it| it.role_of(b).is_some());
+            let stage = if is_member { old.stage } else { old.stage.min(Stage::Changed) };
+            (new.shard, new.stage) = (old.shard, stage);
         }
         // A replica that is half added stays if the new operation continues with it.
-        if shard.is_some() || !matches!(change, MemberGoal::Add(_)) {
+        if shard.is_some() || change == MemberGoal::Promote {
             old.stage = Stage::Unchanged;
         }
         let text = format!("operation {} was replaced by operation {id}: {goal}", old.id);
