@@ -121,8 +121,8 @@ impl Keyspace {
     /// `DeadlineExceeded` after `timeout`, and the request stays queued.
     ///
     /// # Errors
-    /// `NotFound` if the session has ended; `DeadlineExceeded` with `Happened::No` if the request's
-    /// own wait limit passed; otherwise as [`Keyspace::put`].
+    /// `NotFound` if the session has ended; `DeadlineExceeded` if the request's own wait limit
+    /// passed, with `Happened::No` unless an attempt got no response; otherwise as a put.
     pub async fn claim(&self, op: &AcquireOp, timeout: Duration) -> Result<LockReply, Failure> {
         let now = Instant::now();
         let deadline = now + timeout.min(WAIT_MAX);
