@@ -107,6 +107,7 @@ impl Inner {
             let route = self.locate(dest, deadline).await.map_err(|it| call.on_no_route(it))?;
             let mut body = body(&route);
             let take_id = |pool| Ok(id_guard.insert(route.state.ids.take(pool, None)?).id);
+            call.on_keyspace(route.keyspace)?;
             call.on_route((route.shard, route.protocol), &mut body, take_id)?;
             let until =
                 call.attempt_timeout().map_or(deadline, |it| deadline.min(Instant::now() + it));

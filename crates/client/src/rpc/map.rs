@@ -112,6 +112,7 @@ impl NodeSessions {
 /// The shard and node that a request is sent to.
 #[derive(Clone)]
 pub(crate) struct Route {
+    pub(crate) keyspace: KeyspaceId,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) node: NodeId,
@@ -247,6 +248,7 @@ impl ShardMap {
             Failure::new(Code::NoLeader, format!("the catalog names no voter of shard {shard}"))
         })?;
         Ok(Route {
+            keyspace: descriptor.keyspace,
             shard,
             epoch: route.epoch,
             node: route.node,

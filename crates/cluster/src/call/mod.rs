@@ -18,7 +18,7 @@ mod tests;
 use std::time::Duration;
 
 use atoll_api::{Command, CommandId, LockOp, Op};
-use atoll_base::{Code, Failure, Happened, Retry, Rng, ShardId, injected_bug};
+use atoll_base::{Code, Failure, Happened, KeyspaceId, Retry, Rng, ShardId, injected_bug};
 
 pub use ids::{CommandIds, IdPool};
 
@@ -37,6 +37,7 @@ pub struct Call {
     kind: Kind,
     id: Option<CommandId>,
     has_renewed_id: bool,
+    keyspace: Option<KeyspaceId>,
     attempts: Attempts,
     ends_on: Option<Code>,
     ends_if_moved: bool,
@@ -146,7 +147,15 @@ impl Call {
 
     pub(crate) fn new(kind: Kind, id: Option<CommandId>) -> Self {
         let attempts = Attempts::NONE;
-        Self { kind, id, has_renewed_id: false, attempts, ends_on: None, ends_if_moved: false }
+        Self {
+            kind,
+            id,
+            has_renewed_id: false,
+            keyspace: None,
+            attempts,
+            ends_on: None,
+            ends_if_moved: false,
+        }
     }
 
     /// Does not retry this refusal, unless an earlier attempt may have changed data.
@@ -166,6 +175,19 @@ impl Call {
     #[must_use]
     pub fn attempt_timeout(&self) -> Option<Duration> {
         (self.kind == Kind::Lock).then_some(LOCK_ATTEMPT_TIMEOUT)
+    }
+
+    /// The name of the keyspace was resolved.
+    ///
+    /// # Errors
+    /// The call ends: the name has passed to another keyspace, which can't detect a retry.
+    pub fn on_keyspace(&mut self, keyspace: KeyspaceId) -> Result<(), Failure> {
+        let is_other = self.keyspace.replace(keyspace).is_some_and(|last| last != keyspace);
+        if is_other && self.attempts.uncertain && self.kind != Kind::Read {
+            let text = "the keyspace was replaced, and an earlier attempt got no response";
+            return Err(Failure::new(Code::Indeterminate, text));
+        }
+        Ok(())
     }
 
     /// The shard was found. Gives `body` the call's id, from `take_id` if it needs a new one; the

@@ -67,6 +67,19 @@ fn lost_response_is_remembered_by_every_kind_of_write() {
 }
 
 #[test]
+fn write_of_unknown_outcome_is_not_repeated_in_another_keyspace() {
+    let cases = [
+        (Case::lost(Kind::Write), Err(Maybe)),
+        (Case::new(Kind::Write), Ok(())),
+        (Case::lost(Kind::Read), Ok(())),
+    ];
+    for (mut case, expected) in cases {
+        case.call.on_keyspace(KeyspaceId(3)).unwrap();
+        assert_eq!(case.call.on_keyspace(KeyspaceId(4)).map_err(|it| it.happened), expected);
+    }
+}
+
+#[test]
 fn id_changes_only_if_the_old_one_had_no_effect() {
     let expired = Some((Code::SessionExpired, Maybe));
     let mut write = Case::new(Kind::Write);
