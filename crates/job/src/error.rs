@@ -1,7 +1,9 @@
 //! Why a job or one of its tasks failed.
 
 use std::io;
-use std::path::{Path, PathBuf};
+#[cfg(feature = "engine")]
+use std::path::Path;
+use std::path::PathBuf;
 
 /// Why a job was refused or failed. Every text names the file and the cause.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +63,7 @@ pub enum JobError {
     Cancelled,
 }
 
+#[cfg(feature = "engine")]
 impl JobError {
     /// Adds the operation and the file to an I/O error.
     pub(crate) fn io(

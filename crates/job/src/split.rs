@@ -38,6 +38,7 @@ pub struct Split {
 }
 
 impl Split {
+    #[cfg(feature = "engine")]
     pub(crate) fn of(range: SplitRange) -> Self {
         Self { ranges: vec![range], ..Self::default() }
     }
