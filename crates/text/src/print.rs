@@ -23,8 +23,9 @@ pub fn write_shown(text: std::fmt::Arguments<'_>) {
 /// Implementation of [`note!`].
 pub fn write_note(text: std::fmt::Arguments<'_>) {
     let text = text.to_string();
-    let _ =
-        writeln!(io::stderr(), "{}", if io::stderr().is_terminal() { inert(&text) } else { text });
+    let line = if io::stderr().is_terminal() { inert(&text) } else { text } + "\n";
+    // One write, so that the lines of processes that share a log file stay whole.
+    let _ = io::stderr().write_all(line.as_bytes());
 }
 
 /// Escapes the control characters other than newline and tab.
