@@ -7,7 +7,7 @@ use bytes::BufMut;
 use rustls::Connection;
 use tokio::net::TcpStream;
 
-use crate::tls::{Callers, LINK, Tls, TlsIdentity, explain};
+use crate::tls::{Callers, Tls, TlsIdentity, explain};
 
 /// Maximum encrypted bytes buffered.
 const ENCRYPTED_BYTES_MAX: usize = 64 << 10;
@@ -41,10 +41,12 @@ impl SharedStream {
     }
 
     /// Wraps a new connection to a node. With `tls`, first performs a mutual handshake.
+    #[cfg(feature = "links")]
     pub(crate) async fn to_node(tcp: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
         let Some(tls) = tls else { return Ok(Self::plain(tcp)) };
         let address = tcp.peer_addr()?;
-        let Some(stream) = tls.connect(&address.ip().to_string(), LINK, tcp).await? else {
+        let Some(stream) = tls.connect(&address.ip().to_string(), crate::tls::LINK, tcp).await?
+        else {
             let tcp = TcpStream::connect(address).await?;
             return tcp.set_nodelay(true).map(|()| Self::plain(tcp));
         };
