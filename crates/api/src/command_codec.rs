@@ -140,9 +140,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::Split(split) => split.encode(w),
         Op::Merge(op) => op.encode(w),
         Op::Guarded(GuardedOp { guards, op }) => {
-            w.varint(guards.len() as u64);
-            guards.iter().for_each(|guard| guard.encode(w));
-            encode_op(op, w.u8(number(op)));
+            encode_op(op, w.list(guards, Guard::encode).u8(number(op)));
         }
         Op::Intent(op) => op.encode(w),
     }
@@ -259,16 +257,8 @@ fn decode_delete(r: &mut Reader) -> Result<DeleteOp, DecodeError> {
 
 #[doc(hidden)]
 pub fn encode_txn(txn: &TxnOp, w: &mut Writer) {
-    w.varint(txn.compares.len() as u64);
-    for compare in &txn.compares {
-        encode_compare(compare, w);
-    }
-    for steps in [&txn.then, &txn.otherwise] {
-        w.varint(steps.len() as u64);
-        for step in steps {
-            encode_step(step, w);
-        }
-    }
+    w.list(&txn.compares, encode_compare);
+    w.list(&txn.then, encode_step).list(&txn.otherwise, encode_step);
 }
 
 #[doc(hidden)]

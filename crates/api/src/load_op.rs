@@ -135,10 +135,7 @@ impl LoadData {
                 for consumer in consumers {
                     w.bytes(&consumer.name).u8(consumer.by_key.into()).varint(consumer.tries);
                     w.varint(consumer.hold_ms).varint(consumer.cursor);
-                    w.varint(consumer.unacknowledged.len() as u64);
-                    for offset in &consumer.unacknowledged {
-                        w.varint(*offset);
-                    }
+                    w.list(&consumer.unacknowledged, |offset, w| _ = w.varint(*offset));
                 }
             }
         }

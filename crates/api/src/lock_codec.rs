@@ -170,11 +170,13 @@ impl LockOp {
 }
 
 impl Guard {
-    pub(crate) fn encode(&self, w: &mut Writer) {
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
         w.varint(u64::from(self.keyspace.0)).bytes(&self.lock).varint(self.token.0);
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let keyspace = r.varint("guard keyspace")?;
         let keyspace = u32::try_from(keyspace).map_err(|_| unknown("guard keyspace", keyspace))?;
         let lock = r.bytes("guard lock")?;
@@ -189,11 +191,9 @@ impl LockReply {
             Self::Queued { claim } => claim.encode(w.u8(REPLY_QUEUED)),
             Self::Busy(busy) => {
                 w.u8(REPLY_BUSY).varint(busy.held).varint(busy.waiting);
-                w.varint(busy.holders.len() as u64);
-                for holder in &busy.holders {
-                    w.varint(holder.session.0).varint(holder.token.0);
-                    holder.mode.encode(w);
-                }
+                w.list(&busy.holders, |holder, w| {
+                    holder.mode.encode(w.varint(holder.session.0).varint(holder.token.0));
+                });
             }
             Self::Done => drop(w.u8(REPLY_DONE)),
         }

@@ -34,8 +34,7 @@ impl Reply {
         match self {
             Self::Put { revision, previous } => encode_put(Some(*revision), previous.as_ref(), w),
             Self::Delete { revision, deleted, previous } => {
-                w.u8(DELETE).varint(revision.0).varint(*deleted);
-                encode_pairs(previous, w);
+                w.u8(DELETE).varint(revision.0).varint(*deleted).list(previous, KeyValue::encode);
             }
             Self::Txn { revision, succeeded, results } => {
                 w.u8(if *succeeded { TXN_SUCCEEDED } else { TXN_FAILED }).varint(revision.0);
@@ -109,28 +108,18 @@ fn encode_put(revision: Option<Revision>, previous: Option<&KeyValue>, w: &mut W
     }
 }
 
-fn encode_pairs(pairs: &[KeyValue], w: &mut Writer) {
-    w.varint(pairs.len() as u64);
-    for pair in pairs {
-        pair.encode(w);
-    }
-}
-
 pub(crate) fn encode_results(results: &[TxnResult], w: &mut Writer) {
-    w.varint(results.len() as u64);
-    for result in results {
-        match result {
-            TxnResult::Put { previous } => encode_put(None, previous.as_ref(), w),
-            TxnResult::Delete { deleted, previous } => {
-                encode_pairs(previous, w.u8(DELETE).varint(*deleted));
-            }
-            TxnResult::Range(page) => page.encode(w.u8(RANGE)),
-            TxnResult::Stream(reply) => reply.encode(w),
-            TxnResult::Txn { succeeded, results } => {
-                encode_results(results, w.u8(if *succeeded { TXN_SUCCEEDED } else { TXN_FAILED }));
-            }
+    w.list(results, |result, w| match result {
+        TxnResult::Put { previous } => encode_put(None, previous.as_ref(), w),
+        TxnResult::Delete { deleted, previous } => {
+            w.u8(DELETE).varint(*deleted).list(previous, KeyValue::encode);
         }
-    }
+        TxnResult::Range(page) => page.encode(w.u8(RANGE)),
+        TxnResult::Stream(reply) => reply.encode(w),
+        TxnResult::Txn { succeeded, results } => {
+            encode_results(results, w.u8(if *succeeded { TXN_SUCCEEDED } else { TXN_FAILED }));
+        }
+    });
 }
 
 pub(crate) fn decode_results(r: &mut Reader, depth: u32) -> Result<Vec<TxnResult>, DecodeError> {
@@ -178,7 +167,7 @@ impl RangePage {
         w.varint(self.revision.0).varint(self.count);
         encode_option(self.more.as_ref(), w);
         encode_option(self.uncounted.as_ref(), w);
-        encode_pairs(&self.kvs, w);
+        w.list(&self.kvs, KeyValue::encode);
     }
 
     /// Decodes one page from `r`.

@@ -2,7 +2,6 @@
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{LeaseId, Term};
-use bytes::Bytes;
 
 use crate::lock_op::Token;
 use crate::stream_op::{
@@ -82,10 +81,7 @@ pub fn decode_optional(r: &mut Reader, what: &'static str) -> Result<Option<u64>
 
 #[doc(hidden)]
 pub fn encode_headers(headers: &[Header], w: &mut Writer) {
-    w.varint(headers.len() as u64);
-    for (name, value) in headers {
-        w.bytes(name).bytes(value);
-    }
+    w.list(headers, |(name, value), w| _ = w.bytes(name).bytes(value));
 }
 
 #[doc(hidden)]
@@ -200,7 +196,9 @@ impl StreamOp {
         match self {
             Self::Create { stream, options } => options.encode(w.bytes(stream)),
             Self::Delete { stream } => drop(w.bytes(stream)),
-            Self::Publish { stream, messages } => encode_publish(stream, messages, w),
+            Self::Publish { stream, messages } => {
+                w.bytes(stream).list(messages, NewMessage::encode);
+            }
             Self::Join(join) => encode_join(join, w),
             Self::Leave { stream, consumer, worker } => {
                 worker.encode(w.bytes(stream).bytes(consumer));
@@ -240,10 +238,10 @@ impl StreamOp {
                 Self::Create { stream, options: StreamOptions::decode(r)? }
             }
             DELETE => Self::Delete { stream: r.bytes("stream name")? },
-            PUBLISH => {
-                let (stream, messages) = decode_publish(r)?;
-                Self::Publish { stream, messages }
-            }
+            PUBLISH => Self::Publish {
+                stream: r.bytes("stream name")?,
+                messages: r.list("messages", NewMessage::decode)?,
+            },
             JOIN => Self::Join(decode_join(r)?),
             LEAVE => {
                 let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
@@ -309,15 +307,6 @@ impl StreamStep {
         let stream = r.bytes("stream name")?;
         Ok(Self::Publish { stream, message: NewMessage::decode(r)? })
     }
-}
-
-pub(crate) fn encode_publish(stream: &Bytes, messages: &[NewMessage], w: &mut Writer) {
-    w.bytes(stream).varint(messages.len() as u64);
-    messages.iter().for_each(|message| message.encode(w));
-}
-
-pub(crate) fn decode_publish(r: &mut Reader) -> Result<(Bytes, Vec<NewMessage>), DecodeError> {
-    Ok((r.bytes("stream name")?, r.list("messages", NewMessage::decode)?))
 }
 
 /// Run-length encodes offsets; most publishes have one run.

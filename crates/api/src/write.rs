@@ -203,14 +203,9 @@ impl WritesWriter {
 
 fn write_kind(w: &mut Writer, kind: u8, replaces: &Replaces) {
     match replaces {
-        Replaces::All => {
-            w.u8(kind);
-        }
-        Replaces::These(versions) => {
-            w.u8(kind | WITH_VERSIONS).varint(versions.len() as u64);
-            versions.iter().for_each(|version| version.write(w));
-        }
-    }
+        Replaces::All => w.u8(kind),
+        Replaces::These(versions) => w.u8(kind | WITH_VERSIONS).list(versions, VersionId::write),
+    };
 }
 
 /// A write, and the expiry time of its version.
@@ -228,11 +223,7 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError
         let kind = r.u8("kind of a write")?;
         let replaces = match kind & WITH_VERSIONS {
             0 => Replaces::All,
-            _ => {
-                let count = r.varint("versions replaced")?;
-                let versions = (0..count).map(|_| VersionId::read(&mut r));
-                Replaces::These(versions.collect::<Result<_, _>>()?)
-            }
+            _ => Replaces::These(r.list("versions replaced", VersionId::read)?),
         };
         let key = r.bytes("key of a write")?;
         let write = match kind & !WITH_VERSIONS {

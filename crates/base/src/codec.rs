@@ -105,6 +105,18 @@ impl Writer {
         self
     }
 
+    /// A count and that many items.
+    pub fn list<I: IntoIterator<IntoIter: ExactSizeIterator>>(
+        &mut self,
+        items: I,
+        mut write: impl FnMut(I::Item, &mut Self),
+    ) -> &mut Self {
+        let items = items.into_iter();
+        self.varint(items.len() as u64);
+        items.for_each(|item| write(item, self));
+        self
+    }
+
     /// Bytes written so far.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -39,30 +39,6 @@ impl PartKey {
         let keyspace = u32::try_from(keyspace).map_err(|_| unknown("part keyspace", keyspace))?;
         Ok(Self { keyspace: KeyspaceId(keyspace), key: r.bytes("part key")? })
     }
-
-    #[doc(hidden)]
-    pub fn encode_all(all: &[Self], w: &mut Writer) {
-        w.varint(all.len() as u64);
-        all.iter().for_each(|key| key.encode(w));
-    }
-
-    #[doc(hidden)]
-    pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
-        r.list("part keys", Self::decode)
-    }
-}
-
-impl Guard {
-    #[doc(hidden)]
-    pub fn encode_all(all: &[Self], w: &mut Writer) {
-        w.varint(all.len() as u64);
-        all.iter().for_each(|guard| guard.encode(w));
-    }
-
-    #[doc(hidden)]
-    pub fn decode_all(r: &mut Reader) -> Result<Vec<Self>, DecodeError> {
-        r.list("guards", Self::decode)
-    }
 }
 
 impl IntentOp {
@@ -84,13 +60,13 @@ impl IntentOp {
                 w.bytes(key);
                 anchor.encode(w);
                 encode_txn(part, w);
-                Guard::encode_all(guards, w);
+                w.list(guards, Guard::encode);
             }
             Self::Commit { anchor, intents, part, guards } => {
                 anchor.encode(w);
-                PartKey::encode_all(intents, w);
+                w.list(intents, PartKey::encode);
                 encode_txn(part, w);
-                Guard::encode_all(guards, w);
+                w.list(guards, Guard::encode);
             }
             Self::Resolve { txn, key, decision } => {
                 txn.encode(w);
@@ -119,13 +95,13 @@ impl IntentOp {
                 key: r.bytes("part key")?,
                 anchor: PartKey::decode(r)?,
                 part: decode_txn(r, DEPTH_MAX)?,
-                guards: Guard::decode_all(r)?,
+                guards: r.list("guards", Guard::decode)?,
             },
             COMMIT => Self::Commit {
                 anchor: PartKey::decode(r)?,
-                intents: PartKey::decode_all(r)?,
+                intents: r.list("part keys", PartKey::decode)?,
                 part: decode_txn(r, DEPTH_MAX)?,
-                guards: Guard::decode_all(r)?,
+                guards: r.list("guards", Guard::decode)?,
             },
             RESOLVE => Self::Resolve {
                 txn: TxnId::decode(r)?,

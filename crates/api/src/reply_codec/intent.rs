@@ -23,7 +23,9 @@ impl IntentReply {
                 w.u8(RESOLVE).varint(revision.0).u8(u8::from(*had_intent));
             }
             Self::Outcome(None) => drop(w.u8(OUTCOME).u8(0)),
-            Self::Outcome(Some(intents)) => PartKey::encode_all(intents, w.u8(OUTCOME).u8(1)),
+            Self::Outcome(Some(intents)) => {
+                w.u8(OUTCOME).u8(1).list(intents, PartKey::encode);
+            }
             Self::Forgotten => drop(w.u8(FORGET)),
         }
     }
@@ -54,7 +56,9 @@ impl IntentReply {
                 revision: Revision(r.varint("reply revision")?),
                 had_intent: flag(r)?,
             },
-            OUTCOME => Self::Outcome(flag(r)?.then(|| PartKey::decode_all(r)).transpose()?),
+            OUTCOME => {
+                Self::Outcome(flag(r)?.then(|| r.list("part keys", PartKey::decode)).transpose()?)
+            }
             FORGET => Self::Forgotten,
             other => return Err(unknown("reply", other)),
         })

@@ -147,11 +147,7 @@ impl UserRecord {
     pub(super) fn encode(&self) -> Bytes {
         let mut w = writer();
         w.bytes(self.password.hash.0.as_bytes()).u64_fixed(self.password.stamp);
-        w.varint(self.roles.len() as u64);
-        for role in &self.roles {
-            w.bytes(role.as_bytes());
-        }
-        w.raw(&self.unknown);
+        w.list(&self.roles, |role, w| _ = w.bytes(role.as_bytes())).raw(&self.unknown);
         w.finish().into()
     }
 

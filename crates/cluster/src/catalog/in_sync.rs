@@ -6,10 +6,7 @@ use atoll_base::{InSyncRecord, NodeId, Revision, Term};
 pub(super) fn write(w: &mut Writer, record: &InSyncRecord) {
     w.varint(record.term.0).varint(record.primary.map_or(0, |node| node.0));
     w.u64_fixed(record.request).varint(u64::from(record.min_in_sync));
-    w.varint(record.nodes.len() as u64);
-    for node in &record.nodes {
-        w.varint(node.0);
-    }
+    w.list(&record.nodes, |node, w| _ = w.varint(node.0));
 }
 
 /// The revision is the key's, and is left at zero.

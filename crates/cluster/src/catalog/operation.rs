@@ -104,10 +104,8 @@ impl Operation {
         };
         w.varint(millis(self.wait)).varint(self.shard.0).u8(self.stage as u8);
         w.u8(number(&WAS_MANUAL, self.was_manual));
-        w.varint(self.reports).varint(self.progress.len() as u64);
-        for (shard, text) in &self.progress {
-            w.varint(shard.0).bytes(text.as_bytes());
-        }
+        w.varint(self.reports);
+        w.list(&self.progress, |(shard, text), w| _ = w.varint(shard.0).bytes(text.as_bytes()));
         let Some(Err(failure)) = &self.outcome else {
             w.u8(self.outcome.is_some().into());
             return;
@@ -140,9 +138,9 @@ impl Operation {
             stage: one_of(r, "stage", &[Stage::Unchanged, Stage::Changed, Stage::Added])?,
             was_manual: one_of(r, "earlier mode", &WAS_MANUAL)?,
             reports: r.varint("reports")?,
-            progress: (0..r.varint("kept reports")?)
-                .map(|_| Ok((ShardId(r.varint("reported shard")?), string(r, "report")?)))
-                .collect::<Result<_, DecodeError>>()?,
+            progress: r.list("kept reports", |r| {
+                Ok((ShardId(r.varint("reported shard")?), string(r, "report")?))
+            })?,
             outcome: match one_of(r, "outcome", &[0, 1, 2])? {
                 0 => None,
                 1 => Some(Ok(())),

@@ -370,14 +370,11 @@ fn read_descriptor(r: &mut Reader, shard: ShardId) -> Result<Descriptor, DecodeE
     let epoch = Epoch(r.varint("shard epoch")?);
     let protocol = protocol(r)?;
     let (options, bits) = read_options(r, LEASE_READS | DROPPED)?;
-    let count = r.varint("members")?;
-    let mut members = Vec::new();
-    for _ in 0..count {
+    let members = r.list("members", |r| {
         let node = NodeId(r.varint("member node")?);
         let incarnation = Incarnation(r.varint("member incarnation")?);
-        let role = one_of(r, "member role", &ROLES)?;
-        members.push(ReplicaMember { node, incarnation, role });
-    }
+        Ok(ReplicaMember { node, incarnation, role: one_of(r, "member role", &ROLES)? })
+    })?;
     let dropped = bits & DROPPED != 0;
     Ok(Descriptor {
         shard,

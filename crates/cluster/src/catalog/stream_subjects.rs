@@ -65,10 +65,7 @@ impl StreamSubjects {
             return Err(Failure::new(Code::TooLarge, text));
         }
         let mut w = Writer::default();
-        w.u8(RECORD_VERSION).varint(patterns.len() as u64);
-        for pattern in patterns {
-            w.bytes(pattern.as_str().as_bytes());
-        }
+        w.u8(RECORD_VERSION).list(patterns, |it, w| _ = w.bytes(it.as_str().as_bytes()));
         Ok(Some(TxnStep::Put(PutOp { key, value: w.finish().into(), ..PutOp::default() })))
     }
 

@@ -200,10 +200,7 @@ impl JobRecord {
             .u8(self.is_map_only.into())
             .varint(self.parts_max.into());
         out.varint(self.pages.into()).varint(self.attempts_max.into());
-        out.varint(self.cuts.len() as u64);
-        for cut in &self.cuts {
-            out.bytes(cut);
-        }
+        out.list(&self.cuts, |cut, out| _ = out.bytes(cut));
         out.bytes(self.error.as_bytes());
         out.finish().into()
     }
@@ -226,7 +223,7 @@ impl JobRecord {
             parts_max: number(&mut input)?,
             pages: number(&mut input)?,
             attempts_max: number(&mut input)?,
-            cuts: list(&mut input, |input| input.bytes("cut"))?,
+            cuts: input.list("cuts", |input| input.bytes("cut"))?,
             error: text(&mut input)?,
         })
     }
@@ -286,18 +283,11 @@ impl DoneRecord {
         let mut out = Writer::default();
         out.u8(VERSION).varint(self.node.0).u64_fixed(self.attempt).varint(self.millis);
         out.varint(self.part.bytes).varint(self.part.lines);
-        out.varint(self.keys.len() as u64);
-        for (key, bytes) in &self.keys {
-            out.bytes(key).varint(*bytes);
-        }
-        out.varint(self.counters.len() as u64);
-        for (name, total) in &self.counters {
+        out.list(&self.keys, |(key, bytes), out| _ = out.bytes(key).varint(*bytes));
+        out.list(&self.counters, |(name, total), out| {
             out.bytes(name.as_bytes()).u64_fixed(total.cast_unsigned());
-        }
-        out.varint(self.skipped.len() as u64);
-        for record in &self.skipped {
-            out.bytes(record.as_bytes());
-        }
+        });
+        out.list(&self.skipped, |record, out| _ = out.bytes(record.as_bytes()));
         out.bytes(self.log.as_bytes());
         out.finish().into()
     }
@@ -311,11 +301,11 @@ impl DoneRecord {
             attempt: input.u64_fixed("attempt")?,
             millis: input.varint("milliseconds")?,
             part: PartSummary { bytes: input.varint("bytes")?, lines: input.varint("lines")? },
-            keys: list(&mut input, |input| Ok((input.bytes("key")?, input.varint("bytes")?)))?,
-            counters: list(&mut input, |input| {
+            keys: input.list("keys", |input| Ok((input.bytes("key")?, input.varint("bytes")?)))?,
+            counters: input.list("counters", |input| {
                 Ok((text(input)?, input.u64_fixed("counter")?.cast_signed()))
             })?,
-            skipped: list(&mut input, text)?,
+            skipped: input.list("skipped", text)?,
             log: text(&mut input)?,
         })
     }
@@ -370,10 +360,8 @@ impl JobInput {
         if self.checksums.is_empty() {
             out.u8(VERSION);
         } else {
-            out.u8(VERSION_WITH_CHECKSUMS).varint(self.checksums.len() as u64);
-            for checksum in &self.checksums {
-                out.varint((*checksum).into());
-            }
+            out.u8(VERSION_WITH_CHECKSUMS);
+            out.list(&self.checksums, |checksum, out| _ = out.varint((*checksum).into()));
         }
         out.varint(self.splits.len() as u64);
         for split in &self.splits {
@@ -388,10 +376,7 @@ impl JobInput {
                 out.bytes(start).u8(end.is_some().into()).bytes(end.as_deref().unwrap_or_default());
             }
         }
-        out.varint(self.files.len() as u64);
-        for (name, content) in &self.files {
-            out.bytes(name.as_bytes()).bytes(content);
-        }
+        out.list(&self.files, |(name, content), out| _ = out.bytes(name.as_bytes()).bytes(content));
         out.finish().into()
     }
 
@@ -400,7 +385,7 @@ impl JobInput {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let (mut input, checksums) = if bytes.first() == Some(&VERSION_WITH_CHECKSUMS) {
             let mut input = Reader::new(bytes.slice(1..));
-            let checksums = list(&mut input, number)?;
+            let checksums = input.list("checksums", number)?;
             (input, checksums)
         } else {
             (start(bytes)?, Vec::new())
@@ -422,10 +407,10 @@ impl JobInput {
             Ok(ShardRange { keyspace, input: of, start, end, revision })
         };
         let split = |input: &mut Reader| {
-            Ok(Split { ranges: list(input, range)?, shards: list(input, shard)? })
+            Ok(Split { ranges: input.list("ranges", range)?, shards: input.list("shards", shard)? })
         };
-        let splits = list(&mut input, split)?;
-        let files = list(&mut input, |input| Ok((text(input)?, input.bytes("content")?)))?;
+        let splits = input.list("splits", split)?;
+        let files = input.list("files", |input| Ok((text(input)?, input.bytes("content")?)))?;
         input.finish("job input")?;
         Ok(Self { splits, files, checksums })
     }
@@ -439,10 +424,7 @@ fn encode_job(job: &Job, out: &mut Writer) {
             out.u8(2).bytes(map.as_bytes()).bytes(reduce.as_bytes())
         }
     };
-    out.varint(job.inputs.len() as u64);
-    for input in &job.inputs {
-        out.bytes(input.as_bytes());
-    }
+    out.list(&job.inputs, |input, out| _ = out.bytes(input.as_bytes()));
     out.bytes(job.output.as_deref().unwrap_or_default().as_bytes());
     out.bytes(job.folder.to_string_lossy().as_bytes());
     out.varint(job.parts.unwrap_or(0).into())
@@ -459,7 +441,7 @@ fn decode_job(input: &mut Reader) -> Result<Job, DecodeError> {
         2 => Job::programs(&text(input)?, Some(&text(input)?)),
         value => return Err(unknown("work", value)),
     };
-    job.inputs = list(input, text)?;
+    job.inputs = input.list("inputs", text)?;
     job.output = Some(text(input)?).filter(|output| !output.is_empty());
     job.folder = text(input)?.into();
     job.parts = Some(number(input)?).filter(|parts| *parts > 0);
@@ -477,14 +459,6 @@ fn start(bytes: Bytes) -> Result<Reader, DecodeError> {
         VERSION => Ok(input),
         value => Err(unknown("version", value)),
     }
-}
-
-fn list<T>(
-    input: &mut Reader,
-    mut item: impl FnMut(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<Vec<T>, DecodeError> {
-    // Each item has at least a byte, so that a wrong length ends with the input.
-    (0..input.varint("length")?).map(|_| item(input)).collect()
 }
 
 fn number(input: &mut Reader) -> Result<u32, DecodeError> {

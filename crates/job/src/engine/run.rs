@@ -37,6 +37,17 @@ pub(crate) struct Block {
     first_key: Bytes,
 }
 
+impl Block {
+    fn encode(&self, w: &mut Writer) {
+        w.varint(self.offset).varint(u64::from(self.len)).bytes(&self.first_key);
+    }
+
+    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let (offset, len) = (r.varint("block offset")?, r.varint("block length")? as u32);
+        Ok(Self { offset, len, first_key: r.bytes("first key")? })
+    }
+}
+
 /// The size and key samples of a finished file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RunSummary {
@@ -115,13 +126,7 @@ impl RunWriter {
     /// Writes the footer and the trailer.
     pub(crate) fn finish(mut self) -> Result<RunSummary, JobError> {
         let mut footer = Writer::default();
-        footer.varint(self.runs.len() as u64);
-        for run in &self.runs {
-            footer.varint(run.len() as u64);
-            for block in run {
-                footer.varint(block.offset).varint(u64::from(block.len)).bytes(&block.first_key);
-            }
-        }
+        footer.list(&self.runs, |run, w| _ = w.list(run, Block::encode));
         let footer = footer.finish();
         self.write(&footer)?;
         let mut trailer = Writer::default();
@@ -273,16 +278,7 @@ impl Trailer {
 
 fn decode_footer(bytes: Bytes) -> Result<Vec<Vec<Block>>, DecodeError> {
     let mut reader = Reader::new(bytes);
-    let mut runs = Vec::new();
-    for _ in 0..reader.varint("runs")? {
-        let mut run = Vec::new();
-        for _ in 0..reader.varint("blocks")? {
-            let offset = reader.varint("block offset")?;
-            let len = reader.varint("block length")? as u32;
-            run.push(Block { offset, len, first_key: reader.bytes("first key")? });
-        }
-        runs.push(run);
-    }
+    let runs = reader.list("runs", |r| r.list("blocks", Block::decode))?;
     reader.finish("footer")?;
     Ok(runs)
 }

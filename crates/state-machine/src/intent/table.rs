@@ -214,14 +214,14 @@ impl IntentTable {
         let anchor = PartKey::decode(&mut r)?;
         if key.get(8) == Some(&keys::INTENT) {
             let part = decode_txn(&mut r, DEPTH_MAX)?;
-            let (key, guards) = (r.bytes("part key")?, Guard::decode_all(&mut r)?);
+            let (key, guards) = (r.bytes("part key")?, r.list("guards", Guard::decode)?);
             let leases = (0..r.varint("leases")?).map(|_| r.varint("lease").map(LeaseId));
             let leases = leases.collect::<Result<_, _>>()?;
             let intent = Intent { anchor, part, key, guards, leases };
             self.lock(txn, &intent);
             self.intents.insert(txn, intent);
         } else {
-            let intents = PartKey::decode_all(&mut r)?;
+            let intents = r.list("part keys", PartKey::decode)?;
             self.decisions.insert(txn, Committed { anchor, intents });
         }
         r.finish("transaction")
@@ -252,11 +252,8 @@ impl Intent {
         let mut w = Writer::default();
         self.anchor.encode(w.u8(VERSION));
         encode_txn(&self.part, &mut w);
-        Guard::encode_all(&self.guards, w.bytes(&self.key));
-        w.varint(self.leases.len() as u64);
-        for lease in &self.leases {
-            w.varint(lease.0);
-        }
+        w.bytes(&self.key).list(&self.guards, Guard::encode);
+        w.list(&self.leases, |lease, w| _ = w.varint(lease.0));
         w.finish()
     }
 }
@@ -265,7 +262,7 @@ impl Committed {
     fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         self.anchor.encode(w.u8(VERSION));
-        PartKey::encode_all(&self.intents, &mut w);
+        w.list(&self.intents, PartKey::encode);
         w.finish()
     }
 }

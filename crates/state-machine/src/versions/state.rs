@@ -66,10 +66,8 @@ impl VersionState {
         w.varint(self.applied.0).varint(self.stamp);
         self.has.write(&mut w);
         let (epoch, voters) = &self.stable;
-        w.u8(self.lifecycle as u8).varint(epoch.0).varint(voters.len() as u64);
-        for voter in voters {
-            w.varint(voter.0);
-        }
+        w.u8(self.lifecycle as u8).varint(epoch.0);
+        w.list(voters, |voter, w| _ = w.varint(voter.0));
         if let Some((vector, cursor)) = &self.merge {
             vector.write(&mut w);
             w.bytes(cursor);
@@ -93,8 +91,7 @@ impl VersionState {
             other => return Err(unknown("state lifecycle", other)),
         };
         let epoch = Epoch(r.varint("stable epoch")?);
-        let voters = (0..r.varint("stable voters")?).map(|_| r.varint("stable voter").map(NodeId));
-        let stable = (epoch, voters.collect::<Result<_, _>>()?);
+        let stable = (epoch, r.list("stable voters", |r| r.varint("stable voter").map(NodeId))?);
         let merge = match r.remaining() {
             0 => None,
             _ => Some((VersionVector::read(&mut r)?, r.bytes("merge cursor")?)),
