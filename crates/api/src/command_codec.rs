@@ -63,15 +63,6 @@ fn flag(on: bool, bit: u8) -> u8 {
     if on { bit } else { 0 }
 }
 
-/// Reads a byte of flags of which only `known` may be set.
-fn flags(r: &mut Reader, known: u8, what: &'static str) -> Result<u8, DecodeError> {
-    let value = r.u8(what)?;
-    if value & !known != 0 {
-        return Err(unknown(what, u64::from(value)));
-    }
-    Ok(value)
-}
-
 impl Command {
     /// Appends the command's bytes.
     pub fn encode(&self, w: &mut Writer) {
@@ -90,7 +81,7 @@ impl Command {
     /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let op = r.u8("command")?;
-        let id = match flags(r, WITH_ID, "command flags")? {
+        let id = match r.flags("command flags", WITH_ID)? {
             0 => None,
             _ => Some(decode_id(r)?),
         };
@@ -214,7 +205,7 @@ fn encode_put(put: &PutOp, w: &mut Writer) {
 
 fn decode_put(r: &mut Reader) -> Result<PutOp, DecodeError> {
     let known = PUT_LEASE | PUT_PREV | PUT_IGNORE_VALUE | PUT_IGNORE_LEASE;
-    let flags = flags(r, known, "put flags")?;
+    let flags = r.flags("put flags", known)?;
     Ok(PutOp {
         key: r.bytes("put key")?,
         value: r.bytes("put value")?,
@@ -251,7 +242,7 @@ fn encode_delete(delete: &DeleteOp, w: &mut Writer) {
 }
 
 fn decode_delete(r: &mut Reader) -> Result<DeleteOp, DecodeError> {
-    let prev_kv = flags(r, 1, "delete flags")? != 0;
+    let prev_kv = r.flags("delete flags", 1)? != 0;
     Ok(DeleteOp { key: r.bytes("delete key")?, end: decode_end(r)?, prev_kv })
 }
 
@@ -364,7 +355,7 @@ impl RangeQuery {
     /// # Errors
     /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let flags = flags(r, 0x7f, "range flags")?;
+        let flags = r.flags("range flags", 0x7f)?;
         let start: Bytes = r.bytes("range start")?;
         let end = decode_end(r)?;
         let mut number = |bit: u8, what| (flags & bit != 0).then(|| r.varint(what)).transpose();

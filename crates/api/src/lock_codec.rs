@@ -177,10 +177,9 @@ impl Guard {
 
     #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let keyspace = r.varint("guard keyspace")?;
-        let keyspace = u32::try_from(keyspace).map_err(|_| unknown("guard keyspace", keyspace))?;
+        let keyspace = KeyspaceId(r.varint_u32("guard keyspace")?);
         let lock = r.bytes("guard lock")?;
-        Ok(Self { keyspace: KeyspaceId(keyspace), lock, token: token(r)? })
+        Ok(Self { keyspace, lock, token: token(r)? })
     }
 }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Revision};
-use bytes::Bytes;
 
 use crate::lease_op::LeaseReply;
 use crate::lock_op::LockReply;
@@ -146,27 +145,12 @@ pub(crate) fn decode_results(r: &mut Reader, depth: u32) -> Result<Vec<TxnResult
     })
 }
 
-fn encode_option(bytes: Option<&Bytes>, w: &mut Writer) {
-    match bytes {
-        None => drop(w.u8(0)),
-        Some(bytes) => drop(w.u8(1).bytes(bytes)),
-    }
-}
-
-fn decode_option(r: &mut Reader, what: &'static str) -> Result<Option<Bytes>, DecodeError> {
-    match r.u8(what)? {
-        0 => Ok(None),
-        1 => r.bytes(what).map(Some),
-        other => Err(unknown(what, other)),
-    }
-}
-
 impl RangePage {
     /// Appends the page's bytes.
     pub fn encode(&self, w: &mut Writer) {
         w.varint(self.revision.0).varint(self.count);
-        encode_option(self.more.as_ref(), w);
-        encode_option(self.uncounted.as_ref(), w);
+        w.optional(self.more.as_deref(), Writer::bytes);
+        w.optional(self.uncounted.as_deref(), Writer::bytes);
         w.list(&self.kvs, KeyValue::encode);
     }
 
@@ -178,8 +162,8 @@ impl RangePage {
         Ok(Self {
             revision: Revision(r.varint("page revision")?),
             count: r.varint("page count")?,
-            more: decode_option(r, "page more")?,
-            uncounted: decode_option(r, "page uncounted")?,
+            more: r.optional("page more", Reader::bytes)?,
+            uncounted: r.optional("page uncounted", Reader::bytes)?,
             kvs: r.list("pairs", KeyValue::decode)?,
         })
     }
@@ -234,12 +218,7 @@ fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
         .ok()
         .and_then(Code::from_u16)
         .ok_or_else(|| unknown("failure code", code))?;
-    let happened = match r.u8("failure happened")? {
-        0 => Happened::No,
-        1 => Happened::Maybe,
-        2 => Happened::Yes,
-        other => return Err(unknown("failure happened", other)),
-    };
+    let happened = r.one_of("failure happened", &[Happened::No, Happened::Maybe, Happened::Yes])?;
     let retry = match r.u8("failure retry")? {
         0 => Retry::Never,
         1 => Retry::Now,

@@ -50,32 +50,11 @@ impl StreamOptions {
     #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
-            retention: match r.u8("retention")? {
-                0 => Retention::Limits,
-                1 => Retention::Work,
-                other => return Err(unknown("retention", other)),
-            },
+            retention: r.one_of("retention", &[Retention::Limits, Retention::Work])?,
             max_age_ms: some(r.varint("max age")?),
             max_bytes: r.varint("max bytes")?,
             max_messages: some(r.varint("max messages")?),
         })
-    }
-}
-
-/// A number that may be 0 or absent.
-pub fn encode_optional(number: Option<u64>, w: &mut Writer) {
-    match number {
-        None => w.u8(0),
-        Some(number) => w.u8(1).varint(number),
-    };
-}
-
-#[doc(hidden)]
-pub fn decode_optional(r: &mut Reader, what: &'static str) -> Result<Option<u64>, DecodeError> {
-    match r.u8(what)? {
-        0 => Ok(None),
-        1 => r.varint(what).map(Some),
-        other => Err(unknown(what, other)),
     }
 }
 
@@ -154,10 +133,7 @@ fn encode_join(join: &JoinOp, w: &mut Writer) {
 }
 
 fn decode_join(r: &mut Reader) -> Result<JoinOp, DecodeError> {
-    let flags = r.u8("join flags")?;
-    if flags & !(JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD) != 0 {
-        return Err(unknown("join flags", flags));
-    }
+    let flags = r.flags("join flags", JOIN_FROM | JOIN_BY_KEY | JOIN_TRIES | JOIN_HOLD)?;
     let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
     let (worker, prefetch) = (Worker::decode(r)?, r.varint("prefetch")?);
     let mut number = |bit: u8, what| (flags & bit != 0).then(|| r.varint(what)).transpose();
@@ -206,7 +182,7 @@ impl StreamOp {
             Self::Ack(delivery) => delivery.encode(w),
             Self::Nak { delivery, pause_ms } => {
                 delivery.encode(w);
-                encode_optional(*pause_ms, w);
+                w.optional(*pause_ms, Writer::varint);
             }
             Self::EndPause { delivery, term } | Self::EndHold { delivery, term } => {
                 delivery.encode(w);
@@ -216,7 +192,7 @@ impl StreamOp {
             Self::Update { stream, update } => {
                 w.bytes(stream);
                 for limit in [update.max_age_ms, update.max_bytes, update.max_messages] {
-                    encode_optional(limit, w);
+                    w.optional(limit, Writer::varint);
                 }
             }
             Self::Redrive { stream, before, limit } => {
@@ -250,14 +226,14 @@ impl StreamOp {
             ACK => Self::Ack(DeliveryId::decode(r)?),
             NAK => {
                 let delivery = DeliveryId::decode(r)?;
-                Self::Nak { delivery, pause_ms: decode_optional(r, "pause")? }
+                Self::Nak { delivery, pause_ms: r.optional("pause", Reader::varint)? }
             }
             UPDATE => Self::Update {
                 stream: r.bytes("stream name")?,
                 update: StreamUpdate {
-                    max_age_ms: decode_optional(r, "max age")?,
-                    max_bytes: decode_optional(r, "max bytes")?,
-                    max_messages: decode_optional(r, "max messages")?,
+                    max_age_ms: r.optional("max age", Reader::varint)?,
+                    max_bytes: r.optional("max bytes", Reader::varint)?,
+                    max_messages: r.optional("max messages", Reader::varint)?,
                 },
             },
             REDRIVE => Self::Redrive {
@@ -327,11 +303,7 @@ pub(crate) fn decode_appended(r: &mut Reader) -> Result<Vec<Appended>, DecodeErr
     let mut all = Vec::new();
     r.list("runs of offsets", |r| {
         let (first, length) = (r.varint("offset")?, r.varint("offsets")?);
-        let duplicate = match r.u8("duplicate")? {
-            0 => false,
-            1 => true,
-            other => return Err(unknown("duplicate", other)),
-        };
+        let duplicate = r.bool("duplicate")?;
         let space = MESSAGES_PER_PUBLISH_MAX - all.len() as u64;
         if length > space || first.checked_add(length).is_none() {
             return Err(unknown("offsets", length));

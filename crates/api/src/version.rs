@@ -1,6 +1,6 @@
 //! The versions of leaderless keyspaces, and pages of their counters and sets.
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Incarnation, NodeId, ReplicaId, VersionVector};
 use bytes::Bytes;
 
@@ -38,8 +38,7 @@ impl VersionId {
         let node = NodeId(r.varint("version node")?);
         let incarnation = Incarnation(r.varint("version incarnation")?);
         let number = r.varint("version number")?;
-        let part = r.varint("version part")?;
-        let part = u32::try_from(part).map_err(|_| unknown("version part", part))?;
+        let part = r.varint_u32("version part")?;
         Ok(Self { origin: ReplicaId { node, incarnation }, number, part })
     }
 }

@@ -117,6 +117,18 @@ impl Writer {
         self
     }
 
+    /// A 0, or a 1 and the value. `write` has the form of [`Writer::bytes`] and the like.
+    pub fn optional<T>(
+        &mut self,
+        value: Option<T>,
+        write: impl FnOnce(&mut Self, T) -> &mut Self,
+    ) -> &mut Self {
+        match value {
+            None => self.u8(0),
+            Some(value) => write(self.u8(1), value),
+        }
+    }
+
     /// Bytes written so far.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -230,6 +242,46 @@ impl Reader {
         if version == known { Ok(()) } else { Err(unknown(what, version)) }
     }
 
+    /// A varint of at most 32 bits.
+    ///
+    /// # Errors
+    /// As [`Reader::varint`], and [`DecodeError::Unknown`] for a larger value.
+    pub fn varint_u32(&mut self, what: &'static str) -> Result<u32, DecodeError> {
+        let (offset, value) = (self.at, self.varint(what)?);
+        u32::try_from(value).map_err(|_| DecodeError::Unknown { what, offset, value })
+    }
+
+    /// One byte: the index of a value in `all`.
+    ///
+    /// # Errors
+    /// As [`Reader::u8`], and [`DecodeError::Unknown`] for an index beyond `all`.
+    pub fn one_of<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T, DecodeError> {
+        let (offset, index) = (self.at, self.u8(what)?);
+        let found = all.get(usize::from(index)).copied();
+        found.ok_or(DecodeError::Unknown { what, offset, value: index.into() })
+    }
+
+    /// One byte, 0 or 1. Fails as [`Reader::one_of`] does.
+    pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
+        self.one_of(what, &[false, true])
+    }
+
+    /// One byte of flags. Fails as [`Reader::u8`] does, and for a bit that is not in `known`.
+    #[inline]
+    pub fn flags(&mut self, what: &'static str, known: u8) -> Result<u8, DecodeError> {
+        let flags = self.u8(what)?;
+        if flags & !known == 0 { Ok(flags) } else { Err(unknown(what, flags)) }
+    }
+
+    /// A 0, or a 1 and a value. Fails as [`Reader::bool`] and `read` do.
+    pub fn optional<T>(
+        &mut self,
+        what: &'static str,
+        read: impl FnOnce(&mut Self, &'static str) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        self.bool(what)?.then(|| read(self, what)).transpose()
+    }
+
     /// A count and that many items, each of at least one byte.
     ///
     /// # Errors
@@ -272,6 +324,15 @@ impl Reader {
         })?;
         let at = self.take(len, what)?;
         Ok(self.input.slice(at..at + len))
+    }
+
+    /// A length and that many bytes of UTF-8.
+    ///
+    /// # Errors
+    /// As [`Reader::bytes`], and [`DecodeError::Unknown`] with the length for invalid UTF-8.
+    pub fn string(&mut self, what: &'static str) -> Result<String, DecodeError> {
+        let bytes = self.bytes(what)?;
+        String::from_utf8(bytes.to_vec()).map_err(|_| unknown(what, bytes.len() as u64))
     }
 
     /// `n` bytes without a length, shared with the input.
@@ -318,6 +379,21 @@ mod tests {
         assert_eq!(r.raw(1, "z").unwrap(), "z");
         assert_eq!(r.clone().rest(), "");
         assert_eq!(r.finish("all"), Ok(()));
+    }
+
+    #[test]
+    fn compound_values_survive_a_round_trip() {
+        let mut w = Writer::default();
+        w.list([3, 300], |n, w| _ = w.varint(n)).optional(None, Writer::varint);
+        w.optional(Some("é".as_bytes()), Writer::bytes).u8(2).varint(1 << 32).bytes(&[0xff]);
+        let mut r = Reader::new(Bytes::from(w.finish()));
+        assert_eq!(r.list("list", |r| r.varint_u32("item")), Ok(vec![3, 300]));
+        assert_eq!(r.optional("none", Reader::varint), Ok(None));
+        assert_eq!(r.optional("some", Reader::string), Ok(Some("é".to_owned())));
+        let refused = |what, offset, value| Some(DecodeError::Unknown { what, offset, value });
+        assert_eq!(r.bool("flag").err(), refused("flag", 9, 2));
+        assert_eq!(r.varint_u32("wide").err(), refused("wide", 10, 1 << 32));
+        assert_eq!(r.string("text").err(), refused("text", 0, 1));
     }
 
     #[test]

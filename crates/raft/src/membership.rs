@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 pub use atoll_base::member::{Member, Role, VOTERS_MAX};
 use atoll_base::{Epoch, NodeId};
 use bytes::Bytes;
@@ -185,19 +185,8 @@ impl Membership {
         let mut w = Writer::with_capacity(8 + 3 * self.members.len());
         w.u8(if self.epoch == Epoch::ZERO { VERSION } else { VERSION_WITH_EPOCH });
         write_half(&mut w, &self.members);
-        match &self.outgoing {
-            None => {
-                w.u8(0);
-            }
-            Some(outgoing) => {
-                w.u8(1);
-                write_half(&mut w, outgoing);
-            }
-        }
-        w.varint(self.priorities.len() as u64);
-        for (node, priority) in &self.priorities {
-            w.varint(node.0).u8(*priority);
-        }
+        w.optional(self.outgoing.as_ref(), write_half);
+        w.list(&self.priorities, |(node, priority), w| _ = w.varint(node.0).u8(*priority));
         if self.epoch != Epoch::ZERO {
             w.varint(self.epoch.0);
         }
@@ -212,15 +201,10 @@ impl Membership {
         let mut r = Reader::new(bytes.clone());
         let version = r.u8("membership version")?;
         if version != VERSION && version != VERSION_WITH_EPOCH {
-            let (what, value) = ("membership version", u64::from(version));
-            return Err(DecodeError::Unknown { what, offset: 0, value });
+            return Err(unknown("membership version", version));
         }
         let members = read_half(&mut r)?;
-        let outgoing = match r.u8("membership joint")? {
-            0 => None,
-            1 => Some(read_half(&mut r)?),
-            v => return Err(unknown("membership joint", bytes, &r, v)),
-        };
+        let outgoing = r.optional("membership joint", |r, _| read_half(r))?;
         let mut priorities = BTreeMap::new();
         for _ in 0..r.varint("membership priorities")? {
             let node = NodeId(r.varint("membership node")?);
@@ -246,7 +230,7 @@ fn check_half(members: &BTreeMap<NodeId, Role>) -> Result<(), MembershipError> {
     Ok(())
 }
 
-fn write_half(w: &mut Writer, members: &BTreeMap<NodeId, Role>) {
+fn write_half<'w>(w: &'w mut Writer, members: &BTreeMap<NodeId, Role>) -> &'w mut Writer {
     w.varint(members.len() as u64);
     for (node, role) in members {
         let role = match role {
@@ -256,34 +240,20 @@ fn write_half(w: &mut Writer, members: &BTreeMap<NodeId, Role>) {
         };
         w.varint(node.0).u8(role);
     }
-    w.u8(QUORUM_MAJORITY);
+    w.u8(QUORUM_MAJORITY)
 }
 
 fn read_half(r: &mut Reader) -> Result<BTreeMap<NodeId, Role>, DecodeError> {
     let mut members = BTreeMap::new();
-    let offset = r.remaining();
     for _ in 0..r.varint("membership members")? {
         let node = NodeId(r.varint("membership node")?);
-        let role = match r.u8("membership role")? {
-            0 => Role::Voter,
-            1 => Role::Learner,
-            2 => Role::Witness,
-            v => return Err(unknown_at("membership role", offset, v)),
-        };
+        let role = r.one_of("membership role", &[Role::Voter, Role::Learner, Role::Witness])?;
         members.insert(node, role);
     }
     match r.u8("membership quorum")? {
         QUORUM_MAJORITY => Ok(members),
-        v => Err(unknown_at("membership quorum", offset, v)),
+        v => Err(unknown("membership quorum", v)),
     }
-}
-
-fn unknown(what: &'static str, input: &Bytes, r: &Reader, value: u8) -> DecodeError {
-    unknown_at(what, input.len() - r.remaining(), value)
-}
-
-fn unknown_at(what: &'static str, offset: usize, value: u8) -> DecodeError {
-    DecodeError::Unknown { what, offset, value: u64::from(value) }
 }
 
 #[cfg(test)]

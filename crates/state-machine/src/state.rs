@@ -1,6 +1,6 @@
 //! The state machine's counters: one record, written in the same batch as the data (APPLY-6).
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{LogIndex, Revision, Term, Timestamp};
 use bytes::Bytes;
 
@@ -59,10 +59,7 @@ impl State {
             term: Term(r.varint("applied term")?),
             revision: Revision(r.varint("revision")?),
             compacted: Revision(r.varint("compact revision")?),
-            collected: (Revision(r.varint("collected revision")?), {
-                let sub = r.varint("collected sub")?;
-                u32::try_from(sub).map_err(|_| unknown("collected sub", sub))?
-            }),
+            collected: (Revision(r.varint("collected revision")?), r.varint_u32("collected sub")?),
             clock: Timestamp(r.varint("clock")?),
             forgotten_next: r.varint("forgotten next")?,
         };

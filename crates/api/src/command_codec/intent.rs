@@ -35,9 +35,8 @@ impl PartKey {
 
     #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        let keyspace = r.varint("part keyspace")?;
-        let keyspace = u32::try_from(keyspace).map_err(|_| unknown("part keyspace", keyspace))?;
-        Ok(Self { keyspace: KeyspaceId(keyspace), key: r.bytes("part key")? })
+        let keyspace = KeyspaceId(r.varint_u32("part keyspace")?);
+        Ok(Self { keyspace, key: r.bytes("part key")? })
     }
 }
 
@@ -70,11 +69,7 @@ impl IntentOp {
             }
             Self::Resolve { txn, key, decision } => {
                 txn.encode(w);
-                w.bytes(key);
-                w.u8(match decision {
-                    Decision::Abort => 0,
-                    Decision::Commit => 1,
-                });
+                w.bytes(key).u8(u8::from(*decision == Decision::Commit));
             }
             Self::Outcome { txn, key } | Self::Forget { txn, key } => {
                 txn.encode(w);
@@ -106,11 +101,7 @@ impl IntentOp {
             RESOLVE => Self::Resolve {
                 txn: TxnId::decode(r)?,
                 key: r.bytes("part key")?,
-                decision: match r.u8("decision")? {
-                    0 => Decision::Abort,
-                    1 => Decision::Commit,
-                    other => return Err(unknown("decision", other)),
-                },
+                decision: r.one_of("decision", &[Decision::Abort, Decision::Commit])?,
             },
             OUTCOME => Self::Outcome { txn: TxnId::decode(r)?, key: r.bytes("part key")? },
             FORGET => Self::Forget { txn: TxnId::decode(r)?, key: r.bytes("part key")? },

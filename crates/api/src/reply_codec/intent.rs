@@ -36,29 +36,24 @@ impl IntentReply {
     }
 
     fn decode_known(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
-        let flag = |r: &mut Reader| match r.u8("reply flag")? {
-            0 => Ok(false),
-            1 => Ok(true),
-            other => Err(unknown("reply flag", other)),
-        };
         Ok(match tag {
             PREPARE => Self::Prepared {
                 revision: Revision(r.varint("reply revision")?),
-                succeeded: flag(r)?,
+                succeeded: r.bool("reply flag")?,
                 results: decode_results(r, DEPTH_MAX)?,
             },
             COMMIT => Self::Committed {
                 revision: Revision(r.varint("reply revision")?),
-                succeeded: flag(r)?,
+                succeeded: r.bool("reply flag")?,
                 results: decode_results(r, DEPTH_MAX)?,
             },
             RESOLVE => Self::Resolved {
                 revision: Revision(r.varint("reply revision")?),
-                had_intent: flag(r)?,
+                had_intent: r.bool("reply flag")?,
             },
-            OUTCOME => {
-                Self::Outcome(flag(r)?.then(|| r.list("part keys", PartKey::decode)).transpose()?)
-            }
+            OUTCOME => Self::Outcome(
+                r.bool("reply flag")?.then(|| r.list("part keys", PartKey::decode)).transpose()?,
+            ),
             FORGET => Self::Forgotten,
             other => return Err(unknown("reply", other)),
         })

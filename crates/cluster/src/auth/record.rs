@@ -97,7 +97,7 @@ impl Secret {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        text(&mut reader(value)?).map(Self)
+        reader(value)?.string("secret").ok().map(Self)
     }
 }
 
@@ -123,8 +123,7 @@ impl AuthMode {
     }
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
-        let number = reader(value)?.u8("mode").ok()?;
-        [Self::Off, Self::Observe, Self::On].get(usize::from(number)).copied()
+        reader(value)?.one_of("mode", &[Self::Off, Self::Observe, Self::On]).ok()
     }
 }
 
@@ -153,9 +152,9 @@ impl UserRecord {
 
     pub(super) fn decode(value: &Bytes) -> Option<Self> {
         let mut r = reader(value)?;
-        let password = Password { hash: Secret(text(&mut r)?), stamp: r.u64_fixed("stamp").ok()? };
-        let roles = (0..r.varint("roles").ok()?).map(|_| text(&mut r)).collect::<Option<_>>()?;
-        Some(Self { password, roles, unknown: r.rest() })
+        let (hash, stamp) = (Secret(r.string("hash").ok()?), r.u64_fixed("stamp").ok()?);
+        let roles = r.list("roles", |r| r.string("role")).ok()?.into_iter().collect();
+        Some(Self { password: Password { hash, stamp }, roles, unknown: r.rest() })
     }
 }
 
@@ -185,14 +184,14 @@ impl RoleRecord {
 }
 
 fn permission(r: &mut Reader) -> Option<Permission> {
-    let (keyspace, start) = (text(r)?, r.bytes("start").ok()?);
+    let (keyspace, start) = (r.string("keyspace").ok()?, r.bytes("start").ok()?);
     let end = match r.u8("kind of end").ok()? {
         0 => KeyEnd::ToEnd,
         1 => KeyEnd::Until(r.bytes("end").ok()?),
         2 => KeyEnd::Single,
         _ => return None,
     };
-    let action = *Action::ALL.get(usize::from(r.u8("action").ok()?))?;
+    let action = r.one_of("action", &Action::ALL).ok()?;
     Some(Permission { keyspace, start, end, action })
 }
 
@@ -203,8 +202,4 @@ fn writer() -> Writer {
 fn reader(value: &Bytes) -> Option<Reader> {
     let mut r = Reader::new(value.clone());
     (r.u8("record version").ok()? != 0).then_some(r)
-}
-
-fn text(r: &mut Reader) -> Option<String> {
-    String::from_utf8(r.bytes("text").ok()?.to_vec()).ok()
 }

@@ -11,7 +11,7 @@ use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::operation::Operation;
-use super::record::{At, RECORD_VERSION, RecordError, one_of};
+use super::record::{At, RECORD_VERSION, RecordError};
 
 /// What the balancer does, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -325,7 +325,7 @@ impl Kind for BalanceSettings {
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
-            enabled: flag(r, "enabled")?,
+            enabled: r.bool("enabled")?,
             split_size: r.varint("split size")?,
             split_load: r.varint("split load")?,
             split_after: Duration::from_millis(r.varint("split after")?),
@@ -347,9 +347,9 @@ impl Kind for NodePolicy {
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self {
             zone: String::from_utf8_lossy(&r.bytes("zone")?).into_owned(),
-            mode: one_of(r, "mode", &[NodeMode::Automatic, NodeMode::Manual, NodeMode::Draining])?,
-            is_lost: flag(r, "lost")?,
-            is_auto_filled: flag(r, "auto-filled")?,
+            mode: r.one_of("mode", &[NodeMode::Automatic, NodeMode::Manual, NodeMode::Draining])?,
+            is_lost: r.bool("lost")?,
+            is_auto_filled: r.bool("auto-filled")?,
         })
     }
 }
@@ -362,8 +362,8 @@ impl Kind for KeyspacePolicy {
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        let auto_split = flag(r, "auto split")?;
-        Ok(Self { auto_split, target_shards: super::record::narrow(r, "target shards")? })
+        let auto_split = r.bool("auto split")?;
+        Ok(Self { auto_split, target_shards: r.varint_u32("target shards")? })
     }
 }
 
@@ -375,8 +375,8 @@ impl Kind for ShardPolicy {
     }
 
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        let pin = one_of(r, "pin", &[Pin::None, Pin::Leader, Pin::Members])?;
-        Ok(Self { pin, is_mergeable: flag(r, "mergeable")? })
+        let pin = r.one_of("pin", &[Pin::None, Pin::Leader, Pin::Members])?;
+        Ok(Self { pin, is_mergeable: r.bool("mergeable")? })
     }
 }
 
@@ -391,7 +391,7 @@ impl Kind for Move {
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let node = |id| (id != 0).then_some(NodeId(id));
         let (from, to) = (node(r.varint("source node")?), node(r.varint("target node")?));
-        Ok(Self { from, to, reason: one_of(r, "reason", &MoveReason::ALL)? })
+        Ok(Self { from, to, reason: r.one_of("reason", &MoveReason::ALL)? })
     }
 }
 
@@ -405,10 +405,6 @@ impl Kind for Operation {
     fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         Self::decode(r)
     }
-}
-
-fn flag(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
-    one_of(r, what, &[false, true])
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub(super) fn read(r: &mut Reader) -> Result<InSyncRecord, DecodeError> {
     let term = Term(r.varint("term")?);
     let primary = Some(r.varint("primary")?).filter(|id| *id != 0).map(NodeId);
     let request = r.u64_fixed("request id")?;
-    let min_in_sync = super::record::narrow(r, "minimum in sync")?;
+    let min_in_sync = r.varint_u32("minimum in sync")?;
     let count = r.varint("replicas in sync")?;
     let nodes = (0..count).map(|_| r.varint("node").map(NodeId)).collect::<Result<_, _>>()?;
     Ok(InSyncRecord { revision: Revision::ZERO, term, primary, nodes, min_in_sync, request })

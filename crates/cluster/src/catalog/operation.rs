@@ -7,7 +7,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Role, ShardId};
 use bytes::Bytes;
 
-use super::record::{number, one_of, string};
+use super::record::number;
 
 /// How many progress reports a record keeps.
 const PROGRESS_MAX: usize = 16;
@@ -121,13 +121,13 @@ impl Operation {
 
     pub(super) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let id = r.varint("operation")?;
-        let goal = match one_of(r, "goal", &[0, 1, 2])? {
-            0 => Goal::Split(string(r, "keyspace")?, r.bytes("key")?),
-            1 => Goal::Merge(string(r, "keyspace")?, r.bytes("key")?),
+        let goal = match r.one_of("goal", &[0, 1, 2])? {
+            0 => Goal::Split(r.string("keyspace")?, r.bytes("key")?),
+            1 => Goal::Merge(r.string("keyspace")?, r.bytes("key")?),
             _ => Goal::Members(
                 NodeId(r.varint("node")?),
                 Some(r.varint("shard")?).filter(|id| *id != 0).map(ShardId),
-                one_of(r, "member goal", &MEMBER_GOALS)?,
+                r.one_of("member goal", &MEMBER_GOALS)?,
             ),
         };
         Ok(Self {
@@ -135,13 +135,13 @@ impl Operation {
             goal,
             wait: Duration::from_millis(r.varint("wait")?),
             shard: ShardId(r.varint("current shard")?),
-            stage: one_of(r, "stage", &[Stage::Unchanged, Stage::Changed, Stage::Added])?,
-            was_manual: one_of(r, "earlier mode", &WAS_MANUAL)?,
+            stage: r.one_of("stage", &[Stage::Unchanged, Stage::Changed, Stage::Added])?,
+            was_manual: r.one_of("earlier mode", &WAS_MANUAL)?,
             reports: r.varint("reports")?,
             progress: r.list("kept reports", |r| {
-                Ok((ShardId(r.varint("reported shard")?), string(r, "report")?))
+                Ok((ShardId(r.varint("reported shard")?), r.string("report")?))
             })?,
-            outcome: match one_of(r, "outcome", &[0, 1, 2])? {
+            outcome: match r.one_of("outcome", &[0, 1, 2])? {
                 0 => None,
                 1 => Some(Ok(())),
                 _ => Some(Err(decode_failure(r)?)),
@@ -164,13 +164,13 @@ const HAPPENED: [Happened; 3] = [Happened::No, Happened::Maybe, Happened::Yes];
 
 fn decode_failure(r: &mut Reader) -> Result<Failure, DecodeError> {
     let code = u16::try_from(r.varint("code")?).ok().and_then(Code::from_u16);
-    let happened = one_of(r, "happened", &HAPPENED)?;
+    let happened = r.one_of("happened", &HAPPENED)?;
     let retry = match r.varint("retry")? {
         0 => Retry::Never,
         1 => Retry::Now,
         millis => Retry::After(Duration::from_millis(millis)),
     };
-    let message = string(r, "message")?;
+    let message = r.string("message")?;
     Ok(Failure { code: code.unwrap_or(Code::Internal), happened, retry, leader: None, message })
 }
 

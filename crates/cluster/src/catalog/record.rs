@@ -8,7 +8,7 @@
 
 use std::str;
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{
     ClusterFormat, Epoch, InSyncRecord, Incarnation, KeyspaceId, NodeId, Revision, Role, ShardId,
 };
@@ -300,7 +300,7 @@ fn read_record(key: RecordKey, value: &Bytes) -> Result<Record, DecodeError> {
     let mut r = Reader::new(value.clone());
     let version = r.u8("record version")?;
     if version == 0 {
-        return Err(DecodeError::Unknown { what: "record version", offset: 0, value: 0 });
+        return Err(unknown("record version", version));
     }
     let r = &mut r;
     Ok(match key {
@@ -317,15 +317,15 @@ fn read_record(key: RecordKey, value: &Bytes) -> Result<Record, DecodeError> {
         RecordKey::Node(id) => Record::Node(NodeRecord {
             id,
             incarnation: Incarnation(r.varint("node incarnation")?),
-            client_address: string(r, "client address")?,
-            peer_address: string(r, "peer address")?,
-            http_address: string(r, "http address")?,
+            client_address: r.string("client address")?,
+            peer_address: r.string("peer address")?,
+            http_address: r.string("http address")?,
             unknown: rest(r)?,
         }),
         RecordKey::Keyspace(name) => {
             let id = keyspace_id(r)?;
             let protocol = protocol(r)?;
-            let replicas = narrow(r, "replicas")?;
+            let replicas = r.varint_u32("replicas")?;
             let (options, _) = read_options(r, LEASE_READS)?;
             Record::Keyspace(KeyspaceRecord {
                 name,
@@ -350,11 +350,7 @@ fn read_record(key: RecordKey, value: &Bytes) -> Result<Record, DecodeError> {
 }
 
 fn write_descriptor(w: &mut Writer, d: &Descriptor) {
-    w.varint(u64::from(d.keyspace.0)).bytes(&d.start);
-    match &d.end {
-        None => w.u8(0),
-        Some(end) => w.u8(1).bytes(end),
-    };
+    w.varint(u64::from(d.keyspace.0)).bytes(&d.start).optional(d.end.as_deref(), Writer::bytes);
     w.varint(d.epoch.0).u8(d.protocol as u8);
     w.u8(flags(d.options, if d.dropped { DROPPED } else { 0 })).varint(d.options.history_revisions);
     w.varint(d.members.len() as u64);
@@ -366,14 +362,14 @@ fn write_descriptor(w: &mut Writer, d: &Descriptor) {
 fn read_descriptor(r: &mut Reader, shard: ShardId) -> Result<Descriptor, DecodeError> {
     let keyspace = keyspace_id(r)?;
     let start = r.bytes("shard start")?;
-    let end = one_of(r, "shard end", &[false, true])?.then(|| r.bytes("shard end")).transpose()?;
+    let end = r.optional("shard end", Reader::bytes)?;
     let epoch = Epoch(r.varint("shard epoch")?);
     let protocol = protocol(r)?;
     let (options, bits) = read_options(r, LEASE_READS | DROPPED)?;
     let members = r.list("members", |r| {
         let node = NodeId(r.varint("member node")?);
         let incarnation = Incarnation(r.varint("member incarnation")?);
-        Ok(ReplicaMember { node, incarnation, role: one_of(r, "member role", &ROLES)? })
+        Ok(ReplicaMember { node, incarnation, role: r.one_of("member role", &ROLES)? })
     })?;
     let dropped = bits & DROPPED != 0;
     Ok(Descriptor {
@@ -411,7 +407,7 @@ fn read_merge(r: &mut Reader) -> Result<Option<Merge>, DecodeError> {
         2 => Merge::Closing { left: ShardId(number()?) },
         3 => Merge::Absorbing { right: ShardId(number()?), closed_at: Epoch(number()?) },
         4 => Merge::Merged { left: ShardId(number()?), absorbed_at: Epoch(number()?) },
-        other => return Err(unknown("merge state", u64::from(other))),
+        other => return Err(unknown("merge state", other)),
     }))
 }
 
@@ -425,53 +421,26 @@ fn flags(options: ShardOptions, more: u8) -> u8 {
 }
 
 fn read_options(r: &mut Reader, known: u8) -> Result<(ShardOptions, u8), DecodeError> {
-    let bits = r.u8("flags")?;
-    if bits & !known != 0 {
-        return Err(unknown("flags", u64::from(bits)));
-    }
+    let bits = r.flags("flags", known)?;
     let history_revisions = r.varint("history revisions")?;
     Ok((ShardOptions { lease_reads: bits & LEASE_READS != 0, history_revisions }, bits))
 }
 
 fn protocol(r: &mut Reader) -> Result<Protocol, DecodeError> {
     let number = r.u8("protocol")?;
-    Protocol::from_u8(number).ok_or_else(|| unknown("protocol", u64::from(number)))
+    Protocol::from_u8(number).ok_or_else(|| unknown("protocol", number))
 }
 
 fn keyspace_id(r: &mut Reader) -> Result<KeyspaceId, DecodeError> {
-    narrow(r, "keyspace id").map(KeyspaceId)
-}
-
-pub(super) fn narrow(r: &mut Reader, what: &'static str) -> Result<u32, DecodeError> {
-    let value = r.varint(what)?;
-    u32::try_from(value).map_err(|_| unknown(what, value))
+    r.varint_u32("keyspace id").map(KeyspaceId)
 }
 
 pub(super) fn number<T: PartialEq>(all: &[T], value: T) -> u8 {
     all.iter().take_while(|it| **it != value).count() as u8
 }
 
-pub(super) fn one_of<T: Copy>(
-    r: &mut Reader,
-    what: &'static str,
-    all: &[T],
-) -> Result<T, DecodeError> {
-    let number = r.u8(what)?;
-    all.get(usize::from(number)).copied().ok_or(unknown(what, number.into()))
-}
-
-pub(super) fn string(r: &mut Reader, what: &'static str) -> Result<String, DecodeError> {
-    let bytes = r.bytes(what)?;
-    String::from_utf8(bytes.to_vec()).map_err(|_| unknown(what, bytes.len() as u64))
-}
-
 fn rest(r: &mut Reader) -> Result<Bytes, DecodeError> {
     r.raw(r.remaining(), "later fields")
-}
-
-/// The reader does not expose its offset, so the error reports 0.
-fn unknown(what: &'static str, value: u64) -> DecodeError {
-    DecodeError::Unknown { what, offset: 0, value }
 }
 
 pub(super) fn hex(text: &str) -> Option<u64> {

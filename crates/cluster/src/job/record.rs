@@ -210,21 +210,18 @@ impl JobRecord {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         let job = decode_job(&mut input)?;
-        let staging = text(&mut input)?;
-        let phase = input.u8("phase")?;
-        let phase = Phase::ALL.get(usize::from(phase)).copied().ok_or(unknown("phase", phase))?;
         Ok(Self {
             job,
-            staging,
-            phase,
-            maps: number(&mut input)?,
+            staging: input.string("staging folder")?,
+            phase: input.one_of("phase", &Phase::ALL)?,
+            maps: input.varint_u32("maps")?,
             input_bytes: input.varint("input bytes")?,
             is_map_only: input.u8("map only")? == 1,
-            parts_max: number(&mut input)?,
-            pages: number(&mut input)?,
-            attempts_max: number(&mut input)?,
+            parts_max: input.varint_u32("parts max")?,
+            pages: input.varint_u32("pages")?,
+            attempts_max: input.varint_u32("attempts max")?,
             cuts: input.list("cuts", |input| input.bytes("cut"))?,
-            error: text(&mut input)?,
+            error: input.string("error")?,
         })
     }
 }
@@ -303,10 +300,10 @@ impl DoneRecord {
             part: PartSummary { bytes: input.varint("bytes")?, lines: input.varint("lines")? },
             keys: input.list("keys", |input| Ok((input.bytes("key")?, input.varint("bytes")?)))?,
             counters: input.list("counters", |input| {
-                Ok((text(input)?, input.u64_fixed("counter")?.cast_signed()))
+                Ok((input.string("counter name")?, input.u64_fixed("counter")?.cast_signed()))
             })?,
-            skipped: input.list("skipped", text)?,
-            log: text(&mut input)?,
+            skipped: input.list("skipped", |input| input.string("skipped record"))?,
+            log: input.string("log")?,
         })
     }
 }
@@ -337,7 +334,7 @@ impl FailRecord {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut input = start(bytes)?;
         let node = NodeId(input.varint("node")?);
-        Ok(Self { node, error: text(&mut input)?, log: text(&mut input)? })
+        Ok(Self { node, error: input.string("error")?, log: input.string("log")? })
     }
 }
 
@@ -385,22 +382,22 @@ impl JobInput {
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let (mut input, checksums) = if bytes.first() == Some(&VERSION_WITH_CHECKSUMS) {
             let mut input = Reader::new(bytes.slice(1..));
-            let checksums = input.list("checksums", number)?;
+            let checksums = input.list("checksums", |input| input.varint_u32("checksum"))?;
             (input, checksums)
         } else {
             (start(bytes)?, Vec::new())
         };
         let range = |input: &mut Reader| {
             let file = InputFile {
-                name: text(input)?,
-                input: number(input)?,
+                name: input.string("file name")?,
+                input: input.varint_u32("input")?,
                 len: input.varint("file length")?,
                 modified: input.u64_fixed("time")?.cast_signed(),
             };
             Ok(SplitRange { file, bytes: input.varint("start")?..input.varint("end")? })
         };
         let shard = |input: &mut Reader| {
-            let (keyspace, of) = (text(input)?, number(input)?);
+            let (keyspace, of) = (input.string("keyspace")?, input.varint_u32("input")?);
             let (revision, start) = (input.varint("revision")?, input.bytes("start")?);
             let has_end = input.u8("has end")? == 1;
             let end = Some(input.bytes("end")?).filter(|_| has_end);
@@ -410,7 +407,8 @@ impl JobInput {
             Ok(Split { ranges: input.list("ranges", range)?, shards: input.list("shards", shard)? })
         };
         let splits = input.list("splits", split)?;
-        let files = input.list("files", |input| Ok((text(input)?, input.bytes("content")?)))?;
+        let files =
+            input.list("files", |input| Ok((input.string("name")?, input.bytes("content")?)))?;
         input.finish("job input")?;
         Ok(Self { splits, files, checksums })
     }
@@ -436,38 +434,24 @@ fn encode_job(job: &Job, out: &mut Writer) {
 
 fn decode_job(input: &mut Reader) -> Result<Job, DecodeError> {
     let mut job = match input.u8("work")? {
-        0 => Job::new(&text(input)?),
-        1 => Job::programs(&text(input)?, None),
-        2 => Job::programs(&text(input)?, Some(&text(input)?)),
+        0 => Job::new(&input.string("function")?),
+        1 => Job::programs(&input.string("map")?, None),
+        2 => Job::programs(&input.string("map")?, Some(&input.string("reduce")?)),
         value => return Err(unknown("work", value)),
     };
-    job.inputs = input.list("inputs", text)?;
-    job.output = Some(text(input)?).filter(|output| !output.is_empty());
-    job.folder = text(input)?.into();
-    job.parts = Some(number(input)?).filter(|parts| *parts > 0);
+    job.inputs = input.list("inputs", |input| input.string("input"))?;
+    job.output = Some(input.string("output")?).filter(|output| !output.is_empty());
+    job.folder = input.string("folder")?.into();
+    job.parts = Some(input.varint_u32("parts")?).filter(|parts| *parts > 0);
     job.whole_files = input.u8("whole files")? == 1;
-    job.skip_bad = number(input)?;
-    job.combine = Some(text(input)?).filter(|command| !command.is_empty());
-    job.key_fields = number(input)?;
-    job.part_fields = Some(number(input)?).filter(|fields| *fields > 0);
+    job.skip_bad = input.varint_u32("skip bad")?;
+    job.combine = Some(input.string("combine")?).filter(|command| !command.is_empty());
+    job.key_fields = input.varint_u32("key fields")?;
+    job.part_fields = Some(input.varint_u32("part fields")?).filter(|fields| *fields > 0);
     Ok(job)
 }
 
 fn start(bytes: Bytes) -> Result<Reader, DecodeError> {
     let mut input = Reader::new(bytes);
-    match input.u8("version")? {
-        VERSION => Ok(input),
-        value => Err(unknown("version", value)),
-    }
-}
-
-fn number(input: &mut Reader) -> Result<u32, DecodeError> {
-    let value = input.varint("number")?;
-    u32::try_from(value).map_err(|_| DecodeError::Unknown { what: "number", offset: 0, value })
-}
-
-fn text(input: &mut Reader) -> Result<String, DecodeError> {
-    let bytes = input.bytes("text")?;
-    let unknown = unknown("text", bytes.len() as u64);
-    String::from_utf8(bytes.into()).map_err(|_| unknown)
+    input.version(VERSION, "version").map(|()| input)
 }

@@ -41,7 +41,6 @@ impl ChangeRecord {
             _ => return Err(unknown("change head", head)),
         };
         let previous = Some(r.varint("change previous")?).filter(|r| *r != 0).map(Revision);
-        let left = r.remaining();
-        Ok(Self { kind, previous, key: r.raw(left, "change key")? })
+        Ok(Self { kind, previous, key: r.rest() })
     }
 }

@@ -7,7 +7,7 @@ use atoll_api::{
     Token, Wait,
 };
 use atoll_base::LeaseId;
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
 const VERSION: u8 = 1;
@@ -256,11 +256,7 @@ impl Lock {
             return None;
         }
         let mut w = Writer::default();
-        w.u8(VERSION);
-        match self.limit {
-            None => w.u8(0),
-            Some(limit) => w.u8(1).varint(limit),
-        };
+        w.u8(VERSION).optional(self.limit, Writer::varint);
         let delay = self.delay.unwrap_or(Delay { number: 0, delay_ms: 0 });
         w.varint(delay.number).varint(delay.delay_ms);
         Some(w.finish())
@@ -270,11 +266,7 @@ impl Lock {
     pub(super) fn load(&mut self, bytes: Bytes) -> Result<(), DecodeError> {
         let mut r = Reader::new(bytes);
         r.version(VERSION, "lock version")?;
-        self.limit = match r.u8("lock kind")? {
-            0 => None,
-            1 => Some(r.varint("semaphore limit")?),
-            other => return Err(unknown("lock kind", other)),
-        };
+        self.limit = r.optional("semaphore limit", Reader::varint)?;
         let (number, delay_ms) = (r.varint("lock delay")?, r.varint("lock delay")?);
         self.delay = (number != 0).then_some(Delay { number, delay_ms });
         r.finish("lock")

@@ -74,11 +74,7 @@ impl Chunk {
         match &self.body {
             Body::Head(head) => {
                 w.u8(HEAD).varint(u64::from(head.keyspace.0)).bytes(&head.range.start);
-                match &head.range.end {
-                    None => w.u8(0),
-                    Some(end) => w.u8(1).bytes(end),
-                };
-                w.bytes(&head.state);
+                w.optional(head.range.end.as_deref(), Writer::bytes).bytes(&head.state);
             }
             Body::Pairs(pairs) => {
                 w.u8(PAIRS);
@@ -129,29 +125,18 @@ impl Chunk {
 }
 
 fn decode_head(r: &mut Reader) -> Result<SnapshotHead, DecodeError> {
-    let keyspace = r.varint("chunk keyspace")?;
-    let keyspace = u32::try_from(keyspace).map_err(|_| unknown("chunk keyspace", keyspace))?;
+    let keyspace = KeyspaceId(r.varint_u32("chunk keyspace")?);
     let start = r.bytes("chunk range")?;
-    let end = match r.u8("chunk range")? {
-        0 => None,
-        1 => Some(r.bytes("chunk range")?),
-        other => return Err(unknown("chunk range", other)),
-    };
+    let end = r.optional("chunk range", Reader::bytes)?;
     let state = r.bytes("chunk state")?;
-    Ok(SnapshotHead { keyspace: KeyspaceId(keyspace), range: KeyRange { start, end }, state })
+    Ok(SnapshotHead { keyspace, range: KeyRange { start, end }, state })
 }
 
 fn decode_pairs(r: &mut Reader) -> Result<Vec<(Part, Bytes, Bytes)>, DecodeError> {
+    let parts = [Part::Meta, Part::Current, Part::History, Part::Coordination, Part::Messages];
     let mut pairs = Vec::new();
     while r.remaining() > 0 {
-        let part = match r.u8("chunk tree")? {
-            0 => Part::Meta,
-            1 => Part::Current,
-            2 => Part::History,
-            3 => Part::Coordination,
-            4 => Part::Messages,
-            other => return Err(unknown("chunk tree", other)),
-        };
+        let part = r.one_of("chunk tree", &parts)?;
         pairs.push((part, r.bytes("chunk key")?, r.bytes("chunk value")?));
     }
     Ok(pairs)

@@ -2,7 +2,7 @@
 
 use std::ops::Bound;
 
-use atoll_api::stream_codec::{decode_headers, decode_optional, encode_headers, encode_optional};
+use atoll_api::stream_codec::{decode_headers, encode_headers};
 use atoll_api::{
     Message, NewMessage, StreamOptions, Token, Worker, dead_letters_of, is_dead_letters,
     stream_home,
@@ -128,9 +128,8 @@ pub(super) fn encode_stream(stream: &StreamState) -> Vec<u8> {
     w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
     if is_extended {
         let Format3Fields { newest, gaps, gaps_end, sweep_from, redriven_end } = stream.added;
-        encode_optional(newest.map(|stamp| stamp.0), &mut w);
-        encode_optional(sweep_from, w.varint(gaps).varint(gaps_end));
-        w.varint(redriven_end);
+        w.optional(newest.map(|stamp| stamp.0), Writer::varint).varint(gaps).varint(gaps_end);
+        w.optional(sweep_from, Writer::varint).varint(redriven_end);
     }
     w.finish()
 }
@@ -143,18 +142,14 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     stream.first = r.varint("first offset")?;
     stream.next = r.varint("next offset")?;
     stream.bytes = r.varint("stream bytes")?;
-    stream.is_deleted = match r.u8("stream state")? {
-        0 => false,
-        1 => true,
-        other => return Err(unknown("stream state", other)),
-    };
+    stream.is_deleted = r.bool("stream state")?;
     stream.delayed_until = Timestamp(r.varint("last due time")?);
     if is_extended {
         stream.added = Format3Fields {
-            newest: decode_optional(&mut r, "last stamp")?.map(Timestamp),
+            newest: r.optional("last stamp", Reader::varint)?.map(Timestamp),
             gaps: r.varint("gaps")?,
             gaps_end: r.varint("end of the gaps")?,
-            sweep_from: decode_optional(&mut r, "offset of the sweep")?,
+            sweep_from: r.optional("offset of the sweep", Reader::varint)?,
             redriven_end: r.varint("end of the redriven messages")?,
         };
     }
@@ -178,11 +173,7 @@ pub(super) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
 pub(super) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
     r.version(VERSION, "consumer version")?;
-    let by_key = match r.u8("consumer flags")? {
-        0 => false,
-        1 => true,
-        other => return Err(unknown("consumer flags", other)),
-    };
+    let by_key = r.bool("consumer flags")?;
     let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
     let mut consumer = Consumer::new(by_key, r.varint("cursor")?);
     (consumer.tries, consumer.hold_ms) = (tries, hold_ms);

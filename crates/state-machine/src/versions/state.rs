@@ -1,6 +1,6 @@
 //! The persisted state of a leaderless replica.
 
-use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::ordkey::KeyWriter;
 use atoll_base::{Epoch, Incarnation, LogIndex, NodeId, ReplicaId, ShardId, VersionVector};
 use bytes::Bytes;
@@ -83,13 +83,8 @@ impl VersionState {
         let applied = LogIndex(r.varint("state applied index")?);
         let stamp = r.varint("state stamp")?;
         let has = VersionVector::read(&mut r)?;
-        let lifecycle = match r.u8("state lifecycle")? {
-            0 => Lifecycle::Ready,
-            1 => Lifecycle::Joining,
-            2 => Lifecycle::Rebuilding,
-            3 => Lifecycle::Retired,
-            other => return Err(unknown("state lifecycle", other)),
-        };
+        let all = [Lifecycle::Ready, Lifecycle::Joining, Lifecycle::Rebuilding, Lifecycle::Retired];
+        let lifecycle = r.one_of("state lifecycle", &all)?;
         let epoch = Epoch(r.varint("stable epoch")?);
         let stable = (epoch, r.list("stable voters", |r| r.varint("stable voter").map(NodeId))?);
         let merge = match r.remaining() {

@@ -84,11 +84,7 @@ impl RedoFile {
             let tree = *tree;
             let mut w = start_of_block(tree);
             for (key, value) in run {
-                w.bytes(key);
-                match value {
-                    None => w.u8(0),
-                    Some(value) => w.u8(1).bytes(value),
-                };
+                w.bytes(key).optional(value.as_deref(), Writer::bytes);
                 if w.len() >= BLOCK_BYTES {
                     blocks.write(&std::mem::replace(&mut w, start_of_block(tree)).finish())?;
                 }
