@@ -14,11 +14,13 @@ use crate::command::{
     TxnOp, TxnStep,
 };
 use crate::expiry::Expiry;
-use crate::lease_op::LeaseOp;
+use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
 use crate::load_op::LoadOp;
+use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
-use crate::shape_op::{MergeOp, SplitOp};
+use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
+use crate::stream_codec::{CREATE, DELETE_CONSUMER, REDRIVE, UPDATE};
 use crate::stream_op::{StreamOp, StreamStep};
 
 /// Maximum nesting depth of transactions.
@@ -138,21 +140,6 @@ fn encode_op(op: &Op, w: &mut Writer) {
 }
 
 fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
-    if let Some(op) = LeaseOp::decode(number, r) {
-        return op.map(Op::Lease);
-    }
-    if let Some(op) = LockOp::decode(number, r) {
-        return op.map(Op::Lock);
-    }
-    if let Some(op) = IntentOp::decode(number, r) {
-        return op.map(Op::Intent);
-    }
-    if let Some(op) = StreamOp::decode(number, r) {
-        return op.map(Op::Stream);
-    }
-    if let Some(op) = MergeOp::decode(number, r) {
-        return op.map(Op::Merge);
-    }
     Ok(match number {
         OP_PUT => Op::Put(decode_put(r)?),
         OP_EXPIRING_PUT => Op::ExpiringPut(decode_put(r)?, Expiry::decode(r)?),
@@ -177,6 +164,11 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
             Op::Guarded(GuardedOp { guards, op })
         }
         OP_SPLIT => Op::Split(SplitOp::decode(r)?),
+        GRANT..=GRANT_COPY => Op::Lease(LeaseOp::decode(number, r)?),
+        ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
+        PREPARE..=FORGET => Op::Intent(IntentOp::decode(number, r)?),
+        CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
+        CREATE..=DELETE_CONSUMER | UPDATE | REDRIVE => Op::Stream(StreamOp::decode(number, r)?),
         other => return Err(unknown("command", other)),
     })
 }
@@ -219,7 +211,7 @@ fn decode_put(r: &mut Reader) -> Result<PutOp, DecodeError> {
     })
 }
 
-fn encode_end(end: &KeyEnd, w: &mut Writer) {
+pub(crate) fn encode_end(end: &KeyEnd, w: &mut Writer) {
     match end {
         KeyEnd::Single => drop(w.u8(0)),
         KeyEnd::Until(until) => drop(w.u8(1).bytes(until)),
@@ -227,12 +219,12 @@ fn encode_end(end: &KeyEnd, w: &mut Writer) {
     }
 }
 
-fn decode_end(r: &mut Reader) -> Result<KeyEnd, DecodeError> {
-    match r.u8("range end")? {
+pub(crate) fn decode_end(r: &mut Reader, what: &'static str) -> Result<KeyEnd, DecodeError> {
+    match r.u8(what)? {
         0 => Ok(KeyEnd::Single),
-        1 => Ok(KeyEnd::Until(r.bytes("range end")?)),
+        1 => Ok(KeyEnd::Until(r.bytes(what)?)),
         2 => Ok(KeyEnd::ToEnd),
-        other => Err(unknown("range end", other)),
+        other => Err(unknown(what, other)),
     }
 }
 
@@ -243,7 +235,7 @@ fn encode_delete(delete: &DeleteOp, w: &mut Writer) {
 
 fn decode_delete(r: &mut Reader) -> Result<DeleteOp, DecodeError> {
     let prev_kv = r.flags("delete flags", 1)? != 0;
-    Ok(DeleteOp { key: r.bytes("delete key")?, end: decode_end(r)?, prev_kv })
+    Ok(DeleteOp { key: r.bytes("delete key")?, end: decode_end(r, "range end")?, prev_kv })
 }
 
 #[doc(hidden)]
@@ -297,7 +289,7 @@ fn decode_compare(r: &mut Reader) -> Result<Compare, DecodeError> {
         other => return Err(unknown("compare relation", other)),
     };
     let key = r.bytes("compare key")?;
-    let end = decode_end(r)?;
+    let end = decode_end(r, "range end")?;
     let target = match head >> 4 {
         0 => CompareTarget::Version(r.varint("compare version")?),
         1 => CompareTarget::Create(Revision(r.varint("compare create")?)),
@@ -326,10 +318,7 @@ fn decode_step(r: &mut Reader, depth: u32) -> Result<TxnStep, DecodeError> {
         OP_DELETE => decode_delete(r).map(TxnStep::Delete),
         OP_TXN => decode_txn(r, depth).map(TxnStep::Txn),
         STEP_RANGE => RangeQuery::decode(r).map(TxnStep::Range),
-        other => match StreamStep::decode(other, r) {
-            Some(step) => step.map(TxnStep::Stream),
-            None => Err(unknown("step", other)),
-        },
+        other => StreamStep::decode(other, r).map(TxnStep::Stream),
     }
 }
 
@@ -357,7 +346,7 @@ impl RangeQuery {
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let flags = r.flags("range flags", 0x7f)?;
         let start: Bytes = r.bytes("range start")?;
-        let end = decode_end(r)?;
+        let end = decode_end(r, "range end")?;
         let mut number = |bit: u8, what| (flags & bit != 0).then(|| r.varint(what)).transpose();
         Ok(Self {
             start,

@@ -5,13 +5,13 @@ use atoll_base::{LeaseId, Revision, Term};
 use bytes::Bytes;
 
 pub(crate) const GRANT: u8 = 6;
-pub(crate) const REVOKE: u8 = 7;
-pub(crate) const EXPIRE: u8 = 8;
-const GRANT_COPY: u8 = 9;
+const REVOKE: u8 = 7;
+const EXPIRE: u8 = 8;
+pub(crate) const GRANT_COPY: u8 = 9;
 
 pub(crate) const REPLY_GRANTED: u8 = 16;
 pub(crate) const REPLY_ENDED: u8 = 17;
-const REPLY_COPY_GRANTED: u8 = 22;
+pub(crate) const REPLY_COPY_GRANTED: u8 = 22;
 
 /// A lease command.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -81,9 +81,9 @@ pub enum LeaseReply {
     },
 }
 
-fn lease_id(r: &mut Reader) -> Result<LeaseId, DecodeError> {
-    match r.varint("lease id")? {
-        0 => Err(unknown("lease id", 0_u8)),
+pub(crate) fn lease_id(r: &mut Reader, what: &'static str) -> Result<LeaseId, DecodeError> {
+    match r.varint(what)? {
+        0 => Err(unknown(what, 0_u8)),
         id => Ok(LeaseId(id)),
     }
 }
@@ -114,12 +114,7 @@ impl LeaseOp {
         }
     }
 
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(number, GRANT | REVOKE | EXPIRE | GRANT_COPY).then(|| Self::decode_body(number, r))
-    }
-
-    fn decode_body(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match number {
             GRANT => Self::Grant {
                 id: Some(r.varint("lease id")?).filter(|id| *id != 0).map(LeaseId),
@@ -132,12 +127,13 @@ impl LeaseOp {
                 lock_delay_ms: r.varint("lock delay")?,
                 start: r.bytes("shard start")?,
             },
-            REVOKE => Self::Revoke { id: lease_id(r)? },
-            _ => Self::Expire {
-                id: lease_id(r)?,
+            REVOKE => Self::Revoke { id: lease_id(r, "lease id")? },
+            EXPIRE => Self::Expire {
+                id: lease_id(r, "lease id")?,
                 birth: r.varint("lease birth")?,
                 term: Term(r.varint("lease term")?),
             },
+            other => return Err(unknown("command", other)),
         })
     }
 }
@@ -156,24 +152,21 @@ impl LeaseReply {
         };
     }
 
-    /// Returns `None` for the tag of another kind of reply.
-    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(tag, REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED)
-            .then(|| Self::decode_body(tag, r))
-    }
-
-    fn decode_body(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
-            REPLY_GRANTED => Self::Granted { id: lease_id(r)?, ttl_ms: r.varint("lease ttl")? },
+            REPLY_GRANTED => {
+                Self::Granted { id: lease_id(r, "lease id")?, ttl_ms: r.varint("lease ttl")? }
+            }
             REPLY_COPY_GRANTED => Self::CopyGranted {
-                id: lease_id(r)?,
+                id: lease_id(r, "lease id")?,
                 ttl_ms: r.varint("lease ttl")?,
                 end: Some(r.bytes("shard end")?).filter(|end| !end.is_empty()),
             },
-            _ => Self::Ended {
+            REPLY_ENDED => Self::Ended {
                 revision: Revision(r.varint("reply revision")?),
                 deleted: r.varint("reply deleted")?,
             },
+            other => return Err(unknown("reply", other)),
         })
     }
 }

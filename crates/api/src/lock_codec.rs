@@ -3,29 +3,27 @@
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{KeyspaceId, LeaseId, Term};
 
+use crate::lease_op::lease_id;
 use crate::lock_op::{
     AcquireOp, Busy, Guard, LockHolder, LockOp, LockReply, LockRequestId, Mode, Token, Wait,
 };
 
-const ACQUIRE: u8 = 10;
+pub(crate) const ACQUIRE: u8 = 10;
 const RELEASE: u8 = 11;
 const CANCEL: u8 = 12;
 const EXPIRE_WAIT: u8 = 13;
 const END_DELAY: u8 = 14;
 const SET_SEMAPHORE: u8 = 15;
 const PROCLAIM: u8 = 16;
-const RAISE_FENCE: u8 = 17;
+pub(crate) const RAISE_FENCE: u8 = 17;
 
-const REPLY_ACQUIRED: u8 = 18;
+pub(crate) const REPLY_ACQUIRED: u8 = 18;
 const REPLY_QUEUED: u8 = 19;
 const REPLY_BUSY: u8 = 20;
-const REPLY_DONE: u8 = 21;
+pub(crate) const REPLY_DONE: u8 = 21;
 
 fn session(r: &mut Reader) -> Result<LeaseId, DecodeError> {
-    match r.varint("session")? {
-        0 => Err(unknown("session", 0_u8)),
-        id => Ok(LeaseId(id)),
-    }
+    lease_id(r, "session")
 }
 
 fn token(r: &mut Reader) -> Result<Token, DecodeError> {
@@ -127,12 +125,7 @@ impl LockOp {
         }
     }
 
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        (ACQUIRE..=RAISE_FENCE).contains(&number).then(|| Self::decode_body(number, r))
-    }
-
-    fn decode_body(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         if number == RAISE_FENCE {
             return Ok(Self::RaiseFence { floor: token(r)? });
         }
@@ -159,12 +152,13 @@ impl LockOp {
                 Self::EndDelay { lock, number, term }
             }
             SET_SEMAPHORE => Self::SetSemaphore { lock, limit: r.varint("semaphore limit")? },
-            _ => Self::Proclaim {
+            PROCLAIM => Self::Proclaim {
                 lock,
                 session: session(r)?,
                 token: token(r)?,
                 value: r.bytes("lock value")?,
             },
+            other => return Err(unknown("command", other)),
         })
     }
 }
@@ -198,12 +192,7 @@ impl LockReply {
         }
     }
 
-    /// Returns `None` for the tag of another kind of reply.
-    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        (REPLY_ACQUIRED..=REPLY_DONE).contains(&tag).then(|| Self::decode_body(tag, r))
-    }
-
-    fn decode_body(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
             REPLY_ACQUIRED => Self::Acquired { token: token(r)? },
             REPLY_QUEUED => Self::Queued { claim: LockRequestId::decode(r)? },
@@ -216,7 +205,8 @@ impl LockReply {
                 let holders = r.list("lock holders", holder)?;
                 Self::Busy(Busy { holders, held, waiting })
             }
-            _ => Self::Done,
+            REPLY_DONE => Self::Done,
+            other => return Err(unknown("reply", other)),
         })
     }
 }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Code, Failure, Happened, LeaseId, NodeId, Retry, Revision};
 
-use crate::lease_op::LeaseReply;
+use crate::command_codec::{FORGET, PREPARE};
+use crate::lease_op::{LeaseReply, REPLY_COPY_GRANTED, REPLY_ENDED, REPLY_GRANTED};
+use crate::lock_codec::{REPLY_ACQUIRED, REPLY_DONE};
 use crate::lock_op::LockReply;
 use crate::query::RangePage;
 use crate::record::KeyValue;
@@ -58,18 +60,6 @@ impl Reply {
     /// If the encoding is malformed or unknown to this build.
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         let tag = r.u8("reply")?;
-        if let Some(reply) = LeaseReply::decode(tag, r) {
-            return reply.map(Self::Lease);
-        }
-        if let Some(reply) = LockReply::decode(tag, r) {
-            return reply.map(Self::Lock);
-        }
-        if let Some(reply) = IntentReply::decode(tag, r) {
-            return reply.map(Self::Intent);
-        }
-        if let Some(reply) = StreamReply::decode(tag, r) {
-            return reply.map(Self::Stream);
-        }
         Ok(match tag {
             PUT | PUT_PREVIOUS => Self::Put {
                 revision: Revision(r.varint("reply revision")?),
@@ -92,7 +82,12 @@ impl Reply {
             SESSIONS_EXPIRED => Self::SessionsExpired { count: r.varint("reply count")? },
             SPLIT => Self::Reshaped { revision: Revision(r.varint("reply revision")?) },
             FAILED => Self::Failed(decode_failure(r)?),
-            other => return Err(unknown("reply", other)),
+            REPLY_GRANTED | REPLY_ENDED | REPLY_COPY_GRANTED => {
+                Self::Lease(LeaseReply::decode(tag, r)?)
+            }
+            REPLY_ACQUIRED..=REPLY_DONE => Self::Lock(LockReply::decode(tag, r)?),
+            PREPARE..=FORGET => Self::Intent(IntentReply::decode(tag, r)?),
+            _ => Self::Stream(StreamReply::decode(tag, r, "reply")?),
         })
     }
 }
@@ -137,10 +132,7 @@ pub(crate) fn decode_results(r: &mut Reader, depth: u32) -> Result<Vec<TxnResult
                 succeeded: tag == TXN_SUCCEEDED,
                 results: decode_results(r, depth)?,
             },
-            other => match StreamReply::decode(other, r) {
-                Some(reply) => TxnResult::Stream(reply?),
-                None => return Err(unknown("result", other)),
-            },
+            _ => TxnResult::Stream(StreamReply::decode(tag, r, "result")?),
         })
     })
 }

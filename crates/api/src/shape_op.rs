@@ -1,12 +1,12 @@
 //! The commands that split and merge shards.
 
-use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use atoll_base::{Epoch, LogIndex, ShardId};
 use bytes::Bytes;
 
 use crate::query::KeyRange;
 
-const CLOSE: u8 = 57;
+pub(crate) const CLOSE: u8 = 57;
 const OPEN: u8 = 58;
 pub(crate) const ABSORB: u8 = 59;
 
@@ -53,20 +53,18 @@ impl MergeOp {
         }
     }
 
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(number, CLOSE..=ABSORB).then(|| {
-            let epoch = Epoch(r.varint("merge epoch")?);
-            Ok(match number {
-                CLOSE => Self::Close(epoch),
-                OPEN => Self::Open(epoch),
-                _ => Self::Absorb(AbsorbOp {
-                    epoch,
-                    right: ShardId(r.varint("merged shard")?),
-                    closed_at: Epoch(r.varint("closing epoch")?),
-                    range: decode_range(r)?,
-                }),
-            })
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+        let epoch = Epoch(r.varint("merge epoch")?);
+        Ok(match number {
+            CLOSE => Self::Close(epoch),
+            OPEN => Self::Open(epoch),
+            ABSORB => Self::Absorb(AbsorbOp {
+                epoch,
+                right: ShardId(r.varint("merged shard")?),
+                closed_at: Epoch(r.varint("closing epoch")?),
+                range: decode_range(r)?,
+            }),
+            other => return Err(unknown("command", other)),
         })
     }
 }

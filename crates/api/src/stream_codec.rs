@@ -1,15 +1,16 @@
 //! The encoding of stream commands and replies: see `docs/formats/commands.md`.
 
+use atoll_base::Term;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{LeaseId, Term};
 
+use crate::lease_op::lease_id;
 use crate::lock_op::Token;
 use crate::stream_op::{
     Appended, DeliveryId, Header, JoinOp, MESSAGES_PER_PUBLISH_MAX, NewMessage, Retention,
     StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate, Worker,
 };
 
-const CREATE: u8 = 32;
+pub(crate) const CREATE: u8 = 32;
 const DELETE: u8 = 33;
 const PUBLISH: u8 = 34;
 const JOIN: u8 = 35;
@@ -18,9 +19,9 @@ const ACK: u8 = 37;
 const NAK: u8 = 38;
 const END_PAUSE: u8 = 39;
 const END_HOLD: u8 = 40;
-const DELETE_CONSUMER: u8 = 41;
-const UPDATE: u8 = 44;
-const REDRIVE: u8 = 45;
+pub(crate) const DELETE_CONSUMER: u8 = 41;
+pub(crate) const UPDATE: u8 = 44;
+pub(crate) const REDRIVE: u8 = 45;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
@@ -96,10 +97,7 @@ impl Worker {
 
     #[doc(hidden)]
     pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
-        match r.varint("worker's lease")? {
-            0 => Err(unknown("worker's lease", 0_u8)),
-            lease => Ok(Self { lease: LeaseId(lease), number: r.varint("worker")? }),
-        }
+        Ok(Self { lease: lease_id(r, "worker's lease")?, number: r.varint("worker")? })
     }
 }
 
@@ -201,13 +199,7 @@ impl StreamOp {
         }
     }
 
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        matches!(number, CREATE..=DELETE_CONSUMER | UPDATE | REDRIVE)
-            .then(|| Self::decode_body(number, r))
-    }
-
-    fn decode_body(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match number {
             CREATE => {
                 let stream = r.bytes("stream name")?;
@@ -248,10 +240,11 @@ impl StreamOp {
                     _ => Self::EndHold { delivery, term },
                 }
             }
-            _ => {
-                let (stream, consumer) = (r.bytes("stream name")?, r.bytes("consumer name")?);
-                Self::DeleteConsumer { stream, consumer }
-            }
+            DELETE_CONSUMER => Self::DeleteConsumer {
+                stream: r.bytes("stream name")?,
+                consumer: r.bytes("consumer name")?,
+            },
+            other => return Err(unknown("command", other)),
         })
     }
 }
@@ -270,18 +263,14 @@ impl StreamStep {
         }
     }
 
-    /// Returns `None` for the tag of another kind of step.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        match number {
-            STEP_PUBLISH => Some(Self::decode_publish(r)),
-            STEP_ACK => Some(DeliveryId::decode(r).map(Self::Ack)),
-            _ => None,
-        }
-    }
-
-    fn decode_publish(r: &mut Reader) -> Result<Self, DecodeError> {
-        let stream = r.bytes("stream name")?;
-        Ok(Self::Publish { stream, message: NewMessage::decode(r)? })
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match number {
+            STEP_PUBLISH => {
+                Self::Publish { stream: r.bytes("stream name")?, message: NewMessage::decode(r)? }
+            }
+            STEP_ACK => Self::Ack(DeliveryId::decode(r)?),
+            other => return Err(unknown("step", other)),
+        })
     }
 }
 
@@ -323,13 +312,13 @@ impl StreamReply {
         }
     }
 
-    /// Returns `None` for the tag of another kind of reply.
-    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        Some(match tag {
+    /// Decodes the reply `tag`; an unknown one is refused as `what`.
+    pub(crate) fn decode(tag: u8, r: &mut Reader, what: &'static str) -> Result<Self, DecodeError> {
+        match tag {
             REPLY_DONE => Ok(Self::Done),
             REPLY_PUBLISHED => decode_appended(r).map(Self::Published),
             REPLY_JOINED => r.varint("cursor").map(|cursor| Self::Joined { cursor }),
-            _ => return None,
-        })
+            other => Err(unknown(what, other)),
+        }
     }
 }

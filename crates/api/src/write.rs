@@ -4,6 +4,7 @@ use atoll_base::Timestamp;
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 use bytes::Bytes;
 
+use crate::command_codec::{decode_end, encode_end};
 use crate::query::KeyEnd;
 use crate::version::VersionId;
 
@@ -154,12 +155,7 @@ impl WritesWriter {
             }
             Write::Delete { key, end, replaces } => {
                 write_kind(w, DELETE, replaces);
-                w.bytes(key);
-                match end {
-                    KeyEnd::Single => w.u8(0),
-                    KeyEnd::Until(until) => w.u8(1).bytes(until),
-                    KeyEnd::ToEnd => w.u8(2),
-                };
+                encode_end(end, w.bytes(key));
             }
             Write::Add { key, amount } => write_amount(w.u8(ADD).bytes(key), *amount),
             Write::Insert { key, element } => {
@@ -228,15 +224,7 @@ pub fn read_writes(body: Bytes) -> Result<(u64, Vec<ExpiringWrite>), DecodeError
         let key = r.bytes("key of a write")?;
         let write = match kind & !WITH_VERSIONS {
             PUT | EXPIRING_PUT => Write::Put { key, value: r.bytes("value of a put")?, replaces },
-            DELETE => {
-                let end = match r.u8("end of a delete")? {
-                    0 => KeyEnd::Single,
-                    1 => KeyEnd::Until(r.bytes("end of a delete")?),
-                    2 => KeyEnd::ToEnd,
-                    other => return Err(unknown("end of a delete", other)),
-                };
-                Write::Delete { key, end, replaces }
-            }
+            DELETE => Write::Delete { key, end: decode_end(&mut r, "end of a delete")?, replaces },
             ADD => Write::Add { key, amount: read_amount(&mut r)? },
             INSERT => Write::Insert { key, element: r.bytes("element")? },
             REMOVE => Write::Remove { key, element: r.bytes("element")? },

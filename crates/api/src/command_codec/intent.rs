@@ -78,12 +78,7 @@ impl IntentOp {
         }
     }
 
-    /// Returns `None` for the opcode of another kind of command.
-    pub(crate) fn decode(number: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        (PREPARE..=FORGET).contains(&number).then(|| Self::decode_known(number, r))
-    }
-
-    fn decode_known(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(number: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match number {
             PREPARE => Self::Prepare {
                 txn: TxnId::decode(r)?,

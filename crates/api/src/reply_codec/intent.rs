@@ -30,12 +30,7 @@ impl IntentReply {
         }
     }
 
-    /// Returns `None` for the tag of another kind of reply.
-    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Option<Result<Self, DecodeError>> {
-        (PREPARE..=FORGET).contains(&tag).then(|| Self::decode_known(tag, r))
-    }
-
-    fn decode_known(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(tag: u8, r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match tag {
             PREPARE => Self::Prepared {
                 revision: Revision(r.varint("reply revision")?),
