@@ -11,6 +11,7 @@ use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::operation::Operation;
+pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
 
 /// What the balancer does, and when.
@@ -158,13 +159,6 @@ pub struct Move {
     pub to: Option<NodeId>,
     /// Why.
     pub reason: MoveReason,
-}
-
-/// A kind of record: `balance/<KIND>/<id>`.
-pub(crate) trait Kind: Clone + PartialEq {
-    const KIND: &'static str;
-    fn write(&self, w: &mut Writer);
-    fn read(r: &mut Reader) -> Result<Self, DecodeError>;
 }
 
 /// All records of one kind by id, each with the fields of later versions.
@@ -392,18 +386,6 @@ impl Kind for Move {
         let node = |id| (id != 0).then_some(NodeId(id));
         let (from, to) = (node(r.varint("source node")?), node(r.varint("target node")?));
         Ok(Self { from, to, reason: r.one_of("reason", &MoveReason::ALL)? })
-    }
-}
-
-impl Kind for Operation {
-    const KIND: &'static str = "operation";
-
-    fn write(&self, w: &mut Writer) {
-        self.encode(w);
-    }
-
-    fn read(r: &mut Reader) -> Result<Self, DecodeError> {
-        Self::decode(r)
     }
 }
 

@@ -7,7 +7,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure, Happened, NodeId, Retry, Role, ShardId};
 use bytes::Bytes;
 
-use super::record::number;
+use super::record::{Kind, number};
 
 /// How many progress reports a record keeps.
 const PROGRESS_MAX: usize = 16;
@@ -90,8 +90,12 @@ impl Operation {
         self.progress.push((shard, text.into()));
         self.progress.drain(..self.progress.len().saturating_sub(PROGRESS_MAX));
     }
+}
 
-    pub(super) fn encode(&self, w: &mut Writer) {
+impl Kind for Operation {
+    const KIND: &'static str = "operation";
+
+    fn write(&self, w: &mut Writer) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         w.varint(self.id);
         match &self.goal {
@@ -119,7 +123,7 @@ impl Operation {
         w.bytes(failure.message.as_bytes());
     }
 
-    pub(super) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+    fn read(r: &mut Reader) -> Result<Self, DecodeError> {
         let id = r.varint("operation")?;
         let goal = match r.one_of("goal", &[0, 1, 2])? {
             0 => Goal::Split(r.string("keyspace")?, r.bytes("key")?),

@@ -151,6 +151,13 @@ pub struct At<T> {
     pub revision: Revision,
 }
 
+/// A kind of record: `balance/<KIND>/<id>`.
+pub(crate) trait Kind: Clone + PartialEq {
+    const KIND: &'static str;
+    fn write(&self, w: &mut Writer);
+    fn read(r: &mut Reader) -> Result<Self, DecodeError>;
+}
+
 /// One record of any kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
