@@ -5,9 +5,22 @@
 //! With it, it is true only on a thread that enabled that bug ([`inject`]). The Raft core has its
 //! own list.
 
-/// A bug that can be injected.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum InjectedBug {
+macro_rules! bugs {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A bug that can be injected.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum InjectedBug {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl InjectedBug {
+            /// Every bug.
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+bugs! {
     /// Acknowledgements and votes are sent before their write is durable (known failure T13).
     AcknowledgedUnsynced,
     /// A write is acknowledged when it is proposed, with a predicted result.
@@ -162,89 +175,6 @@ pub enum InjectedBug {
     MergedStillRunning,
     /// The refusal of a command whose keys went to another shard is kept as its reply.
     StaleEpochStored,
-}
-
-impl InjectedBug {
-    /// Every bug.
-    pub const ALL: &[Self] = &[
-        Self::AcknowledgedUnsynced,
-        Self::AnsweredUnapplied,
-        Self::ReadUnapplied,
-        Self::SessionsNotInSnapshot,
-        Self::EngineAhead,
-        Self::LogCutTooFar,
-        Self::TornRecordTaken,
-        Self::WatchResumesLate,
-        Self::LeasesCutShort,
-        Self::KeptAliveTooLate,
-        Self::FencingIgnored,
-        Self::DelayIgnored,
-        Self::CatalogHeardRebuilding,
-        Self::SnapshotEndForgotten,
-        Self::LivesNotTold,
-        Self::DroppedAtOnce,
-        Self::FoundingForgotten,
-        Self::AddedNotRequired,
-        Self::AddedBehind,
-        Self::RecordNotCompared,
-        Self::OldTermContinued,
-        Self::DamagedTakesOver,
-        Self::BackupsNotAsked,
-        Self::LeaseNotAwaited,
-        Self::RemovedBeforeReplaced,
-        Self::LeftoversKept,
-        Self::LocksPassed,
-        Self::ReadsNotLocked,
-        Self::DecisionForgotten,
-        Self::TombstoneMissing,
-        Self::AbortedUnasked,
-        Self::UnknownCommitRetried,
-        Self::EarlierAttemptForgotten,
-        Self::RetriedWithNewId,
-        Self::PrepareRepeated,
-        Self::ResourcesNotLocked,
-        Self::RangeNotCounted,
-        Self::OneRound,
-        Self::PeerMessageForwarded,
-        Self::QueuePickedByEachNode,
-        Self::LossNotCounted,
-        Self::FlushUnconfirmed,
-        Self::CausalOrderIgnored,
-        Self::UpdateSentBeforeSync,
-        Self::IncarnationKept,
-        Self::EpochsIgnored,
-        Self::SyncSkipped,
-        Self::ReadNotHeld,
-        Self::SessionIgnored,
-        Self::SnapshotReplacesRows,
-        Self::SnapshotRevivesRows,
-        Self::RetiredWithWrites,
-        Self::CacheEventOvertaken,
-        Self::CacheAgeFromResponse,
-        Self::CacheOwnWriteIgnored,
-        Self::CacheWatchLagIgnored,
-        Self::OldDeliveryAcked,
-        Self::DeadLetterDropped,
-        Self::OpenMessageRemoved,
-        Self::KeyOrderIgnored,
-        Self::OpenNotInSnapshot,
-        Self::IdsNotInSnapshot,
-        Self::RangesNotCompared,
-        Self::SessionsNotSplit,
-        Self::FloorsNotSplit,
-        Self::LeaseCopyForgotten,
-        Self::SessionsNotMerged,
-        Self::ExpiryNotSplit,
-        Self::ExpiryInherited,
-        Self::DecisionsNotSplit,
-        Self::DecisionsNotMerged,
-        Self::TokensNotMerged,
-        Self::ClosedShardWrites,
-        Self::SplitUnpersisted,
-        Self::MergedUnpersisted,
-        Self::MergedStillRunning,
-        Self::StaleEpochStored,
-    ];
 }
 
 /// True when this bug is injected on this thread; constant `false` in shipped builds.
