@@ -11,6 +11,8 @@ use atoll_base::{ClientId, KeyspaceId, LeaseId, Revision, Sequence, ShardId};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
+pub(crate) use atoll_storage::engine::borrowed;
+
 /// `(shard, STATE)`: the state machine's counters.
 pub(crate) const STATE: u8 = 1;
 /// `(shard, LIMITS)`: the limits that the shard was created with.
@@ -71,18 +73,6 @@ pub(crate) struct Scope {
 
 /// An owned range of engine keys.
 pub(crate) type Span = (Bound<Bytes>, Bound<Bytes>);
-
-/// Borrows a span's bounds for a scan.
-pub(crate) fn borrowed(span: &Span) -> (Bound<&[u8]>, Bound<&[u8]>) {
-    fn one(bound: &Bound<Bytes>) -> Bound<&[u8]> {
-        match bound {
-            Bound::Included(key) => Bound::Included(key),
-            Bound::Excluded(key) => Bound::Excluded(key),
-            Bound::Unbounded => Bound::Unbounded,
-        }
-    }
-    (one(&span.0), one(&span.1))
-}
 
 impl Scope {
     pub(crate) fn current(&self) -> Tree {

@@ -1,18 +1,13 @@
 //! The uncommitted writes of a batch, layered over the engine.
 
 use std::cell::OnceCell;
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::collections::btree_map;
-use std::iter::Peekable;
-use std::ops::Bound;
 
 use atoll_base::KeyspaceId;
-use atoll_storage::engine::Scan;
+use atoll_storage::engine::{KeyRange, Scan, is_empty_range, merge_scans};
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree, WriteBatch};
 use bytes::{Bytes, BytesMut};
 
-type Bounds<'k> = (Bound<&'k [u8]>, Bound<&'k [u8]>);
 type Change = (Bytes, Option<Bytes>);
 
 /// The writes to one tree. They are sorted only on the first read, since most are never read within
@@ -84,7 +79,7 @@ impl Blocks {
 /// A source for reads: an engine's view, or a view with a batch's own writes over it.
 pub(crate) trait Reads {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
-    fn scan<'a>(&'a self, tree: Tree, range: Bounds<'_>, direction: Direction) -> Scan<'a>;
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a>;
 }
 
 impl Reads for &dyn ReadView {
@@ -92,7 +87,7 @@ impl Reads for &dyn ReadView {
         (**self).get(tree, key)
     }
 
-    fn scan<'a>(&'a self, tree: Tree, range: Bounds<'_>, direction: Direction) -> Scan<'a> {
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         (**self).scan(tree, range, direction)
     }
 }
@@ -204,15 +199,15 @@ impl Reads for Overlay<'_> {
         }
     }
 
-    fn scan<'a>(&'a self, tree: Tree, range: Bounds<'_>, direction: Direction) -> Scan<'a> {
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let view = self.view.get_or_init(|| self.engine.view());
         let below = view.scan(tree, range, direction);
         let changes = self.changes(tree);
-        if changes.is_empty() || is_empty(&range) {
-            return below;
+        if changes.is_empty() {
+            below
+        } else {
+            scan_over(changes.sorted(), below, range, direction)
         }
-        let over = changes.sorted().range::<[u8], _>(range);
-        Box::new(MergedScan { below: below.peekable(), over, waiting: None, direction })
     }
 }
 
@@ -227,64 +222,24 @@ impl Reads for Scratch<'_, '_> {
         self.changes.get(key).map_or_else(|| self.below.get(tree, key), |value| Ok(value.clone()))
     }
 
-    fn scan<'a>(&'a self, tree: Tree, range: Bounds<'_>, direction: Direction) -> Scan<'a> {
-        let below = self.below.scan(tree, range, direction);
-        if is_empty(&range) {
-            return below;
-        }
-        let over = self.changes.range::<[u8], _>(range);
-        Box::new(MergedScan { below: below.peekable(), over, waiting: None, direction })
+    fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
+        scan_over(&self.changes, self.below.scan(tree, range, direction), range, direction)
     }
 }
 
-/// Detects empty ranges, on which `BTreeMap::range` can panic.
-fn is_empty(range: &Bounds<'_>) -> bool {
-    match (range.0, range.1) {
-        (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
-        (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => {
-            a >= b
-        }
-    }
-}
-
-struct MergedScan<'a> {
-    below: Peekable<Scan<'a>>,
-    over: btree_map::Range<'a, Bytes, Option<Bytes>>,
-    /// The next change, taken from `over` but not returned yet.
-    waiting: Option<(&'a Bytes, &'a Option<Bytes>)>,
+/// Lays the `changes` within `range` over `below`.
+fn scan_over<'a>(
+    changes: &'a BTreeMap<Bytes, Option<Bytes>>,
+    below: Scan<'a>,
+    range: KeyRange<'_>,
     direction: Direction,
-}
-
-impl Iterator for MergedScan<'_> {
-    type Item = Result<(Bytes, Bytes), EngineError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            if self.waiting.is_none() {
-                self.waiting = match self.direction {
-                    Direction::Forward => self.over.next(),
-                    Direction::Backward => self.over.next_back(),
-                };
-            }
-            let Some((key, value)) = self.waiting else { return self.below.next() };
-            let order = match self.below.peek() {
-                None => Ordering::Greater,
-                Some(Err(_)) => return self.below.next(),
-                Some(Ok((below, _))) => match self.direction {
-                    Direction::Forward => below.cmp(key),
-                    Direction::Backward => key.cmp(below),
-                },
-            };
-            match order {
-                Ordering::Less => return self.below.next(),
-                Ordering::Equal => drop(self.below.next()),
-                Ordering::Greater => {}
-            }
-            self.waiting = None;
-            if let Some(value) = value {
-                return Some(Ok((key.clone(), value.clone())));
-            }
-        }
+) -> Scan<'a> {
+    if is_empty_range(&range) {
+        return below;
+    }
+    let changes = changes.range::<[u8], _>(range).map(|(key, value)| (key.clone(), value.clone()));
+    match direction {
+        Direction::Forward => merge_scans(changes, below, direction),
+        Direction::Backward => merge_scans(changes.rev(), below, direction),
     }
 }

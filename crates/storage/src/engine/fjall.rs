@@ -18,8 +18,7 @@ use lsm_tree::AbstractTree;
 use super::error::{EngineError, Scan};
 use super::fjall_errors::error;
 use super::flush::{LsmStore, MemtableView, lower_priority};
-use super::memtable::MemtableScan;
-use super::merged::MergedScan;
+use super::merged::merge_scans;
 use super::tables::{FjallOptions, Tables, TablesView};
 use super::tree::{KeyRange, Tree};
 use super::verify::{FileVerifier, TableVerifier};
@@ -197,14 +196,11 @@ impl ReadView for FjallView {
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        let memtables = self.memtables.iter().filter_map(|held| {
-            MemtableScan::new(&held.memtable, held.number, tree, range, direction)
-        });
-        let memtables: Vec<_> = memtables.collect();
         let tables = self.tables.scan(tree, range, direction);
-        match tables {
-            Some(tables) if memtables.is_empty() => tables,
-            tables => Box::new(MergedScan::new(memtables.into_iter(), tables, direction)),
-        }
+        let tables = tables.unwrap_or_else(|| Box::new(std::iter::empty()));
+        // The newest memtable goes on top.
+        self.memtables.iter().rev().fold(tables, |below, held| {
+            merge_scans(held.memtable.scan(tree, range, direction, held.number), below, direction)
+        })
     }
 }

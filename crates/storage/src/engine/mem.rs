@@ -5,7 +5,6 @@
 //! version is dropped once a newer one is at or below every live view and the persisted number. The
 //! engine is deterministic: no clock, thread or unseeded choice.
 
-use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,9 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use atoll_base::{Direction, KeyspaceId, Rng};
 use bytes::Bytes;
 
+use super::chunked::scan_in_chunks;
 use super::digest::{self, Digest};
 use super::error::{EngineError, Scan};
-use super::tree::{KeyRange, Pair, Tree, as_slice, is_empty_range};
+use super::tree::{KeyRange, Pair, Tree, is_empty_range};
 use super::{Engine, EngineOp, ReadView, WriteBatch, check_keys};
 
 /// Pairs in a scan's first chunk; each further one doubles. Many scans need only a few pairs.
@@ -185,13 +185,9 @@ impl State {
             EngineOp::Delete { tree, key } => self.set(tree, key, None),
             EngineOp::DeleteRange { tree, from, to } => {
                 let end = to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                for (key, _) in self.chunk(
-                    tree,
-                    (Bound::Included(&from), end),
-                    Direction::Forward,
-                    self.newest,
-                    usize::MAX,
-                ) {
+                let range = (Bound::Included(&from[..]), end);
+                let pairs = self.chunk(tree, range, Direction::Forward, self.newest, usize::MAX);
+                for (key, _) in pairs {
                     self.set(tree, key, None);
                 }
             }
@@ -305,16 +301,10 @@ impl ReadView for MemView {
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
-        Box::new(MemScan {
-            view: self,
-            tree,
-            from: range.0.map(Bytes::copy_from_slice),
-            to: range.1.map(Bytes::copy_from_slice),
-            direction,
-            chunk: SCAN_CHUNK_MIN,
-            ready: VecDeque::new(),
-            is_exhausted: false,
-        })
+        let read = move |range: KeyRange<'_>, count| {
+            self.lock().chunk(tree, range, direction, self.at, count)
+        };
+        Box::new(scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read).map(Ok))
     }
 
     /// Clones no pair: the simulator compares replicas often.
@@ -339,47 +329,5 @@ impl Drop for MemView {
                 state.views.remove(&self.at);
             }
         }
-    }
-}
-
-/// A scan that holds no lock between two chunks, so that writes may happen meanwhile.
-struct MemScan<'a> {
-    view: &'a MemView,
-    tree: Tree,
-    from: Bound<Bytes>,
-    to: Bound<Bytes>,
-    direction: Direction,
-    /// The size of the next chunk.
-    chunk: usize,
-    ready: VecDeque<Pair>,
-    is_exhausted: bool,
-}
-
-impl MemScan<'_> {
-    fn refill(&mut self) {
-        let range = (as_slice(&self.from), as_slice(&self.to));
-        let state = self.view.lock();
-        let chunk = state.chunk(self.tree, range, self.direction, self.view.at, self.chunk);
-        drop(state);
-        self.is_exhausted = chunk.len() < self.chunk;
-        self.chunk = (self.chunk * 2).min(SCAN_CHUNK_MAX);
-        if let Some((last, _)) = chunk.last() {
-            match self.direction {
-                Direction::Forward => self.from = Bound::Excluded(last.clone()),
-                Direction::Backward => self.to = Bound::Excluded(last.clone()),
-            }
-        }
-        self.ready = chunk.into();
-    }
-}
-
-impl Iterator for MemScan<'_> {
-    type Item = Result<Pair, EngineError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        if self.ready.is_empty() && !self.is_exhausted {
-            self.refill();
-        }
-        self.ready.pop_front().map(Ok)
     }
 }

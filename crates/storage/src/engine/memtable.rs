@@ -11,7 +11,6 @@
 //! version that moves to history within the same memtable is not copied again.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -21,12 +20,17 @@ use bytes::Bytes;
 pub(super) use super::sorted::BatchNumber;
 
 use super::arena::Arena;
+use super::chunked::scan_in_chunks;
 use super::sorted::{KEY_OVERHEAD_BYTES, Sorted, Versions};
-use super::tree::{KeyRange, Tree, as_slice, is_empty_range};
+use super::tree::{KeyRange, Tree, is_empty_range};
 use super::{EngineOp, WriteBatch};
 
 /// Reads at this number see every batch.
 pub(super) const NEWEST: BatchNumber = BatchNumber::MAX;
+
+/// Changes of a scan's first chunk, and of its largest.
+const CHUNK_MIN: usize = 32;
+const CHUNK_MAX: usize = 256;
 
 /// A key with its value, or `None` for a tombstone.
 pub(super) type Change = (Bytes, Option<Bytes>);
@@ -168,6 +172,19 @@ impl Memtable {
                 views.remove(&number);
             }
         }
+    }
+
+    /// The changes of `range` that a view at `number` sees. Holds no lock between two chunks.
+    pub(super) fn scan<'a>(
+        &'a self,
+        tree: Tree,
+        range: KeyRange<'_>,
+        direction: Direction,
+        number: BatchNumber,
+    ) -> impl Iterator<Item = Change> + use<'a> {
+        let read =
+            move |range: KeyRange<'_>, count| self.chunk(tree, range, direction, number, count);
+        scan_in_chunks(range, direction, (CHUNK_MIN, CHUNK_MAX), read)
     }
 
     /// Up to `count_max` changes of `range` as seen at `number`, in order.
@@ -342,78 +359,6 @@ impl Changes {
         }
         versions.older.push(before);
         0
-    }
-}
-
-/// Scans a range of a memtable in chunks, so that writes can proceed in between.
-pub(super) struct MemtableScan<'a> {
-    memtable: &'a Memtable,
-    number: BatchNumber,
-    tree: Tree,
-    from: Bound<Bytes>,
-    to: Bound<Bytes>,
-    direction: Direction,
-    chunk: std::vec::IntoIter<Change>,
-    chunk_max: usize,
-    is_exhausted: bool,
-}
-
-/// Changes of a scan's first chunk; later ones are larger.
-const CHUNK_MIN: usize = 32;
-const CHUNK_MAX: usize = 256;
-
-impl<'a> MemtableScan<'a> {
-    /// `None` when the memtable has nothing in `range`.
-    pub(super) fn new(
-        memtable: &'a Memtable,
-        number: BatchNumber,
-        tree: Tree,
-        range: KeyRange<'_>,
-        direction: Direction,
-    ) -> Option<Self> {
-        let mut scan = Self {
-            memtable,
-            number,
-            tree,
-            from: range.0.map(Bytes::copy_from_slice),
-            to: range.1.map(Bytes::copy_from_slice),
-            direction,
-            chunk: Vec::new().into_iter(),
-            chunk_max: CHUNK_MIN,
-            is_exhausted: false,
-        };
-        scan.refill();
-        (scan.chunk.len() > 0).then_some(scan)
-    }
-
-    fn refill(&mut self) {
-        let range = (as_slice(&self.from), as_slice(&self.to));
-        let (number, count) = (self.number, self.chunk_max);
-        let chunk = self.memtable.chunk(self.tree, range, self.direction, number, count);
-        self.is_exhausted = chunk.len() < self.chunk_max;
-        self.chunk_max = (self.chunk_max * 2).min(CHUNK_MAX);
-        if let Some((last, _)) = chunk.last() {
-            match self.direction {
-                Direction::Forward => self.from = Bound::Excluded(last.clone()),
-                Direction::Backward => self.to = Bound::Excluded(last.clone()),
-            }
-        }
-        self.chunk = chunk.into_iter();
-    }
-}
-
-impl Iterator for MemtableScan<'_> {
-    type Item = Change;
-
-    fn next(&mut self) -> Option<Change> {
-        if let Some(change) = self.chunk.next() {
-            return Some(change);
-        }
-        if self.is_exhausted {
-            return None;
-        }
-        self.refill();
-        self.chunk.next()
     }
 }
 

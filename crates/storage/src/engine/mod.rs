@@ -15,6 +15,7 @@
 
 mod arena;
 pub mod batch;
+mod chunked;
 mod compaction;
 mod digest;
 mod error;
@@ -48,8 +49,9 @@ pub use batch::{EngineOp, WriteBatch};
 pub use digest::{Digest, of_pair as hash_pair};
 pub use error::{EngineError, Scan};
 pub use mem::MemEngine;
+pub use merged::merge_scans;
 pub use tables::{Compression, FjallOptions, cached_files_max};
-pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree};
+pub use tree::{KEY_BYTES_MAX, KeyRange, Pair, Tree, borrowed, is_empty_range};
 pub use verify::{FileVerifier, Verified};
 
 /// A consistent view of all trees. Cheap to create, but it pins old versions, so drop it soon.

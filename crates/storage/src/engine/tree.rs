@@ -35,25 +35,20 @@ pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// A key with its value.
 pub type Pair = (Bytes, Bytes);
 
-/// True when `range` holds no key at all, whatever is stored.
+/// True for an empty or inverted range, on which `BTreeMap::range` can panic.
 #[must_use]
-pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
+pub fn is_empty_range(range: &KeyRange<'_>) -> bool {
     match *range {
         (Bound::Included(a), Bound::Included(b)) => a > b,
-        (Bound::Included(a), Bound::Excluded(b)) | (Bound::Excluded(a), Bound::Included(b)) => {
+        (Bound::Included(a) | Bound::Excluded(a), Bound::Included(b) | Bound::Excluded(b)) => {
             a >= b
         }
-        (Bound::Excluded(a), Bound::Excluded(b)) => a >= b,
         (Bound::Unbounded, Bound::Excluded(b)) => b.is_empty(),
         _ => false,
     }
 }
 
-/// Borrows a range bound.
-pub(crate) fn as_slice(bound: &Bound<Bytes>) -> Bound<&[u8]> {
-    match bound {
-        Bound::Included(b) => Bound::Included(b),
-        Bound::Excluded(b) => Bound::Excluded(b),
-        Bound::Unbounded => Bound::Unbounded,
-    }
+/// Borrows the bounds of a range.
+pub fn borrowed((from, to): &(Bound<Bytes>, Bound<Bytes>)) -> KeyRange<'_> {
+    (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]))
 }
