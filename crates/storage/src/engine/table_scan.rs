@@ -1,12 +1,14 @@
 //! A forward scan of current versions that reads through the range cache and fills it.
 
+use std::ops::Bound;
+
 use atoll_base::KeyspaceId;
 use atoll_base::ordkey::successor;
 use bytes::Bytes;
 
 use super::error::{EngineError, Scan};
 use super::range_cache::{CachedRange, FlushStamp, Next, RangeCache};
-use super::tree::Pair;
+use super::tree::{KeyRange, Pair};
 
 /// The first and the largest number of rows copied from a cached range at a time. Many scans need
 /// only a few rows.
@@ -18,11 +20,6 @@ const RANGE_BYTES: usize = 16 << 10;
 const RANGE_ROWS_MIN: usize = 16;
 /// The most ranges that one scan caches, so that a full scan does not evict hot ranges.
 const KEPT_MAX: usize = 64;
-
-/// The source for cache misses: scans the tables from `from` to `to`, exclusive.
-pub(super) trait TableSource<'a> {
-    fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a>;
-}
 
 /// Where a scan is.
 enum State<'a> {
@@ -41,6 +38,7 @@ enum State<'a> {
 
 /// Rows from `at` on to `to`.
 pub(super) struct TableScan<'a, B> {
+    /// The source for cache misses: scans the tables forward.
     below: B,
     range_cache: &'a RangeCache,
     stamp: &'a FlushStamp,
@@ -54,7 +52,7 @@ pub(super) struct TableScan<'a, B> {
     state: State<'a>,
 }
 
-impl<'a, B: TableSource<'a>> TableScan<'a, B> {
+impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> TableScan<'a, B> {
     pub(super) fn new(
         below: B,
         (range_cache, stamp): (&'a RangeCache, &'a FlushStamp),
@@ -82,8 +80,10 @@ impl<'a, B: TableSource<'a>> TableScan<'a, B> {
         match self.range_cache.next(self.keyspace, &self.at, self.stamp) {
             Next::Hit(cached_range, end) => self.copy(&cached_range, end),
             Next::Miss(end) => {
-                let until = nearer(end, self.to.clone());
-                let rows = self.below.scan(&self.at, until.as_deref());
+                // The nearer of the two ends; `None` is the end of the tree.
+                let until = end.into_iter().chain(self.to.clone()).min();
+                let to = until.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                let rows = (self.below)((Bound::Included(&self.at), to));
                 let found = (self.kept < KEPT_MAX).then(CachedRange::default);
                 State::Read { rows, until, found }
             }
@@ -148,7 +148,7 @@ impl<'a, B: TableSource<'a>> TableScan<'a, B> {
     }
 }
 
-impl<'a, B: TableSource<'a>> Iterator for TableScan<'a, B> {
+impl<'a, B: Fn(KeyRange<'_>) -> Scan<'a>> Iterator for TableScan<'a, B> {
     type Item = Result<Pair, EngineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -188,19 +188,10 @@ impl<B> Drop for TableScan<'_, B> {
     }
 }
 
-/// The smaller of two ends; `None` is the end of the tree.
-fn nearer(a: Option<Bytes>, b: Option<Bytes>) -> Option<Bytes> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
     use std::collections::BTreeMap;
-    use std::ops::Bound;
 
     use atoll_base::Rng;
 
@@ -216,11 +207,10 @@ mod tests {
         given: Cell<usize>,
     }
 
-    impl<'a> TableSource<'a> for &'a Rows {
-        fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a> {
+    impl Rows {
+        fn scan(&self, range: KeyRange<'_>) -> Scan<'_> {
             self.scans.set(self.scans.get() + 1);
-            let to = to.map_or(Bound::Unbounded, Bound::Excluded);
-            let rows = self.rows.range::<[u8], _>((Bound::Included(from), to));
+            let rows = self.rows.range::<[u8], _>(range);
             Box::new(rows.map(|(key, value)| {
                 self.given.set(self.given.get() + 1);
                 Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)))
@@ -248,8 +238,8 @@ mod tests {
         rows: &'a Rows,
         kept: (&'a RangeCache, &'a FlushStamp),
         span: &(Bytes, Option<Bytes>),
-    ) -> TableScan<'a, &'a Rows> {
-        TableScan::new(rows, kept, KEYSPACE, span.clone())
+    ) -> impl Iterator<Item = Result<Pair, EngineError>> + use<'a> {
+        TableScan::new(|range: KeyRange<'_>| rows.scan(range), kept, KEYSPACE, span.clone())
     }
 
     /// What `rows` have in `span`.
@@ -302,18 +292,15 @@ mod tests {
         let limit = (KEPT_MAX * (RANGE_BYTES + 4_096)) as u64;
         assert!((limit / 2..limit).contains(&kept), "{kept} bytes are kept");
 
-        struct Broken;
-        impl<'a> TableSource<'a> for Broken {
-            fn scan(&self, _: &[u8], _: Option<&[u8]>) -> Scan<'a> {
-                let pair = Ok((Bytes::from_static(b"a"), Bytes::new()));
-                let error = EngineError::Damaged { during: "scan", reason: "a bit".into() };
-                Box::new([pair, Err(error)].into_iter())
-            }
-        }
+        let broken = |_: KeyRange<'_>| -> Scan<'_> {
+            let pair = Ok((Bytes::from_static(b"a"), Bytes::new()));
+            let error = EngineError::Damaged { during: "scan", reason: "a bit".into() };
+            Box::new([pair, Err(error)].into_iter())
+        };
         let empty = RangeCache::new(1 << 20);
         let stamp = empty.settle(empty.stamp(), None);
         let kept = (&empty, &stamp);
-        let mut scan = TableScan::new(Broken, kept, KEYSPACE, all);
+        let mut scan = TableScan::new(broken, kept, KEYSPACE, all);
         assert!(matches!(scan.next(), Some(Ok(_))));
         assert!(matches!(scan.next(), Some(Err(EngineError::Damaged { .. }))));
         assert!(scan.next().is_none());

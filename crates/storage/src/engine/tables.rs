@@ -34,8 +34,8 @@ use super::persisted::PersistedMark;
 use super::range_cache::{self, RangeCache};
 use super::redo::{RedoError, RedoFile};
 use super::row_cache::{FlushStamp, RowCache};
-use super::table_scan::{TableScan, TableSource};
-use super::tree::{KeyRange, Pair, Tree, is_empty_range};
+use super::table_scan::TableScan;
+use super::tree::{KeyRange, Tree, is_empty_range};
 use super::watermark::Watermark;
 use crate::disk::{Disk, RealDisk};
 
@@ -485,7 +485,7 @@ impl TablesView {
             Bound::Excluded(key) => Some(Bytes::copy_from_slice(key)),
             Bound::Unbounded => None,
         };
-        let below = TreeView { tables: self, handle };
+        let below = move |range: KeyRange<'_>| self.read(handle, range, Direction::Forward);
         let range_cache = (&*self.range_cache, &self.stamp);
         Some(Box::new(TableScan::new(below, range_cache, keyspace, (from, to))))
     }
@@ -508,51 +508,22 @@ impl TablesView {
         let range = (range.0.map(<[u8]>::to_vec), range.1.map(<[u8]>::to_vec));
         let found = self.snapshot.range::<Vec<u8>, _>(handle, range);
         match direction {
-            Direction::Forward => Box::new(UntilError::new(found.map(pair))),
-            Direction::Backward => Box::new(UntilError::new(found.rev().map(pair))),
+            Direction::Forward => until_error(found),
+            Direction::Backward => until_error(found.rev()),
         }
     }
 }
 
-/// One tree of a view.
-struct TreeView<'a> {
-    tables: &'a TablesView,
-    handle: &'a Keyspace,
-}
-
-impl<'a> TableSource<'a> for TreeView<'a> {
-    fn scan(&self, from: &[u8], to: Option<&[u8]>) -> Scan<'a> {
-        let to = to.map_or(Bound::Unbounded, Bound::Excluded);
-        self.tables.read(self.handle, (Bound::Included(from), to), Direction::Forward)
-    }
-}
-
-/// Ends a scan after its first error.
-struct UntilError<I> {
-    rest: Option<I>,
-}
-
-impl<I> UntilError<I> {
-    fn new(inner: I) -> Self {
-        Self { rest: Some(inner) }
-    }
-}
-
-impl<I: Iterator<Item = Result<Pair, EngineError>>> Iterator for UntilError<I> {
-    type Item = Result<Pair, EngineError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let next = self.rest.as_mut()?.next();
-        if matches!(next, None | Some(Err(_))) {
-            self.rest = None;
+/// The pairs of `found`, ending after the first error.
+fn until_error<'a>(found: impl Iterator<Item = Guard> + 'a) -> Scan<'a> {
+    let mut rest = Some(found);
+    Box::new(std::iter::from_fn(move || {
+        let pair = rest.as_mut()?.next().map(Guard::into_inner);
+        if matches!(pair, None | Some(Err(_))) {
+            rest = None;
         }
-        next
-    }
-}
-
-fn pair(guard: Guard) -> Result<Pair, EngineError> {
-    let (key, value) = guard.into_inner().map_err(|e| error("scan", e))?;
-    Ok((key.into(), value.into()))
+        Some(pair?.map(|(key, value)| (key.into(), value.into())).map_err(|e| error("scan", e)))
+    }))
 }
 
 fn tree_name(tree: Tree) -> String {
