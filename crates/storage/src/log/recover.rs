@@ -52,6 +52,7 @@ pub(crate) struct SegmentState {
 }
 
 /// The recovered state that a writer starts with.
+#[derive(Default)]
 pub(crate) struct Opened {
     pub(crate) replay: Replay,
     /// Oldest first; the last one is the tail. Empty for a new log.
@@ -60,14 +61,18 @@ pub(crate) struct Opened {
     pub(crate) damaged_sections: usize,
 }
 
+impl Opened {
+    /// Records that `hole` in `segment` can't be read.
+    fn report_damage(&mut self, segment: u64, hole: &Hole, warning: String) {
+        self.replay.on_hole(segment, hole);
+        self.damaged_sections += 1;
+        self.warnings.push(warning);
+    }
+}
+
 /// Reads all segments of `dir` and zeroes the remains of a torn write.
 pub(crate) fn recover(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Opened, LogError> {
-    let mut opened = Opened {
-        replay: Replay::default(),
-        segments: Vec::new(),
-        warnings: Vec::new(),
-        damaged_sections: 0,
-    };
+    let mut opened = Opened::default();
     let mut numbers = Vec::new();
     for path in disk.list(dir).map_err(io_error("list", dir))? {
         match file_role(&path) {
@@ -86,7 +91,7 @@ pub(crate) fn recover(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Opened, LogErr
     for (at, &number) in numbers.iter().enumerate() {
         let later = (at + 1 < numbers.len()).then(|| headers[at + 1]);
         let mut file = SegmentFile::open(disk, dir, number)?;
-        file.check_header(headers[at], &mut opened)?;
+        file.check_header(headers[at], &mut opened);
         let ending = match later {
             None => Ending::Open,
             Some(Some(next)) if next.prev_number == number => Ending::At(next.prev_end),
@@ -151,23 +156,13 @@ impl SegmentFile {
     }
 
     /// Reports a segment that is missing before this one.
-    fn check_header(
-        &self,
-        header: Option<SegmentHeader>,
-        opened: &mut Opened,
-    ) -> Result<(), LogError> {
-        let (Some(header), Some(before)) = (header, opened.segments.last()) else { return Ok(()) };
+    fn check_header(&self, header: Option<SegmentHeader>, opened: &mut Opened) {
+        let (Some(header), Some(before)) = (header, opened.segments.last()) else { return };
         if header.prev_number != before.number {
-            let hole = Hole { from: 0, to: 0, claims: None };
-            opened.replay.on_hole(header.prev_number, &hole);
-            opened.damaged_sections += 1;
-            opened.warnings.push(format!(
-                "segment {:x} is missing: {} follows it",
-                header.prev_number,
-                self.path.display()
-            ));
+            let (missing, path) = (header.prev_number, self.path.display());
+            let warning = format!("segment {missing:x} is missing: {path} follows it");
+            opened.report_damage(missing, &Hole { from: 0, to: 0, claims: None }, warning);
         }
-        Ok(())
     }
 
     /// True when the file was truncated: its full length was synced before its first use.
@@ -180,10 +175,9 @@ impl SegmentFile {
         let Some(state) = opened.segments.last_mut() else { return };
         state.is_truncated = true;
         let hole = Hole { from: state.end, to: self.bytes.len() as u32, claims: None };
-        opened.replay.on_hole(self.number, &hole);
-        opened.damaged_sections += 1;
         let (path, len) = (self.path.display(), self.bytes.len());
-        opened.warnings.push(format!("{path} was cut to {len} bytes outside of Atoll"));
+        let warning = format!("{path} was cut to {len} bytes outside of Atoll");
+        opened.report_damage(self.number, &hole, warning);
     }
 
     fn replay(
@@ -200,14 +194,9 @@ impl SegmentFile {
             match item {
                 Item::Record(found) => opened.replay.on_record(self.number, found),
                 Item::Hole(hole) => {
-                    opened.replay.on_hole(self.number, hole);
-                    opened.damaged_sections += 1;
-                    opened.warnings.push(format!(
-                        "{} is damaged at {}..{}",
-                        self.path.display(),
-                        hole.from,
-                        hole.to
-                    ));
+                    let warning =
+                        format!("{} is damaged at {}..{}", self.path.display(), hole.from, hole.to);
+                    opened.report_damage(self.number, hole, warning);
                 }
             }
         }

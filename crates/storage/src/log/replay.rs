@@ -7,7 +7,7 @@ use atoll_base::{EntryKind, LogIndex, ShardId, Term};
 use super::record::{
     self, HEADER_BYTES, Kind, LogHardState, LogRecord, RecordHeader, StartReason, StoredLogLoss,
 };
-use super::scan::{CorruptRecord, Found, Hole};
+use super::scan::{Found, Hole};
 use super::{Location, LogReaderHandle, ShardLog};
 
 /// An entry that is intact or known to be corrupt.
@@ -106,7 +106,7 @@ impl Replay {
 
     /// True when each damaged record has the next sequence number of its shard, where that is
     /// known.
-    fn explains(&self, claims: &[CorruptRecord]) -> bool {
+    fn explains(&self, claims: &[RecordHeader]) -> bool {
         let mut next: BTreeMap<ShardId, u32> = BTreeMap::new();
         claims.iter().all(|claim| {
             let before = claim.sequence.wrapping_sub(1);
@@ -174,7 +174,7 @@ impl ShardReplay {
         self.is_removed = false;
     }
 
-    fn on_corrupt_record(&mut self, claim: &CorruptRecord, text: &str) {
+    fn on_corrupt_record(&mut self, claim: &RecordHeader, text: &str) {
         self.sequence = claim.sequence;
         self.is_removed = false;
         match claim.kind {

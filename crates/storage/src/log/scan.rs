@@ -6,7 +6,6 @@
 
 use super::record::{self, ALIGN_BYTES, Kind, Place, RecordHeader, aligned};
 use super::segment::SEGMENT_HEADER_BYTES;
-use atoll_base::ShardId;
 use bytes::Bytes;
 
 /// A record that was read.
@@ -18,22 +17,13 @@ pub(crate) struct Found {
     pub(crate) payload: Bytes,
 }
 
-/// The intact header fields of a corrupt record.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct CorruptRecord {
-    pub(crate) shard: ShardId,
-    pub(crate) sequence: u32,
-    pub(crate) kind: Kind,
-    pub(crate) index: atoll_base::LogIndex,
-}
-
 /// A section that was durable and can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Hole {
     pub(crate) from: u32,
     pub(crate) to: u32,
     /// Its records, if their headers are intact and cover the section exactly.
-    pub(crate) claims: Option<Vec<CorruptRecord>>,
+    pub(crate) claims: Option<Vec<RecordHeader>>,
 }
 
 /// A record or an unreadable section.
@@ -200,13 +190,7 @@ impl Walk {
         while at < to
             && let Some(h) = self.sound(at)
         {
-            let claim = CorruptRecord {
-                shard: h.shard,
-                sequence: h.sequence,
-                kind: h.kind,
-                index: h.index,
-            };
-            claims.push(claim);
+            claims.push(h);
             at += h.stored_bytes() as usize;
         }
         let is_closed = at == to && from < to;
