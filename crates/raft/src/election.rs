@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::message::Body;
+use crate::message::{Body, Message};
 use crate::quorum::{self, LogLoss, Tally, VoteDecision};
 use crate::state::RecoveryProgress;
 
@@ -120,19 +120,32 @@ impl RaftCore {
         if injected_bug!(self.config, NoPreVote) {
             return self.campaign(t, Cause::Timeout);
         }
-        self.role = CoreRole::PreCandidate;
+        self.enter(t, CoreRole::PreCandidate);
+        self.votes.insert(self.config.id, VoteDecision::Granted);
+        self.send_pre_votes(t, self.other_voters());
+        self.count_pre_votes(t);
+    }
+
+    /// Takes the role of a candidate or pre-candidate, without a leader or votes.
+    pub(crate) fn enter(&mut self, t: &mut StepContext<'_>, role: CoreRole) {
+        self.role = role;
         self.quiesced = false;
+        self.votes.clear();
         self.follow(t, None);
         self.restart_election_timer(t.now);
-        self.votes.clear();
-        self.votes.insert(self.config.id, VoteDecision::Granted);
+    }
+
+    /// Asks `nodes` whether they would vote for this replica in the next term.
+    pub(crate) fn send_pre_votes(
+        &self,
+        t: &mut StepContext<'_>,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) {
         let (last_index, last_term) = (self.log.last(), self.log.last_term());
-        for to in self.other_voters() {
-            let mut message = self.message(to, Body::PreVote { last_index, last_term });
-            message.term = self.term.next();
-            t.out.messages.push(message);
+        for to in nodes {
+            let message = self.message(to, Body::PreVote { last_index, last_term });
+            t.out.messages.push(Message { term: self.term.next(), ..message });
         }
-        self.count_pre_votes(t);
     }
 
     fn count_pre_votes(&mut self, t: &mut StepContext<'_>) {
@@ -153,11 +166,7 @@ impl RaftCore {
         self.vote = Some(self.config.id);
         self.verified = LogIndex::ZERO;
         self.acknowledged = LogIndex::ZERO;
-        self.role = CoreRole::Candidate;
-        self.quiesced = false;
-        self.follow(t, None);
-        self.restart_election_timer(t.now);
-        self.votes.clear();
+        self.enter(t, CoreRole::Candidate);
         // Send the requests only when the vote and the entries that they advertise are durable.
         // Otherwise a restarted candidate could win with votes for a log that it has lost.
         self.vote_write = Some(self.open_write(t).id);

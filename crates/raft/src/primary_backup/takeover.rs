@@ -9,7 +9,6 @@ use std::time::Duration;
 use atoll_base::{NodeId, Term, Time, cov_mark, injected_bug};
 
 use crate::core::{CoreRole, RaftCore, StepContext};
-use crate::message::Body;
 use crate::quorum::VoteDecision;
 
 /// Election timeouts of silence before a takeover, at least. A primary removes a silent backup
@@ -60,12 +59,7 @@ impl RaftCore {
         }
         self.counters.pre_campaigns += 1;
         self.enter(t, CoreRole::PreCandidate);
-        let (last_index, last_term) = (self.log.last(), self.log.last_term());
-        for to in self.others_in_sync() {
-            let mut message = self.message(to, Body::PreVote { last_index, last_term });
-            message.term = self.term.next();
-            t.out.messages.push(message);
-        }
+        self.send_pre_votes(t, self.others_in_sync());
         self.count_objections(t);
     }
 
@@ -144,14 +138,6 @@ impl RaftCore {
         } else {
             self.become_leader(t);
         }
-    }
-
-    fn enter(&mut self, t: &mut StepContext<'_>, role: CoreRole) {
-        self.role = role;
-        self.quiesced = false;
-        self.votes.clear();
-        self.follow(t, None);
-        self.restart_election_timer(t.now);
     }
 
     fn others_in_sync(&self) -> impl Iterator<Item = NodeId> {
