@@ -8,14 +8,13 @@
 //! Only one change runs at a time, and none before the leader has committed an entry of its own
 //! term (known failure R10). A leader that removes itself leads until the change is committed.
 
-use atoll_base::{EntryKind, LogIndex, NodeId, Role};
+use atoll_base::EntryKind;
 
 use crate::config::injected_bug;
 use crate::core::{CoreRole, RaftCore, StepContext};
 use crate::membership::Membership;
 use crate::message::Body;
 use crate::output::ProposalOutcome;
-use crate::progress::SendState;
 
 impl RaftCore {
     pub(crate) fn on_change(&mut self, t: &mut StepContext<'_>, target: Membership) {
@@ -91,13 +90,7 @@ impl RaftCore {
         if !settled || membership.can_lead(self.config.id) || self.config.primary_backup {
             return;
         }
-        let able = self.progress.iter().filter(|(node, p)| {
-            membership.members.get(node) == Some(&Role::Voter)
-                && p.state == SendState::Replicate
-                && !p.is_stateless
-                && p.recovery_target.is_none()
-        });
-        let furthest: Option<(LogIndex, NodeId)> = able.map(|(node, p)| (p.matched, *node)).max();
+        let furthest = self.able_successors().map(|(node, p)| (p.matched, *node)).max();
         let Some((_, node)) = furthest else { return };
         atoll_base::cov_mark!("a leader that is no voter any more resigned");
         // Send the commit index first, so that the followers know the change is complete.

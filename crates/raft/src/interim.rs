@@ -6,10 +6,7 @@
 //! depends on logs only. As *interim leader* it serves nothing and sends no snapshots; it
 //! replicates its log and transfers leadership to a voter with state.
 
-use atoll_base::Role;
-
 use crate::core::{RaftCore, StepContext};
-use crate::progress::SendState;
 use crate::state::StateHealth;
 
 /// Election timeouts, after the first, that an interim leader has to find a successor.
@@ -33,13 +30,7 @@ impl RaftCore {
             return self.become_follower(t, self.term, None);
         }
         // A follower without state does not respond to heartbeats.
-        let able = self.progress.iter().filter(|(node, progress)| {
-            self.membership().members.get(node) == Some(&Role::Voter)
-                && progress.state == SendState::Replicate
-                && progress.round > 0
-                && !progress.is_stateless
-                && progress.recovery_target.is_none()
-        });
+        let able = self.able_successors().filter(|(_, progress)| progress.round > 0);
         if let Some((_, _, node)) =
             able.map(|(node, it)| (it.matched, it.last_contact, *node)).max()
         {

@@ -46,10 +46,7 @@ impl RaftCore {
             self.progress.iter().all(|(_, p)| {
                 !p.alive || (p.matched == last && p.commit_sent == last && !p.is_unconfirmed)
             }) && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
-        let enough_alive = self.is_quorum(|node| {
-            node == self.config.id
-                || self.follower(node).is_some_and(|at| self.progress[at].1.alive)
-        });
+        let enough_alive = self.is_quorum_of(|progress| progress.alive);
         done && all_know
             && enough_alive
             && self.reads.is_idle()

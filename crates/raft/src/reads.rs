@@ -133,11 +133,7 @@ impl RaftCore {
     /// Completes the rounds that a quorum has acknowledged.
     pub(crate) fn confirm_reads(&mut self, t: &mut StepContext<'_>) {
         while let Some(number) = self.reads.rounds.front().map(|r| r.number) {
-            let confirmed = self.is_quorum(|node| {
-                node == self.config.id
-                    || self.follower(node).is_some_and(|at| self.progress[at].1.round >= number)
-            });
-            if !confirmed {
+            if !self.is_quorum_of(|progress| progress.round >= number) {
                 break;
             }
             let Some(round) = self.reads.rounds.pop_front() else { break };

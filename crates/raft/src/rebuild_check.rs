@@ -83,11 +83,7 @@ impl RaftCore {
             progress.round >= check.first
                 || progress.rebuild_check.is_some() && progress.recovery_target.is_some()
         });
-        let responded = |other| {
-            other == self.config.id
-                || self.follower(other).is_some_and(|at| self.progress[at].1.round >= check.first)
-        };
         let never_counted = check.is_new_voter || !membership.is_voter(node);
-        all_responded || never_counted && self.is_quorum(responded)
+        all_responded || never_counted && self.is_quorum_of(|it| it.round >= check.first)
     }
 }

@@ -374,6 +374,14 @@ impl RaftCore {
         }
     }
 
+    /// True when the leader and the followers whose progress passes `test` are a quorum.
+    pub(crate) fn is_quorum_of(&self, test: impl Fn(&Progress) -> bool) -> bool {
+        self.is_quorum(|node| {
+            node == self.config.id
+                || self.follower(node).is_some_and(|at| test(&self.progress[at].1))
+        })
+    }
+
     /// Whether a quorum can depend on `node`.
     pub(crate) fn counts_for_quorum(&self, node: NodeId) -> bool {
         match self.config.primary_backup {
@@ -388,12 +396,7 @@ impl RaftCore {
             return !self.is_isolated(now);
         }
         let timeout = self.config.election_timeout_min;
-        quorum::replicates(self.membership(), |node| {
-            node == self.config.id
-                || self
-                    .follower(node)
-                    .is_some_and(|at| now < self.progress[at].1.last_contact.after(timeout))
-        })
+        self.is_quorum_of(|progress| now < progress.last_contact.after(timeout))
     }
 
     pub(crate) fn on_heartbeat_reply(&mut self, t: &mut StepContext<'_>, from: NodeId, round: u64) {
@@ -431,6 +434,16 @@ impl RaftCore {
     /// The position of `node` in `progress`.
     pub(crate) fn follower(&self, node: NodeId) -> Option<usize> {
         self.progress.binary_search_by_key(&node, |(n, _)| *n).ok()
+    }
+
+    /// The followers that could take over: full voters that replicate and have their state and log.
+    pub(crate) fn able_successors(&self) -> impl Iterator<Item = &(NodeId, Progress)> {
+        self.progress.iter().filter(|(node, progress)| {
+            self.membership().members.get(node) == Some(&Role::Voter)
+                && progress.state == SendState::Replicate
+                && !progress.is_stateless
+                && progress.recovery_target.is_none()
+        })
     }
 
     /// Updates `progress` to match the current configuration.
