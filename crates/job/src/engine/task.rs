@@ -112,14 +112,9 @@ impl Attempt<'_> {
         let runs = RunWriter::create(self.disk, result, self.number)?;
         let combine = self.functions.combine();
         let mut collector = Collector::new(combine, self.memory, self.number, runs);
-        for range in &split.ranges {
-            let mut reader = self.open(range, folder, skipped)?;
-            self.functions.map.run(&self.source(range, folder), &mut reader, &mut collector)?;
-        }
-        for shard in &split.shards {
-            let (source, mut reader) = self.open_keyspace(shard, skipped)?;
-            self.functions.map.run(&source, &mut reader, &mut collector)?;
-        }
+        self.for_each_input(split, folder, skipped, |source, reader| {
+            self.functions.map.run(source, reader, &mut collector)
+        })?;
         collector.finish()
     }
 
@@ -136,18 +131,9 @@ impl Attempt<'_> {
         self.without_bad_records(split, folder, |skipped| {
             let _ = fs::remove_file(part);
             let mut output = Output::create(part)?;
-            for range in &split.ranges {
-                let mut reader = self.open(range, folder, skipped)?;
-                self.functions.map.run_only(
-                    &self.source(range, folder),
-                    &mut reader,
-                    &mut output,
-                )?;
-            }
-            for shard in &split.shards {
-                let (source, mut reader) = self.open_keyspace(shard, skipped)?;
-                self.functions.map.run_only(&source, &mut reader, &mut output)?;
-            }
+            self.for_each_input(split, folder, skipped, |source, reader| {
+                self.functions.map.run_only(source, reader, &mut output)
+            })?;
             output.finish()
         })
     }
@@ -163,18 +149,27 @@ impl Attempt<'_> {
         Ok(LineReader::open(folder, range, how, self.progress)?.without(skipped))
     }
 
-    fn open_keyspace<'r>(
-        &'r self,
-        shard: &'r ShardRange,
+    /// Opens the files and then the keyspaces of `split`, one at a time, and passes them to `map`.
+    fn for_each_input(
+        &self,
+        split: &Split,
+        folder: &Path,
         skipped: &Skipped,
-    ) -> Result<(Source<'r>, LineReader<'r>), JobError> {
-        let name = &shard.keyspace;
-        let open = self.keyspaces.ok_or_else(|| {
-            JobError::Refused(format!("the keyspace {name} can only be read on a cluster"))
-        })?;
-        let reader = LineReader::new(open(shard)?, name, 0..u64::MAX, self.progress);
-        let skipped = skipped.get(name).cloned().unwrap_or_default();
-        Ok((self.source_named(name, shard.input), reader.without(skipped)))
+        mut map: impl FnMut(&Source<'_>, &mut LineReader<'_>) -> Result<(), JobError>,
+    ) -> Result<(), JobError> {
+        for range in &split.ranges {
+            map(&self.source(range, folder), &mut self.open(range, folder, skipped)?)?;
+        }
+        for shard in &split.shards {
+            let name = &shard.keyspace;
+            let open = self.keyspaces.ok_or_else(|| {
+                JobError::Refused(format!("the keyspace {name} can only be read on a cluster"))
+            })?;
+            let reader = LineReader::new(open(shard)?, name, 0..u64::MAX, self.progress);
+            let skipped = skipped.get(name).cloned().unwrap_or_default();
+            map(&self.source_named(name, shard.input), &mut reader.without(skipped))?;
+        }
+        Ok(())
     }
 
     /// Repeats `run` without the records that fail, up to `skip_max` of them.
