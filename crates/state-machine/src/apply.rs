@@ -1,5 +1,7 @@
 //! Applies a shard's log entries and produces one engine batch per lane turn.
 
+use std::mem::take;
+
 use atoll_api::{BatchReader, Command, CommandId, Event, IntentOp, Op, Reply};
 use atoll_base::{Code, Entry, EntryKind, LogIndex, Term, Timestamp, injected_bug};
 use atoll_storage::{Engine, Tree, WriteBatch};
@@ -10,6 +12,7 @@ use crate::intent::IntentTable;
 use crate::keys;
 use crate::kv::{KvBatch, Stop};
 use crate::lock::LockTable;
+use crate::overlay::Overlay;
 use crate::session::{Admission, SessionTable};
 use crate::shape::AppliedSplit;
 use crate::state_machine::StateMachine;
@@ -54,36 +57,33 @@ impl StateMachine {
     pub fn begin<'a>(&'a mut self, engine: &'a dyn Engine) -> ApplyBatch<'a> {
         assert!(!self.in_batch, "shard {}: the previous batch was not finished", self.scope.shard);
         self.in_batch = true;
-        ApplyBatch::new(self, engine)
-    }
-}
-
-impl<'a> ApplyBatch<'a> {
-    fn new(state_machine: &'a mut StateMachine, engine: &'a dyn Engine) -> Self {
-        let scope = state_machine.scope.clone();
-        let leases = std::mem::take(&mut state_machine.leases);
-        let counts = (state_machine.state, state_machine.counters);
-        let mut kv = KvBatch::new(scope, state_machine.limits.clone(), counts, leases, engine);
-        kv.shape = std::mem::take(&mut state_machine.shape);
-        kv.expiry = std::mem::take(&mut state_machine.expiry);
-        let sessions = std::mem::take(&mut state_machine.sessions);
-        let locks = std::mem::take(&mut state_machine.locks);
-        let intents = std::mem::take(&mut state_machine.intents);
-        let streams = std::mem::take(&mut state_machine.streams);
-        Self {
-            state_machine,
+        let kv = KvBatch {
+            scope: self.scope.clone(),
+            limits: self.limits.clone(),
+            state: self.state,
+            shape: take(&mut self.shape),
+            counters: self.counters,
+            leases: take(&mut self.leases),
+            expiry: take(&mut self.expiry),
+            overlay: Overlay::new(engine),
+            events: Vec::new(),
+        };
+        ApplyBatch {
             kv,
-            sessions,
-            locks,
-            intents,
-            streams,
+            sessions: take(&mut self.sessions),
+            locks: take(&mut self.locks),
+            intents: take(&mut self.intents),
+            streams: take(&mut self.streams),
             effects: Vec::new(),
             splits: Vec::new(),
             term: Term::ZERO,
             stamp: Timestamp::default(),
+            state_machine: self,
         }
     }
+}
 
+impl ApplyBatch<'_> {
     /// The last entry applied, in this batch or before it.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
@@ -147,18 +147,7 @@ impl<'a> ApplyBatch<'a> {
     /// # Errors
     /// None at present; callers treat them like those of [`ApplyBatch::apply`].
     pub fn finish(self) -> Result<Applied, MachineError> {
-        let Self {
-            state_machine,
-            mut kv,
-            mut sessions,
-            locks,
-            intents,
-            mut streams,
-            effects,
-            splits,
-            term: _,
-            stamp: _,
-        } = self;
+        let Self { state_machine, mut kv, mut sessions, locks, intents, mut streams, .. } = self;
         sessions.flush(&kv.scope, &mut kv.overlay);
         kv.leases.flush(&kv.scope, &mut kv.overlay);
         streams.flush(&kv.scope, &mut kv.overlay);
@@ -188,7 +177,7 @@ impl<'a> ApplyBatch<'a> {
         state_machine.streams = streams;
         state_machine.in_batch = false;
         let writes = kv.overlay.into_batch(kv.scope.keyspace);
-        Ok(Applied { writes, events: kv.events, effects, splits })
+        Ok(Applied { writes, events: kv.events, effects: self.effects, splits: self.splits })
     }
 
     /// Applies one command, at most once (APPLY-3).

@@ -5,7 +5,7 @@ use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, refusal,
 };
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
-use atoll_storage::{Direction, Engine, Tree};
+use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use super::read::{Found, Visit, visit};
@@ -41,18 +41,6 @@ pub(super) struct Changes {
 }
 
 impl<'a> KvBatch<'a> {
-    pub(crate) fn new(
-        scope: Scope,
-        limits: MachineLimits,
-        (state, counters): (State, Counters),
-        leases: LeaseTable,
-        engine: &'a dyn Engine,
-    ) -> Self {
-        let overlay = Overlay::new(engine);
-        let (shape, expiry) = (Shape::default(), ExpiryIndex::default());
-        Self { scope, limits, state, shape, counters, leases, expiry, overlay, events: Vec::new() }
-    }
-
     pub(crate) fn put(&mut self, put: PutOp, expires_at: Option<Timestamp>) -> Result<Reply, Stop> {
         self.check_put(&put)?;
         if expires_at.is_some() && (put.lease.is_some() || put.ignore_lease) {
