@@ -97,10 +97,8 @@ pub(crate) struct Overlay<'e> {
     engine: &'e dyn Engine,
     /// Taken at the first scan: many batches scan nothing.
     view: OnceCell<Box<dyn ReadView>>,
-    meta: Changes,
-    current: Changes,
-    history: Changes,
-    messages: Changes,
+    /// By [`slot`].
+    changes: [Changes; 4],
     blocks: Blocks,
     /// Scratch space for encoding keys and values.
     buffer: Vec<u8>,
@@ -111,10 +109,7 @@ impl<'e> Overlay<'e> {
         Self {
             engine,
             view: OnceCell::new(),
-            meta: Changes::default(),
-            current: Changes::default(),
-            history: Changes::default(),
-            messages: Changes::default(),
+            changes: Default::default(),
             blocks: Blocks::default(),
             buffer: Vec::new(),
         }
@@ -141,44 +136,19 @@ impl<'e> Overlay<'e> {
         self.blocks.keep(&self.buffer)
     }
 
-    fn changes(&self, tree: Tree) -> &Changes {
-        match tree {
-            Tree::Meta => &self.meta,
-            Tree::Current(_) => &self.current,
-            Tree::History(_) => &self.history,
-            Tree::Messages(_) => &self.messages,
-        }
-    }
-
-    fn changes_mut(&mut self, tree: Tree) -> &mut Changes {
-        match tree {
-            Tree::Meta => &mut self.meta,
-            Tree::Current(_) => &mut self.current,
-            Tree::History(_) => &mut self.history,
-            Tree::Messages(_) => &mut self.messages,
-        }
-    }
-
     pub(crate) fn put(&mut self, tree: Tree, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.changes_mut(tree).set(key.into(), Some(value.into()));
+        self.changes[slot(tree)].set(key.into(), Some(value.into()));
     }
 
     pub(crate) fn delete(&mut self, tree: Tree, key: impl Into<Bytes>) {
-        self.changes_mut(tree).set(key.into(), None);
+        self.changes[slot(tree)].set(key.into(), None);
     }
 
     /// The writes as one engine batch; those to user data go to the trees of `keyspace`.
-    pub(crate) fn into_batch(self, keyspace: KeyspaceId) -> WriteBatch {
-        let changes = [&self.current, &self.history, &self.messages, &self.meta];
-        let mut batch = WriteBatch::with_capacity(changes.into_iter().map(Changes::len).sum());
-        let trees = [
-            (Tree::Current(keyspace), self.current),
-            (Tree::History(keyspace), self.history),
-            (Tree::Messages(keyspace), self.messages),
-            (Tree::Meta, self.meta),
-        ];
-        for (tree, changes) in trees {
-            for (key, value) in changes.into_changes() {
+    pub(crate) fn into_batch(mut self, keyspace: KeyspaceId) -> WriteBatch {
+        let mut batch = WriteBatch::with_capacity(self.changes.iter().map(Changes::len).sum());
+        for tree in Tree::of_keyspace(keyspace).into_iter().chain([Tree::Meta]) {
+            for (key, value) in std::mem::take(&mut self.changes[slot(tree)]).into_changes() {
                 match value {
                     Some(value) => batch.put(tree, key, value),
                     None => batch.delete(tree, key),
@@ -189,9 +159,19 @@ impl<'e> Overlay<'e> {
     }
 }
 
+/// The index of a tree's changes in an overlay.
+fn slot(tree: Tree) -> usize {
+    match tree {
+        Tree::Current(_) => 0,
+        Tree::History(_) => 1,
+        Tree::Messages(_) => 2,
+        Tree::Meta => 3,
+    }
+}
+
 impl Reads for Overlay<'_> {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let changes = self.changes(tree);
+        let changes = &self.changes[slot(tree)];
         let change = if changes.is_empty() { None } else { changes.sorted().get(key) };
         match change {
             Some(value) => Ok(value.clone()),
@@ -202,7 +182,7 @@ impl Reads for Overlay<'_> {
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let view = self.view.get_or_init(|| self.engine.view());
         let below = view.scan(tree, range, direction);
-        let changes = self.changes(tree);
+        let changes = &self.changes[slot(tree)];
         if changes.is_empty() {
             below
         } else {

@@ -80,7 +80,8 @@ pub(super) enum Failed {
     Spent,
 }
 
-#[derive(Debug)]
+/// Made by [`Consumer::new`]; the default only supplies its empty fields.
+#[derive(Default, Debug)]
 pub(super) struct Consumer {
     pub(super) by_key: bool,
     /// Maximum tries per message; 0: unlimited.
@@ -111,25 +112,7 @@ pub(super) struct Consumer {
 
 impl Consumer {
     pub(super) fn new(by_key: bool, cursor: u64) -> Self {
-        Self {
-            by_key,
-            tries: super::TRIES_DEFAULT,
-            hold_ms: 0,
-            cursor,
-            lost: 0,
-            failures: 0,
-            open: BTreeMap::new(),
-            deliverable: BTreeSet::new(),
-            spent: BTreeSet::new(),
-            delayed: BTreeSet::new(),
-            delayed_since: BTreeSet::new(),
-            keys: BTreeMap::new(),
-            members: BTreeMap::new(),
-            places: BTreeMap::new(),
-            free: BTreeSet::new(),
-            changed_open: BTreeSet::new(),
-            changed_members: BTreeSet::new(),
-        }
+        Self { by_key, tries: super::TRIES_DEFAULT, cursor, ..Self::default() }
     }
 
     pub(super) fn open(&self) -> &BTreeMap<u64, Open> {

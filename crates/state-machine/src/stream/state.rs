@@ -10,8 +10,8 @@ use super::consumer::Consumer;
 use super::ids::MessageIds;
 use crate::lock::Step;
 
-/// A stream without its messages.
-#[derive(Debug)]
+/// A stream without its messages. Made by [`StreamState::new`]: the default has no valid offsets.
+#[derive(Default, Debug)]
 pub(crate) struct StreamState {
     pub(super) options: StreamOptions,
     pub(super) birth: u64,
@@ -53,19 +53,7 @@ impl Default for Format3Fields {
 
 impl StreamState {
     pub(super) fn new(options: StreamOptions, birth: u64) -> Self {
-        Self {
-            options,
-            birth,
-            first: 1,
-            next: 1,
-            bytes: 0,
-            oldest: None,
-            delayed_until: Timestamp(0),
-            is_deleted: false,
-            consumers: BTreeMap::new(),
-            ids: MessageIds::default(),
-            added: Format3Fields::default(),
-        }
+        Self { options, birth, first: 1, next: 1, ..Self::default() }
     }
 
     /// The number of messages that are kept.
