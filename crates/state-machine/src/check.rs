@@ -1,17 +1,19 @@
 //! Consistency checks of a state machine against its engine, for tests, the simulator and repair.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use atoll_api::Record;
 use atoll_base::codec::Writer;
 use atoll_base::{LeaseId, Revision};
-use atoll_storage::{Digest, Direction, Engine, ReadView, Tree};
+use atoll_storage::engine::Pair;
+use atoll_storage::{Digest, Engine, ReadView, Tree};
 use bytes::Bytes;
 
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::{ExpiryIndex, is_index_entry};
-use crate::keys::{self, Scope, borrowed, parse_change_key, parse_history_key};
+use crate::keys::{self, Scope, Span, borrowed, parse_change_key, parse_history_key};
 use crate::kv::{ChangeKind, ChangeRecord, decode_current};
 use crate::lease::attached_cost;
 use crate::state::State;
@@ -69,10 +71,26 @@ impl StateMachine {
         &self,
         view: &dyn ReadView,
         tree: Tree,
-        span: &keys::Span,
-    ) -> Result<Vec<(Bytes, Bytes)>, MachineError> {
-        let pairs = view.scan(tree, borrowed(span), Direction::Forward);
-        pairs.collect::<Result<_, _>>().map_err(|e| self.scope.engine(e))
+        span: &Span,
+    ) -> Result<Vec<Pair>, MachineError> {
+        self.scope.scan(&view, tree, span).collect()
+    }
+
+    /// Checks that the stored records with one of `tags` are exactly the `wanted` ones.
+    fn check_records(
+        &self,
+        view: &dyn ReadView,
+        what: &str,
+        tags: Range<u8>,
+        wanted: impl IntoIterator<Item = Pair>,
+    ) -> Result<(), MachineError> {
+        let stored = self.scan(view, Tree::Meta, &self.scope.meta_span(tags))?;
+        let wanted: Vec<Pair> = wanted.into_iter().collect();
+        if stored == wanted {
+            return Ok(());
+        }
+        let (stored, wanted) = (stored.len(), wanted.len());
+        Err(self.scope.inconsistent(format!("{wanted} {what} wanted, {stored} others stored")))
     }
 
     fn check_current(&self, view: &dyn ReadView) -> Result<Current, MachineError> {
@@ -167,18 +185,10 @@ impl StateMachine {
 
     fn check_sessions(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let span = scope.meta_span(keys::SESSION..keys::SESSION + 1);
-        let stored = self.scan(view, Tree::Meta, &span)?;
-        let in_memory = self.sessions.records();
-        let in_memory: Vec<(Bytes, Bytes)> = in_memory
-            .map(|(client, record)| (scope.session_key(client).into(), record.into()))
-            .collect();
-        if stored == in_memory {
-            return Ok(());
-        }
-        let (stored, in_memory) = (stored.len(), in_memory.len());
-        let what = format!("{in_memory} sessions in memory differ from {stored} stored");
-        Err(scope.inconsistent(what))
+        let record =
+            |(client, record): (_, Vec<u8>)| (scope.session_key(client).into(), record.into());
+        let wanted = self.sessions.records().map(record);
+        self.check_records(view, "sessions", keys::SESSION..keys::SESSION + 1, wanted)
     }
 
     /// Checks stored leases, locks and tokens against memory and keys (LEASE-4, LOCK-1 to LOCK-4).
@@ -220,12 +230,7 @@ impl StateMachine {
         if let Some(id) = attached.keys().next() {
             return Err(scope.inconsistent(format!("keys of missing lease {id} (LEASE-4)")));
         }
-        let stored = self.scan(view, Tree::Meta, &scope.meta_span(keys::COUNTERS..keys::MARK))?;
-        if !stored.iter().map(|(k, v)| (k, v)).eq(wanted.iter()) {
-            let (stored, wanted) = (stored.len(), wanted.len());
-            let what = format!("{wanted} lease and lock records wanted, {stored} others stored");
-            return Err(scope.inconsistent(what));
-        }
+        self.check_records(view, "lease and lock records", keys::COUNTERS..keys::MARK, wanted)?;
         let marks = self.scan(view, Tree::Meta, &scope.meta_span(keys::MARK..keys::FLOOR + 1))?;
         if marks.len() as u64 != self.counters.marks {
             let (stored, counted) = (marks.len(), self.counters.marks);
@@ -235,15 +240,8 @@ impl StateMachine {
     }
 
     fn check_intents(&self, view: &dyn ReadView) -> Result<(), MachineError> {
-        let span = self.scope.meta_span(keys::INTENT..keys::DECISION + 1);
-        let (stored, wanted) =
-            (self.scan(view, Tree::Meta, &span)?, self.intents.records(&self.scope));
-        if stored == wanted {
-            return Ok(());
-        }
-        let (stored, wanted) = (stored.len(), wanted.len());
-        let what = format!("{wanted} intents and decisions in memory, {stored} others stored");
-        Err(self.scope.inconsistent(what))
+        let wanted = self.intents.records(&self.scope);
+        self.check_records(view, "intents and decisions", keys::INTENT..keys::DECISION + 1, wanted)
     }
 
     fn check_expiry(&self, view: &dyn ReadView) -> Result<(), MachineError> {
@@ -267,13 +265,7 @@ impl StateMachine {
         let scope = &self.scope;
         let wanted = self.streams.inspect(scope, self.counters.stream_rules);
         let wanted = wanted.map_err(|what| scope.inconsistent(what))?;
-        let stored =
-            self.scan(view, Tree::Meta, &scope.meta_span(keys::STREAM..keys::MESSAGE_ID + 1))?;
-        if !stored.iter().map(|(k, v)| (k, v)).eq(wanted.iter()) {
-            let (stored, wanted) = (stored.len(), wanted.len());
-            let what = format!("{wanted} records of streams wanted, {stored} others stored");
-            return Err(scope.inconsistent(what));
-        }
+        self.check_records(view, "records of streams", keys::STREAM..keys::MESSAGE_ID + 1, wanted)?;
         let mut messages = self.scan(view, scope.messages(), &scope.messages_span())?;
         messages.retain(|(key, _)| !is_index_entry(key));
         self.streams.check_messages(&messages).map_err(|what| scope.inconsistent(what))

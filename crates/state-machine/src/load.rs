@@ -10,12 +10,10 @@
 use atoll_api::load_op::NUMBER_MAX;
 use atoll_api::{KeyValue, LoadData, LoadOp, PutOp, Record, Reply};
 use atoll_base::{Code, Revision};
-use atoll_storage::{Direction, Tree};
 
 use crate::apply::ApplyBatch;
-use crate::keys::{self, borrowed};
+use crate::keys;
 use crate::kv::{Stop, refuse};
-use crate::overlay::Reads;
 
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
@@ -48,9 +46,8 @@ impl ApplyBatch<'_> {
             return refuse(Code::InvalidArgument, text);
         }
         let (scope, current) = (&self.kv.scope, self.kv.state.revision);
-        let span = scope.meta_span(keys::CHANGE..keys::CHANGE + 1);
-        let change = self.kv.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward).next();
-        let is_used = change.transpose().map_err(|e| scope.engine(e))?.is_some()
+        let change = scope.records(&self.kv.overlay, keys::CHANGE..keys::CHANGE + 1).next();
+        let is_used = change.transpose()?.is_some()
             || self.kv.leases.iter().next().is_some()
             || self.kv.expiry.earliest().is_some()
             || self.intents.has_intents();

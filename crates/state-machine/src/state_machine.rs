@@ -7,9 +7,12 @@
 //! under the new revision. After any error, from the state machine or from the engine's write, the
 //! in-memory state may be ahead of the engine: drop it and open it again.
 
+use std::ops::Range;
+
 use atoll_api::{Expiries, KeyEnd, KeyRange, KeyValue, RangePage, RangeQuery};
 use atoll_base::codec::DecodeError;
 use atoll_base::{Code, Failure, KeyspaceId, LogIndex, Revision, ShardId, Term, Timestamp};
+use atoll_storage::engine::Pair;
 use atoll_storage::{Direction, Engine, EngineError, ReadView, Tree};
 use bytes::Bytes;
 
@@ -80,18 +83,18 @@ impl StateMachine {
         };
         let mut sessions = SessionTable::default();
         let view = engine.view();
-        let span = scope.meta_span(keys::SESSION..keys::FORGOTTEN + 1);
-        for pair in view.scan(Tree::Meta, keys::borrowed(&span), Direction::Forward) {
-            let (key, value) = pair.map_err(|e| scope.engine(e))?;
+        let view = &&*view;
+        for pair in scope.records(view, keys::SESSION..keys::FORGOTTEN + 1) {
+            let (key, value) = pair?;
             sessions.load(&key, value).map_err(|e| scope.record("session", e))?;
         }
         let counters = match get(keys::COUNTERS)? {
             Some(bytes) => Counters::decode(bytes).map_err(|e| scope.record("counters", e))?,
             None => Counters::default(),
         };
-        let (leases, locks, intents, streams) = load_tables(&scope, &&*view)?;
-        let shape = Shape::load(&scope, &&*view)?;
-        let expiry = ExpiryIndex::load(&scope, &&*view)?;
+        let (leases, locks, intents, streams) = load_tables(&scope, view)?;
+        let shape = Shape::load(&scope, view)?;
+        let expiry = ExpiryIndex::load(&scope, view)?;
         Ok(Self {
             scope,
             limits,
@@ -249,9 +252,8 @@ pub(crate) fn load_tables(
     view: &impl Reads,
 ) -> Result<(LeaseTable, LockTable, IntentTable, StreamTable), MachineError> {
     let (mut leases, mut locks) = (LeaseTable::default(), LockTable::default());
-    let span = scope.meta_span(keys::LEASE..keys::CLAIM + 1);
-    for pair in view.scan(Tree::Meta, keys::borrowed(&span), Direction::Forward) {
-        let (key, value) = pair.map_err(|e| scope.engine(e))?;
+    for pair in scope.records(view, keys::LEASE..keys::CLAIM + 1) {
+        let (key, value) = pair?;
         let loaded = match key.get(8) {
             Some(&(keys::LEASE | keys::ATTACHED)) => leases.load(&key, value),
             _ => locks.load(&key, value),
@@ -259,15 +261,13 @@ pub(crate) fn load_tables(
         loaded.map_err(|e| scope.record("lease or lock", e))?;
     }
     let mut intents = IntentTable::default();
-    let span = scope.meta_span(keys::INTENT..keys::DECISION + 1);
-    for pair in view.scan(Tree::Meta, keys::borrowed(&span), Direction::Forward) {
-        let (key, value) = pair.map_err(|e| scope.engine(e))?;
+    for pair in scope.records(view, keys::INTENT..keys::DECISION + 1) {
+        let (key, value) = pair?;
         intents.load(&key, value).map_err(|e| scope.record("transaction", e))?;
     }
     let mut streams = StreamTable::default();
-    let span = scope.meta_span(keys::STREAM..keys::MESSAGE_ID + 1);
-    for pair in view.scan(Tree::Meta, keys::borrowed(&span), Direction::Forward) {
-        let (key, value) = pair.map_err(|e| scope.engine(e))?;
+    for pair in scope.records(view, keys::STREAM..keys::MESSAGE_ID + 1) {
+        let (key, value) = pair?;
         streams.load(&key, value).map_err(|e| scope.record("stream", e))?;
     }
     streams.loaded(scope, view)?;
@@ -285,6 +285,26 @@ impl Scope {
 
     pub(crate) fn inconsistent(&self, what: impl Into<String>) -> MachineError {
         MachineError::Inconsistent { shard: self.shard, what: what.into() }
+    }
+
+    /// The pairs of `span` in ascending order.
+    pub(crate) fn scan<'a>(
+        &'a self,
+        reads: &'a dyn Reads,
+        tree: Tree,
+        span: &keys::Span,
+    ) -> impl Iterator<Item = Result<Pair, MachineError>> + use<'a> {
+        let pairs = reads.scan(tree, keys::borrowed(span), Direction::Forward);
+        pairs.map(|pair| pair.map_err(|e| self.engine(e)))
+    }
+
+    /// The shard's own records with one of `tags`, in ascending order.
+    pub(crate) fn records<'a>(
+        &'a self,
+        reads: &'a dyn Reads,
+        tags: Range<u8>,
+    ) -> impl Iterator<Item = Result<Pair, MachineError>> + use<'a> {
+        self.scan(reads, Tree::Meta, &self.meta_span(tags))
     }
 }
 

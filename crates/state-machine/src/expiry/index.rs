@@ -21,7 +21,7 @@ use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use crate::error::MachineError;
-use crate::keys::{self, Scope, borrowed};
+use crate::keys::{self, Scope};
 use crate::overlay::{Overlay, Reads};
 
 const VERSION: u8 = 1;
@@ -50,9 +50,9 @@ struct Partition {
 
 impl ExpiryIndex {
     pub(crate) fn load(scope: &Scope, reads: &impl Reads) -> Result<Self, MachineError> {
-        let (mut index, span) = (Self::default(), scope.meta_span(keys::EXPIRY..keys::EXPIRY + 1));
-        for pair in reads.scan(Tree::Meta, borrowed(&span), Direction::Forward) {
-            let (key, value) = pair.map_err(|e| scope.engine(e))?;
+        let mut index = Self::default();
+        for pair in scope.records(reads, keys::EXPIRY..keys::EXPIRY + 1) {
+            let (key, value) = pair?;
             let partition = Partition::decode(value).map_err(|e| scope.record("expiry", e))?;
             let start = Bytes::copy_from_slice(&key[9..]);
             index.by_time.insert((partition.earliest, start.clone()));

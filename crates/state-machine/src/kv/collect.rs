@@ -2,12 +2,11 @@
 
 use atoll_api::Reply;
 use atoll_base::{Code, Revision};
-use atoll_storage::{Direction, Tree};
+use atoll_storage::Tree;
 
 use super::{ChangeKind, ChangeRecord, KvBatch, Stop, refuse};
 use crate::error::MachineError;
-use crate::keys::{borrowed, history_key, parse_change_key};
-use crate::overlay::Reads;
+use crate::keys::{history_key, parse_change_key};
 
 impl KvBatch<'_> {
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<Reply, Stop> {
@@ -46,11 +45,8 @@ impl KvBatch<'_> {
         atoll_base::cov_mark!("history was collected");
         let quantum = usize::try_from(changes).unwrap_or(usize::MAX).max(1);
         let span = self.scope.change_span(self.state.collected, Some(self.state.compacted));
-        let mut cleared = Vec::with_capacity(quantum.min(1024));
-        for pair in self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward).take(quantum)
-        {
-            cleared.push(pair.map_err(|e| self.scope.engine(e))?);
-        }
+        let records = self.scope.scan(&self.overlay, Tree::Meta, &span).take(quantum);
+        let cleared: Vec<_> = records.collect::<Result<_, _>>()?;
         let is_last = cleared.len() < quantum;
         for (change_key, value) in cleared {
             let (revision, sub) = parse_change_key(&change_key)

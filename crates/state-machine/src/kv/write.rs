@@ -5,7 +5,7 @@ use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, refusal,
 };
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
-use atoll_storage::{Direction, Tree};
+use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::read::{Found, Visit, visit};
@@ -13,7 +13,7 @@ use super::{ChangeKind, ChangeRecord, Stop, check_covers, check_holds, decode_cu
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
-use crate::keys::{Scope, borrowed, history_key, parse_attached_key, write_history_key};
+use crate::keys::{Scope, history_key, parse_attached_key, write_history_key};
 use crate::lease::{LeaseTable, attached_cost};
 use crate::limits::MachineLimits;
 use crate::lock::SeenTokens;
@@ -154,13 +154,9 @@ impl<'a> KvBatch<'a> {
     /// The keys of a lease, in order.
     pub(crate) fn attached(&self, lease: LeaseId) -> Result<Vec<Bytes>, MachineError> {
         let span = self.scope.attached_span(lease, None);
-        let scan = self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward);
-        let records: Result<Vec<_>, _> = scan.map(|pair| pair.map(|(key, _)| key)).collect();
-        let key = |record| {
-            parse_attached_key(&record)
-                .ok_or_else(|| self.scope.inconsistent("attached key has a malformed record key"))
-        };
-        records.map_err(|e| self.scope.engine(e))?.into_iter().map(key).collect()
+        let malformed = || self.scope.inconsistent("attached key has a malformed record key");
+        let records = self.scope.scan(&self.overlay, Tree::Meta, &span);
+        records.map(|pair| parse_attached_key(&pair?.0).ok_or_else(malformed)).collect()
     }
 
     /// Deletes all keys of a lease in one revision; returns the revision and the count.

@@ -9,13 +9,13 @@
 use atoll_api::{Guard, KeyEnd, Token};
 use atoll_base::codec::{DecodeError, Reader, Writer};
 use atoll_base::{Code, Failure};
-use atoll_storage::{Direction, Tree};
+use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::TokenMinimums;
 use crate::counters::Counters;
 use crate::error::MachineError;
-use crate::keys::{Scope, borrowed, parse_mark_key};
+use crate::keys::{Scope, parse_mark_key};
 use crate::limits::MachineLimits;
 use crate::overlay::{Overlay, Reads};
 
@@ -85,8 +85,8 @@ impl SeenTokens<'_, '_> {
             return Ok(largest);
         }
         let span = self.scope.mark_span(start, end);
-        for pair in self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward) {
-            let (key, value) = pair.map_err(|e| self.scope.engine(e))?;
+        for pair in self.scope.scan(self.overlay, Tree::Meta, &span) {
+            let (key, value) = pair?;
             if self.parse(&key)? == (guard.keyspace.0, &guard.lock[..]) {
                 let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
                 largest = largest.max(Some(token));
@@ -134,9 +134,8 @@ impl SeenTokens<'_, '_> {
             return Ok(());
         }
         let span = self.scope.mark_span(key, &KeyEnd::Single);
-        let scan = self.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward);
-        let found: Result<Vec<_>, _> = scan.collect();
-        for (mark, value) in found.map_err(|e| self.scope.engine(e))? {
+        let found: Result<Vec<_>, _> = self.scope.scan(self.overlay, Tree::Meta, &span).collect();
+        for (mark, value) in found? {
             let token = decode(value).map_err(|e| self.scope.record("token mark", e))?;
             let (keyspace, lock) = self.parse(&mark)?;
             let (keyspace, lock) = (atoll_base::KeyspaceId(keyspace), Bytes::copy_from_slice(lock));

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::LockTable;
 use crate::error::MachineError;
-use crate::keys::{Scope, TOKEN_MINIMUM, borrowed};
+use crate::keys::{Scope, TOKEN_MINIMUM};
 use crate::overlay::{Overlay, Reads};
 
 /// The first token that a shard issues: as a minimum it refuses none.
@@ -42,10 +42,9 @@ impl TokenMinimums {
     }
 
     pub(crate) fn load(scope: &Scope, reads: &impl Reads) -> Result<Self, MachineError> {
-        let span = scope.meta_span(TOKEN_MINIMUM..TOKEN_MINIMUM + 1);
         let mut steps = BTreeMap::new();
-        for pair in reads.scan(Tree::Meta, borrowed(&span), Direction::Forward) {
-            let (key, value) = pair.map_err(|e| scope.engine(e))?;
+        for pair in scope.records(reads, TOKEN_MINIMUM..TOKEN_MINIMUM + 1) {
+            let (key, value) = pair?;
             steps.insert(key.slice(9..), decode(scope, value)?);
         }
         Ok(Self(steps))

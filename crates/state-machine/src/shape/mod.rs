@@ -22,10 +22,12 @@ mod merge;
 mod record;
 mod split;
 
+use std::ops::Range;
+
 use atoll_api::{CommandId, KeyEnd, KeyRange, Reply};
 use atoll_base::{Code, Epoch, Failure, LogIndex};
-use atoll_storage::{Direction, Tree};
-use bytes::Bytes;
+use atoll_storage::Tree;
+use atoll_storage::engine::Pair;
 
 pub use record::AppliedSplit;
 pub(crate) use record::{Shape, closed};
@@ -33,9 +35,8 @@ pub(crate) use record::{Shape, closed};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
-use crate::keys::{self, Scope, borrowed};
+use crate::keys::{self, Scope};
 use crate::kv::check_covers;
-use crate::overlay::Reads;
 use crate::state_machine::{StateMachine, load_tables};
 
 impl StateMachine {
@@ -139,14 +140,8 @@ impl ApplyBatch<'_> {
         Ok(self.records(scope, keys::MARK..keys::FLOOR + 1)?.len() as u64)
     }
 
-    fn records(
-        &self,
-        scope: &Scope,
-        tags: std::ops::Range<u8>,
-    ) -> Result<Vec<(Bytes, Bytes)>, MachineError> {
-        let span = scope.meta_span(tags);
-        let pairs = self.kv.overlay.scan(Tree::Meta, borrowed(&span), Direction::Forward);
-        pairs.collect::<Result<_, _>>().map_err(|e| scope.engine(e))
+    fn records(&self, scope: &Scope, tags: Range<u8>) -> Result<Vec<Pair>, MachineError> {
+        scope.records(&self.kv.overlay, tags).collect()
     }
 }
 
