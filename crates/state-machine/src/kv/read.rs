@@ -122,7 +122,6 @@ pub(crate) fn read_expiring_range(
         }
         return Ok(page.finish());
     }
-    let range = Visit { start: &query.start, end: &query.end, direction: query.direction, at };
     let mut visited = 0;
     let mut see = |key: Bytes, record: Option<Expiring>| {
         visited += 1;
@@ -132,11 +131,8 @@ pub(crate) fn read_expiring_range(
         }
         record.is_none_or(|record| page.take(key, record))
     };
-    if at.is_some() {
-        visit(reads, scope, range, |key, found| {
-            let time = found.as_ref().and_then(Found::expires_at);
-            Ok(see(key, found.map(|found| (found.record, time))))
-        })?;
+    if let Some(at) = at {
+        visit_at(reads, scope, query, at, see)?;
         return Ok(page.finish());
     }
     // Fast path: most ranges are read at the current revision.
@@ -203,46 +199,32 @@ impl<'q> PageBuilder<'q> {
     }
 }
 
-/// The range and revision to scan.
-pub(super) struct Visit<'q> {
-    start: &'q Bytes,
-    end: &'q KeyEnd,
+/// The current versions of the keys from `start` to `end`.
+pub(super) fn scan_current<'a>(
+    reads: &'a dyn Reads,
+    scope: &'a Scope,
+    (start, end): (&Bytes, &KeyEnd),
     direction: Direction,
-    /// `None` for the current revision.
-    at: Option<Revision>,
-}
-
-impl<'q> Visit<'q> {
-    /// The newest versions of `start..end`, forward.
-    pub(super) fn now(start: &'q Bytes, end: &'q KeyEnd) -> Self {
-        Self { start, end, direction: Direction::Forward, at: None }
-    }
+) -> impl Iterator<Item = Result<(Bytes, Found), MachineError>> + use<'a> {
+    let span = Scope::current_span(start, end);
+    reads.scan(scope.current(), borrowed(&span), direction).map(|pair| {
+        let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
+        let record = decode_current(scope, bytes.clone())?;
+        Ok((key, Found { bytes, record }))
+    })
 }
 
 /// Calls `each` in order for every key of a range that has versions, with its version at the
 /// revision or `None` if it did not exist then. Stops when `each` returns false.
-pub(super) fn visit(
+fn visit_at(
     reads: &impl Reads,
     scope: &Scope,
-    range: Visit<'_>,
-    mut each: impl FnMut(Bytes, Option<Found>) -> Result<bool, Stop>,
-) -> Result<(), Stop> {
-    let span = Scope::current_span(range.start, range.end);
-    let mut current = reads.scan(scope.current(), borrowed(&span), range.direction).map(|pair| {
-        let (key, bytes) = pair.map_err(|e| scope.engine(e))?;
-        let record = decode_current(scope, bytes.clone())?;
-        Ok::<_, MachineError>((key, Found { bytes, record }))
-    });
-    let Some(at) = range.at else {
-        for pair in current {
-            let (key, found) = pair?;
-            if !each(key, Some(found))? {
-                break;
-            }
-        }
-        return Ok(());
-    };
-    let span = Scope::history_span(range.start, range.end);
+    range: &RangeQuery,
+    at: Revision,
+    mut each: impl FnMut(Bytes, Option<Expiring>) -> bool,
+) -> Result<(), MachineError> {
+    let mut current = scan_current(reads, scope, (&range.start, &range.end), range.direction);
+    let span = Scope::history_span(&range.start, &range.end);
     let history = reads.scan(scope.history(), borrowed(&span), range.direction);
     let mut history =
         HistoryGroups { scope, at, direction: range.direction, rest: history, next: None };
@@ -270,7 +252,8 @@ pub(super) fn visit(
             (Some((key, _)), None) => (key, None),
             (None, None) => return Ok(()),
         };
-        if !each(key, found)? {
+        let time = found.as_ref().and_then(Found::expires_at);
+        if !each(key, found.map(|found| (found.record, time))) {
             return Ok(());
         }
     }

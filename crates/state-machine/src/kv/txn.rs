@@ -10,9 +10,10 @@ use atoll_api::{
     TxnResult, TxnStep,
 };
 use atoll_base::{Code, Revision, ShardId};
+use atoll_storage::Direction;
 use bytes::Bytes;
 
-use super::read::{Found, Visit, read_range, visit};
+use super::read::{Found, read_range, scan_current};
 use super::write::{Changes, KvBatch, check_ignores};
 use super::{Stop, check_covers, check_readable, refuse};
 use crate::error::MachineError;
@@ -261,20 +262,21 @@ pub(crate) fn holds_in_range(
     limit: u64,
     compare: &Compare,
 ) -> Result<bool, Stop> {
-    let is_count = matches!(compare.target, CompareTarget::Count(_));
-    let (mut seen, mut holds) = (0_u64, true);
-    visit(reads, scope, Visit::now(&compare.key, &compare.end), |_, found| {
+    let mut seen = 0_u64;
+    for pair in scan_current(reads, scope, (&compare.key, &compare.end), Direction::Forward) {
+        let (_, found) = pair?;
         seen += 1;
         if seen > limit {
             return refuse(Code::TooLarge, format!("compare covers over {limit} keys"));
         }
-        holds = is_count || satisfied(compare, found.as_ref().map(|found| &found.record));
-        Ok(holds)
-    })?;
+        let is_count = matches!(compare.target, CompareTarget::Count(_));
+        if !is_count && !satisfied(compare, Some(&found.record)) {
+            return Ok(false);
+        }
+    }
     Ok(match compare.target {
         CompareTarget::Count(count) => compare.relation.holds(seen.cmp(&count)),
-        _ if seen == 0 => satisfied(compare, None),
-        _ => holds,
+        _ => seen > 0 || satisfied(compare, None),
     })
 }
 

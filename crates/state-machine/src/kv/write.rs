@@ -5,10 +5,10 @@ use atoll_api::{
     Command, DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Record, Reply, refusal,
 };
 use atoll_base::{Code, Failure, LeaseId, Revision, Timestamp, injected_bug};
-use atoll_storage::Tree;
+use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
-use super::read::{Found, Visit, visit};
+use super::read::{Found, scan_current};
 use super::{ChangeKind, ChangeRecord, Stop, check_covers, check_holds, decode_current, refuse};
 use crate::counters::Counters;
 use crate::error::MachineError;
@@ -301,8 +301,9 @@ impl<'a> KvBatch<'a> {
             true => self.limits.page_bytes_max.min(self.limits.delete_bytes_max),
             false => self.limits.delete_bytes_max,
         };
-        visit(&self.overlay, &self.scope, Visit::now(&delete.key, &delete.end), |key, found| {
-            let Some(found) = found else { return Ok(true) };
+        let range = (&delete.key, &delete.end);
+        for pair in scan_current(&self.overlay, &self.scope, range, Direction::Forward) {
+            let (key, found) = pair?;
             bytes += (key.len() + found.bytes.len()) as u64;
             to_delete.push((key, found));
             if to_delete.len() as u64 > limit {
@@ -312,8 +313,7 @@ impl<'a> KvBatch<'a> {
                 let message = format!("pairs to delete have over {bytes_limit} bytes");
                 return refuse(Code::TooLarge, message);
             }
-            Ok(true)
-        })?;
+        }
         Ok(to_delete)
     }
 }
