@@ -64,6 +64,14 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Sto
     Err(Stop::Refused(Failure::new(code, message)))
 }
 
+/// Refuses a `what` of over `limit` bytes.
+pub(crate) fn check_size(what: &str, bytes: u64, limit: u64) -> Result<(), Failure> {
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(Failure::new(Code::TooLarge, format!("{what} has {bytes} bytes, limit is {limit}")))
+}
+
 /// Refuses compacted and future revisions.
 pub(crate) fn check_readable(
     (state, shape): (&State, &Shape),

@@ -9,7 +9,9 @@ use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use super::read::{Found, scan_current};
-use super::{ChangeKind, ChangeRecord, Stop, check_covers, check_holds, decode_current, refuse};
+use super::{
+    ChangeKind, ChangeRecord, Stop, check_covers, check_holds, check_size, decode_current, refuse,
+};
 use crate::counters::Counters;
 use crate::error::MachineError;
 use crate::expiry::ExpiryIndex;
@@ -83,14 +85,8 @@ impl<'a> KvBatch<'a> {
         if key == 0 {
             return refuse(Code::InvalidArgument, "key is empty");
         }
-        if key > self.limits.key_bytes_max {
-            let limit = self.limits.key_bytes_max;
-            return refuse(Code::TooLarge, format!("key has {key} bytes, limit is {limit}"));
-        }
-        if value > self.limits.value_bytes_max {
-            let limit = self.limits.value_bytes_max;
-            return refuse(Code::TooLarge, format!("value has {value} bytes, limit is {limit}"));
-        }
+        check_size("key", key, self.limits.key_bytes_max)?;
+        check_size("value", value, self.limits.value_bytes_max)?;
         if put.ignore_value && value > 0 {
             return refuse(Code::InvalidArgument, "value is provided with ignore_value");
         }
@@ -102,10 +98,7 @@ impl<'a> KvBatch<'a> {
 
     /// Validates the lease of a put.
     pub(super) fn check_lease(&self, put: &PutOp) -> Result<(), Stop> {
-        match put.lease {
-            Some(lease) => self.check_attach(lease, put),
-            None => Ok(()),
-        }
+        put.lease.map_or(Ok(()), |lease| self.check_attach(lease, put))
     }
 
     /// Refuses a lease that does not exist (LEASE-4) or is at its limits. A transaction's puts are

@@ -16,6 +16,7 @@ use super::queue::{Delay, Lock, QueueEntry};
 use crate::counters::Counters;
 use crate::effect::{Effect, LeaveReason};
 use crate::keys::{self, Scope};
+use crate::kv::check_size;
 use crate::lease::LeaseTable;
 use crate::limits::MachineLimits;
 use crate::overlay::Overlay;
@@ -246,11 +247,7 @@ impl LockTable {
             }
             _ => {}
         }
-        let (bytes, max) = (value.len() as u64, step.limits.lock_value_bytes_max);
-        if bytes > max {
-            let text = format!("lock value has {bytes} bytes, limit is {max}");
-            return Err(Failure::new(Code::TooLarge, text));
-        }
+        check_size("lock value", value.len() as u64, step.limits.lock_value_bytes_max)?;
         self.check_space(name, step)
     }
 
@@ -361,11 +358,7 @@ impl LockTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Failure> {
         let place = self.held_place(name, session, token)?;
-        let (bytes, max) = (value.len() as u64, step.limits.lock_value_bytes_max);
-        if bytes > max {
-            let text = format!("lock value has {bytes} bytes, limit is {max}");
-            return Err(Failure::new(Code::TooLarge, text));
-        }
+        check_size("lock value", value.len() as u64, step.limits.lock_value_bytes_max)?;
         let Some(lock) = self.locks.get_mut(name) else { return Ok(()) };
         if let Some(entry) = lock.set_value(place, value) {
             step.put_claim(name, place, entry);
@@ -513,14 +506,10 @@ impl LockTable {
 }
 
 fn check_name(name: &Bytes, step: &Step<'_, '_>) -> Result<(), Failure> {
-    let (bytes, max) = (name.len() as u64, step.limits.key_bytes_max);
-    if bytes == 0 {
+    if name.is_empty() {
         return Err(Failure::new(Code::InvalidArgument, "lock name is empty"));
     }
-    if bytes > max {
-        let text = format!("lock name has {bytes} bytes, limit is {max}");
-        return Err(Failure::new(Code::TooLarge, text));
-    }
+    check_size("lock name", name.len() as u64, step.limits.key_bytes_max)?;
     if step.scope.range.contains(name) {
         return Ok(());
     }

@@ -13,7 +13,7 @@ use super::state::StreamState;
 use super::table::{StreamTable, full, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, record};
 use crate::counters::StreamRules;
-use crate::kv::{Stop, refuse};
+use crate::kv::{Stop, check_size, refuse};
 use crate::lock::Step;
 
 /// An encoded message, with the fields that the stream's state tracks.
@@ -131,13 +131,8 @@ fn check_messages(messages: &[NewMessage]) -> Result<(), Stop> {
         let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
         return refuse(Code::InvalidArgument, text);
     }
-    let bytes: u64 = messages.iter().map(NewMessage::cost).sum();
-    if bytes > PUBLISH_BYTES_MAX {
-        let what = if count == 1 { "message" } else { "publish" };
-        let text = format!("{what} has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");
-        return refuse(Code::TooLarge, text);
-    }
-    Ok(())
+    let what = if count == 1 { "message" } else { "publish" };
+    Ok(check_size(what, messages.iter().map(NewMessage::cost).sum(), PUBLISH_BYTES_MAX)?)
 }
 
 /// Refuses messages that don't fit into a work stream, or that alone exceed the size limit.
