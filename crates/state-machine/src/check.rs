@@ -95,7 +95,7 @@ impl StateMachine {
 
     fn check_current(&self, view: &dyn ReadView) -> Result<Current, MachineError> {
         let scope = &self.scope;
-        let span = Scope::current_span(&scope.range.start, &scope.range_end());
+        let span = Scope::current_span(&scope.range.start, &scope.range.key_end());
         let mut current = Vec::new();
         for (key, value) in self.scan(view, scope.current(), &span)? {
             let record = decode_current(scope, value)?;
@@ -121,7 +121,7 @@ impl StateMachine {
 
     fn read_history(&self, view: &dyn ReadView) -> Result<Versions, MachineError> {
         let scope = &self.scope;
-        let span = Scope::history_span(&scope.range.start, &scope.range_end());
+        let span = Scope::history_span(&scope.range.start, &scope.range.key_end());
         let mut history = Vec::new();
         for (place, value) in self.scan(view, scope.history(), &span)? {
             let (key, revision) = parse_history_key(&place)
@@ -246,7 +246,7 @@ impl StateMachine {
 
     fn check_expiry(&self, view: &dyn ReadView) -> Result<(), MachineError> {
         let scope = &self.scope;
-        let span = Scope::current_span(&scope.range.start, &scope.range_end());
+        let span = Scope::current_span(&scope.range.start, &scope.range.key_end());
         let current = self.scan(view, scope.current(), &span)?.into_iter();
         let wanted: Vec<_> =
             current.filter_map(|(key, bytes)| Some((Record::expires_at(&bytes)?, key))).collect();
@@ -279,7 +279,7 @@ impl StateMachine {
     pub fn state_hash(&self, engine: &dyn Engine) -> Result<u64, MachineError> {
         let scope = &self.scope;
         let view = engine.view();
-        let (start, end) = (&scope.range.start, scope.range_end());
+        let (start, end) = (&scope.range.start, scope.range.key_end());
         let parts = [
             (Tree::Meta, scope.meta_span(keys::STATE..keys::INSTALLING)),
             (scope.current(), Scope::current_span(start, &end)),

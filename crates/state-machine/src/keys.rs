@@ -203,12 +203,7 @@ impl Scope {
 
     /// `Messages` keys of all streams whose names are in the shard's range.
     pub(crate) fn messages_span(&self) -> Span {
-        Self::history_span(&self.range.start, &self.range_end())
-    }
-
-    /// The end of the shard's own range.
-    pub(crate) fn range_end(&self) -> KeyEnd {
-        self.range.key_end()
+        Self::history_span(&self.range.start, &self.range.key_end())
     }
 }
 

@@ -41,11 +41,6 @@ impl<'a> ApplyBatch<'a> {
         (&mut self.locks, &mut self.streams, step)
     }
 
-    fn locks(&mut self) -> (&mut LockTable, Step<'_, 'a>) {
-        let (locks, _, step) = self.tables();
-        (locks, step)
-    }
-
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
         if op.needs_format_3().is_some() {
             self.upgrade_streams();
@@ -71,7 +66,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn lock(&mut self, op: LockOp) -> Result<Reply, Stop> {
-        let (locks, mut step) = self.locks();
+        let (locks, _, mut step) = self.tables();
         Ok(Reply::Lock(locks.apply(op, &mut step)?))
     }
 
@@ -100,7 +95,7 @@ impl<'a> ApplyBatch<'a> {
                 self.end_lease(id, 0)?
             }
             LeaseOp::Expire { id, birth, term } => {
-                let (_, step) = self.locks();
+                let (_, _, step) = self.tables();
                 step.check_term(term)?;
                 let lease = *self.kv.leases.check_exists(id)?;
                 if lease.birth != birth {

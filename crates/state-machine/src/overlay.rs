@@ -120,11 +120,6 @@ impl<'e> Overlay<'e> {
         self.engine
     }
 
-    /// Hints that these keys are looked up next.
-    pub(crate) fn prefetch(&self, tree: Tree, keys: &[&[u8]]) {
-        self.engine.prefetch(tree, keys);
-    }
-
     /// Builds a key or value of roughly `about` bytes for [`Overlay::put`], in the batch's arena
     /// unless it is large.
     pub(crate) fn made(&mut self, about: usize, make: impl FnOnce(Vec<u8>) -> Vec<u8>) -> Bytes {

@@ -37,7 +37,6 @@ mod table;
 use std::collections::BTreeSet;
 
 use atoll_api::access::{Access, accesses, accesses_of, leases};
-use atoll_api::query::overlap;
 use atoll_api::resource::Resource;
 use atoll_api::{
     CommandId, Compare, Decision, Guard, IntentOp, IntentReply, KeyEnd, LeaseOp, Op, PartKey,
@@ -326,13 +325,8 @@ impl StateMachine {
     /// Returns the transactions whose intents write keys in `start..end` or change a stream.
     #[must_use]
     pub fn writers(&self, start: &[u8], end: &KeyEnd) -> Vec<TxnId> {
-        let writes = |intent: &Intent| {
-            let mut writes = intent.part.has_stream_steps();
-            accesses(&intent.part, &mut |access, first, last| {
-                writes |= access == Access::Write && overlap((first, last), (start, end));
-            });
-            writes
-        };
+        let writes =
+            |it: &Intent| it.part.has_stream_steps() || it.part.would_stop_reads(start, end);
         let intents = self.intents.intents().iter();
         intents.filter(|(_, intent)| writes(intent)).map(|(txn, _)| *txn).collect()
     }

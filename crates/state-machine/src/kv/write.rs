@@ -189,7 +189,7 @@ impl<'a> KvBatch<'a> {
         for command in commands {
             looked_up(&command.op, &mut keys);
         }
-        self.overlay.prefetch(self.scope.current(), &keys);
+        self.overlay.engine().prefetch(self.scope.current(), &keys);
     }
 
     /// The newest version of `key`, with the batch's own writes.

@@ -73,7 +73,7 @@ impl StateMachine {
 impl Scope {
     /// The spans that a snapshot contains besides the state record, in send order.
     pub(super) fn parts(&self) -> [(Part, Tree, Span); 5] {
-        let (start, end) = (&self.range.start, self.range_end());
+        let (start, end) = (&self.range.start, self.range.key_end());
         [
             (Part::Meta, Tree::Meta, self.meta_span(keys::LIMITS..keys::INSTALLING)),
             (Part::Current, self.current(), Self::current_span(start, &end)),
@@ -167,15 +167,9 @@ impl Iterator for SnapshotReader {
         if self.is_done {
             return None;
         }
-        let body = match self.next_body() {
-            Ok(body) => body,
-            Err(error) => {
-                self.is_done = true;
-                return Some(Err(error));
-            }
-        };
-        let number = self.number;
+        let (number, body) = (self.number, self.next_body());
+        self.is_done |= body.is_err();
         self.number += 1;
-        Some(Ok(Chunk { shard: self.scope.shard, number, body }))
+        Some(body.map(|body| Chunk { shard: self.scope.shard, number, body }))
     }
 }

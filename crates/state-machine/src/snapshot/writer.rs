@@ -12,6 +12,7 @@ use super::reader::checksum_pair;
 use crate::error::MachineError;
 use crate::keys::{self, Scope, Span, borrowed};
 use crate::state::State;
+use crate::state_machine::StateMachine;
 
 /// Keys that one step of clearing deletes.
 const CLEAR_STEP: usize = 1000;
@@ -34,10 +35,8 @@ impl SnapshotWriter {
     /// Prepares to replace the state of `shard`, which holds the keys `range` of `keyspace`.
     #[must_use]
     pub fn new(shard: ShardId, keyspace: KeyspaceId, range: KeyRange) -> Self {
+        let to_clear = StateMachine::spans(shard, keyspace, range.clone());
         let scope = Scope { shard, keyspace, range };
-        let mut to_clear: Vec<_> =
-            scope.parts().into_iter().map(|(_, tree, span)| (tree, span)).collect();
-        to_clear.push((Tree::Meta, scope.meta_span(keys::STATE..keys::LIMITS)));
         Self {
             scope,
             has_begun: false,

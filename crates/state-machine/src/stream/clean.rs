@@ -80,11 +80,6 @@ impl StreamTable {
         self.removable.extend(self.streams.keys().cloned());
     }
 
-    /// Whether the shard has no streams, not even deleted ones with messages left to remove.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.streams.is_empty()
-    }
-
     /// Renews the budget of consumers.
     pub(crate) fn begin_entry(&mut self) {
         self.passed = 0;
@@ -92,7 +87,7 @@ impl StreamTable {
 
     /// Runs the cleanup at the end of an entry.
     pub(crate) fn clean(&mut self, step: &mut Step<'_, '_>) -> Result<(), MachineError> {
-        if self.is_empty() {
+        if self.streams.is_empty() {
             return Ok(());
         }
         if step.counters.stream_rules == StreamRules::Format3
@@ -150,13 +145,13 @@ impl StreamTable {
         }
         if stream.first > first {
             atoll_base::cov_mark!("messages of a stream were removed");
-            self.mark_changed(name);
+            self.changed.insert(name.clone());
             self.skip_removed(name, step)?;
         }
         let is_done = *budget > 0 && !self.has_more_to_do(name, step);
         if is_done && self.streams.get(name).is_some_and(|stream| stream.is_deleted) {
             self.streams.remove(name);
-            self.mark_changed(name);
+            self.changed.insert(name.clone());
         }
         Ok(is_done)
     }

@@ -94,10 +94,6 @@ impl StreamTable {
         }
     }
 
-    pub(super) fn mark_changed(&mut self, name: &Bytes) {
-        self.changed.insert(name.clone());
-    }
-
     pub(super) fn consumer_mut(
         &mut self,
         name: &Bytes,
@@ -132,9 +128,7 @@ impl StreamTable {
             StreamOp::Join(join) => return self.join(join, step),
             StreamOp::Leave { stream, consumer, worker } => {
                 let left = self.consumer_mut(&stream, &consumer)?.leave(worker);
-                if left.is_none() {
-                    return refuse(Code::NotFound, no_worker(&stream, &consumer, worker));
-                }
+                left.ok_or_else(|| not_joined(&stream, &consumer, worker))?;
                 self.forget_worker(&stream, &consumer, worker, step);
                 self.deliver(&stream, &consumer, step)?;
             }
@@ -280,13 +274,11 @@ fn check_options(options: StreamOptions) -> Result<(), Stop> {
     Ok(())
 }
 
-fn no_worker(stream: &Bytes, consumer: &Bytes, worker: Worker) -> String {
-    let Worker { lease, number } = worker;
-    let (stream, consumer) = (text(stream), text(consumer));
-    format!("worker {number} of lease {lease} is not with consumer {consumer} of {stream}")
-}
-
 /// The refusal of a worker that has left or never joined.
 pub(super) fn not_joined(stream: &Bytes, consumer: &Bytes, worker: Worker) -> Failure {
-    Failure::new(Code::NotFound, no_worker(stream, consumer, worker))
+    let Worker { lease, number } = worker;
+    let (stream, consumer) = (text(stream), text(consumer));
+    let text =
+        format!("worker {number} of lease {lease} is not with consumer {consumer} of {stream}");
+    Failure::new(Code::NotFound, text)
 }
