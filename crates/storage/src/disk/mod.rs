@@ -37,6 +37,11 @@ pub enum OpenMode {
     CreateNew,
 }
 
+/// True when the disk or the user's quota has no space left.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// A real or simulated file system. Shared by all threads of a node.
 pub trait Disk: Send + Sync {
     /// Opens a file.

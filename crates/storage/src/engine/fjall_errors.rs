@@ -1,15 +1,11 @@
 //! Converts the errors of fjall and of the engine's own files.
 
 use super::error::EngineError;
+use crate::disk::is_disk_full;
 
 /// Converts an IO error from a file outside fjall.
 pub(super) fn io_error(during: &'static str, source: std::io::Error) -> EngineError {
-    match source.kind() {
-        std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-            EngineError::DiskFull { during }
-        }
-        _ => failed(during, source),
-    }
+    if is_disk_full(&source) { EngineError::DiskFull { during } } else { failed(during, source) }
 }
 
 pub(super) fn failed(
@@ -24,9 +20,7 @@ pub(super) fn error(during: &'static str, source: fjall::Error) -> EngineError {
     use fjall::{Error, LsmError};
     match &source {
         Error::Io(io) | Error::Storage(LsmError::Io(io)) => match io.kind() {
-            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
-                EngineError::DiskFull { during }
-            }
+            _ if is_disk_full(io) => EngineError::DiskFull { during },
             // Tables and journals have known lengths, so an early end means truncation.
             std::io::ErrorKind::UnexpectedEof | std::io::ErrorKind::InvalidData => {
                 EngineError::Damaged { during, reason: source.to_string() }

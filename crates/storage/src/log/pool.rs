@@ -1,13 +1,12 @@
 //! The pool of spare segment files: preallocation, activation and recycling.
 
 use std::collections::VecDeque;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::error::{LogError, io_error, sync_error};
 use super::segment::{FileRole, file_role, segment_path, spare_path, unfinished_path};
-use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
 
 /// The spares of a log's folder.
 pub(crate) struct SegmentPool {
@@ -115,11 +114,9 @@ impl SegmentPool {
             // Free the space of the partial file.
             let _ = self.disk.remove(&from);
             let needed = u64::from(self.segment_bytes);
-            return Err(match source.kind() {
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-                    LogError::DiskFull { path: from, needed }
-                }
-                _ => LogError::Io { during: "prepare", path: from, source },
+            return Err(match is_disk_full(&source) {
+                true => LogError::DiskFull { path: from, needed },
+                false => LogError::Io { during: "prepare", path: from, source },
             });
         }
         self.spares.push_back(self.next_spare);

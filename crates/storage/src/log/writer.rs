@@ -1,7 +1,6 @@
 //! The log writer: encodes batches into frames and makes them durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +13,7 @@ use super::record::{self, LogHardState, LogRecord, Place, StartReason, StoredLog
 use super::recover::{self, Opened, Recovered, RecoveredShard};
 use super::segment::{SEGMENT_HEADER_BYTES, SegmentFiles, SegmentHeader, segment_path};
 use super::{Location, LogBatch, LogReaderHandle, WrittenAt, WrittenEntry};
-use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
 
 /// Segments that may hold entries which are kept only for lagging followers.
 const SEGMENTS_KEPT: usize = 8;
@@ -578,11 +577,9 @@ struct Frame {
 }
 
 fn full_or_io(path: &Path, needed: usize) -> impl FnOnce(std::io::Error) -> LogError + '_ {
-    move |source| match source.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            LogError::DiskFull { path: path.to_path_buf(), needed: needed as u64 }
-        }
-        _ => LogError::Io { during: "write", path: path.to_path_buf(), source },
+    move |source| match is_disk_full(&source) {
+        true => LogError::DiskFull { path: path.to_path_buf(), needed: needed as u64 },
+        false => LogError::Io { during: "write", path: path.to_path_buf(), source },
     }
 }
 
