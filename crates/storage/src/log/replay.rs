@@ -17,18 +17,36 @@ enum ReplayedEntry {
     Damaged,
 }
 
-/// The replay state of one shard.
-#[derive(Default)]
-pub(crate) struct ShardReplay {
-    /// The number of the last record seen or known to be missing.
+/// Per-shard state for sequence numbers and segment recycling.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ShardState {
+    /// The number of its last record that was written, seen or is known to be missing.
     pub(crate) sequence: u32,
+    /// Its newest hard state and the segment that holds it.
     pub(crate) hard_state: Option<(LogHardState, u64)>,
     /// The first index, the term before it, and the segment of that record.
     pub(crate) start: Option<(LogIndex, Term, u64)>,
-    pub(crate) is_removed: bool,
     /// The segment with the shard's damage mark.
     pub(crate) marked: Option<u64>,
-    /// A hard state follows that mark and records whether the vote was lost.
+}
+
+impl ShardState {
+    /// The first index and the term before it.
+    pub(crate) fn beginning(&self) -> (LogIndex, Term) {
+        self.start.map_or((LogIndex(1), Term::ZERO), |(first, prev_term, _)| (first, prev_term))
+    }
+
+    pub(crate) fn first_kept(&self) -> LogIndex {
+        self.beginning().0
+    }
+}
+
+/// The replay state of one shard.
+#[derive(Default)]
+pub(crate) struct ShardReplay {
+    pub(crate) state: ShardState,
+    pub(crate) is_removed: bool,
+    /// A hard state follows the damage mark and records whether the vote was lost.
     has_state_after_mark: bool,
     /// Something was lost since the last hard state.
     votes_in_doubt: bool,
@@ -57,15 +75,15 @@ impl Replay {
     pub(crate) fn on_record(&mut self, segment: u64, found: &Found) {
         let RecordHeader { shard, sequence, .. } = found.header;
         let is_new = !self.shards.contains_key(&shard);
-        let state = self.shards.entry(shard).or_default();
+        let replay = self.shards.entry(shard).or_default();
         if is_new && sequence != 1 {
-            state.damage.clone_from(&self.unexplained);
-            state.votes_in_doubt = state.damage.is_some();
-            state.sequence = sequence.wrapping_sub(1);
+            replay.damage.clone_from(&self.unexplained);
+            replay.votes_in_doubt = replay.damage.is_some();
+            replay.state.sequence = sequence.wrapping_sub(1);
         }
-        state.on_sequence(sequence, segment, found.offset);
+        replay.on_sequence(sequence, segment, found.offset);
         let Some(decoded) = record::decode(&found.header, found.payload.clone()) else {
-            state.damage = Some(format!("unknown record at {segment:x}:{}", found.offset));
+            replay.damage = Some(format!("unknown record at {segment:x}:{}", found.offset));
             return;
         };
         match &decoded {
@@ -81,7 +99,7 @@ impl Replay {
             }
             LogRecord::HardState { .. } | LogRecord::LogStart { .. } => {}
         }
-        state.on_record(segment, found, decoded);
+        replay.on_record(segment, found, decoded);
     }
 
     /// Handles an unreadable section.
@@ -110,7 +128,7 @@ impl Replay {
         let mut next: BTreeMap<ShardId, u32> = BTreeMap::new();
         claims.iter().all(|claim| {
             let before = claim.sequence.wrapping_sub(1);
-            let known = self.shards.get(&claim.shard).map_or(before, |s| s.sequence);
+            let known = self.shards.get(&claim.shard).map_or(before, |s| s.state.sequence);
             let sequence = next.entry(claim.shard).or_insert(known);
             *sequence = sequence.wrapping_add(1);
             *sequence == claim.sequence
@@ -121,15 +139,15 @@ impl Replay {
 impl ShardReplay {
     fn on_sequence(&mut self, sequence: u32, segment: u64, offset: u32) {
         let possible_loss = self.possible_loss.take();
-        if sequence != self.sequence.wrapping_add(1) {
+        if sequence != self.state.sequence.wrapping_add(1) {
             let text = possible_loss.unwrap_or_else(|| {
-                let expected = self.sequence.wrapping_add(1);
+                let expected = self.state.sequence.wrapping_add(1);
                 format!("record {sequence} at {segment:x}:{offset} follows a gap from {expected}")
             });
             self.damage.get_or_insert(text);
             self.votes_in_doubt = true;
         }
-        self.sequence = sequence;
+        self.state.sequence = sequence;
     }
 
     fn on_record(&mut self, segment: u64, found: &Found, decoded: LogRecord) {
@@ -140,13 +158,13 @@ impl ShardReplay {
                 self.set_entry(entry.index, ReplayedEntry::Intact { term, kind, location });
             }
             LogRecord::HardState { state, .. } => {
-                self.hard_state = Some((state, segment));
+                self.state.hard_state = Some((state, segment));
                 self.hard_state_damage = None;
                 self.has_state_after_mark = true;
                 self.votes_in_doubt = false;
             }
             LogRecord::LogStart { first, prev_term, reason, .. } => {
-                self.start = Some((first, prev_term, segment));
+                self.state.start = Some((first, prev_term, segment));
                 self.entries = self.entries.split_off(&first);
                 match reason {
                     StartReason::Cut => {}
@@ -157,11 +175,11 @@ impl ShardReplay {
                         if self.votes_in_doubt {
                             self.hard_state_damage = self.hard_state_damage.take().or(damage);
                         }
-                        self.marked = None;
+                        self.state.marked = None;
                         self.has_state_after_mark = false;
                     }
                     StartReason::Damaged => {
-                        self.marked = Some(segment);
+                        self.state.marked = Some(segment);
                         self.has_state_after_mark = false;
                     }
                 }
@@ -175,7 +193,7 @@ impl ShardReplay {
     }
 
     fn on_corrupt_record(&mut self, claim: &RecordHeader, text: &str) {
-        self.sequence = claim.sequence;
+        self.state.sequence = claim.sequence;
         self.is_removed = false;
         match claim.kind {
             Kind::Entry => self.set_entry(claim.index, ReplayedEntry::Damaged),
@@ -189,11 +207,6 @@ impl ShardReplay {
         self.entries.insert(index, entry);
     }
 
-    /// The first index and the term before it.
-    pub(crate) fn beginning(&self) -> (LogIndex, Term) {
-        self.start.map_or((LogIndex(1), Term::ZERO), |(first, prev_term, _)| (first, prev_term))
-    }
-
     /// Returns the shard's log up to the first missing entry, and the extent and cause of any loss.
     pub(crate) fn finish(
         self,
@@ -201,7 +214,7 @@ impl ShardReplay {
         payload_bytes_max: usize,
         reader: LogReaderHandle,
     ) -> (ShardLog, Option<(StoredLogLoss, String)>) {
-        let (first, prev_term) = self.beginning();
+        let (first, prev_term) = self.state.beginning();
         let mut log = ShardLog::new(shard, payload_bytes_max, Some(reader));
         log.reset(first.prev(), prev_term);
         let mut missing = None;
@@ -223,7 +236,8 @@ impl ShardReplay {
         // a later hard state records whether it is.
         let votes = self.damage.or(self.hard_state_damage).or(self.possible_loss);
         let votes = votes.map(|text| (StoredLogLoss::Votes, text));
-        let marked = self.marked.map(|segment| format!("it was found damaged before {segment:x}"));
+        let marked =
+            self.state.marked.map(|segment| format!("it was found damaged before {segment:x}"));
         let unconfirmed = marked.clone().filter(|_| !self.has_state_after_mark);
         let unconfirmed = unconfirmed.map(|text| (StoredLogLoss::Votes, text));
         let entries = missing.or(marked).map(|text| (StoredLogLoss::Entries, text));

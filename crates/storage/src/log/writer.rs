@@ -9,8 +9,9 @@ use atoll_base::{LogIndex, ShardId, Term};
 
 use super::error::{LogError, io_error, sync_error};
 use super::pool::SegmentPool;
-use super::record::{self, LogHardState, LogRecord, Place, StartReason, StoredLogLoss};
+use super::record::{self, LogRecord, Place, StartReason, StoredLogLoss};
 use super::recover::{self, Opened, Recovered, RecoveredShard};
+use super::replay::ShardState;
 use super::segment::{SEGMENT_HEADER_BYTES, SegmentFiles, SegmentHeader, segment_path};
 use super::{Location, LogBatch, LogReaderHandle, WrittenAt, WrittenEntry};
 use crate::disk::{Disk, DiskFile, OpenMode, is_disk_full};
@@ -53,25 +54,6 @@ impl LogOptions {
             return Ok(());
         };
         Err(LogError::BadOptions { reason })
-    }
-}
-
-/// Per-shard state for sequence numbers and segment recycling.
-#[derive(Default)]
-struct ShardState {
-    /// The number of its last record.
-    sequence: u32,
-    /// Its newest hard state and the segment that holds it.
-    hard_state: Option<(LogHardState, u64)>,
-    /// The first index, the term before it, and the segment of that record.
-    start: Option<(LogIndex, Term, u64)>,
-    /// The segment with the shard's damage mark.
-    marked: Option<u64>,
-}
-
-impl ShardState {
-    fn first_kept(&self) -> LogIndex {
-        self.start.map_or(LogIndex(1), |(first, ..)| first)
     }
 }
 
@@ -261,15 +243,13 @@ impl LogWriter {
             if replayed.is_removed {
                 continue;
             }
-            let (sequence, start) = (replayed.sequence, replayed.start);
-            let (hard_state_at, marked) = (replayed.hard_state, replayed.marked);
-            let hard_state = hard_state_at.map(|(state, _)| state);
+            let kept = replayed.state;
+            let hard_state = kept.hard_state.map(|(state, _)| state);
             let (log, lost) = replayed.finish(shard, shard_payload_bytes_max, self.reader());
             let (forgot, damaged) = lost.map_or((StoredLogLoss::None, None), |(f, d)| (f, Some(d)));
-            if damaged.is_some() && marked.is_none() {
+            if damaged.is_some() && kept.marked.is_none() {
                 self.unmarked.insert(shard);
             }
-            let kept = ShardState { sequence, hard_state: hard_state_at, start, marked };
             self.shards.insert(shard, kept);
             recovered.shards.insert(shard, RecoveredShard { hard_state, log, damaged, forgot });
         }
@@ -339,9 +319,7 @@ impl LogWriter {
 
     /// The damage mark of a shard.
     fn damage_record(&self, shard: ShardId) -> Option<LogRecord> {
-        let start = self.shards.get(&shard)?.start;
-        let (first, prev_term) =
-            start.map_or((LogIndex(1), Term::ZERO), |(first, term, _)| (first, term));
+        let (first, prev_term) = self.shards.get(&shard)?.beginning();
         Some(LogRecord::LogStart { shard, first, prev_term, reason: StartReason::Damaged })
     }
 
