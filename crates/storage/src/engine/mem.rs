@@ -122,7 +122,7 @@ impl Engine for MemEngine {
         let at = state.newest;
         *state.views.entry(at).or_default() += 1;
         drop(state);
-        Box::new(MemView { state: Arc::clone(&self.state), at })
+        Box::new(MemView { engine: self.clone(), at })
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), EngineError> {
@@ -285,31 +285,25 @@ fn visible(versions: &Versions, at: BatchNumber) -> Option<&Bytes> {
 }
 
 struct MemView {
-    state: Arc<Mutex<State>>,
+    engine: MemEngine,
     at: BatchNumber,
-}
-
-impl MemView {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no code panics while it holds the engine's lock")
-    }
 }
 
 impl ReadView for MemView {
     fn get(&self, tree: Tree, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.lock().get(tree, key, self.at))
+        Ok(self.engine.lock().get(tree, key, self.at))
     }
 
     fn scan<'a>(&'a self, tree: Tree, range: KeyRange<'_>, direction: Direction) -> Scan<'a> {
         let read = move |range: KeyRange<'_>, count| {
-            self.lock().chunk(tree, range, direction, self.at, count)
+            self.engine.lock().chunk(tree, range, direction, self.at, count)
         };
         Box::new(scan_in_chunks(range, direction, (SCAN_CHUNK_MIN, SCAN_CHUNK_MAX), read).map(Ok))
     }
 
     /// Clones no pair: the simulator compares replicas often.
     fn digest(&self, tree: Tree, range: KeyRange<'_>) -> Result<u64, EngineError> {
-        let (state, mut digest) = (self.lock(), Digest::default());
+        let (state, mut digest) = (self.engine.lock(), Digest::default());
         let pairs = state.trees.get(&tree).filter(|_| !is_empty_range(&range));
         for (key, versions) in pairs.into_iter().flat_map(|t| t.range::<[u8], _>(range)) {
             if let Some(value) = visible(versions, self.at) {
@@ -322,7 +316,7 @@ impl ReadView for MemView {
 
 impl Drop for MemView {
     fn drop(&mut self) {
-        let mut state = self.lock();
+        let mut state = self.engine.lock();
         if let Some(count) = state.views.get_mut(&self.at) {
             *count -= 1;
             if *count == 0 {

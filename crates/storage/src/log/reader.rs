@@ -15,15 +15,10 @@ use super::segment::{SegmentFiles, segment_path};
 /// writer writes.
 #[derive(Clone)]
 pub struct LogReaderHandle {
-    files: Arc<SegmentFiles>,
-    dir: Arc<std::path::Path>,
+    pub(super) files: Arc<SegmentFiles>,
 }
 
 impl LogReaderHandle {
-    pub(crate) fn new(files: Arc<SegmentFiles>, dir: Arc<std::path::Path>) -> Self {
-        Self { files, dir }
-    }
-
     /// The entry `index` of `shard`, which was written at `at` and not released since.
     ///
     /// # Errors
@@ -61,7 +56,7 @@ impl LogReaderHandle {
         let file = self.files.get(segment)?;
         let mut buf = vec![0; len];
         file.read_at(u64::from(offset), &mut buf)
-            .map_err(|error| io_error("read", &segment_path(&self.dir, segment))(error))?;
+            .map_err(|error| io_error("read", &segment_path(&self.files.dir, segment))(error))?;
         Ok(Bytes::from(buf))
     }
 }
@@ -86,6 +81,6 @@ fn entry_in(
 
 impl fmt::Debug for LogReaderHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "LogReaderHandle({})", self.dir.display())
+        write!(f, "LogReaderHandle({})", self.files.dir.display())
     }
 }

@@ -109,8 +109,8 @@ pub(crate) fn file_role(path: &Path) -> FileRole {
 
 /// Segments that are open for reading, shared by all readers of a log and its writer.
 pub(crate) struct SegmentFiles {
-    disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) dir: PathBuf,
     open: Mutex<BTreeMap<u64, Arc<dyn DiskFile>>>,
 }
 

@@ -79,8 +79,6 @@ impl Segment {
 /// Writes the log of a node. One owner, no thread of its own; each write returns when it is
 /// durable.
 pub struct LogWriter {
-    disk: Arc<dyn Disk>,
-    dir: Arc<Path>,
     record_bytes_max: usize,
     pool: SegmentPool,
     files: Arc<SegmentFiles>,
@@ -125,9 +123,7 @@ impl LogWriter {
             pool.discard()?;
         }
         let mut writer = Self {
-            files: Arc::new(SegmentFiles::new(Arc::clone(&disk), dir.to_path_buf())),
-            disk,
-            dir: dir.into(),
+            files: Arc::new(SegmentFiles::new(disk, dir.to_path_buf())),
             record_bytes_max: options.record_bytes_max,
             pool,
             segments: VecDeque::new(),
@@ -186,7 +182,7 @@ impl LogWriter {
     /// A reader of what this writer wrote and will write.
     #[must_use]
     pub fn reader(&self) -> LogReaderHandle {
-        LogReaderHandle::new(Arc::clone(&self.files), Arc::clone(&self.dir))
+        LogReaderHandle { files: Arc::clone(&self.files) }
     }
 
     /// The number of segments that hold records.
@@ -220,8 +216,9 @@ impl LogWriter {
     ) -> Result<Recovered, LogError> {
         let mut highest = opened.replay.highest;
         for state in opened.segments {
-            let path = segment_path(&self.dir, state.number);
-            let file = self.disk.open(&path, OpenMode::Write).map_err(io_error("open", &path))?;
+            let path = segment_path(&self.files.dir, state.number);
+            let file =
+                self.files.disk.open(&path, OpenMode::Write).map_err(io_error("open", &path))?;
             let len = file.len().map_err(io_error("measure", &path))?;
             self.segments.push_back(Segment {
                 number: state.number,
@@ -357,7 +354,7 @@ impl LogWriter {
     fn scrub_failed_write(&mut self) -> Result<(), LogError> {
         let (Some(to), Some(file)) = (self.remnants_end, &self.tail) else { return Ok(()) };
         let tail = self.segments.back().expect("an open tail is among the segments");
-        let path = segment_path(&self.dir, tail.number);
+        let path = segment_path(&self.files.dir, tail.number);
         atoll_base::cov_mark!("what a failed write left was scrubbed");
         let zeros = vec![0; (to - tail.end) as usize];
         file.write_at(u64::from(tail.end), &zeros).map_err(full_or_io(&path, zeros.len()))?;
@@ -452,7 +449,7 @@ impl LogWriter {
         let file = self.tail.as_ref().expect("a frame goes into an open segment");
         let tail = self.segments.back().expect("an open tail is among the segments");
         // Built only on error: this is the hot path.
-        let path = || segment_path(&self.dir, tail.number);
+        let path = || segment_path(&self.files.dir, tail.number);
         file.write_at(u64::from(start), bytes)
             .map_err(|error| full_or_io(&path(), bytes.len())(error))?;
         let began = Instant::now();
