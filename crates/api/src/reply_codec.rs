@@ -33,7 +33,10 @@ impl Reply {
     /// Appends the reply's bytes.
     pub fn encode(&self, w: &mut Writer) {
         match self {
-            Self::Put { revision, previous } => encode_put(Some(*revision), previous.as_ref(), w),
+            Self::Put { revision, previous: None } => drop(w.u8(PUT).varint(revision.0)),
+            Self::Put { revision, previous: Some(kv) } => {
+                kv.encode(w.u8(PUT_PREVIOUS).varint(revision.0))
+            }
             Self::Delete { revision, deleted, previous } => {
                 w.u8(DELETE).varint(revision.0).varint(*deleted).list(previous, KeyValue::encode);
             }
@@ -92,19 +95,10 @@ impl Reply {
     }
 }
 
-fn encode_put(revision: Option<Revision>, previous: Option<&KeyValue>, w: &mut Writer) {
-    w.u8(if previous.is_some() { PUT_PREVIOUS } else { PUT });
-    if let Some(revision) = revision {
-        w.varint(revision.0);
-    }
-    if let Some(previous) = previous {
-        previous.encode(w);
-    }
-}
-
 pub(crate) fn encode_results(results: &[TxnResult], w: &mut Writer) {
     w.list(results, |result, w| match result {
-        TxnResult::Put { previous } => encode_put(None, previous.as_ref(), w),
+        TxnResult::Put { previous: None } => drop(w.u8(PUT)),
+        TxnResult::Put { previous: Some(kv) } => kv.encode(w.u8(PUT_PREVIOUS)),
         TxnResult::Delete { deleted, previous } => {
             w.u8(DELETE).varint(*deleted).list(previous, KeyValue::encode);
         }
