@@ -139,15 +139,17 @@ impl<'e> Overlay<'e> {
         self.changes[slot(tree)].set(key.into(), None);
     }
 
+    /// Puts `value`, or deletes the key if there is none.
+    pub(crate) fn set(&mut self, tree: Tree, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.changes[slot(tree)].set(key.into(), value.map(Bytes::from));
+    }
+
     /// The writes as one engine batch; those to user data go to the trees of `keyspace`.
     pub(crate) fn into_batch(mut self, keyspace: KeyspaceId) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity(self.changes.iter().map(Changes::len).sum());
         for tree in Tree::of_keyspace(keyspace).into_iter().chain([Tree::Meta]) {
             for (key, value) in std::mem::take(&mut self.changes[slot(tree)]).into_changes() {
-                match value {
-                    Some(value) => batch.put(tree, key, value),
-                    None => batch.delete(tree, key),
-                };
+                batch.set(tree, key, value);
             }
         }
         batch

@@ -190,10 +190,7 @@ impl LeaseTable {
     /// Writes the changes since the last flush.
     pub(crate) fn flush(&mut self, scope: &Scope, overlay: &mut Overlay<'_>) {
         for id in std::mem::take(&mut self.dirty) {
-            match self.leases.get(&id) {
-                Some(lease) => overlay.put(Tree::Meta, scope.lease_key(id), encode(lease)),
-                None => overlay.delete(Tree::Meta, scope.lease_key(id)),
-            }
+            overlay.set(Tree::Meta, scope.lease_key(id), self.leases.get(&id).map(encode));
         }
     }
 

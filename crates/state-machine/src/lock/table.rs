@@ -43,10 +43,7 @@ impl Step<'_, '_> {
     }
 
     fn put_lock(&mut self, name: &Bytes, lock: &Lock) {
-        match lock.encode() {
-            Some(bytes) => self.overlay.put(Tree::Meta, self.scope.lock_key(name), bytes),
-            None => self.overlay.delete(Tree::Meta, self.scope.lock_key(name)),
-        }
+        self.overlay.set(Tree::Meta, self.scope.lock_key(name), lock.encode());
     }
 
     /// Refuses a command proposed in a term other than the entry's (LEASE-2).

@@ -191,11 +191,8 @@ impl SessionTable {
             }
         }
         for (number, client) in std::mem::take(&mut self.forgotten_changes) {
-            let key = scope.forgotten_key(number);
-            match client {
-                Some(client) => overlay.put(Tree::Meta, key, client.0.to_le_bytes().to_vec()),
-                None => overlay.delete(Tree::Meta, key),
-            }
+            let record = client.map(|client| client.0.to_le_bytes().to_vec());
+            overlay.set(Tree::Meta, scope.forgotten_key(number), record);
         }
     }
 

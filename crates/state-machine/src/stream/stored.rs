@@ -89,17 +89,13 @@ impl StreamTable {
                 overlay.put(Tree::Meta, key, record::encode_consumer(found));
                 for offset in std::mem::take(&mut found.changed_open) {
                     let key = scope.open_key(&name, consumer, offset);
-                    match found.open().get(&offset) {
-                        Some(open) => overlay.put(Tree::Meta, key, record::encode_open(open)),
-                        None => overlay.delete(Tree::Meta, key),
-                    }
+                    let open = found.open().get(&offset);
+                    overlay.set(Tree::Meta, key, open.map(record::encode_open));
                 }
                 for place in std::mem::take(&mut found.changed_members) {
                     let key = scope.worker_key(&name, consumer, place);
-                    match found.members().get(&place) {
-                        Some(member) => overlay.put(Tree::Meta, key, record::encode_member(member)),
-                        None => overlay.delete(Tree::Meta, key),
-                    }
+                    let member = found.members().get(&place);
+                    overlay.set(Tree::Meta, key, member.map(record::encode_member));
                 }
             }
         }

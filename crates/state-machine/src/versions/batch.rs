@@ -76,7 +76,7 @@ impl VersionBatch<'_> {
     pub fn finish(self) -> WriteBatch {
         let mut batch = WriteBatch::with_capacity(self.rows.len() + 1);
         for (key, row) in self.rows {
-            self.store.put_row(key, &row, &mut batch);
+            batch.set(self.store.tree(), key, row.encode());
         }
         self.store.save(&mut batch, |_| {});
         batch

@@ -258,13 +258,6 @@ impl VersionStore {
         bytes.map_or_else(|| Ok(Row::default()), Row::decode).map_err(|e| self.damaged(e))
     }
 
-    fn put_row(&self, key: Vec<u8>, row: &Row, batch: &mut WriteBatch) {
-        match row.encode() {
-            Some(bytes) => batch.put(self.tree(), key, bytes),
-            None => batch.delete(self.tree(), key),
-        };
-    }
-
     fn damaged(&self, source: DecodeError) -> MachineError {
         MachineError::Record { shard: self.shard, what: "row", source }
     }

@@ -144,7 +144,7 @@ impl VersionStore {
         for (name, (own, other)) in pairs.into_iter().filter(|(_, (own, other))| own != other) {
             let mut row = self.decode_row(own)?;
             row.merge(&self.state.has, self.decode_row(other)?, &vector);
-            self.put_row(self.engine_key(&name), &row, batch);
+            batch.set(self.tree(), self.engine_key(&name), row.encode());
         }
         self.save(batch, |state| {
             if cursor.is_none() {

@@ -72,6 +72,14 @@ impl WriteBatch {
         self
     }
 
+    /// Puts `value`, or deletes the key if there is none.
+    pub fn set(&mut self, tree: Tree, key: impl Into<Bytes>, value: Option<Bytes>) -> &mut Self {
+        match value {
+            Some(value) => self.put(tree, key, value),
+            None => self.delete(tree, key),
+        }
+    }
+
     /// Removes the keys from `from` up to `to` (exclusive; `None` means to the end). See
     /// [`EngineOp::DeleteRange`] for what it costs.
     pub fn delete_range(

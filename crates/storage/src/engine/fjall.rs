@@ -116,10 +116,7 @@ impl FjallEngine {
         }
         let mut plain = WriteBatch::new();
         for ((tree, key), value) in last {
-            match value {
-                Some(value) => plain.put(tree, key, value),
-                None => plain.delete(tree, key),
-            };
+            plain.set(tree, key, value);
         }
         Ok(plain)
     }

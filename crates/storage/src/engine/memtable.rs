@@ -397,10 +397,7 @@ mod tests {
             let key = Bytes::copy_from_slice(&rng.below(300).to_be_bytes());
             let value = Some(Bytes::copy_from_slice(&n.to_be_bytes())).filter(|_| n % 7 != 0);
             let mut batch = WriteBatch::new();
-            match &value {
-                Some(value) => batch.put(tree, key.clone(), value.clone()),
-                None => batch.delete(tree, key.clone()),
-            };
+            batch.set(tree, key.clone(), value.clone());
             memtable.write(batch);
             model.insert(key, value);
         }
