@@ -52,6 +52,16 @@ enum ChosenStep<'t> {
     Txn(Chosen<'t>),
 }
 
+impl Chosen<'_> {
+    /// Calls `each` for the steps in order, nested ones included, until one fails.
+    fn for_each(&self, each: &mut impl FnMut(&TxnStep) -> Result<(), Stop>) -> Result<(), Stop> {
+        self.steps.iter().try_for_each(|step| match step {
+            ChosenStep::Plain(step) => each(step),
+            ChosenStep::Txn(inner) => inner.for_each(each),
+        })
+    }
+}
+
 impl KvBatch<'_> {
     pub(crate) fn txn(&mut self, txn: TxnOp) -> Result<Reply, Stop> {
         self.check_form(&txn)?;
@@ -104,17 +114,13 @@ impl KvBatch<'_> {
 
     /// Returns the stream steps of the chosen branches, in order.
     pub(crate) fn chosen_stream_steps(&self, txn: &TxnOp) -> Result<Vec<StreamStep>, Stop> {
-        fn gather(chosen: &Chosen<'_>, all: &mut Vec<StreamStep>) {
-            for step in &chosen.steps {
-                match step {
-                    ChosenStep::Txn(inner) => gather(inner, all),
-                    ChosenStep::Plain(TxnStep::Stream(step)) => all.push(step.clone()),
-                    ChosenStep::Plain(_) => {}
-                }
-            }
-        }
         let mut all = Vec::new();
-        gather(&self.choose(txn, &mut LookedUp::default())?, &mut all);
+        self.choose(txn, &mut LookedUp::default())?.for_each(&mut |step| {
+            if let TxnStep::Stream(step) = step {
+                all.push(step.clone());
+            }
+            Ok(())
+        })?;
         Ok(all)
     }
 
@@ -150,49 +156,34 @@ impl KvBatch<'_> {
     /// Validates the chosen steps. All puts go first, nested ones included, so that a request with
     /// two errors gets the same one as from etcd.
     fn check_chosen(&self, chosen: &Chosen<'_>) -> Result<(), Stop> {
-        self.check_puts(chosen)?;
-        self.check_others(chosen)
+        chosen.for_each(&mut |step| self.check_put_step(step))?;
+        chosen.for_each(&mut |step| self.check_other_step(step))
     }
 
-    fn check_puts(&self, chosen: &Chosen<'_>) -> Result<(), Stop> {
-        for step in &chosen.steps {
-            match step {
-                ChosenStep::Txn(inner) => self.check_puts(inner)?,
-                ChosenStep::Plain(TxnStep::Put(put)) => {
-                    self.check_put(put)?;
-                    if put.ignore_value || put.ignore_lease {
-                        let old = self.current(&put.key)?;
-                        check_ignores(put, old.as_ref().map(|found| &found.record))?;
-                    }
-                    // As in etcd; a put outside a transaction checks its lease first.
-                    self.check_lease(put)?;
-                }
-                ChosenStep::Plain(_) => {}
-            }
+    fn check_put_step(&self, step: &TxnStep) -> Result<(), Stop> {
+        let TxnStep::Put(put) = step else { return Ok(()) };
+        self.check_put(put)?;
+        if put.ignore_value || put.ignore_lease {
+            let old = self.current(&put.key)?;
+            check_ignores(put, old.as_ref().map(|found| &found.record))?;
         }
-        Ok(())
+        // As in etcd; a put outside a transaction checks its lease first.
+        self.check_lease(put)
     }
 
-    fn check_others(&self, chosen: &Chosen<'_>) -> Result<(), Stop> {
-        for step in &chosen.steps {
-            match step {
-                ChosenStep::Txn(inner) => self.check_others(inner)?,
-                ChosenStep::Plain(TxnStep::Delete(delete)) => {
-                    check_covers(&self.scope, &delete.key, &delete.end)?;
-                    if delete.end != KeyEnd::Single {
-                        self.to_delete(delete)?;
-                    }
+    fn check_other_step(&self, step: &TxnStep) -> Result<(), Stop> {
+        match step {
+            TxnStep::Delete(delete) => {
+                check_covers(&self.scope, &delete.key, &delete.end)?;
+                if delete.end != KeyEnd::Single {
+                    self.to_delete(delete)?;
                 }
-                ChosenStep::Plain(TxnStep::Range(query)) => {
-                    check_covers(&self.scope, &query.start, &query.end)?;
-                    check_readable(
-                        (&self.state, &self.shape),
-                        (&query.start, &query.end),
-                        query.at,
-                    )?;
-                }
-                ChosenStep::Plain(TxnStep::Put(_) | TxnStep::Txn(_) | TxnStep::Stream(_)) => {}
             }
+            TxnStep::Range(query) => {
+                check_covers(&self.scope, &query.start, &query.end)?;
+                check_readable((&self.state, &self.shape), (&query.start, &query.end), query.at)?;
+            }
+            TxnStep::Put(_) | TxnStep::Txn(_) | TxnStep::Stream(_) => {}
         }
         Ok(())
     }
