@@ -155,7 +155,7 @@ impl RaftCore {
             leader: None,
             log: view,
             history,
-            writes: Writes::new(),
+            writes: Writes::default(),
             commit: hard_state.commit.min(last).max(applied),
             apply_limit: applied,
             applied,

@@ -124,7 +124,8 @@ impl RaftLog {
             if self.tail_bytes <= bound || oldest.index > stored {
                 return;
             }
-            self.drop_oldest();
+            self.tail_bytes -= oldest.cost();
+            self.tail.pop_front();
         }
     }
 
@@ -217,11 +218,5 @@ impl RaftLog {
 
     fn run_of(&self, index: LogIndex) -> usize {
         self.runs.partition_point(|(start, _)| *start <= index) - 1
-    }
-
-    fn drop_oldest(&mut self) {
-        if let Some(entry) = self.tail.pop_front() {
-            self.tail_bytes -= entry.cost();
-        }
     }
 }

@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 use atoll_base::{LogIndex, Term};
 
 /// The queue of pending writes.
-#[derive(Debug)]
+#[derive(Default, Debug)]
 pub(crate) struct Writes {
-    next_id: u64,
+    last_id: u64,
     pending: VecDeque<Pending>,
 }
 
@@ -27,14 +27,10 @@ struct Pending {
 }
 
 impl Writes {
-    pub(crate) fn new() -> Self {
-        Self { next_id: 1, pending: VecDeque::new() }
-    }
-
     /// Begins the next write.
     pub(crate) fn open(&mut self) -> u64 {
-        let id = self.next_id;
-        self.next_id += 1;
+        self.last_id += 1;
+        let id = self.last_id;
         self.pending.push_back(Pending {
             id,
             term: Term::ZERO,
@@ -102,7 +98,7 @@ mod tests {
 
     #[test]
     fn an_overwritten_suffix_is_durable_only_with_its_last_write() {
-        let mut w = Writes::new();
+        let mut w = Writes::default();
         let a = w.open();
         w.hold(LogIndex(5));
         w.seal(Term(2), LogIndex(7));
@@ -125,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_later_smaller_write_holds_the_earlier_ones_back() {
-        let mut w = Writes::new();
+        let mut w = Writes::default();
         w.open();
         w.hold(LogIndex(8));
         w.seal(Term(1), LogIndex(9));
