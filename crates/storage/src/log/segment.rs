@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use atoll_base::checksum::crc32c;
 
 use super::error::{LogError, io_error};
+use super::record;
 use crate::disk::{Disk, DiskFile, OpenMode};
 
 /// Bytes before a segment's first record.
@@ -57,9 +58,7 @@ impl SegmentHeader {
         };
         let mut plain = *head;
         plain[12..16].fill(0);
-        let word =
-            |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let long = |at: usize| u64::from(word(at)) | u64::from(word(at + 4)) << 32;
+        let (word, long) = (|at| record::word(head, at), |at| record::long(head, at));
         if &head[..8] != MAGIC || word(12) != crc32c(&plain) || long(16) != number {
             return Ok(None);
         }
