@@ -39,14 +39,13 @@ pub mod peer_v1 {
 
 /// etcd's client API, as generated from `proto/etcd`: etcd's packages, messages and field numbers,
 /// redeclared from its API documentation.
+#[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
 pub mod etcd {
     /// Package `mvccpb`: keys and events.
-    #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
     pub mod mvccpb {
         include!(concat!(env!("OUT_DIR"), "/mvccpb.rs"));
     }
     /// Package `etcdserverpb`: everything but locks and elections.
-    #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
     pub mod etcdserverpb {
         include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
 
@@ -62,12 +61,10 @@ pub mod etcd {
         }
     }
     /// Package `v3lockpb`: locks.
-    #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
     pub mod v3lockpb {
         include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
     }
     /// Package `v3electionpb`: elections.
-    #[allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all, reason = "generated")]
     pub mod v3electionpb {
         include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
     }
