@@ -18,6 +18,7 @@ pub const COPIES_PER_NODE_MAX: usize = 2;
 const ACTIONS_MAX: usize = 64;
 
 /// One step for the caller to execute. Any may fail or be dropped: the next round plans again.
+/// [`Action::step`] checks its preconditions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Commit a transaction on the catalog.

@@ -14,11 +14,13 @@
 //! - OPERATION-2 The transaction that ends an operation releases its node. Shards are kept from the
 //!   balancer by the record, not by pins.
 
+mod action;
 mod members;
 mod pass;
 mod planner;
 mod resize;
 
+pub use action::ActionStep;
 pub use pass::{Query, Request, Response};
 pub use planner::{OperationPlanner, Step};
 

@@ -1,10 +1,9 @@
 //! The work of the node that leads the catalog: it runs the real [`Planner`] in rounds, and one
 //! [`OperationPlanner`] for each unfinished operation.
 //!
-//! It sends the planners' requests over the simulated network, and checks the preconditions of an
-//! [`Action`] as the client library's balancer does. At random steps it loses all planners, as a
-//! change of the catalog's leader does. It also delays and repeats retire requests, which nodes
-//! must reject if they are stale.
+//! It sends the requests of the planners and of [`Action::step`] over the simulated network. At
+//! random steps it loses all planners, as a change of the catalog's leader does. It also delays and
+//! repeats retire requests, which nodes must reject if they are stale.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -13,9 +12,9 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Rng, ShardId, Time, cov_mark};
 use atoll_cluster::balance::{Action, NodeReport, Planner, Reports, SplitAt};
 use atoll_cluster::operation::{
-    Goal, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
+    ActionStep, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
 };
-use atoll_cluster::{Catalog, Consistency, Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{Command, KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
 
@@ -60,7 +59,7 @@ enum Work {
     /// Collects the reports for a round.
     Round(Reports),
     /// Collects what an action of the round needs.
-    Prepare(Action, Vec<ResponseBody>),
+    Prepare(Action, Vec<Response>),
     /// Waits for the last call of an action.
     Execute,
     /// Runs an operation: for its record, or for an action.
@@ -248,7 +247,7 @@ impl Controller {
                 }
             }
             (Work::Round(reports), Some((_, Some(node), _)), _) => drop(reports.remove(&node)),
-            (Work::Prepare(_, responses), _, response) => responses.extend(response.ok()),
+            (Work::Prepare(_, responses), _, response) => responses.push(response),
             (Work::Operate(planner, _), Some(request), response) => {
                 planner.on_response(request, response);
             }
@@ -284,11 +283,13 @@ impl Controller {
                     };
                 };
                 ctx.fabric.trace_line(format_args!("controller: {:?}", planner.operation()));
-                match result {
-                    Ok(()) => cov_mark!("an operation succeeded"),
-                    Err(_) => cov_mark!("an operation failed or was cancelled"),
+                match (&result, &action) {
+                    (Ok(()), Some(Action::Split { .. })) => cov_mark!("the balancer split a shard"),
+                    (Ok(()), Some(_)) => cov_mark!("the balancer merged two shards"),
+                    (Ok(()), None) => cov_mark!("an operation succeeded"),
+                    (Err(_), _) => cov_mark!("an operation failed or was cancelled"),
                 }
-                action.inspect(|action| self.on_resized(action, &result, ctx));
+                action.inspect(|it| self.planner.on_resized(ctx.fabric.now(), it, &result));
             }
         }
         self.tasks.retain(|_, it| it.open_calls > 0 || !matches!(it.work, Work::Execute));
@@ -306,77 +307,40 @@ impl Controller {
         for action in actions {
             ctx.fabric.trace_line(format_args!("balancer: {action:?}"));
             let id = self.spawn(Work::Prepare(action.clone(), Vec::new()), ctx);
-            match action {
-                Action::Change { shard, .. } | Action::Retire { shard, .. } => {
-                    self.ask(id, (shard, None, Query::Members), ctx);
-                }
-                Action::CancelAdd { shard, node, .. } => {
-                    let members = catalog.live_shard(shard).into_iter().flat_map(|d| &d.members);
-                    for other in members.filter(|m| m.node != node) {
-                        self.ask(id, (shard, Some(other.node), Query::Status), ctx);
-                    }
-                }
-                Action::Split { shard, at: SplitAt::Rank(rank) } => {
-                    let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
-                    query.limit = Some(rank + 1);
-                    let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-                    self.send(id, None, call(shard.shard, body, TIMEOUT, ctx));
-                }
-                _ => {}
+            action.queries(catalog).into_iter().for_each(|request| self.ask(id, request, ctx));
+            if let Action::Split { shard, at: SplitAt::Rank(rank) } = action {
+                let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
+                query.limit = Some(rank + 1);
+                let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
+                self.send(id, None, call(shard.shard, body, TIMEOUT, ctx));
             }
             self.advance(id, ctx);
         }
     }
 
     /// Carries out an action, if the responses allow it.
-    fn execute(
-        &mut self,
-        id: u64,
-        action: Action,
-        got: &[ResponseBody],
-        ctx: &mut ClientContext<'_>,
-    ) {
-        match (action, got) {
-            (Action::Commit(txn), _) => self.commit(id, txn, ctx),
-            (Action::Change { epoch, txn, .. }, [ResponseBody::Members { epoch: found, .. }])
-                if epoch == *found =>
-            {
-                self.commit(id, txn, ctx);
-            }
-            (
-                Action::Retire { shard, epoch, node },
-                [ResponseBody::Members { epoch: found, index }],
-            ) if epoch == *found => {
-                self.ask(id, (shard, Some(node), Query::Retire(epoch, *index)), ctx);
-            }
-            (Action::CancelAdd { node, txn, .. }, _) => {
-                let leaders = got.iter().filter_map(|response| match response {
-                    ResponseBody::Status(it) if it.state == "leader" => Some(it),
-                    _ => None,
-                });
-                let members = leaders.max_by_key(|it| it.term).map(|it| &it.members);
-                if members.is_some_and(|all| !all.iter().any(|m| m.node == node && m.role.votes()))
-                {
-                    self.commit(id, txn, ctx);
-                }
-            }
-            (action @ (Action::Split { .. } | Action::Merge { .. }), _) => {
-                match resize(&action, got, ctx) {
-                    Some(planner) => _ = self.spawn(Work::Operate(planner, Some(action)), ctx),
-                    None => self.on_resized(&action, &Err(()), ctx),
-                }
-            }
-            _ => {}
+    fn execute(&mut self, id: u64, action: Action, got: &[Response], ctx: &mut ClientContext<'_>) {
+        let mut key = match got {
+            [Ok(ResponseBody::Range { page, .. })] => page.kvs.last().map(|kv| kv.key.clone()),
+            _ => None,
+        };
+        let has_transfers = ctx.shell.shape.has_transfers;
+        if has_transfers && let Some(key) = &mut key {
+            // That workload reads all accounts with the same first byte from one shard. No run has
+            // the load for a `SplitAt::Key`, which is not shortened.
+            key.truncate(1);
         }
-    }
-
-    fn on_resized<E>(&mut self, action: &Action, result: &Result<(), E>, ctx: &ClientContext<'_>) {
-        match (action, result) {
-            (Action::Split { .. }, Ok(())) => cov_mark!("the balancer split a shard"),
-            (Action::Merge { .. }, Ok(())) => cov_mark!("the balancer merged two shards"),
-            _ => {}
+        match action.step(&ctx.record.catalog, got, key, RESIZE_WAIT) {
+            Ok(ActionStep::Commit(txn)) => self.commit(id, txn, ctx),
+            Ok(ActionStep::Send(request)) => self.ask(id, request, ctx),
+            Ok(ActionStep::Operate(it)) => _ = self.spawn(Work::Operate(it, Some(action)), ctx),
+            Ok(ActionStep::Skip) if !has_transfers && got.iter().all(Result::is_ok) => {
+                self.planner.on_resized::<()>(ctx.fabric.now(), &action, &Ok(()));
+            }
+            // Only splits and merges note a failure. With shortened keys a skipped split counts as
+            // one, or each round would plan it again.
+            _ => self.planner.on_resized(ctx.fabric.now(), &action, &Err(())),
         }
-        self.planner.on_resized(ctx.fabric.now(), action, result);
     }
 
     /// Sends the queued calls. Before and after one that changes something it may be replaced.
@@ -432,33 +396,6 @@ impl Caller for Controller {
             self.start(ctx);
         }
     }
-}
-
-/// The planner of an automatic split or merge; `None` if it has no key to split at.
-fn resize(
-    action: &Action,
-    responses: &[ResponseBody],
-    ctx: &ClientContext<'_>,
-) -> Option<Box<OperationPlanner>> {
-    let catalog = &ctx.record.catalog;
-    let name = |shard: &Descriptor| catalog.keyspace_name(shard.keyspace).map(str::to_owned);
-    let planner = |goal| OperationPlanner::new(Operation::new(goal, RESIZE_WAIT));
-    let (shard, mut key) = match (action, responses) {
-        (Action::Merge { right, .. }, _) => {
-            return Some(Box::new(planner(Goal::Merge(name(right)?, right.start.clone()))));
-        }
-        (Action::Split { shard, at: SplitAt::Key(key) }, _) => (shard, key.clone()),
-        (Action::Split { shard, .. }, [ResponseBody::Range { page, .. }]) => {
-            (shard, page.kvs.last()?.key.clone())
-        }
-        _ => return None,
-    };
-    if ctx.shell.shape.has_transfers {
-        // That workload reads all accounts with the same first byte from one shard.
-        key.truncate(1);
-    }
-    let is_valid = key > shard.start && catalog.live_shard(shard.shard) == Some(shard);
-    is_valid.then_some(Box::new(planner(Goal::Split(name(shard)?, key)).mergeable()))
 }
 
 fn query((shard, node, query): Request, ctx: &ClientContext<'_>) -> RetryingCall {

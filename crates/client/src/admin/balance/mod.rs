@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId};
 use atoll_cluster::balance::{
-    BalanceSettings, KeyspacePolicy, NodeMode, NodeReport, Reports, SplitAt, spread_splits,
+    Action, BalanceSettings, KeyspacePolicy, NodeMode, NodeReport, Reports, SplitAt, spread_splits,
 };
-use atoll_cluster::operation::{Goal, Operation, OperationPlanner};
+use atoll_cluster::operation::ActionStep;
 use atoll_cluster::plan::balance;
 use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
+use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -118,8 +119,9 @@ impl Client {
                 None => tokio::time::sleep(MEASURE_PAUSE).await,
                 Some(splits) if splits.is_empty() => return Ok(()),
                 Some(splits) => {
-                    for (shard, at) in splits.iter().take_while(|_| Instant::now() < deadline) {
-                        self.split_at(keyspace, shard, at).await?;
+                    let splits = splits.into_iter().map(|(shard, at)| Action::Split { shard, at });
+                    for split in splits.take_while(|_| Instant::now() < deadline) {
+                        self.execute_action(&split).await?;
                     }
                 }
             }
@@ -128,27 +130,38 @@ impl Client {
         Err(Failure::new(Code::DeadlineExceeded, text))
     }
 
-    /// Splits a shard that was measured, unless it has changed since.
-    async fn split_at(&self, keyspace: &str, d: &Descriptor, at: &SplitAt) -> Result<(), Failure> {
-        let key = match at {
-            SplitAt::Key(key) => Some(key.clone()),
-            SplitAt::Rank(rank) => {
-                let keys = Keys::all().clip(&d.start, d.end.as_ref());
-                let mut scan = self.keyspace(keyspace).scan(keys).keys_only().limit(rank + 1);
-                let mut last = None;
-                while let Some(kv) = scan.next().await? {
-                    last = Some(kv.key);
-                }
-                last
-            }
+    /// Carries out an action of the balancer, if its preconditions hold.
+    async fn execute_action(&self, action: &Action) -> Result<(), Failure> {
+        let (inner, deadline) = (self.inner(), self.default_deadline());
+        let (queries, mut responses) = (action.queries(&inner.map.load().catalog), Vec::new());
+        for request in queries {
+            responses.push(self.send_query(request).await);
+        }
+        let key = match action {
+            Action::Split { shard, at: SplitAt::Rank(rank) } => self.key_at(shard, *rank).await?,
+            _ => None,
         };
+        let step =
+            action.step(&inner.map.load().catalog, &responses, key, inner.options.timeout)?;
+        match step {
+            ActionStep::Commit(txn) => self.commit_catalog_txn(txn, deadline).await.map(drop),
+            ActionStep::Send(request) => self.send_query(request).await.map(drop),
+            ActionStep::Operate(planner) => self.run_here(*planner).await,
+            ActionStep::Skip => Ok(()),
+        }
+    }
+
+    /// The key that has `rank` keys of the shard before it, or else its last key.
+    async fn key_at(&self, shard: &Descriptor, rank: u64) -> Result<Option<Bytes>, Failure> {
         let map = self.inner().map.load_full();
-        let is_unchanged = map.catalog.live_shard(d.shard) == Some(d)
-            && map.catalog.balance().keyspace(d.keyspace).auto_split;
-        let Some(key) = key.filter(|key| is_unchanged && *key > d.start) else { return Ok(()) };
-        let split =
-            Operation::new(Goal::Split(keyspace.to_owned(), key), self.inner().options.timeout);
-        self.run_here(OperationPlanner::new(split).mergeable()).await
+        let Some(keyspace) = map.catalog.keyspace_name(shard.keyspace) else { return Ok(None) };
+        let keys = Keys::all().clip(&shard.start, shard.end.as_ref());
+        let mut scan = self.keyspace(keyspace).scan(keys).keys_only().limit(rank + 1);
+        let mut last = None;
+        while let Some(kv) = scan.next().await? {
+            last = Some(kv.key);
+        }
+        Ok(last)
     }
 
     async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {

@@ -3,16 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, LogIndex, NodeId, ShardId, Time};
+use atoll_base::{Failure, Time};
 use atoll_cluster::balance::{Action, Planner};
-use atoll_cluster::operation::{Goal, Operation, OperationPlanner, Query, unfinished};
-use atoll_cluster::{Descriptor, ResponseBody};
+use atoll_cluster::operation::{OperationPlanner, unfinished};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::admin::operation::Runner;
 use crate::client::Client;
-use crate::rpc::call::unexpected;
 
 /// The pause between rounds doubles from the first value to the second while nothing changes.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -64,7 +62,7 @@ impl Balancer {
             let tasks = if is_resize { &mut self.resizes } else { &mut steps };
             let client = self.client.clone();
             tasks.spawn(async move {
-                let result = execute(&client, &action).await;
+                let result = client.execute_action(&action).await;
                 (action, result)
             });
         }
@@ -123,62 +121,4 @@ async fn run_operations(client: Client) {
             }
         }
     }
-}
-
-async fn execute(client: &Client, action: &Action) -> Result<(), Failure> {
-    let deadline = client.default_deadline();
-    match action {
-        Action::Commit(txn) => client.commit_catalog_txn(txn.clone(), deadline).await.map(drop),
-        Action::Change { shard, epoch, txn } => {
-            confirm_members(client, *shard, *epoch).await?;
-            client.commit_catalog_txn(txn.clone(), deadline).await.map(drop)
-        }
-        Action::CancelAdd { shard, node, txn } => {
-            if lacks_vote(client, *shard, *node).await {
-                client.commit_catalog_txn(txn.clone(), deadline).await?;
-            }
-            Ok(())
-        }
-        &Action::Retire { shard, epoch, node } => {
-            let index = confirm_members(client, shard, epoch).await?;
-            client.send_query((shard, Some(node), Query::Retire(epoch, index))).await.map(drop)
-        }
-        Action::Split { shard, at } => {
-            client.split_at(&keyspace_of(client, shard)?, shard, at).await
-        }
-        Action::Merge { right, .. } => {
-            let goal = Goal::Merge(keyspace_of(client, right)?, right.start.clone());
-            let merge = Operation::new(goal, client.inner().options.timeout);
-            client.run_here(OperationPlanner::new(merge)).await
-        }
-    }
-}
-
-/// Waits until the group has committed the members of `epoch`; returns the index of that entry.
-async fn confirm_members(client: &Client, id: ShardId, epoch: Epoch) -> Result<LogIndex, Failure> {
-    match client.send_query((id, None, Query::Members)).await? {
-        ResponseBody::Members { epoch: found, index } if found == epoch => Ok(index),
-        ResponseBody::Members { epoch: found, .. } => {
-            let text = format!("shard {id} is at epoch {found}, the plan has epoch {epoch}");
-            Err(Failure::new(Code::StaleEpoch, text))
-        }
-        other => Err(unexpected("a request for members", &other)),
-    }
-}
-
-/// Whether the shard has a leader in whose configuration `node` does not vote.
-async fn lacks_vote(client: &Client, shard: ShardId, node: NodeId) -> bool {
-    let map = client.inner().map.load_full();
-    let Ok(descriptor) = map.shard(shard) else { return false };
-    let mut statuses = Vec::new();
-    for other in descriptor.members.iter().filter(|m| m.node != node) {
-        statuses.extend(client.replica_status(shard, other.node).await);
-    }
-    let leader = statuses.iter().filter(|it| it.state == "leader").max_by_key(|it| it.term);
-    leader.is_some_and(|it| !it.members.iter().any(|m| m.node == node && m.role.votes()))
-}
-
-fn keyspace_of(client: &Client, shard: &Descriptor) -> Result<String, Failure> {
-    let name = client.inner().map.load().catalog.keyspace_name(shard.keyspace).map(str::to_owned);
-    name.ok_or_else(|| Failure::new(Code::NotFound, format!("shard {} was dropped", shard.shard)))
 }
