@@ -314,7 +314,6 @@ impl Lane {
         self.guarded(shard, |replica, turn| {
             replica.report_down_peers(turn);
             replica.step(input, turn);
-            replica.drain_output(turn);
             match staged {
                 Some(staged_snapshot) => replica.resume_incoming(staged_snapshot, turn),
                 None => staged_snapshot::forget(engine.as_ref(), &mut turn.applied, shard),

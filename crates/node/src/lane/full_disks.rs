@@ -59,7 +59,6 @@ impl Replica {
         self.group.avoid_as_leaders(full);
         if must_wake {
             self.step(Input::Wake, turn);
-            self.drain_output(turn);
         }
     }
 

@@ -401,7 +401,6 @@ impl Lane {
             }
             self.guarded(shard, |replica, turn| {
                 replica.step(atoll_raft::Input::Tick, turn);
-                replica.drain_output(turn);
                 replica.retry_incoming(turn);
                 replica.campaign_first(turn);
             });

@@ -30,7 +30,6 @@ impl Replica {
             tracing::info!(shard = self.shard().0, term = term.0, ?nodes, "in-sync replicas");
         }
         self.step(Input::InSync(record), turn);
-        self.drain_output(turn);
     }
 
     /// Passes on the core's request to change the record.

@@ -117,7 +117,6 @@ impl Replica {
             left: campaigns.left - 1,
         });
         self.step(atoll_raft::Input::Campaign, turn);
-        self.drain_output(turn);
     }
 }
 

@@ -81,7 +81,8 @@ impl Replica {
             return;
         }
         // Keep the group awake, so that every heartbeat retries a blocked step.
-        self.step(Input::Wake, turn);
+        // Its output is handled with that of the next step.
+        self.group.step(turn.now, Input::Wake, &mut turn.sink);
         // Splits and merges precede membership changes.
         if self.follow_range(turn) {
             return;
@@ -96,7 +97,6 @@ impl Replica {
             Step::Transfer(to) => {
                 self.members.waits_for = format!("a leadership transfer to node {to}");
                 self.step(Input::Transfer(to), turn);
-                self.drain_output(turn);
             }
         }
     }
@@ -106,7 +106,7 @@ impl Replica {
             target.epoch = self.descriptor.epoch;
         }
         let shard = self.shard();
-        self.step(Input::ChangeMembership(target.clone()), turn);
+        self.group.step(turn.now, Input::ChangeMembership(target.clone()), &mut turn.sink);
         let outcome = self.group.output().proposal.take();
         self.members.waits_for = match outcome {
             Some(ProposalOutcome::Appended { .. }) => {
@@ -220,7 +220,6 @@ impl Replica {
         }
         self.transfer = Some((caller, to));
         self.step(Input::Transfer(to), turn);
-        self.drain_output(turn);
     }
 }
 

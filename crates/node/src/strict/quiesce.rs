@@ -32,7 +32,6 @@ impl Replica {
     /// Passes a peer's liveness change to the core.
     pub(crate) fn on_peer_liveness(&mut self, node: NodeId, alive: bool, turn: &mut TurnContext) {
         self.step(Input::PeerLiveness { node, alive }, turn);
-        self.drain_output(turn);
     }
 
     /// Notifies a new replica of the peers that are down (QUIESCE-2).
@@ -58,7 +57,6 @@ impl Replica {
         let core = self.group.core();
         if is_for_leader && core.is_quiesced() && !core.is_leader() {
             self.step(Input::Wake, turn);
-            self.drain_output(turn);
         }
     }
 

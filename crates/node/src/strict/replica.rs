@@ -165,8 +165,10 @@ impl Replica {
         matches!(self.condition, ReplicaState::Quarantined { .. })
     }
 
+    /// Steps the core and handles its output.
     pub(crate) fn step(&mut self, input: Input, turn: &mut TurnContext) {
         self.group.step(turn.now, input, &mut turn.sink);
+        self.drain_output(turn);
     }
 
     /// Handles the core's output other than messages and log writes.
@@ -242,7 +244,6 @@ impl Replica {
         }
         if let Some(context) = self.reads.take_queued(turn.now) {
             self.step(Input::Read(ReadContext(context)), turn);
-            self.drain_output(turn);
         }
     }
 
@@ -252,7 +253,7 @@ impl Replica {
         payloads: Vec<Bytes>,
         turn: &mut TurnContext,
     ) -> Result<(Term, LogIndex), Failure> {
-        self.step(Input::Propose(payloads), turn);
+        self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
         let shard = self.shard();
         let outcome = self.group.output().proposal.take();
         self.drain_output(turn);
@@ -305,7 +306,6 @@ impl Replica {
             self.on_absorbed(op, turn);
         }
         self.step(Input::Applied(self.applied), turn);
-        self.drain_output(turn);
         self.applied < self.commit
     }
 
@@ -399,7 +399,6 @@ impl Replica {
         self.reads.forget_age();
         self.drop_incoming(turn);
         self.step(Input::Damaged(LogLoss::Entries), turn);
-        self.drain_output(turn);
     }
 
     /// Discards the state and waits for a snapshot. The log and the hard state stay valid.
@@ -408,7 +407,6 @@ impl Replica {
         self.condition = ReplicaState::Rebuilding { reason };
         self.reads.forget_age();
         self.step(Input::StateLost, turn);
-        self.drain_output(turn);
     }
 
     /// Fails requests past their deadline.

@@ -32,7 +32,6 @@ impl Replica {
         }
         self.discard_if_superseded(&message, turn);
         self.step(Input::Message(message), turn);
-        self.drain_output(turn);
     }
 
     /// Admits and dispatches a request, or rejects it.

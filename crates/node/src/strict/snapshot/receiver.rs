@@ -265,7 +265,6 @@ impl Replica {
             incoming.stage = Stage::Installing(Box::new(writer));
         }
         self.step(atoll_raft::Input::InstallBegun, turn);
-        self.drain_output(turn);
         wider.map_or(Ok(()), |range| self.widen(range, turn))
     }
 

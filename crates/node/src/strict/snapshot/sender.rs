@@ -33,7 +33,6 @@ impl Replica {
             atoll_base::cov_mark!("a snapshot could not be made");
             // Report the failure, so that the core retries.
             self.step(Input::SnapshotSent { to, index, ok: false }, turn);
-            self.drain_output(turn);
             return;
         };
         let Some(offer) = self.group.core().snapshot_message(to, index) else { return };
@@ -72,7 +71,6 @@ impl Replica {
             turn.sink.send(to, envelope);
         }
         self.step(Input::SnapshotSent { to, index, ok }, turn);
-        self.drain_output(turn);
     }
 
     fn snapshot_reader(&self, index: LogIndex, turn: &TurnContext) -> Option<SnapshotReader> {
@@ -115,7 +113,6 @@ impl Replica {
             atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
             self.outgoing.remove(&from);
             self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
-            self.drain_output(turn);
         }
         let (data, end) = match found {
             Ok(Some(found)) => found,
@@ -123,7 +120,6 @@ impl Replica {
             Err(reason) => {
                 self.outgoing.remove(&from);
                 self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
-                self.drain_output(turn);
                 tracing::error!(shard = self.shard().0, reason, "snapshot can't be read");
                 (Bytes::new(), ChunkEnd::Gone)
             }
@@ -169,7 +165,6 @@ impl Replica {
         // request another one.
         for (to, index, ok) in over {
             self.step(Input::SnapshotSent { to, index, ok }, turn);
-            self.drain_output(turn);
         }
     }
 }
