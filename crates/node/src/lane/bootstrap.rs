@@ -151,8 +151,7 @@ impl Lane {
     pub(crate) fn create_when_persisted(&mut self, descriptor: Descriptor) {
         let shard = descriptor.shard;
         self.bootstrap_replicas.waiting.insert(shard, descriptor);
-        self.bootstrap_replicas.unpersisted.push(shard);
-        self.maintenance.persist_soon();
+        self.maintenance.after_persist().bootstrapped.push(shard);
     }
 
     /// Updates the descriptor of a shard whose bootstrap is pending.

@@ -47,9 +47,8 @@ impl Lane {
         } else {
             records::put_replica_tombstone(&mut self.turn.applied, shard, descriptor.epoch);
         }
-        self.keyspace_drops.begun.push(Dropped { shard, keyspace });
         self.keyspace_drops.in_progress.entry(keyspace).or_default().insert(shard);
-        self.maintenance.persist_soon();
+        self.maintenance.after_persist().dropped.push(Dropped { shard, keyspace });
     }
 
     /// Whether a power loss left records in the engine after the log had dropped the shard.

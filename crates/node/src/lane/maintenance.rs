@@ -11,7 +11,7 @@ use atoll_base::{LogIndex, Revision, ShardId, Timestamp, injected_bug};
 use atoll_cluster::ResponseBody;
 use atoll_state_machine::{BatchWriter, Command, Op};
 
-use super::state::Persisting;
+use super::state::AfterPersist;
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::strict::replica::{Replica, ReplicaState};
@@ -38,7 +38,7 @@ impl Lane {
     fn request_persist(&mut self, output: &mut Output) {
         let settings = &self.turn.config.maintenance;
         let maintenance = &mut self.maintenance;
-        if !maintenance.persisting.is_empty() {
+        if maintenance.persisting.is_some() {
             return;
         }
         let installed = maintenance.may_have_installed
@@ -66,50 +66,31 @@ impl Lane {
         self.leaderless.begin_persist();
         let complete = self.replicas.iter().filter(|(_, r)| r.has_complete_snapshot());
         let installed = complete.map(|(shard, _)| *shard).collect();
-        let request = maintenance.last_request;
-        let retired = self.retirements.take_unpersisted();
-        let pending_retirements = self.retirements.take_pending();
-        let (bootstrapped, dropped) =
-            (self.bootstrap_replicas.take_unpersisted(), self.keyspace_drops.take_begun());
-        let merged = std::mem::take(&mut self.merges.stopped);
-        let asked = Persisting {
-            request,
-            applied,
-            installed,
-            retired,
-            pending_retirements,
-            bootstrapped,
-            dropped,
-            merged,
-        };
-        maintenance.persisting.push_back(asked);
-        output.persist = Some(request);
+        let next = std::mem::take(&mut maintenance.next);
+        maintenance.persisting = Some(AfterPersist { applied, installed, ..next });
+        output.persist = Some(maintenance.last_request);
     }
 
     pub(crate) fn on_persisted(&mut self, request: u64) {
-        while let Some(front) = self.maintenance.persisting.front() {
-            if front.request > request {
-                break;
-            }
-            let done = self.maintenance.persisting.pop_front().expect("it was just seen");
-            for caller in done.retired {
-                self.turn.answer(caller, ResponseBody::Retired);
-            }
-            for retirement in done.pending_retirements {
-                self.retire_persisted(retirement);
-            }
-            self.finish_bootstrap(done.bootstrapped);
-            self.forget_logs(done.dropped);
-            self.drop_merged_logs(done.merged);
-            for shard in done.installed {
-                self.guarded(shard, |replica, turn| replica.finish_incoming(turn));
-            }
-            self.maintenance.release.extend(self.leaderless.end_persist(&mut self.turn));
-            for (shard, applied) in done.applied {
-                let cut = self.guarded(shard, |replica, turn| replica.compact_log(applied, turn));
-                if let Some(Some(first)) = cut {
-                    self.maintenance.release.push((shard, first));
-                }
+        let is_covered = self.maintenance.last_request <= request;
+        let Some(done) = self.maintenance.persisting.take_if(|_| is_covered) else { return };
+        for caller in done.retired {
+            self.turn.answer(caller, ResponseBody::Retired);
+        }
+        for retirement in done.pending_retirements {
+            self.retire_persisted(retirement);
+        }
+        self.finish_bootstrap(done.bootstrapped);
+        self.forget_logs(done.dropped);
+        self.drop_merged_logs(done.merged);
+        for shard in done.installed {
+            self.guarded(shard, |replica, turn| replica.finish_incoming(turn));
+        }
+        self.maintenance.release.extend(self.leaderless.end_persist(&mut self.turn));
+        for (shard, applied) in done.applied {
+            let cut = self.guarded(shard, |replica, turn| replica.compact_log(applied, turn));
+            if let Some(Some(first)) = cut {
+                self.maintenance.release.push((shard, first));
             }
         }
     }

@@ -154,8 +154,7 @@ impl Lane {
             self.turn.described.push(merged.clone());
         }
         self.write_engine();
-        self.merges.stopped.push(shard);
-        self.maintenance.persist_soon();
+        self.maintenance.after_persist().merged.push(shard);
         Ok(())
     }
 
@@ -167,7 +166,7 @@ impl Lane {
         if records::descriptor(engine, shard)?.is_some_and(|stored| stored.dropped)
             && let Some(held) = records::held(engine, shard)?
         {
-            self.merges.remnants.insert(shard, (merged, held));
+            self.remnants.insert(shard, (merged, held));
             // The left replica may be waiting for the remnant.
             self.guarded(left, |replica, _| replica.reshaping.wanted = None);
         }
@@ -182,10 +181,10 @@ impl Lane {
 
     /// Deletes remnants that will not be absorbed. Called after the turn's engine write.
     pub(crate) fn sweep_remnants(&mut self) {
-        for (shard, (merged, held)) in std::mem::take(&mut self.merges.remnants) {
+        for (shard, (merged, held)) in std::mem::take(&mut self.remnants) {
             let Some(Merge::Merged { left, absorbed_at }) = merged.merge else { continue };
             if self.replicas.get(&left).is_some_and(|left| left.may_absorb(absorbed_at, &held)) {
-                self.merges.remnants.insert(shard, (merged, held));
+                self.remnants.insert(shard, (merged, held));
             } else if matches!(records::is_described(self.turn.engine.as_ref(), shard), Ok(true)) {
                 atoll_base::cov_mark!("a merged shard was deleted without being absorbed");
                 self.clear_leftover(merged, &held);

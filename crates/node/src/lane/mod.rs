@@ -26,8 +26,7 @@ use atoll_raft::Counters;
 use atoll_replica::{CoreWrite, PeerBody, PeerMessage};
 use atoll_storage::{Engine, LogReaderHandle, LogRecord, RecoveredShard, WrittenEntry};
 use state::{
-    BootstrapReplicas, FullDisks, KeyspaceDrops, LaneMaintenance, Merges, Reporting, Retirements,
-    Splits,
+    BootstrapReplicas, FullDisks, KeyspaceDrops, LaneMaintenance, Reporting, Retirements, Splits,
 };
 
 use crate::config::LaneConfig;
@@ -35,6 +34,7 @@ use crate::error_text::panic_text;
 use crate::input::Input;
 use crate::leaderless::LeaderlessReplicas;
 use crate::output::{LogWrite, Output};
+use crate::records::Held;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::turn::TurnContext;
 
@@ -56,7 +56,8 @@ pub struct Lane {
     pub(crate) maintenance: LaneMaintenance,
     pub(crate) leaders: BTreeMap<ShardId, Option<NodeId>>,
     pub(crate) retirements: Retirements,
-    pub(crate) merges: Merges,
+    /// Merged shards that have stopped in any lane, and whose left neighbor belongs to this one.
+    pub(crate) remnants: BTreeMap<ShardId, (Descriptor, Held)>,
     pub(crate) splits: Splits,
     pub(crate) keyspace_drops: KeyspaceDrops,
     pub(crate) bootstrap_replicas: BootstrapReplicas,
@@ -98,7 +99,7 @@ impl Lane {
             undescribed: BTreeMap::new(),
             leaders: BTreeMap::new(),
             retirements: Retirements::default(),
-            merges: Merges::default(),
+            remnants: BTreeMap::new(),
             splits: Splits::default(),
             keyspace_drops: KeyspaceDrops::default(),
             bootstrap_replicas: BootstrapReplicas::default(),

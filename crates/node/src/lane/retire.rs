@@ -65,27 +65,17 @@ impl Lane {
             Err(error) => return self.turn.refuse(caller, unreadable(&error)),
         };
         records::put_replica_tombstone(&mut self.turn.applied, shard, tombstone);
-        self.retirements.pending_retirements.push(PendingRetirement {
-            shard,
-            caller,
-            epoch,
-            index,
-            tombstone,
-        });
-        self.maintenance.persist_soon();
+        let retirement = PendingRetirement { shard, caller, epoch, index, tombstone };
+        self.maintenance.after_persist().pending_retirements.push(retirement);
     }
 
     /// The tombstone epoch for a replica removed at `left`. A late or repeated request never lowers
     /// it.
     fn tombstone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, RecordsError> {
         let stands = records::replica_tombstone(self.turn.engine.as_ref(), shard)?;
-        let waiting = self
-            .retirements
-            .pending_retirements
-            .iter()
-            .filter(|retirement| retirement.shard == shard);
-        let tombstone =
-            waiting.map(|retirement| retirement.tombstone).chain(stands).fold(left, Epoch::max);
+        let waiting = self.maintenance.next.pending_retirements.iter();
+        let waiting = waiting.filter(|it| it.shard == shard).map(|it| it.tombstone);
+        let tombstone = waiting.chain(stands).fold(left, Epoch::max);
         if tombstone > left {
             atoll_base::cov_mark!("a retire request was older than the tombstone");
         }
@@ -247,8 +237,7 @@ impl Lane {
         let Some(retiring) = self.retirements.in_progress.remove(&shard) else { return };
         atoll_base::cov_mark!("a replica retired");
         // Respond only when the replica tombstone is durable.
-        self.retirements.unpersisted.extend(retiring.callers);
-        self.maintenance.persist_soon();
+        self.maintenance.after_persist().retired.extend(retiring.callers);
         self.turn.described.push(retiring.descriptor);
         if let Some(descriptor) = retiring.later {
             self.describe(descriptor);

@@ -9,14 +9,11 @@ use atoll_cluster::Descriptor;
 use atoll_state_machine::SnapshotWriter;
 
 use crate::pending_request::PendingRequest;
-use crate::records::Held;
 
 /// Initial replicas that wait for their configuration to be persisted.
 #[derive(Default)]
 pub(crate) struct BootstrapReplicas {
     pub(crate) waiting: BTreeMap<ShardId, Descriptor>,
-    /// Shards that no persist request covers yet.
-    pub(crate) unpersisted: Vec<ShardId>,
     /// Shards whose initial range is recorded, because a later descriptor has a different one.
     pub(crate) reshaped: BTreeSet<ShardId>,
 }
@@ -29,11 +26,6 @@ impl BootstrapReplicas {
     /// Cancels a bootstrap. Returns whether one was pending.
     pub(crate) fn cancel(&mut self, shard: ShardId) -> bool {
         self.waiting.remove(&shard).is_some()
-    }
-
-    /// Takes the shards that the next persist request covers.
-    pub(crate) fn take_unpersisted(&mut self) -> Vec<ShardId> {
-        std::mem::take(&mut self.unpersisted)
     }
 }
 
@@ -64,8 +56,6 @@ pub(crate) struct Dropped {
 /// The keyspace deletions in progress on one lane.
 #[derive(Default)]
 pub(crate) struct KeyspaceDrops {
-    /// Shards that wait for the next persist request.
-    pub(crate) begun: Vec<Dropped>,
     /// Shards that wait for the log write that removes them.
     pub(crate) logged: VecDeque<(LogWriteId, Dropped)>,
     pub(crate) in_progress: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
@@ -75,11 +65,6 @@ impl KeyspaceDrops {
     /// Whether this lane may still hold data of the keyspace.
     pub(crate) fn is_in_progress(&self, keyspace: KeyspaceId) -> bool {
         self.in_progress.contains_key(&keyspace)
-    }
-
-    /// Takes the shards whose tombstones the next persist request covers.
-    pub(crate) fn take_begun(&mut self) -> Vec<Dropped> {
-        std::mem::take(&mut self.begun)
     }
 
     /// Marks a shard as deleted. Returns whether it was the keyspace's last one in this lane.
@@ -104,9 +89,10 @@ const PAUSE_BYTES: u64 = 1 << 20;
 /// seconds, which is beyond the default interval.
 const PAUSE_ENDS_AT: u64 = 24;
 
-/// A request to persist the engine that is in progress.
-pub(crate) struct Persisting {
-    pub(crate) request: u64,
+/// The work that waits for one persist of the engine.
+#[derive(Default)]
+pub(crate) struct AfterPersist {
+    /// The applied index of each replica when the request was made.
     pub(crate) applied: Vec<(ShardId, LogIndex)>,
     /// Replicas whose snapshot was complete when the request was made.
     pub(crate) installed: Vec<ShardId>,
@@ -123,6 +109,7 @@ pub(crate) struct Persisting {
 }
 
 /// The state of a lane's background work.
+#[derive(Default)]
 pub(crate) struct LaneMaintenance {
     /// Bytes written to the engine since the last persist request.
     pub(crate) applied_bytes: u64,
@@ -132,7 +119,10 @@ pub(crate) struct LaneMaintenance {
     pub(crate) leaders_changed: Vec<(ShardId, Option<NodeId>)>,
     pub(crate) last_request: u64,
     pub(crate) requested_at: Time,
-    pub(crate) persisting: VecDeque<Persisting>,
+    /// What waits for `last_request`, while that is in progress.
+    pub(crate) persisting: Option<AfterPersist>,
+    /// What waits for the next request.
+    pub(crate) next: AfterPersist,
     pub(crate) release: Vec<(ShardId, LogIndex)>,
     pub(crate) sessions_at: Time,
     /// Persist without delay, for example because a shard's log pins a segment.
@@ -144,25 +134,18 @@ pub(crate) struct LaneMaintenance {
 
 impl LaneMaintenance {
     pub(crate) fn new(now: Time, interval: Duration) -> Self {
-        Self {
-            applied_bytes: 0,
-            grown_to: 0,
-            grown_at: now,
-            leaders_changed: Vec::new(),
-            last_request: 0,
-            requested_at: now,
-            persisting: VecDeque::new(),
-            release: Vec::new(),
-            sessions_at: now,
-            pinned: false,
-            may_have_installed: false,
-            interval,
-        }
+        Self { grown_at: now, requested_at: now, sessions_at: now, interval, ..Self::default() }
     }
 
     /// Requests a persist at the next opportunity.
     pub(crate) fn persist_soon(&mut self) {
         self.pinned = true;
+    }
+
+    /// Requests a persist soon, and returns the work to do after it.
+    pub(crate) fn after_persist(&mut self) -> &mut AfterPersist {
+        self.persist_soon();
+        &mut self.next
     }
 
     /// Counts bytes written to the engine.
@@ -174,7 +157,7 @@ impl LaneMaintenance {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        let waits = self.applied_bytes > 0 && self.persisting.is_empty();
+        let waits = self.applied_bytes > 0 && self.persisting.is_none();
         waits.then(|| self.due_at())
     }
 
@@ -186,15 +169,6 @@ impl LaneMaintenance {
             false => due,
         }
     }
-}
-
-/// Merged shards that await cleanup.
-#[derive(Default)]
-pub(crate) struct Merges {
-    /// Stopped here; the log drops them after the next persist.
-    pub(crate) stopped: Vec<ShardId>,
-    /// Stopped in any lane, and merged into a shard of this one.
-    pub(crate) remnants: BTreeMap<ShardId, (Descriptor, Held)>,
 }
 
 /// The newest epoch and unfinished child of each shard, in any lane, that was seen splitting.
@@ -252,10 +226,7 @@ pub(crate) struct PendingRetirement {
 /// The retirements in progress on one lane.
 #[derive(Default)]
 pub(crate) struct Retirements {
-    pub(crate) pending_retirements: Vec<PendingRetirement>,
     pub(crate) in_progress: BTreeMap<ShardId, Retiring>,
-    /// Requests to acknowledge after the next persist.
-    pub(crate) unpersisted: Vec<PendingRequest>,
     /// Per shard, the last log write that may belong to a removed replica.
     gone: BTreeMap<ShardId, LogWriteId>,
     /// The newest log write that is durable.
@@ -289,16 +260,6 @@ impl Retirements {
     /// Drops the deferred descriptor of a merged shard. Returns whether a deletion is in progress.
     pub(crate) fn cancel_return(&mut self, shard: ShardId) -> bool {
         self.in_progress.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
-    }
-
-    /// Takes the retirements to start after the next persist.
-    pub(crate) fn take_pending(&mut self) -> Vec<PendingRetirement> {
-        std::mem::take(&mut self.pending_retirements)
-    }
-
-    /// Takes the requests to acknowledge after the next persist.
-    pub(crate) fn take_unpersisted(&mut self) -> Vec<PendingRequest> {
-        std::mem::take(&mut self.unpersisted)
     }
 
     /// Notes a removal, so that a new replica of `shard` ignores log writes up to `last`.
