@@ -10,6 +10,7 @@ mod copy;
 mod salvage;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::ops::Bound;
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
@@ -61,6 +62,20 @@ fn key(shard: ShardId, letter: u8) -> Vec<u8> {
     KeyWriter::with_capacity(10).u8(PREFIX).u64(shard.0).u8(letter).finish()
 }
 
+/// Reads and decodes the record of `shard` under `key`, if there is one.
+pub(crate) fn read<T>(
+    engine: &dyn Engine,
+    shard: ShardId,
+    key: &[u8],
+    decode: impl FnOnce(Bytes) -> Result<T, DecodeError>,
+) -> Result<Option<T>, RecordsError> {
+    engine.get(Tree::Meta, key)?.map(decode).transpose().map_err(|error| damaged(shard, &error))
+}
+
+pub(crate) fn damaged(shard: ShardId, reason: &dyn Display) -> RecordsError {
+    RecordsError::Damaged { shard, reason: reason.to_string() }
+}
+
 pub(crate) fn put_descriptor(batch: &mut WriteBatch, descriptor: &Descriptor) {
     let record = ShardRecord { descriptor: descriptor.clone(), unknown: Bytes::new() };
     let value = Record::Shard(record).encode();
@@ -102,9 +117,7 @@ pub(crate) struct Held {
 impl Held {
     /// The descriptor's range.
     pub(crate) fn described(descriptor: &Descriptor) -> Self {
-        let (start, end) = (descriptor.start.clone(), descriptor.end.clone());
-        let range = KeyRange { start, end };
-        Self { keyspace: descriptor.keyspace, range, split_at: Epoch::ZERO }
+        Self { keyspace: descriptor.keyspace, range: descriptor.range(), split_at: Epoch::ZERO }
     }
 
     /// An empty range, for a witness: it can't apply splits or merges, and needs no keys.
@@ -134,12 +147,8 @@ impl Held {
             0 => None,
             _ => Some(r.bytes("range end")?),
         };
-        let range = KeyRange { start, end };
-        Ok(Self {
-            keyspace: KeyspaceId(keyspace),
-            range,
-            split_at: Epoch(r.varint("range epoch")?),
-        })
+        let (range, split_at) = (KeyRange { start, end }, Epoch(r.varint("range epoch")?));
+        Ok(Self { keyspace: KeyspaceId(keyspace), range, split_at })
     }
 }
 
@@ -149,9 +158,7 @@ pub(crate) fn put_held(batch: &mut WriteBatch, shard: ShardId, held: &Held) {
 
 /// The recorded range of `shard`, if any.
 pub(crate) fn held(engine: &dyn Engine, shard: ShardId) -> Result<Option<Held>, RecordsError> {
-    let Some(bytes) = engine.get(Tree::Meta, &key(shard, RANGE))? else { return Ok(None) };
-    let damaged = |e: DecodeError| RecordsError::Damaged { shard, reason: e.to_string() };
-    Held::decode(bytes).map(Some).map_err(damaged)
+    read(engine, shard, &key(shard, RANGE), Held::decode)
 }
 
 /// Releases the range of `shard` after its keys are deleted.
@@ -172,8 +179,7 @@ pub(crate) fn all_held(
         Ok(())
     })?;
     each(view.as_ref(), RANGE, |shard, value| {
-        let damaged = |e: DecodeError| RecordsError::Damaged { shard, reason: e.to_string() };
-        let held = Held::decode(value).map_err(damaged)?;
+        let held = Held::decode(value).map_err(|error| damaged(shard, &error))?;
         let is_described = all.contains_key(&shard);
         all.insert(shard, (held, is_described));
         Ok(())
@@ -246,17 +252,12 @@ fn place(
     shard: ShardId,
     letter: u8,
 ) -> Result<Option<(LogIndex, Term)>, RecordsError> {
-    let Some(bytes) = engine.get(Tree::Meta, &key(shard, letter))? else { return Ok(None) };
-    let letter = char::from(letter);
-    let damaged = |reason: String| RecordsError::Damaged { shard, reason };
-    let mut r = Reader::new(bytes);
-    let version = r.u8("version of a log position").map_err(|e| damaged(e.to_string()))?;
-    if version != PLACE_VERSION {
-        return Err(damaged(format!("its record {letter} has version {version}")));
-    }
-    let index = r.varint("index of a log position").map_err(|e| damaged(e.to_string()))?;
-    let term = r.varint("term of a log position").map_err(|e| damaged(e.to_string()))?;
-    Ok(Some((LogIndex(index), Term(term))))
+    read(engine, shard, &key(shard, letter), |bytes| {
+        let mut r = Reader::new(bytes);
+        r.version(PLACE_VERSION, "version of a log position")?;
+        let index = LogIndex(r.varint("index of a log position")?);
+        Ok((index, Term(r.varint("term of a log position")?)))
+    })
 }
 
 /// Calls `take` for every record under `letter`.
@@ -298,12 +299,11 @@ pub(crate) fn descriptor(
 }
 
 fn decode_descriptor(shard: ShardId, value: &Bytes) -> Result<Descriptor, RecordsError> {
-    let reason = match Record::decode(&RecordKey::Shard(shard).to_bytes(), value) {
-        Ok(Some(Record::Shard(record))) => return Ok(record.descriptor),
-        Ok(_) => "it is of another kind".to_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(RecordsError::Damaged { shard, reason })
+    match Record::decode(&RecordKey::Shard(shard).to_bytes(), value) {
+        Ok(Some(Record::Shard(record))) => Ok(record.descriptor),
+        Ok(_) => Err(damaged(shard, &"it is of another kind")),
+        Err(error) => Err(damaged(shard, &error)),
+    }
 }
 
 /// The last applied configuration of `shard`, if any.
@@ -339,9 +339,7 @@ fn read_membership(
     letter: u8,
 ) -> Result<Option<Membership>, RecordsError> {
     let Some(bytes) = engine.get(Tree::Meta, &key(shard, letter))? else { return Ok(None) };
-    Membership::decode(&bytes)
-        .map(Some)
-        .map_err(|e| RecordsError::Damaged { shard, reason: e.to_string() })
+    Membership::decode(&bytes).map(Some).map_err(|error| damaged(shard, &error))
 }
 
 /// Prevents descriptors up to `epoch` from recreating the replica.
@@ -360,14 +358,11 @@ pub(crate) fn replica_tombstone(
     engine: &dyn Engine,
     shard: ShardId,
 ) -> Result<Option<Epoch>, RecordsError> {
-    let Some(bytes) = engine.get(Tree::Meta, &key(shard, TOMBSTONE))? else { return Ok(None) };
-    let mut r = Reader::new(bytes);
-    let damaged = |reason: String| RecordsError::Damaged { shard, reason };
-    let version = r.u8("tombstone version").map_err(|e| damaged(e.to_string()))?;
-    if version != TOMBSTONE_VERSION {
-        return Err(damaged(format!("its tombstone has version {version}")));
-    }
-    r.varint("tombstone epoch").map(|e| Some(Epoch(e))).map_err(|e| damaged(e.to_string()))
+    read(engine, shard, &key(shard, TOMBSTONE), |bytes| {
+        let mut r = Reader::new(bytes);
+        r.version(TOMBSTONE_VERSION, "tombstone version")?;
+        r.varint("tombstone epoch").map(Epoch)
+    })
 }
 
 /// Records durably that this node's log has lost a section of unknown shards. The log itself

@@ -14,7 +14,7 @@ use atoll_raft::Membership;
 use atoll_storage::{Engine, EngineError, Tree, WriteBatch};
 use bytes::Bytes;
 
-use crate::records::RecordsError;
+use crate::records::{self, RecordsError};
 
 const PREFIX: u8 = 0xfd;
 const VERSION: u8 = 1;
@@ -54,13 +54,9 @@ pub(crate) fn chunk(
 
 /// Writes the completion record.
 pub(crate) fn put_whole(batch: &mut WriteBatch, shard: ShardId, staged_snapshot: &StagedSnapshot) {
-    let membership = staged_snapshot.membership.encode();
-    let mut w = Writer::with_capacity(32 + membership.len());
-    w.u8(VERSION)
-        .varint(staged_snapshot.index.0)
-        .varint(staged_snapshot.term.0)
-        .varint(staged_snapshot.chunks);
-    w.bytes(&membership);
+    let StagedSnapshot { index, term, membership, chunks } = staged_snapshot;
+    let mut w = Writer::default();
+    w.u8(VERSION).varint(index.0).varint(term.0).varint(*chunks).bytes(&membership.encode());
     batch.put(Tree::Meta, whole_key(shard), Bytes::from(w.finish()));
 }
 
@@ -69,20 +65,15 @@ pub(crate) fn whole(
     engine: &dyn Engine,
     shard: ShardId,
 ) -> Result<Option<StagedSnapshot>, RecordsError> {
-    let Some(bytes) = engine.get(Tree::Meta, &whole_key(shard))? else { return Ok(None) };
-    let damaged = |reason: String| RecordsError::Damaged { shard, reason };
-    let mut r = Reader::new(bytes);
-    let mut read = || -> Result<(u8, u64, u64, u64, Bytes), atoll_base::codec::DecodeError> {
-        let version = r.u8("snapshot version")?;
+    let found = records::read(engine, shard, &whole_key(shard), |bytes| {
+        let mut r = Reader::new(bytes);
+        r.version(VERSION, "snapshot version")?;
         let (index, term) = (r.varint("snapshot index")?, r.varint("snapshot term")?);
-        Ok((version, index, term, r.varint("snapshot chunks")?, r.bytes("configuration")?))
-    };
-    let (version, index, term, chunks, membership) = read().map_err(|e| damaged(e.to_string()))?;
-    if version != VERSION {
-        return Err(damaged(format!("its staged snapshot has version {version}")));
-    }
-    let membership = Membership::decode(&membership).map_err(|e| damaged(e.to_string()))?;
-    Ok(Some(StagedSnapshot { index: LogIndex(index), term: Term(term), membership, chunks }))
+        Ok((LogIndex(index), Term(term), r.varint("snapshot chunks")?, r.bytes("configuration")?))
+    })?;
+    let Some((index, term, chunks, membership)) = found else { return Ok(None) };
+    let membership = Membership::decode(&membership).map_err(|e| records::damaged(shard, &e))?;
+    Ok(Some(StagedSnapshot { index, term, membership, chunks }))
 }
 
 /// Deletes the shard's staged snapshot, complete or not.
