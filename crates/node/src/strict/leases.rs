@@ -21,11 +21,11 @@ use atoll_base::{
     Code, Epoch, Failure, LeaseId, LogIndex, Revision, Term, Time, Timestamp, injected_bug,
 };
 use atoll_cluster::lease_walk::LeaseExtent;
-use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, ResponseBody};
+use atoll_cluster::{Include, KeepAliveResponse, LeaseStatus, RequestBody, ResponseBody};
 use atoll_state_machine::refusal::LEASE_NOT_FOUND;
 use atoll_state_machine::{
-    DeliveryId, DeliveryState, Effect, KeyRange, Lease, LeaseOp, LockOp, Op, StateMachine,
-    StreamEffect, StreamOp,
+    DeliveryId, DeliveryState, Effect, Lease, LeaseOp, LockOp, Op, StateMachine, StreamEffect,
+    StreamOp,
 };
 use bytes::Bytes;
 
@@ -102,18 +102,6 @@ struct Timer {
     length: Duration,
     /// The deadline; `None` once the expiry is proposed.
     at: Option<Time>,
-}
-
-/// A request about leases, locks or history holds that needs no log entry.
-pub(crate) enum CoordinationQuery {
-    KeepAlive(Vec<LeaseId>),
-    Lease { id: LeaseId, keys: Include },
-    LeaseOutside { id: LeaseId, ranges: Vec<KeyRange> },
-    Leases { after: Option<LeaseId>, limit: usize },
-    Lock(Bytes),
-    Locks { from: Bytes, limit: u32 },
-    Observe(Bytes),
-    KeepHistory(Revision),
 }
 
 /// Deadlines of one replica while it leads.
@@ -359,7 +347,7 @@ impl Leases {
     pub(crate) fn answer(
         &mut self,
         caller: PendingRequest,
-        question: CoordinationQuery,
+        question: RequestBody,
         state_machine: &StateMachine,
         turn: &TurnContext,
     ) -> Result<ResponseBody, Failure> {
@@ -370,37 +358,37 @@ impl Leases {
             return Err(Failure::new(Code::NotLeader, text));
         }
         Ok(match question {
-            CoordinationQuery::KeepAlive(leases) => {
+            RequestBody::KeepAlive { leases } => {
                 let kept = leases.iter().map(|id| self.keep_alive(*id, state_machine, turn.now));
                 with_extent(ResponseBody::KeptAlive(kept.collect()), &leases, state_machine)
             }
-            CoordinationQuery::Lease { id, keys } => {
+            RequestBody::Lease { id, keys } => {
                 let status = self.lease_status(id, keys, state_machine, turn)?;
                 with_extent(ResponseBody::Lease(status), &[id], state_machine)
             }
-            CoordinationQuery::LeaseOutside { id, ranges } => {
+            RequestBody::LeaseOutside { id, ranges } => {
                 let mut status = self.lease_status(id, Include::No, state_machine, turn)?;
                 let engine = turn.engine.as_ref();
                 status.keys.extend(state_machine.lease_name_outside(engine, id, &ranges)?);
                 with_extent(ResponseBody::Lease(status), &[id], state_machine)
             }
-            CoordinationQuery::Leases { after, limit } => {
+            RequestBody::Leases { after, limit } => {
                 let limit = limit.min(LEASES_PER_PAGE);
                 let leases = state_machine.leases_after(after, limit).map(|(id, _)| id).collect();
                 ResponseBody::Leases(leases)
             }
-            CoordinationQuery::Lock(lock) => ResponseBody::Lock(state_machine.lock(&lock)),
-            CoordinationQuery::Locks { from, limit } => {
+            RequestBody::Lock { lock } => ResponseBody::Lock(state_machine.lock(&lock)),
+            RequestBody::Locks { from, limit } => {
                 let limit = limit.min(LOCKS_PER_PAGE) as usize;
                 ResponseBody::Locks(state_machine.locks_from(from).take(limit).collect())
             }
-            CoordinationQuery::Observe(lock) => {
+            RequestBody::Observe { lock } => {
                 let max = turn.config.limits.watches_per_shard_max;
                 self.lock_waiters.observe(caller, &lock, max)?;
                 let info = state_machine.lock(&lock);
                 ResponseBody::Observed(info.and_then(|info| info.leadership))
             }
-            CoordinationQuery::KeepHistory(from) => {
+            RequestBody::KeepHistory { from, .. } => {
                 let from = if from == Revision::ZERO { state_machine.revision() } else { from };
                 if from < state_machine.compact_revision() {
                     let oldest = state_machine.compact_revision();
@@ -410,6 +398,8 @@ impl Leases {
                 self.history.keep(from, turn.now, turn.config.maintenance.history_hold);
                 ResponseBody::HistoryKept { from }
             }
+            // `Replica::dispatch` queues only those above.
+            _ => return Err(Failure::new(Code::Internal, "the request is not a query")),
         })
     }
 

@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, LogIndex, NodeId, Revision, Time, injected_bug};
-use atoll_cluster::{MessagesQuery, ResponseBody, StreamQuery};
+use atoll_cluster::{MessagesQuery, RequestBody, ResponseBody, StreamQuery};
 use atoll_state_machine::{Compare, KeyEnd, KeyRange, RangeQuery, StateMachine, TxnId, TxnOp};
 use bytes::Bytes;
 
-use super::leases::{CoordinationQuery, Leases};
+use super::leases::Leases;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
@@ -29,8 +29,8 @@ pub(crate) enum ReadOp {
     },
     Range(RangeQuery),
     ExpiringRange(RangeQuery),
-    /// About leases and locks.
-    Coordination(CoordinationQuery),
+    /// About leases, locks or holds on history.
+    Coordination(Box<RequestBody>),
     /// Whether conditions hold.
     Check(Vec<Compare>),
     /// The shard's revision, after the transactions are resolved that had intents in the range when
@@ -352,7 +352,7 @@ pub(crate) fn read(
                 }
             })
         }
-        ReadOp::Coordination(question) => leases.answer(caller, question, state_machine, turn),
+        ReadOp::Coordination(question) => leases.answer(caller, *question, state_machine, turn),
         ReadOp::Check(compares) => {
             state_machine.check_compares(engine, &compares).map(ResponseBody::Checked)
         }

@@ -19,7 +19,6 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use super::leases::CoordinationQuery;
 use super::reads::{ReadOp, read};
 use super::replica::{Replica, ReplicaState, not_leader};
 use crate::pending_request::{PendingRequest, limit};
@@ -90,24 +89,16 @@ impl Replica {
                 self.leases.lock_waiters.cancel(caller.origin, watch);
                 turn.answer(caller, ResponseBody::WatchCancelled);
             }
-            RequestBody::KeepAlive { leases } => {
-                self.question(caller, CoordinationQuery::KeepAlive(leases))
-            }
-            RequestBody::Lease { id, keys } => {
-                self.question(caller, CoordinationQuery::Lease { id, keys })
-            }
-            RequestBody::LeaseOutside { id, ranges } => {
-                self.question(caller, CoordinationQuery::LeaseOutside { id, ranges })
-            }
-            RequestBody::Leases { after, limit } => {
-                self.question(caller, CoordinationQuery::Leases { after, limit });
-            }
-            RequestBody::Lock { lock } => self.question(caller, CoordinationQuery::Lock(lock)),
-            RequestBody::Locks { from, limit } => {
-                self.question(caller, CoordinationQuery::Locks { from, limit })
-            }
-            RequestBody::Observe { lock } => {
-                self.question(caller, CoordinationQuery::Observe(lock))
+            // `Leases::answer` has an arm for each of these.
+            RequestBody::KeepAlive { .. }
+            | RequestBody::Lease { .. }
+            | RequestBody::LeaseOutside { .. }
+            | RequestBody::Leases { .. }
+            | RequestBody::Lock { .. }
+            | RequestBody::Locks { .. }
+            | RequestBody::Observe { .. }
+            | RequestBody::KeepHistory { .. } => {
+                self.reads.push(caller, ReadOp::Coordination(Box::new(body)))
             }
             RequestBody::Stream(query) => self.reads.push(caller, ReadOp::Stream(query)),
             RequestBody::Transfer(to) => self.transfer(caller, to, turn),
@@ -117,9 +108,6 @@ impl Replica {
                 self.reads.push(caller, ReadOp::Revision { range, writers: None });
             }
             RequestBody::AwaitResolved => self.reads.push(caller, ReadOp::Resolved(None)),
-            RequestBody::KeepHistory { from, .. } => {
-                self.question(caller, CoordinationQuery::KeepHistory(from))
-            }
             RequestBody::DelayWrites { time } => match self.writes.delay(time, turn.now) {
                 Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
                 Err(failure) => turn.refuse(caller, failure),
@@ -142,11 +130,6 @@ impl Replica {
         {
             self.propose_cleanup(Op::UpgradeStreams, turn);
         }
-    }
-
-    /// Queues a query as a linearizable read.
-    fn question(&mut self, caller: PendingRequest, question: CoordinationQuery) {
-        self.reads.push(caller, ReadOp::Coordination(question));
     }
 
     fn admit(&self, request: &ShardRequest, turn: &TurnContext) -> Result<(), Failure> {
