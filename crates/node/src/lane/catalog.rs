@@ -122,7 +122,6 @@ impl Lane {
     }
 
     pub(crate) fn on_catalog(&mut self, descriptors: Vec<Descriptor>, output: &mut Output) {
-        let (lane, lanes) = (u64::from(self.turn.config.lane.0), u64::from(self.turn.config.lanes));
         let mut dropped: BTreeSet<KeyspaceId> = BTreeSet::new();
         descriptors.iter().for_each(|descriptor| self.splits.update(descriptor));
         for descriptor in descriptors {
@@ -133,7 +132,7 @@ impl Lane {
             if descriptor.dropped {
                 dropped.insert(descriptor.keyspace);
             }
-            if descriptor.shard.0 % lanes != lane {
+            if !self.owns(descriptor.shard) {
                 continue;
             }
             if descriptor.dropped {
@@ -465,11 +464,8 @@ fn classify(
     let held = match held {
         Ok(held) => held,
         Err(e) => {
-            return (
-                ReplicaState::Rebuilding { reason: text_of(&e) },
-                before_log,
-                LogState::Intact,
-            );
+            let reason = text_of(&e);
+            return (ReplicaState::Rebuilding { reason }, before_log, LogState::Intact);
         }
     };
     let (applied, term) = held.applied();

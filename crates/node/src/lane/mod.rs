@@ -258,7 +258,7 @@ impl Lane {
             Input::Written { ticket, entries } => {
                 self.on_written(ticket, &entries);
                 self.finish_drops(ticket, output);
-                self.retirements.note_durable(ticket);
+                self.retirements.durable = self.retirements.durable.max(ticket);
             }
             Input::DiskFull(failure) => self.turn.disk_full = failure,
             Input::DiskLow(is_low) => self.reporting.is_disk_low = is_low,
@@ -468,7 +468,8 @@ impl Lane {
         for messages in sink.messages.values_mut().chain(sink.after.values_mut()) {
             messages.retain(|m| m.shard != shard);
         }
-        self.retirements.note_gone(shard, self.last_ticket);
+        // A new replica of the shard must ignore the log writes up to this one.
+        self.retirements.gone.insert(shard, self.last_ticket);
     }
 
     /// Writes the turn's batch and releases its responses. Returns `false` if the batch was empty.

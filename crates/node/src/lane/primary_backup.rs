@@ -11,9 +11,9 @@ use crate::turn::TurnContext;
 impl Lane {
     /// Passes records to their replicas, and keeps them for replicas that are created later.
     pub(crate) fn on_in_sync(&mut self, records: Vec<(ShardId, InSyncRecord)>) {
-        let (lane, lanes) = (u64::from(self.turn.config.lane.0), u64::from(self.turn.config.lanes));
-        for (shard, record) in records.into_iter().filter(|(shard, _)| shard.0 % lanes == lane) {
-            if self.turn.in_sync.get(&shard).is_none_or(|known| known.revision < record.revision) {
+        for (shard, record) in records {
+            let known = self.turn.in_sync.get(&shard);
+            if self.owns(shard) && known.is_none_or(|known| known.revision < record.revision) {
                 self.turn.in_sync.insert(shard, record);
                 self.guarded(shard, Replica::load_in_sync);
             }

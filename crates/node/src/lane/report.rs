@@ -55,7 +55,7 @@ impl Replica {
             epoch: self.descriptor.epoch,
             is_leader: self.leads() && has_state,
             is_ready: has_state && self.incoming.is_none(),
-            waiting_for: self.members.waits_for().to_owned(),
+            waiting_for: self.members.waits_for.clone(),
             size: self.size(),
             requests: self.load.requests,
             load_key: self.leads().then(|| self.load.split_key()).flatten(),

@@ -228,7 +228,7 @@ pub(crate) struct PendingRetirement {
 pub(crate) struct Retirements {
     pub(crate) in_progress: BTreeMap<ShardId, Retiring>,
     /// Per shard, the last log write that may belong to a removed replica.
-    gone: BTreeMap<ShardId, LogWriteId>,
+    pub(crate) gone: BTreeMap<ShardId, LogWriteId>,
     /// The newest log write that is durable.
     pub(crate) durable: LogWriteId,
 }
@@ -241,30 +241,16 @@ impl Retirements {
         self.in_progress.values().all(waits)
     }
 
-    /// Notes that all log writes up to `ticket` are durable.
-    pub(crate) fn note_durable(&mut self, ticket: LogWriteId) {
-        self.durable = self.durable.max(ticket);
-    }
-
     /// Defers a descriptor while its shard's old replica is being deleted. Returns whether it did.
     pub(crate) fn postpone(&mut self, descriptor: &Descriptor) -> bool {
-        match self.in_progress.get_mut(&descriptor.shard) {
-            Some(retiring) => {
-                retiring.later = Some(descriptor.clone());
-                true
-            }
-            None => false,
-        }
+        let Some(retiring) = self.in_progress.get_mut(&descriptor.shard) else { return false };
+        retiring.later = Some(descriptor.clone());
+        true
     }
 
     /// Drops the deferred descriptor of a merged shard. Returns whether a deletion is in progress.
     pub(crate) fn cancel_return(&mut self, shard: ShardId) -> bool {
         self.in_progress.get_mut(&shard).map(|retiring| retiring.later.take()).is_some()
-    }
-
-    /// Notes a removal, so that a new replica of `shard` ignores log writes up to `last`.
-    pub(crate) fn note_gone(&mut self, shard: ShardId, last: LogWriteId) {
-        self.gone.insert(shard, last);
     }
 
     /// Whether a log write belongs to a removed replica.

@@ -227,7 +227,7 @@ impl Replica {
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
-        self.writes.expire_delay(turn.now);
+        self.writes.delay.end_old(turn.now);
         self.validate_catalog_writes(turn);
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
@@ -236,7 +236,7 @@ impl Replica {
             if injected_bug!(AnsweredUnapplied) {
                 self.writes.answer_puts(self.revision().next(), turn);
             }
-            let (payloads, callers) = self.writes.take_queued(turn).split();
+            let (payloads, callers) = self.writes.take_queued(turn);
             match self.propose(payloads, turn) {
                 Ok(place) => self.writes.appended(callers, place, turn.now),
                 Err(failure) => self.writes.refused(callers, &failure, turn),
@@ -421,7 +421,7 @@ impl Replica {
         }
         let waits = self.writes.len() + self.reads.len() + self.leases.waiting() > 0
             || self.transfer.is_some()
-            || self.members.has_callers();
+            || !self.members.callers.is_empty();
         if !waits {
             self.sweep_at = None;
         } else if due || self.sweep_at.is_none() {
@@ -448,7 +448,7 @@ impl Replica {
         let incoming = self.incoming.as_ref().map(SnapshotReceiver::retry_at);
         let watches = self.state_machine().and_then(|_| self.watches.next_deadline());
         let leases = self.leases.next_deadline();
-        let campaigns = self.first_campaigns.as_ref().map(FirstCampaigns::next_at);
+        let campaigns = self.first_campaigns.map(|it| it.next_at);
         Time::earliest([
             self.group.core().next_deadline(),
             self.sweep_at,

@@ -108,7 +108,7 @@ impl Replica {
                 self.reads.push(caller, ReadOp::Revision { range, writers: None });
             }
             RequestBody::AwaitResolved => self.reads.push(caller, ReadOp::Resolved(None)),
-            RequestBody::DelayWrites { time } => match self.writes.delay(time, turn.now) {
+            RequestBody::DelayWrites { time } => match self.writes.delay.set(time, turn.now) {
                 Ok(()) => turn.answer(caller, ResponseBody::WritesDelayed),
                 Err(failure) => turn.refuse(caller, failure),
             },
@@ -234,7 +234,7 @@ impl Replica {
                 let text = "earlier requests are waiting for keys of the transaction";
                 Err(Failure::new(Code::Conflict, text))
             }
-            Op::Intent(IntentOp::Prepare { .. }) if self.writes.is_delayed(turn.now) => {
+            Op::Intent(IntentOp::Prepare { .. }) if self.writes.delay.is_on(turn.now) => {
                 let text = "writes are paused briefly while a snapshot is taken";
                 Err(Failure::new(Code::Conflict, text))
             }
@@ -412,7 +412,7 @@ impl Replica {
                 .state_machine()
                 .map_or(atoll_base::Revision::ZERO, |m| m.compact_revision()),
             members: members.map(|(node, role)| Member { node: *node, role: *role }).collect(),
-            waits_for: self.members.waits_for().to_owned(),
+            waits_for: self.members.waits_for.clone(),
             progress: progress.collect(),
         }
     }

@@ -32,11 +32,11 @@ impl Replica {
             let must_wait = state_machine.has_open_transactions();
             self.reshaping.draining_since = draining_since.or(Some(turn.now));
             if must_wait {
-                self.members.wait_for("open transactions, before a split or merge".to_owned());
+                self.members.waits_for = "open transactions, before a split or merge".to_owned();
                 return true;
             }
         }
-        self.members.wait_for(WAITING_FOR_RESIZE.to_owned());
+        self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
         let is_pending = |(term, index)| Some(term) == self.led() && index > self.applied;
         if !self.reshaping.proposed.is_some_and(is_pending) {
             let mut batch = BatchWriter::new(turn.wall);

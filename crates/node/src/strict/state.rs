@@ -26,20 +26,6 @@ impl Members {
         self.is_settled = false;
     }
 
-    /// Records what blocks the next step.
-    pub(crate) fn wait_for(&mut self, what: String) {
-        self.waits_for = what;
-    }
-
-    /// What the next step waits for; empty when nothing is to be done.
-    pub(crate) fn waits_for(&self) -> &str {
-        &self.waits_for
-    }
-
-    pub(crate) fn has_callers(&self) -> bool {
-        !self.callers.is_empty()
-    }
-
     /// Fails all pending requests.
     pub(crate) fn refuse_all(&mut self, failure: &Failure, turn: &mut TurnContext) {
         for caller in self.callers.drain(..) {
@@ -86,12 +72,6 @@ pub(crate) struct Reshaping {
 pub(crate) struct FirstCampaigns {
     pub(crate) next_at: Time,
     pub(crate) left: u32,
-}
-
-impl FirstCampaigns {
-    pub(crate) fn next_at(&self) -> Time {
-        self.next_at
-    }
 }
 
 /// A live coordinator needs only a few round trips.

@@ -24,8 +24,7 @@ use crate::turn::TurnContext;
 impl Replica {
     /// The role of `node` in `membership`, or else in the descriptor (WITNESS-2).
     pub(crate) fn role_by(&self, membership: &Membership, node: NodeId) -> Role {
-        let described = || self.descriptor.members.iter().find(|m| m.node == node).map(|m| m.role);
-        membership.role(node).or_else(described).unwrap_or(Role::Learner)
+        membership.role(node).or_else(|| self.descriptor.role_of(node)).unwrap_or(Role::Learner)
     }
 
     /// The leader this replica reports. For the catalog's shard only while it serves data: a
@@ -38,8 +37,8 @@ impl Replica {
         }
         let core = self.group.core();
         let is_promoted = || {
-            let mut voters = self.descriptor.members.iter().filter(|m| m.role == Role::Voter);
-            voters.any(|m| m.node == node && core.membership().role(node) == Some(Role::Learner))
+            self.descriptor.role_of(node) == Some(Role::Voter)
+                && core.membership().role(node) == Some(Role::Learner)
         };
         core.leader().filter(|_| self.shard() != ShardId::SYSTEM || serves && !is_promoted())
     }

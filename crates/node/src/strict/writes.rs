@@ -46,17 +46,11 @@ pub(crate) struct Writes {
     aside: Vec<(PendingRequest, Command)>,
     /// When `aside` became non-empty.
     aside_since: Option<Time>,
-    delay: WriteDelay,
+    pub(crate) delay: WriteDelay,
     /// When `queued` is proposed even though it has only `Forget` commands.
     linger_until: Option<Time>,
     pending: VecDeque<Pending>,
     count: usize,
-}
-
-/// Entry payloads, and the requests in each.
-pub(crate) struct Proposal {
-    pub(crate) payloads: Vec<Bytes>,
-    callers: Vec<Vec<PendingRequest>>,
 }
 
 impl Writes {
@@ -114,20 +108,6 @@ impl Writes {
             now < until && ops.all(|op| matches!(op, Op::Intent(IntentOp::Forget { .. })));
         self.linger_until = lingers.then_some(until);
         !lingers
-    }
-
-    /// Delays new writes for `time`. Zero ends the delay.
-    pub(crate) fn delay(&mut self, time: Duration, now: Time) -> Result<(), Failure> {
-        self.delay.set(time, now)
-    }
-
-    /// Clears the timer of a delay that has passed.
-    pub(crate) fn expire_delay(&mut self, now: Time) {
-        self.delay.end_old(now);
-    }
-
-    pub(crate) fn is_delayed(&self, now: Time) -> bool {
-        self.delay.is_on(now)
     }
 
     /// When commands that are held back become due.
@@ -195,10 +175,14 @@ impl Writes {
         }
     }
 
-    /// The queued commands as entry payloads of about `entry_bytes_max` each.
-    pub(crate) fn take_queued(&mut self, turn: &TurnContext) -> Proposal {
+    /// The queued commands as entry payloads of about `entry_bytes_max` each, and the requests
+    /// in each.
+    pub(crate) fn take_queued(
+        &mut self,
+        turn: &TurnContext,
+    ) -> (Vec<Bytes>, Vec<Vec<PendingRequest>>) {
         let limit = turn.config.limits.entry_bytes_max;
-        let mut proposal = Proposal { payloads: Vec::new(), callers: Vec::new() };
+        let (mut payloads, mut entry_callers) = (Vec::new(), Vec::new());
         let mut batch = BatchWriter::new(turn.wall);
         let mut callers = Vec::with_capacity(self.queued.len());
         for (caller, command) in self.queued.drain(..) {
@@ -207,15 +191,15 @@ impl Writes {
             if batch.len() >= limit {
                 atoll_base::cov_mark!("a turn's commands took several entries");
                 let full = std::mem::replace(&mut batch, BatchWriter::new(turn.wall));
-                proposal.payloads.push(full.finish());
-                proposal.callers.push(std::mem::take(&mut callers));
+                payloads.push(full.finish());
+                entry_callers.push(std::mem::take(&mut callers));
             }
         }
         if !callers.is_empty() {
-            proposal.payloads.push(batch.finish());
-            proposal.callers.push(callers);
+            payloads.push(batch.finish());
+            entry_callers.push(callers);
         }
-        proposal
+        (payloads, entry_callers)
     }
 
     /// Tracks a proposal whose entries start at `first`.
@@ -251,11 +235,7 @@ impl Writes {
         index: LogIndex,
         turn: &mut TurnContext,
     ) -> Vec<PendingRequest> {
-        while let Some(front) = self.pending.front() {
-            if front.index > index {
-                break;
-            }
-            let front = self.pending.pop_front().expect("it was just seen");
+        while let Some(front) = self.pending.pop_front_if(|it| it.index <= index) {
             self.count -= front.callers.len();
             if front.index == index && front.term == term {
                 turn.replicated.push(turn.now.since(front.proposed_at));
@@ -322,12 +302,6 @@ impl Writes {
 /// Replaces the id of a request that timed out. The request keeps its slot, so that the entry's
 /// replies still line up.
 const EXPIRED: u64 = u64::MAX;
-
-impl Proposal {
-    pub(crate) fn split(self) -> (Vec<Bytes>, Vec<Vec<PendingRequest>>) {
-        (self.payloads, self.callers)
-    }
-}
 
 /// Matches replies to requests, and buffers the responses until after the turn's engine write.
 pub(crate) fn hold_replies(
