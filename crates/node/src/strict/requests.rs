@@ -498,9 +498,6 @@ impl Replica {
             return;
         }
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
-        match self.watches.start(caller, spec, state_machine) {
-            Ok(answer) => turn.answers.push(answer),
-            Err(failure) => turn.refuse(caller, failure),
-        }
+        turn.answers.push(caller.answer(self.watches.start(caller, spec, state_machine)));
     }
 }

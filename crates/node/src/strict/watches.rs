@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Revision, Time};
-use atoll_cluster::{
-    CallerId, Include, ResponseBody, ShardResponse, WATCH_CREDIT, WatchEvents, WatchSpec,
-};
+use atoll_cluster::{CallerId, Include, ResponseBody, WATCH_CREDIT, WatchEvents, WatchSpec};
 use atoll_state_machine::watch::{PollLimits, WatchLimits};
 use atoll_state_machine::{
     Event, EventKind, KeyEnd, KeyRange, MachineError, Poll, StateMachine, WatchEnd, WatchHub,
@@ -30,8 +28,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const CACHE_PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Watcher {
-    origin: CallerId,
-    call: u64,
+    caller: PendingRequest,
     credit: u32,
     progress: Include,
     values: Include,
@@ -91,7 +88,7 @@ impl Watches {
         caller: PendingRequest,
         spec: WatchSpec,
         state_machine: &StateMachine,
-    ) -> Result<ShardResponse, Failure> {
+    ) -> Result<ResponseBody, Failure> {
         if self.calls.contains_key(&(caller.origin, caller.id)) {
             let text = format!("call {} is a watch already", caller.id);
             return Err(Failure::new(Code::AlreadyExists, text));
@@ -116,8 +113,7 @@ impl Watches {
         };
         self.hub.register(id, request, state_machine)?;
         let watcher = Watcher {
-            origin: caller.origin,
-            call: caller.id,
+            caller,
             credit: WATCH_CREDIT,
             progress: spec.progress,
             values: spec.values,
@@ -130,7 +126,7 @@ impl Watches {
         }
         self.watchers.insert(id, watcher);
         self.calls.insert((caller.origin, caller.id), id);
-        Ok(caller.answer(Ok(ResponseBody::WatchStarted { from })))
+        Ok(ResponseBody::WatchStarted { from })
     }
 
     pub(crate) fn cancel(&mut self, origin: CallerId, call: u64) {
@@ -145,7 +141,7 @@ impl Watches {
         self.parked.remove(&id);
         if let Some(watcher) = self.watchers.remove(&id) {
             self.progress_watchers -= usize::from(watcher.progress == Include::Yes);
-            self.calls.remove(&(watcher.origin, watcher.call));
+            self.calls.remove(&(watcher.caller.origin, watcher.caller.id));
         }
     }
 
@@ -155,17 +151,14 @@ impl Watches {
         let beyond = self.watchers.iter().filter(|(_, watcher)| !range.includes(&watcher.keys));
         let beyond: Vec<WatchId> = beyond.map(|(id, _)| *id).collect();
         for id in beyond {
-            if let Some(watcher) = self.watchers.get(&id) {
-                let (caller, mut through) = (watcher.caller(), watcher.through);
-                if self.hub.is_caught_up(id) && watcher.credit > 0 && through < self.hub.through() {
+            if let Some(watcher) = self.watchers.get_mut(&id) {
+                if self.hub.is_caught_up(id) {
                     // An idle watch would resume from its last event, which may be compacted.
-                    through = self.hub.through();
-                    let progress = WatchEvents { events: Vec::new(), through };
-                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(progress))));
+                    watcher.send_progress(self.hub.through(), turn);
                 }
                 // Nothing that it needs is compacted, so it resumes. Clients of format 1 stop.
-                let compacted = through.next();
-                turn.answers.push(caller.answer(Ok(ResponseBody::WatchCompacted { compacted })));
+                let compacted = watcher.through.next();
+                turn.answer(watcher.caller, ResponseBody::WatchCompacted { compacted });
             }
             self.forget(id);
         }
@@ -234,7 +227,6 @@ impl Watches {
             return Ok(());
         }
         let engine = turn.engine.clone();
-        let caller = watcher.caller();
         match self.hub.poll(id, state_machine, engine.as_ref(), PollLimits::default())? {
             Poll::Batch(mut batch) => {
                 if watcher.values == Include::No {
@@ -243,10 +235,7 @@ impl Watches {
                 // An empty batch is not sent, so `through` stays until the next progress
                 // notification.
                 if !batch.events.is_empty() {
-                    watcher.through = watcher.through.max(batch.through);
-                    watcher.credit -= 1;
-                    let response = WatchEvents { events: batch.events, through: batch.through };
-                    turn.answers.push(caller.answer(Ok(ResponseBody::Watch(response))));
+                    watcher.send(batch.events, batch.through, turn);
                 }
             }
             Poll::Ended(end) => {
@@ -259,7 +248,7 @@ impl Watches {
                         Err(Failure::new(Code::Internal, "watch is not registered"))
                     }
                 };
-                turn.answers.push(caller.answer(body));
+                turn.answers.push(watcher.caller.answer(body));
                 self.forget(id);
             }
         }
@@ -278,14 +267,9 @@ impl Watches {
             return;
         }
         self.progress_at = Some(turn.now.after(PROGRESS_INTERVAL));
-        let through = self.hub.through();
         for (id, watcher) in &mut self.watchers {
-            let idle = !self.parked.contains(id) && watcher.credit > 0;
-            if watcher.progress == Include::Yes && idle && watcher.through < through {
-                watcher.through = through;
-                watcher.credit -= 1;
-                let response = WatchEvents { events: Vec::new(), through };
-                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(response))));
+            if watcher.progress == Include::Yes && !self.parked.contains(id) {
+                watcher.send_progress(self.hub.through(), turn);
             }
         }
     }
@@ -298,12 +282,7 @@ impl Watches {
         }
         let through = self.hub.through();
         for id in self.caches.difference(&self.parked) {
-            let watcher = self.watchers.get_mut(id);
-            if let Some(watcher) = watcher.filter(|it| it.credit > 0 && it.through < through) {
-                watcher.through = through;
-                watcher.credit -= 1;
-                let progress = WatchEvents { events: Vec::new(), through };
-                turn.answers.push(watcher.caller().answer(Ok(ResponseBody::Watch(progress))));
+            if self.watchers.get_mut(id).is_some_and(|it| it.send_progress(through, turn)) {
                 self.caches_at = Some(turn.now.after(CACHE_PROGRESS_INTERVAL));
             }
         }
@@ -315,12 +294,9 @@ impl Watches {
 
     /// Ends all watches, so that clients resume at another replica.
     pub(crate) fn end_all(&mut self, turn: &mut TurnContext) {
-        let ids: Vec<WatchId> = self.watchers.keys().copied().collect();
-        for id in ids {
-            if let Some(watcher) = self.watchers.get(&id) {
-                let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
-                turn.answers.push(watcher.caller().answer(Err(gone)));
-            }
+        while let Some((&id, watcher)) = self.watchers.first_key_value() {
+            let gone = Failure::new(Code::Damaged, "the replica stopped serving this watch");
+            turn.refuse(watcher.caller, gone);
             self.forget(id);
         }
     }
@@ -333,7 +309,19 @@ fn drop_value(event: &mut Event) {
 }
 
 impl Watcher {
-    fn caller(&self) -> PendingRequest {
-        PendingRequest { origin: self.origin, id: self.call, deadline: Time::MAX }
+    /// Spends one credit on a batch.
+    fn send(&mut self, events: Vec<Event>, through: Revision, turn: &mut TurnContext) {
+        self.through = self.through.max(through);
+        self.credit -= 1;
+        turn.answer(self.caller, ResponseBody::Watch(WatchEvents { events, through }));
+    }
+
+    /// Sends an empty batch if the watcher is behind and has credit. Returns whether it did.
+    fn send_progress(&mut self, through: Revision, turn: &mut TurnContext) -> bool {
+        let is_due = self.credit > 0 && self.through < through;
+        if is_due {
+            self.send(Vec::new(), through, turn);
+        }
+        is_due
     }
 }
