@@ -134,15 +134,10 @@ impl Deliveries {
     }
 
     fn take_out(&mut self, is_meant: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
-        let mut out = Vec::new();
-        self.workers.retain(|_, (caller, _)| {
-            let is_meant = is_meant(caller);
-            out.extend(is_meant.then_some(*caller));
-            !is_meant
-        });
+        let workers = self.workers.extract_if(.., |_, (caller, _)| is_meant(caller));
+        let mut out: Vec<_> = workers.map(|(_, (caller, _))| caller).collect();
         self.readers.retain(|_, waiting| {
-            out.extend(waiting.iter().map(|(caller, _)| *caller).filter(&is_meant));
-            waiting.retain(|(caller, _)| !is_meant(caller));
+            out.extend(waiting.extract_if(.., |it| is_meant(&it.0)).map(|(caller, _)| caller));
             !waiting.is_empty()
         });
         out

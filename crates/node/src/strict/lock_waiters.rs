@@ -178,15 +178,11 @@ impl LockWaiters {
         let text = "deadline passed while waiting for a lock; on retry the request keeps its place";
         let late = Failure::new(Code::DeadlineExceeded, text);
         let now = turn.now;
-        let mut expired = Vec::new();
         self.waiting.retain(|_, callers| {
-            expired.extend(callers.iter().filter(|caller| caller.deadline <= now));
-            callers.retain(|caller| caller.deadline > now);
+            let expired = callers.extract_if(.., |caller| caller.deadline <= now);
+            expired.for_each(|caller| turn.refuse(caller, late.clone()));
             !callers.is_empty()
         });
-        for caller in expired {
-            turn.refuse(caller, late.clone());
-        }
     }
 
     /// Fails all waiters and observers; they retry at the next leader.

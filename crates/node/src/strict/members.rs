@@ -139,11 +139,7 @@ impl Replica {
 
     pub(crate) fn expire_members(&mut self, turn: &mut TurnContext) {
         let (now, shard) = (turn.now, self.shard());
-        let (late, waiting) =
-            self.members.callers.drain(..).partition(|caller| caller.deadline <= now);
-        self.members.callers = waiting;
-        let late: Vec<PendingRequest> = late;
-        for caller in late {
+        for caller in self.members.callers.extract_if(.., |caller| caller.deadline <= now) {
             let text = format!("shard {shard} waits for {}", self.members.waits_for);
             turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         }

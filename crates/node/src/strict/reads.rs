@@ -301,23 +301,13 @@ impl Reads {
         let late = Failure::new(Code::DeadlineExceeded, "deadline passed while the read waited")
             .with_happened(atoll_base::Happened::No);
         let now = turn.now;
-        let mut expired = Vec::new();
         let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
-        for group in groups {
-            group.reads.retain(|(caller, _)| {
-                let live = caller.deadline > now;
-                if !live {
-                    expired.push(*caller);
-                }
-                live
-            });
-        }
-        let locked = self.locked.extract_if(.., |(caller, _)| caller.deadline <= now);
-        expired.extend(locked.map(|(caller, _)| caller));
-        self.count -= expired.len();
-        for caller in expired {
-            atoll_base::cov_mark!("a read's deadline passed while it waited");
-            turn.refuse(caller, late.clone());
+        for reads in groups.map(|group| &mut group.reads).chain([&mut self.locked]) {
+            for (caller, _) in reads.extract_if(.., |(caller, _)| caller.deadline <= now) {
+                atoll_base::cov_mark!("a read's deadline passed while it waited");
+                self.count -= 1;
+                turn.refuse(caller, late.clone());
+            }
         }
     }
 }

@@ -417,7 +417,8 @@ impl Replica {
             self.reads.expire(turn);
             self.leases.lock_waiters.expire(turn);
             self.leases.deliveries.expire(turn);
-            self.expire_admin(turn);
+            self.expire_transfer(turn);
+            self.expire_members(turn);
         }
         let waits = self.writes.len() + self.reads.len() + self.leases.waiting() > 0
             || self.transfer.is_some()
@@ -429,15 +430,11 @@ impl Replica {
         }
     }
 
-    fn expire_admin(&mut self, turn: &mut TurnContext) {
-        let now = turn.now;
-        let transfer =
-            self.transfer.take_if(|(caller, _)| caller.deadline <= now).map(|(caller, _)| caller);
-        if let Some(caller) = transfer {
+    fn expire_transfer(&mut self, turn: &mut TurnContext) {
+        if let Some((caller, _)) = self.transfer.take_if(|(it, _)| it.deadline <= turn.now) {
             let text = format!("shard {} did not change its leader in time", self.descriptor.shard);
             turn.refuse(caller, Failure::new(Code::DeadlineExceeded, text));
         }
-        self.expire_members(turn);
     }
 
     /// The earliest of this replica's timers.
