@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use atoll_base::{LogIndex, Revision, ShardId, Timestamp, injected_bug};
 use atoll_cluster::ResponseBody;
-use atoll_state_machine::{BatchWriter, Command, Op};
+use atoll_state_machine::Op;
 
 use super::state::AfterPersist;
 use crate::lane::Lane;
@@ -190,12 +190,8 @@ impl Replica {
 
     /// Returns whether the command was proposed.
     pub(crate) fn propose_cleanup(&mut self, op: Op, turn: &mut TurnContext) -> bool {
-        let mut batch = BatchWriter::new(turn.wall);
-        batch.push(&Command::anonymous(op));
-        if let Err(failure) = self.propose(vec![batch.finish()], turn) {
-            tracing::debug!(shard = self.shard().0, %failure, "cleanup proposal rejected");
-            return false;
-        }
-        true
+        let Err(failure) = self.propose_op(op, turn) else { return true };
+        tracing::debug!(shard = self.shard().0, %failure, "cleanup proposal rejected");
+        false
     }
 }

@@ -34,8 +34,10 @@ use crate::error_text::panic_text;
 use crate::input::Input;
 use crate::leaderless::LeaderlessReplicas;
 use crate::output::{LogWrite, Output};
+use crate::pending_request::PendingRequest;
 use crate::records::Held;
 use crate::strict::replica::{Replica, ReplicaState};
+use crate::strict::snapshot::receiver::Piece;
 use crate::turn::TurnContext;
 
 /// A log write that is not yet durable.
@@ -309,8 +311,7 @@ impl Lane {
                         replica.on_snapshot_pull(from, index, term, chunk, turn);
                     }
                     PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end } => {
-                        let piece =
-                            crate::strict::snapshot::receiver::Piece { chunk, data, crc32c, end };
+                        let piece = Piece { chunk, data, crc32c, end };
                         replica.on_snapshot_chunk(from, (index, term), piece, turn);
                     }
                 }
@@ -320,12 +321,11 @@ impl Lane {
 
     fn on_requests(&mut self, requests: Vec<ShardRequest>) {
         for request in requests {
+            let (shard, caller) = (request.shard, PendingRequest::of(&request));
             if let RequestBody::Report = request.body {
-                self.report(crate::pending_request::PendingRequest::of(&request));
+                self.report(caller);
                 continue;
             }
-            let shard = request.shard;
-            let caller = crate::pending_request::PendingRequest::of(&request);
             if let RequestBody::Scrub(step) = request.body {
                 let response = self.scrub(shard, step).map(ResponseBody::Scrub);
                 self.turn.answers.push(caller.answer(response));
@@ -512,13 +512,10 @@ impl Lane {
         replica.touched = stays;
         let wanted = replica.next_deadline();
         if wanted != replica.timer {
-            if let Some(old) = replica.timer {
+            if let Some(old) = std::mem::replace(&mut replica.timer, wanted) {
                 self.timers.remove(&(old, shard));
             }
-            if let Some(at) = wanted {
-                self.timers.insert((at, shard));
-            }
-            replica.timer = wanted;
+            self.timers.extend(wanted.map(|at| (at, shard)));
         }
         let leader = replica.reported_leader(self.turn.config.node);
         if self.leaders.insert(shard, leader) != Some(leader) {

@@ -42,27 +42,20 @@ impl Lane {
             retiring.callers.push(caller);
             return;
         }
+        if !self.replicas.contains_key(&shard)
+            && (self.undescribed.contains_key(&shard) || self.bootstrap_replicas.is_waiting(shard))
+        {
+            let text = format!("shard {shard} has not started here yet, request has epoch {epoch}");
+            return self.turn.refuse(caller, Failure::new(Code::StaleEpoch, text));
+        }
         let left = match self.replicas.get(&shard) {
-            None if self.undescribed.contains_key(&shard)
-                || self.bootstrap_replicas.is_waiting(shard) =>
-            {
-                let text =
-                    format!("shard {shard} has not started here yet, request has epoch {epoch}");
-                return self.turn.refuse(caller, Failure::new(Code::StaleEpoch, text));
-            }
             // There is no replica, but a tombstone must block delayed older descriptors.
-            None => epoch,
-            Some(replica) => {
-                let known = replica.descriptor.epoch;
-                if let Err(failure) = self.check_retirement(shard, epoch, index) {
-                    return self.turn.refuse(caller, failure);
-                }
-                known
-            }
+            None => Ok(epoch),
+            Some(it) => self.check_retirement(shard, epoch, index).map(|()| it.descriptor.epoch),
         };
-        let tombstone = match self.tombstone(shard, left) {
+        let tombstone = match left.and_then(|left| self.tombstone(shard, left)) {
             Ok(tombstone) => tombstone,
-            Err(error) => return self.turn.refuse(caller, unreadable(&error)),
+            Err(failure) => return self.turn.refuse(caller, failure),
         };
         records::put_replica_tombstone(&mut self.turn.applied, shard, tombstone);
         let retirement = PendingRetirement { shard, caller, epoch, index, tombstone };
@@ -71,8 +64,9 @@ impl Lane {
 
     /// The tombstone epoch for a replica removed at `left`. A late or repeated request never lowers
     /// it.
-    fn tombstone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, RecordsError> {
-        let stands = records::replica_tombstone(self.turn.engine.as_ref(), shard)?;
+    fn tombstone(&self, shard: ShardId, left: Epoch) -> Result<Epoch, Failure> {
+        let stands = records::replica_tombstone(self.turn.engine.as_ref(), shard);
+        let stands = stands.map_err(|error| Failure::new(Code::Internal, error.to_string()))?;
         let waiting = self.maintenance.next.pending_retirements.iter();
         let waiting = waiting.filter(|it| it.shard == shard).map(|it| it.tombstone);
         let tombstone = waiting.chain(stands).fold(left, Epoch::max);
@@ -99,7 +93,7 @@ impl Lane {
         }
         let tombstone = match self.tombstone(shard, self.replicas[&shard].descriptor.epoch) {
             Ok(tombstone) => tombstone,
-            Err(error) => return self.turn.refuse(caller, unreadable(&error)),
+            Err(failure) => return self.turn.refuse(caller, failure),
         };
         let batch = self.begin_retirement(shard, caller, tombstone);
         if let Err(reason) = self.turn.engine.write(batch) {
@@ -243,10 +237,6 @@ impl Lane {
             self.describe(descriptor);
         }
     }
-}
-
-fn unreadable(error: &RecordsError) -> Failure {
-    Failure::new(Code::Internal, error.to_string())
 }
 
 /// Deletes a few batches of keys. Returns whether none are left.

@@ -1,7 +1,7 @@
 //! When to delete keys whose time to live is over. One batch is in the log at a time.
 
 use atoll_base::Time;
-use atoll_state_machine::{BatchWriter, Command, Op};
+use atoll_state_machine::Op;
 
 use super::replica::Replica;
 use super::state::Batch;
@@ -14,9 +14,7 @@ impl Replica {
             return;
         }
         self.note_delete(&Op::ExpireKeys, turn);
-        let mut batch = BatchWriter::new(turn.wall);
-        batch.push(&Command::anonymous(Op::ExpireKeys));
-        let entry = self.propose(vec![batch.finish()], turn).ok();
+        let entry = self.propose_op(Op::ExpireKeys, turn).ok();
         let revision_before = self.revision();
         self.key_expiry.last =
             Some(Batch { entry, at: turn.now, stamp: turn.wall, revision_before });

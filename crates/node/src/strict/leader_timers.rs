@@ -9,12 +9,11 @@ use crate::turn::{TurnContext, wake_for};
 impl Replica {
     /// Updates timers, waiters and observers after a leader change or an apply.
     pub(crate) fn follow_leases(&mut self, turn: &mut TurnContext) {
-        let (led, applied) = (self.led(), self.applied);
         let state_machine = match &self.condition {
             super::replica::ReplicaState::Serving(state_machine) => Some(&**state_machine),
             _ => None,
         };
-        self.leases.follow(led, applied, state_machine, turn);
+        self.leases.follow(self.led(), self.applied, state_machine, turn);
     }
 
     /// Proposes due expiries, only in the term that started their timers (TIMER-1).

@@ -15,6 +15,7 @@
 //!   the lease, fires again shortly.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use atoll_base::{
@@ -163,6 +164,14 @@ impl Leases {
         }
     }
 
+    fn unset_all(&mut self, range: RangeInclusive<Due>) {
+        for (due, timer) in self.timers.extract_if(range, |_, _| true) {
+            if let Some(at) = timer.at {
+                self.order.remove(&(at, due));
+            }
+        }
+    }
+
     /// Resets a timer to `at`, or to its full duration.
     pub(crate) fn rearm(&mut self, due: &Due, at: Option<Time>, now: Time) {
         let Some(timer) = self.timers.get_mut(due) else { return };
@@ -273,10 +282,8 @@ impl Leases {
                 self.set(Due::Lease { id: *id, birth: *birth }, *ttl_ms, now);
             }
             Effect::LeaseEnded { id } => {
-                let all =
-                    Due::Lease { id: *id, birth: 0 }..=Due::Lease { id: *id, birth: u64::MAX };
-                let gone: Vec<Due> = self.timers.range(all).map(|(due, _)| due.clone()).collect();
-                gone.iter().for_each(|due| self.unset(due));
+                let due = |birth| Due::Lease { id: *id, birth };
+                self.unset_all(due(0)..=due(u64::MAX));
             }
             Effect::Waits { claim, place, wait_ms: Some(ms) } => {
                 self.set(Due::Wait { lock: claim.lock.clone(), place: *place }, *ms, now);
@@ -285,11 +292,9 @@ impl Leases {
                 self.unset(&Due::Wait { lock: claim.lock.clone(), place: *place });
             }
             Effect::Delayed { lock, number, delay_ms } => {
-                let all = Due::Delay { lock: lock.clone(), number: 0 };
-                let all = all..=Due::Delay { lock: lock.clone(), number: u64::MAX };
-                let old: Vec<Due> = self.timers.range(all).map(|(due, _)| due.clone()).collect();
-                old.iter().for_each(|due| self.unset(due));
-                self.set(Due::Delay { lock: lock.clone(), number: *number }, *delay_ms, now);
+                let due = |number| Due::Delay { lock: lock.clone(), number };
+                self.unset_all(due(0)..=due(u64::MAX));
+                self.set(due(*number), *delay_ms, now);
             }
             Effect::DelayEnded { lock, number } => {
                 self.unset(&Due::Delay { lock: lock.clone(), number: *number });

@@ -9,7 +9,9 @@ use atoll_base::{
 use atoll_cluster::Descriptor;
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
-use atoll_state_machine::{Applied, KeyRange, MachineError, StateMachine};
+use atoll_state_machine::{
+    Applied, BatchWriter, Command, KeyRange, MachineError, Op, StateMachine,
+};
 use bytes::Bytes;
 
 use super::leases::Leases;
@@ -245,6 +247,17 @@ impl Replica {
         if let Some(context) = self.reads.take_queued(turn.now) {
             self.step(Input::Read(ReadContext(context)), turn);
         }
+    }
+
+    /// Proposes a command of the leader's own as one entry.
+    pub(crate) fn propose_op(
+        &mut self,
+        op: Op,
+        turn: &mut TurnContext,
+    ) -> Result<(Term, LogIndex), Failure> {
+        let mut batch = BatchWriter::new(turn.wall);
+        batch.push(&Command::anonymous(op));
+        self.propose(vec![batch.finish()], turn)
     }
 
     /// Proposes one entry per payload. Returns the term and index of the first.

@@ -219,10 +219,7 @@ impl Replica {
             return Err(Failure::new(Code::InvalidArgument, text));
         }
         match op {
-            Op::Put(put) => {
-                self.check_range(&put.key, &KeyEnd::Single)?;
-                check_pair(put, turn)
-            }
+            Op::Put(put) => self.check_put(put, turn),
             Op::ExpiringPut(put, _) => self.check_expiring_put(put, turn),
             Op::Delete(delete) => self.check_range(&delete.key, &delete.end),
             Op::Txn(txn) => self.check_whole_txn(txn, turn),
@@ -290,8 +287,15 @@ impl Replica {
         if self.shard() == ShardId::SYSTEM {
             return Err(Failure::new(Code::Unsupported, "keys of keyspace system take no TTL"));
         }
+        self.check_put(put, turn)
+    }
+
+    fn check_put(&self, put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
         self.check_range(&put.key, &KeyEnd::Single)?;
-        check_pair(put, turn)
+        let limits = &turn.config.limits;
+        let (key, value) = (put.key.len() as u64, put.value.len() as u64);
+        limit("key", "bytes", key, limits.key_bytes_max, "key_bytes_max")?;
+        limit("value", "bytes", value, limits.value_bytes_max, "value_bytes_max")
     }
 
     fn check_whole_txn(&self, txn: &TxnOp, turn: &TurnContext) -> Result<(), Failure> {
@@ -311,10 +315,7 @@ impl Replica {
         }
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {
-                TxnStep::Put(put) => {
-                    self.check_range(&put.key, &KeyEnd::Single)?;
-                    check_pair(put, turn)?;
-                }
+                TxnStep::Put(put) => self.check_put(put, turn)?,
                 TxnStep::Delete(delete) => self.check_range(&delete.key, &delete.end)?,
                 TxnStep::Range(query) => self.check_range(&query.start, &query.end)?,
                 TxnStep::Txn(inner) => self.check_txn(inner, turn)?,
@@ -407,10 +408,8 @@ impl Replica {
             applied_index: self.applied,
             persisted_index: self.persisted,
             shape_epoch: self.persisted_shape(),
-            revision: self.state_machine().map_or(atoll_base::Revision::ZERO, |m| m.revision()),
-            compacted: self
-                .state_machine()
-                .map_or(atoll_base::Revision::ZERO, |m| m.compact_revision()),
+            revision: self.revision(),
+            compacted: self.state_machine().map(|it| it.compact_revision()).unwrap_or_default(),
             members: members.map(|(node, role)| Member { node: *node, role: *role }).collect(),
             waits_for: self.members.waits_for.clone(),
             progress: progress.collect(),
@@ -465,13 +464,6 @@ fn has_zero_lease(op: &Op) -> bool {
         _ => None,
     };
     id.is_some_and(|id| id.0 == 0)
-}
-
-fn check_pair(put: &PutOp, turn: &TurnContext) -> Result<(), Failure> {
-    let limits = &turn.config.limits;
-    let (key, value) = (put.key.len() as u64, put.value.len() as u64);
-    limit("key", "bytes", key, limits.key_bytes_max, "key_bytes_max")?;
-    limit("value", "bytes", value, limits.value_bytes_max, "value_bytes_max")
 }
 
 /// Compares and steps of a transaction, nested ones included.

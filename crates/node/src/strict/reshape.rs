@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{Code, Epoch, Failure, LogIndex, Time, injected_bug};
 use atoll_cluster::balance::WAITING_FOR_RESIZE;
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery};
-use atoll_state_machine::{BatchWriter, Command, IntentOp, MergeOp, Op, Reply};
+use atoll_state_machine::{Command, IntentOp, MergeOp, Op, Reply};
 
 use super::replica::Replica;
 use crate::turn::TurnContext;
@@ -39,10 +39,8 @@ impl Replica {
         self.members.waits_for = WAITING_FOR_RESIZE.to_owned();
         let is_pending = |(term, index)| Some(term) == self.led() && index > self.applied;
         if !self.reshaping.proposed.is_some_and(is_pending) {
-            let mut batch = BatchWriter::new(turn.wall);
-            batch.push(&Command::anonymous(op));
             // A rejected proposal is retried in the next turn.
-            self.reshaping.proposed = self.propose(vec![batch.finish()], turn).ok();
+            self.reshaping.proposed = self.propose_op(op, turn).ok();
             self.reshaping.apply_at = None;
         }
         true

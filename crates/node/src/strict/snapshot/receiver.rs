@@ -60,17 +60,10 @@ impl Replica {
             return;
         }
         tracing::info!(shard = self.shard().0, from = from.0, index = index.0, "fetching snapshot");
-        let is_for_witness = self.role_by(&membership, turn.config.node) == Role::Witness;
         self.drop_incoming(turn);
-        self.incoming = Some(SnapshotReceiver {
-            staged_snapshot: StagedSnapshot { index, term, membership, chunks: 0 },
-            is_for_witness,
-            wider: None,
-            stage: Stage::Fetching(from),
-            asked_at: turn.now,
-            retries: 0,
-        });
-        if !is_for_witness {
+        let snapshot = StagedSnapshot { index, term, membership, chunks: 0 };
+        let incoming = self.set_incoming(snapshot, Stage::Fetching(from), turn);
+        if !incoming.is_for_witness {
             self.pull(turn);
         } else if let Err(reason) = self.begin_install(turn) {
             self.abandon_incoming(&reason, turn);
@@ -80,20 +73,27 @@ impl Replica {
     /// Resumes the installation of a fully staged snapshot after a restart.
     pub(crate) fn resume_incoming(&mut self, staged_snapshot: StagedSnapshot, turn: &TurnContext) {
         atoll_base::cov_mark!("a staged snapshot is installed after a restart");
-        let is_for_witness =
-            self.role_by(&staged_snapshot.membership, turn.config.node) == Role::Witness;
-        let mut writer = self.snapshot_writer();
+        let mut writer = SnapshotWriter::new(self.shard(), self.held.keyspace, self.key_range());
         // The engine already has the marker. Deletion and installation start over.
         drop(writer.begin());
-        let (stage, asked_at) = (Stage::Installing(Box::new(writer)), turn.now);
-        self.incoming = Some(SnapshotReceiver {
+        self.set_incoming(staged_snapshot, Stage::Installing(Box::new(writer)), turn);
+    }
+
+    fn set_incoming(
+        &mut self,
+        staged_snapshot: StagedSnapshot,
+        stage: Stage,
+        turn: &TurnContext,
+    ) -> &SnapshotReceiver {
+        let role = self.role_by(&staged_snapshot.membership, turn.config.node);
+        self.incoming.insert(SnapshotReceiver {
             staged_snapshot,
-            is_for_witness,
+            is_for_witness: role == Role::Witness,
             wider: None,
             stage,
-            asked_at,
+            asked_at: turn.now,
             retries: 0,
-        });
+        })
     }
 
     /// Discards the incoming snapshot and its staged chunks.
@@ -106,11 +106,6 @@ impl Replica {
             // The chunks are overwritten, or deleted at the next start.
             tracing::warn!(shard = shard.0, %error, "staged snapshot can't be deleted");
         }
-    }
-
-    fn snapshot_writer(&self) -> SnapshotWriter {
-        let (shard, keyspace) = (self.descriptor.shard, self.descriptor.keyspace);
-        SnapshotWriter::new(shard, keyspace, self.key_range())
     }
 
     fn pull(&mut self, turn: &mut TurnContext) {
@@ -312,35 +307,30 @@ impl Replica {
         let (shard, staged_snapshot) = (self.descriptor.shard, &incoming.staged_snapshot);
         let (index, term) = (staged_snapshot.index, staged_snapshot.term);
         let range = writer.range().clone();
-        let finished = match incoming.is_for_witness {
-            true => Ok(writer.finish_empty()),
-            false => writer.finish().map_err(|e| e.to_string()),
+        let mut last = match incoming.is_for_witness {
+            true => writer.finish_empty(),
+            false => writer.finish().map_err(|e| e.to_string())?,
         };
-        finished.and_then(|mut last| {
-            records::put_membership(&mut last, shard, &staged_snapshot.membership.encode());
-            match incoming.is_for_witness {
-                true => records::put_witness(&mut last, shard, index, term),
-                false => records::remove_witness(&mut last, shard),
-            }
-            records::put_installed(&mut last, shard, index, term);
-            if self.held.range != range {
-                self.held.range = range;
-                records::put_held(&mut last, shard, &self.held);
-                records::put_held(&mut turn.applied, shard, &self.held);
-            }
-            // Other replicas may be waiting for these keys, or for a split in the snapshot.
-            turn.described.push(self.descriptor.clone());
-            staged_snapshot::remove(&mut last, shard, staged_snapshot.chunks);
-            turn.engine.write(last).map_err(|e| e.to_string())
-        })
+        records::put_membership(&mut last, shard, &staged_snapshot.membership.encode());
+        match incoming.is_for_witness {
+            true => records::put_witness(&mut last, shard, index, term),
+            false => records::remove_witness(&mut last, shard),
+        }
+        records::put_installed(&mut last, shard, index, term);
+        if self.held.range != range {
+            self.held.range = range;
+            records::put_held(&mut last, shard, &self.held);
+            records::put_held(&mut turn.applied, shard, &self.held);
+        }
+        // Other replicas may be waiting for these keys, or for a split in the snapshot.
+        turn.described.push(self.descriptor.clone());
+        staged_snapshot::remove(&mut last, shard, staged_snapshot.chunks);
+        turn.engine.write(last).map_err(|e| e.to_string())
     }
 
     /// Opens the new state and notifies Raft, once the installation is persisted.
     pub(crate) fn finish_incoming(&mut self, turn: &mut TurnContext) {
-        if !self.incoming.as_ref().is_some_and(SnapshotReceiver::is_complete) {
-            return;
-        }
-        let Some(incoming) = self.incoming.take() else { return };
+        let Some(incoming) = self.incoming.take_if(|it| it.is_complete()) else { return };
         let shard = self.descriptor.shard;
         let StagedSnapshot { index, term, membership, .. } = incoming.staged_snapshot;
         if incoming.is_for_witness {

@@ -94,40 +94,33 @@ impl Replica {
         chunk: u64,
         turn: &mut TurnContext,
     ) {
-        let mut starts_over = false;
-        let found = match self.outgoing.get_mut(&from) {
-            Some(out) if out.index == index && out.term == term => {
-                let found = out.chunk(chunk);
-                if let Ok(Some(_)) = found {
-                    out.used_at = turn.now;
-                } else {
-                    // Too late for a duplicate pull: the follower lost its chunks and has
-                    // restarted.
-                    starts_over = turn.now.since(out.used_at) >= ANNOUNCE_AGAIN;
+        let mut found = None;
+        let sender = self.outgoing.get_mut(&from);
+        if let Some(out) = sender.filter(|out| (out.index, out.term) == (index, term)) {
+            match out.chunk(chunk) {
+                Ok(Some(chunk)) => (found, out.used_at) = (Some(chunk), turn.now),
+                // Too late for a duplicate pull: the follower lost its chunks and has restarted.
+                Ok(None) if turn.now.since(out.used_at) >= ANNOUNCE_AGAIN => {
+                    atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
+                    self.abort_outgoing(from, index, turn);
                 }
-                found
+                Ok(None) => {}
+                Err(reason) => {
+                    tracing::error!(shard = self.shard().0, reason, "snapshot can't be read");
+                    self.abort_outgoing(from, index, turn);
+                }
             }
-            _ => Ok(None),
-        };
-        if starts_over {
-            atoll_base::cov_mark!("a follower lost the snapshot it was pulling");
-            self.outgoing.remove(&from);
-            self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
         }
-        let (data, end) = match found {
-            Ok(Some(found)) => found,
-            Ok(None) => (Bytes::new(), ChunkEnd::Gone),
-            Err(reason) => {
-                self.outgoing.remove(&from);
-                self.step(Input::SnapshotSent { to: from, index, ok: false }, turn);
-                tracing::error!(shard = self.shard().0, reason, "snapshot can't be read");
-                (Bytes::new(), ChunkEnd::Gone)
-            }
-        };
+        let (data, end) = found.unwrap_or((Bytes::new(), ChunkEnd::Gone));
         let crc32c = checksum::crc32c(&data);
         let body = PeerBody::SnapshotChunk { index, term, chunk, data, crc32c, end };
         let message = PeerMessage { shard: self.shard(), epoch: self.group.epoch(), body };
         turn.sink.send(from, message);
+    }
+
+    fn abort_outgoing(&mut self, to: NodeId, index: LogIndex, turn: &mut TurnContext) {
+        self.outgoing.remove(&to);
+        self.step(Input::SnapshotSent { to, index, ok: false }, turn);
     }
 
     /// Ends installed and abandoned snapshots, and repeats idle offers.
@@ -135,7 +128,7 @@ impl Replica {
         if self.outgoing.is_empty() {
             return;
         }
-        let (mut over, mut to_repeat) = (Vec::new(), Vec::new());
+        let mut over = Vec::new();
         let core = self.group.core();
         self.outgoing.retain(|to, out| {
             // Every follower matches index 0, also before it has installed an empty snapshot.
@@ -152,15 +145,12 @@ impl Replica {
             }
             if turn.now.since(out.used_at.max(out.announced_at)) > ANNOUNCE_AGAIN {
                 // The offer may have been lost.
+                atoll_base::cov_mark!("a snapshot was announced again");
                 out.announced_at = turn.now;
-                to_repeat.push((*to, out.offer.clone()));
+                turn.sink.send(*to, out.offer.clone());
             }
             true
         });
-        for (to, offer) in to_repeat {
-            atoll_base::cov_mark!("a snapshot was announced again");
-            turn.sink.send(to, offer);
-        }
         // Report successes too: if the log was compacted past the snapshot meanwhile, the core must
         // request another one.
         for (to, index, ok) in over {
