@@ -22,7 +22,7 @@ use super::op::{decode_delete_reply, decode_put_reply, decode_txn_reply, encode_
 use super::page::{decode_page_bytes, encode_page_bytes};
 use super::read::{decode_key_value, key_value, millis};
 use super::request::{decode_member, encode_member};
-use super::snapshot::{decode_history_kept, encode_at};
+use super::snapshot::encode_at;
 use super::stream;
 use super::watch::{decode_watch_answer, encode_watch_events};
 use crate::status::{decode_failure, encode_failure};
@@ -154,7 +154,7 @@ fn decode_body(id: u64, body: Option<pb::response::Body>) -> Result<ResponseBody
         }
         Body::Check(check) => ResponseBody::Checked(check.holds),
         Body::Revision(at) => ResponseBody::Revision(Revision(at.revision)),
-        Body::KeepHistory(at) => decode_history_kept(&at),
+        Body::KeepHistory(at) => ResponseBody::HistoryKept { from: Revision(at.revision) },
         Body::DelayWrites(pb::DelayWritesResponse {}) => ResponseBody::WritesDelayed,
         Body::Stream(reply) => stream::decode_reply(reply)?,
         Body::StreamQuery(response) => stream::decode_response(response)?,

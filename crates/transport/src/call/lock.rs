@@ -5,7 +5,7 @@ use atoll_api::{
     LockOp, LockReply, LockRequestId, Mode, Op, Reply, Token, Wait,
 };
 use atoll_base::{Code, Failure, Happened, KeyspaceId};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::ResponseBody;
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::lock_mode::Kind;
@@ -176,22 +176,6 @@ pub(super) fn encode_lock_op(id: Option<CommandId>, op: LockOp) -> Option<CallBo
             return None;
         }
     })
-}
-
-pub(super) fn encode_lock(lock: bytes::Bytes) -> CallBody {
-    CallBody::Lock(pb::LockRequest { keyspace: String::new(), lock })
-}
-
-pub(super) fn encode_observe(lock: bytes::Bytes) -> CallBody {
-    CallBody::Observe(pb::ObserveRequest { keyspace: String::new(), lock })
-}
-
-pub(super) fn decode_lock(wire: pb::LockRequest) -> RequestBody {
-    RequestBody::Lock { lock: wire.lock }
-}
-
-pub(super) fn decode_observe(wire: pb::ObserveRequest) -> RequestBody {
-    RequestBody::Observe { lock: wire.lock }
 }
 
 fn encode_busy(busy: Busy) -> pb::LockBusy {

@@ -5,8 +5,8 @@ pub(super) mod intent;
 use std::time::Duration;
 
 use atoll_api::{
-    Compare, CompareTarget, DeleteOp, PutOp, Relation, Reply, StreamReply, TxnOp, TxnResult,
-    TxnStep,
+    Compare, CompareTarget, DeleteOp, KeyValue, PutOp, Relation, Reply, StreamReply, StreamStep,
+    TxnOp, TxnResult, TxnStep,
 };
 use atoll_base::{Code, Failure, Revision, ShardId};
 use atoll_cluster::Consistency;
@@ -144,7 +144,9 @@ fn decode_step(wire: pb::TxnStep, depth: usize) -> Result<TxnStep, Failure> {
         Some(Step::Range(range)) => Ok(TxnStep::Range(decode_range(range)?.0)),
         Some(Step::Txn(txn)) => Ok(TxnStep::Txn(decode_nested(txn, depth + 1)?)),
         Some(Step::Publish(publish)) => stream::decode_publish_step(publish).map(TxnStep::Stream),
-        Some(Step::Ack(ack)) => Ok(TxnStep::Stream(stream::decode_ack_step(ack))),
+        Some(Step::Ack(ack)) => {
+            Ok(TxnStep::Stream(StreamStep::Ack(stream::decode_delivery_id(ack))))
+        }
         None => Err(malformed("transaction refused: a step is empty or unknown")),
     }
 }
@@ -239,19 +241,13 @@ pub(super) fn encode_compare(compare: Compare) -> pb::Compare {
 pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
     use pb::response::Body;
     Ok(match reply {
-        Reply::Put { revision, previous } => {
-            Body::Put(pb::PutResponse { revision: revision.0, prev_kv: previous.map(key_value) })
+        Reply::Put { revision, previous } => Body::Put(put_response(revision, previous)),
+        Reply::Delete { revision, deleted, previous } => {
+            Body::Delete(delete_response(revision, deleted, previous))
         }
-        Reply::Delete { revision, deleted, previous } => Body::Delete(pb::DeleteResponse {
-            revision: revision.0,
-            deleted,
-            prev_kvs: previous.into_iter().map(key_value).collect(),
-        }),
-        Reply::Txn { revision, succeeded, results } => Body::Txn(encode_results(
-            revision,
-            pb::TxnResponse { succeeded, ..Default::default() },
-            results,
-        )),
+        Reply::Txn { revision, succeeded, results } => {
+            Body::Txn(encode_results(revision, succeeded, results))
+        }
         Reply::Compact { revision, compacted } => {
             Body::Compact(pb::CompactResponse { revision: revision.0, compacted: compacted.0 })
         }
@@ -273,35 +269,34 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
     })
 }
 
-pub(super) fn encode_results(
+fn put_response(revision: Revision, previous: Option<KeyValue>) -> pb::PutResponse {
+    pb::PutResponse { revision: revision.0, prev_kv: previous.map(key_value) }
+}
+
+fn delete_response(
     revision: Revision,
-    mut txn: pb::TxnResponse,
-    results: Vec<TxnResult>,
-) -> pb::TxnResponse {
+    deleted: u64,
+    previous: Vec<KeyValue>,
+) -> pb::DeleteResponse {
+    let prev_kvs = previous.into_iter().map(key_value).collect();
+    pb::DeleteResponse { revision: revision.0, deleted, prev_kvs }
+}
+
+fn encode_results(revision: Revision, succeeded: bool, results: Vec<TxnResult>) -> pb::TxnResponse {
     use pb::txn_step_result::Result as Step;
     let encode = |result| match result {
-        TxnResult::Put { previous } => {
-            Step::Put(pb::PutResponse { revision: revision.0, prev_kv: previous.map(key_value) })
+        TxnResult::Put { previous } => Step::Put(put_response(revision, previous)),
+        TxnResult::Delete { deleted, previous } => {
+            Step::Delete(delete_response(revision, deleted, previous))
         }
-        TxnResult::Delete { deleted, previous } => Step::Delete(pb::DeleteResponse {
-            revision: revision.0,
-            deleted,
-            prev_kvs: previous.into_iter().map(key_value).collect(),
-        }),
         TxnResult::Range(page) => Step::Range(encode_page(page, Duration::ZERO, ShardId(0))),
         TxnResult::Stream(reply) => stream::encode_step_result(reply),
-        TxnResult::Txn { succeeded, results } => Step::Txn(encode_results(
-            revision,
-            pb::TxnResponse { succeeded, ..Default::default() },
-            results,
-        )),
+        TxnResult::Txn { succeeded, results } => {
+            Step::Txn(encode_results(revision, succeeded, results))
+        }
     };
-    txn.revision = revision.0;
-    txn.results = results
-        .into_iter()
-        .map(|result| pb::TxnStepResult { result: Some(encode(result)) })
-        .collect();
-    txn
+    let results = results.into_iter().map(|it| pb::TxnStepResult { result: Some(encode(it)) });
+    pb::TxnResponse { revision: revision.0, succeeded, results: results.collect() }
 }
 
 pub(super) fn decode_put_reply(wire: pb::PutResponse) -> Reply {
@@ -317,11 +312,13 @@ pub(super) fn decode_delete_reply(wire: pb::DeleteResponse) -> Reply {
 }
 
 pub(super) fn decode_txn_reply(wire: pb::TxnResponse) -> Result<Reply, Failure> {
-    Ok(Reply::Txn {
-        revision: Revision(wire.revision),
-        succeeded: wire.succeeded,
-        results: wire.results.into_iter().map(decode_result).collect::<Result<_, _>>()?,
-    })
+    let (revision, succeeded, results) = decode_results(wire)?;
+    Ok(Reply::Txn { revision, succeeded, results })
+}
+
+fn decode_results(wire: pb::TxnResponse) -> Result<(Revision, bool, Vec<TxnResult>), Failure> {
+    let results = wire.results.into_iter().map(decode_result).collect::<Result<_, _>>()?;
+    Ok((Revision(wire.revision), wire.succeeded, results))
 }
 
 fn decode_result(wire: pb::TxnStepResult) -> Result<TxnResult, Failure> {

@@ -15,8 +15,8 @@ use super::lease::{
     decode_show, encode_keep_alive, encode_lease_op, encode_list, encode_outside, encode_show,
 };
 use super::lock::{
-    decode_acquire, decode_cancel, decode_lock, decode_observe, decode_proclaim, decode_release,
-    decode_set_semaphore, encode_guards, encode_lock, encode_lock_op, encode_observe, guarded,
+    decode_acquire, decode_cancel, decode_proclaim, decode_release, decode_set_semaphore,
+    encode_guards, encode_lock_op, guarded,
 };
 use super::op::intent::{
     decode_commit, decode_forget, decode_outcome, decode_prepare, decode_resolve, encode_intent_op,
@@ -101,34 +101,22 @@ fn decode_body(body: pb::call::Body) -> Result<RequestBody, Failure> {
         Body::KeepAlive(alive) => RequestBody::KeepAlive { leases: decode_keep_alive(alive)? },
         Body::LeaseShow(show) => decode_show(show)?,
         Body::LeaseList(list) => decode_list(&list),
-        Body::Acquire(mut acquire) => {
-            command(acquire.id.take(), Op::Lock(LockOp::Acquire(decode_acquire(acquire)?)))
+        Body::Acquire(acquire) => {
+            command(acquire.id, Op::Lock(LockOp::Acquire(decode_acquire(acquire)?)))
         }
-        Body::Release(mut release) => {
-            command(release.id.take(), Op::Lock(decode_release(release)?))
-        }
-        Body::CancelAcquire(mut cancel) => {
-            command(cancel.id.take(), Op::Lock(decode_cancel(cancel)?))
-        }
-        Body::SetSemaphore(mut set) => command(set.id.take(), Op::Lock(decode_set_semaphore(set))),
-        Body::Proclaim(mut proclaim) => {
-            command(proclaim.id.take(), Op::Lock(decode_proclaim(proclaim)?))
-        }
+        Body::Release(release) => command(release.id, Op::Lock(decode_release(release)?)),
+        Body::CancelAcquire(cancel) => command(cancel.id, Op::Lock(decode_cancel(cancel)?)),
+        Body::SetSemaphore(set) => command(set.id, Op::Lock(decode_set_semaphore(set))),
+        Body::Proclaim(proclaim) => command(proclaim.id, Op::Lock(decode_proclaim(proclaim)?)),
         Body::Load(load) => command(load.id, decode_load(load)?),
-        Body::Lock(lock) => decode_lock(lock),
+        Body::Lock(lock) => RequestBody::Lock { lock: lock.lock },
         Body::LockList(pb::LockListRequest { from, limit }) => RequestBody::Locks { from, limit },
-        Body::Observe(observe) => decode_observe(observe),
-        Body::Prepare(mut prepare) => {
-            command(prepare.id.take(), Op::Intent(decode_prepare(prepare)?))
-        }
-        Body::Commit(mut commit) => command(commit.id.take(), Op::Intent(decode_commit(commit)?)),
-        Body::Resolve(mut resolve) => {
-            command(resolve.id.take(), Op::Intent(decode_resolve(resolve)?))
-        }
-        Body::Outcome(mut outcome) => {
-            command(outcome.id.take(), Op::Intent(decode_outcome(outcome)?))
-        }
-        Body::Forget(mut forget) => command(forget.id.take(), Op::Intent(decode_forget(forget)?)),
+        Body::Observe(observe) => RequestBody::Observe { lock: observe.lock },
+        Body::Prepare(prepare) => command(prepare.id, Op::Intent(decode_prepare(prepare)?)),
+        Body::Commit(commit) => command(commit.id, Op::Intent(decode_commit(commit)?)),
+        Body::Resolve(resolve) => command(resolve.id, Op::Intent(decode_resolve(resolve)?)),
+        Body::Outcome(outcome) => command(outcome.id, Op::Intent(decode_outcome(outcome)?)),
+        Body::Forget(forget) => command(forget.id, Op::Intent(decode_forget(forget)?)),
         Body::Check(check) => decode_check(check)?,
         Body::Revision(revision) => decode_revision(revision),
         Body::KeepHistory(keep) => decode_keep_history(keep),
@@ -243,9 +231,11 @@ fn encode_body(body: RequestBody) -> Result<pb::call::Body, Failure> {
         RequestBody::Lease { id, keys } => encode_show(id, keys),
         RequestBody::LeaseOutside { id, ranges } => encode_outside(id, ranges),
         RequestBody::Leases { after, limit } => encode_list(after, limit),
-        RequestBody::Lock { lock } => encode_lock(lock),
+        RequestBody::Lock { lock } => Body::Lock(pb::LockRequest { lock, ..Default::default() }),
         RequestBody::Locks { from, limit } => Body::LockList(pb::LockListRequest { from, limit }),
-        RequestBody::Observe { lock } => encode_observe(lock),
+        RequestBody::Observe { lock } => {
+            Body::Observe(pb::ObserveRequest { lock, ..Default::default() })
+        }
         RequestBody::Stream(query) => Body::StreamQuery(stream::encode_query(query)),
         RequestBody::Transfer(to) => Body::Transfer(pb::TransferRequest { to: to.0 }),
         RequestBody::Members(members) => Body::Members(pb::MembersRequest {

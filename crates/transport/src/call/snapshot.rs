@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_api::{Compare, KeyRange};
 use atoll_base::{Failure, Revision};
-use atoll_cluster::{RequestBody, ResponseBody};
+use atoll_cluster::RequestBody;
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 
@@ -49,8 +49,4 @@ pub(super) fn encode_delay_writes(time: Duration) -> CallBody {
 
 pub(super) fn encode_at(revision: Revision) -> pb::RevisionResponse {
     pb::RevisionResponse { revision: revision.0 }
-}
-
-pub(super) fn decode_history_kept(wire: &pb::RevisionResponse) -> ResponseBody {
-    ResponseBody::HistoryKept { from: Revision(wire.revision) }
 }

@@ -127,7 +127,7 @@ fn encode_delivery_id(delivery: DeliveryId) -> pb::StreamAck {
     pb::StreamAck { offset, token: token.0, stream, consumer }
 }
 
-fn decode_delivery_id(wire: pb::StreamAck) -> DeliveryId {
+pub(super) fn decode_delivery_id(wire: pb::StreamAck) -> DeliveryId {
     let pb::StreamAck { offset, token, stream, consumer } = wire;
     DeliveryId { stream, consumer, offset, token: Token(token) }
 }
@@ -262,10 +262,6 @@ pub(super) fn decode_publish_step(wire: pb::StreamPublishRequest) -> Result<Stre
             Err(malformed(text))
         }
     }
-}
-
-pub(super) fn decode_ack_step(wire: pb::StreamAck) -> StreamStep {
-    StreamStep::Ack(decode_delivery_id(wire))
 }
 
 pub(super) fn encode_step(step: StreamStep) -> pb::txn_step::Step {

@@ -4,7 +4,6 @@ use atoll_api::{Event, EventKind, KeyValue, Record};
 use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::{Include, WatchEvents, WatchSpec};
 use atoll_wire::v1 as pb;
-use bytes::Bytes;
 
 use super::read::{at_revision, decode_key_value, encode_end, key_value, range_end};
 
@@ -53,29 +52,16 @@ pub fn encode_watch_events(batch: WatchEvents) -> pb::WatchResponse {
 }
 
 fn encode_event(event: Event) -> pb::Event {
+    let key = event.key.clone();
     let (kind, kv) = match event.kind {
-        EventKind::Put(record) => {
-            (pb::event::Kind::Put, key_value(with_key(event.key.clone(), record)))
-        }
+        EventKind::Put(record) => (pb::event::Kind::Put, key_value(record.with_key(key))),
         EventKind::Delete => {
-            let key = event.key.clone();
             let mod_revision = event.revision.0;
             (pb::event::Kind::Delete, pb::KeyValue { key, mod_revision, ..Default::default() })
         }
     };
-    let prev_kv = event.previous.map(|record| key_value(with_key(event.key, record)));
+    let prev_kv = event.previous.map(|record| key_value(record.with_key(event.key)));
     pb::Event { kind: kind as i32, kv: Some(kv), prev_kv }
-}
-
-fn with_key(key: Bytes, record: Record) -> KeyValue {
-    KeyValue {
-        key,
-        value: record.value,
-        create_revision: record.create_revision,
-        mod_revision: record.mod_revision,
-        version: record.version,
-        lease: record.lease,
-    }
 }
 
 fn without_key(kv: KeyValue) -> Record {

@@ -1,14 +1,12 @@
 //! Steps of transactions over several shards.
 
-use atoll_api::{
-    CommandId, Decision, Guard, IntentOp, IntentReply, PartKey, Reply, TxnId, TxnOp, TxnResult,
-};
+use atoll_api::{CommandId, Decision, Guard, IntentOp, IntentReply, PartKey, Reply, TxnId, TxnOp};
 use atoll_base::{ClientId, Failure, KeyspaceId, Revision, Sequence};
 use atoll_wire::v1 as pb;
 use pb::call::Body as CallBody;
 use pb::response::Body as WireResponse;
 
-use super::{decode_txn, decode_txn_reply, encode_results, encode_txn};
+use super::{decode_results, decode_txn, encode_results, encode_txn};
 use crate::call::id::encode_id;
 use crate::call::lock::{decode_guards, encode_guards};
 use crate::call::malformed;
@@ -104,15 +102,12 @@ pub(in crate::call) fn encode_intent_op(id: Option<CommandId>, op: IntentOp) -> 
 }
 
 pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> WireResponse {
-    let txn = |revision, succeeded, results: Vec<TxnResult>| {
-        encode_results(revision, pb::TxnResponse { succeeded, ..Default::default() }, results)
-    };
     match reply {
         IntentReply::Prepared { revision, succeeded, results } => {
-            WireResponse::Prepare(txn(revision, succeeded, results))
+            WireResponse::Prepare(encode_results(revision, succeeded, results))
         }
         IntentReply::Committed { revision, succeeded, results } => {
-            WireResponse::Commit(txn(revision, succeeded, results))
+            WireResponse::Commit(encode_results(revision, succeeded, results))
         }
         IntentReply::Resolved { revision, had_intent } => {
             WireResponse::Resolve(pb::ResolveResponse { revision: revision.0, had_intent })
@@ -125,20 +120,13 @@ pub(in crate::call) fn encode_intent_reply(reply: IntentReply) -> WireResponse {
     }
 }
 
-fn txn_results(wire: pb::TxnResponse) -> Result<(Revision, bool, Vec<TxnResult>), Failure> {
-    match decode_txn_reply(wire)? {
-        Reply::Txn { revision, succeeded, results } => Ok((revision, succeeded, results)),
-        other => Err(malformed(format!("a transaction's reply was read as {other:?}"))),
-    }
-}
-
 pub(in crate::call) fn decode_prepared(wire: pb::TxnResponse) -> Result<Reply, Failure> {
-    let (revision, succeeded, results) = txn_results(wire)?;
+    let (revision, succeeded, results) = decode_results(wire)?;
     Ok(Reply::Intent(IntentReply::Prepared { revision, succeeded, results }))
 }
 
 pub(in crate::call) fn decode_committed(wire: pb::TxnResponse) -> Result<Reply, Failure> {
-    let (revision, succeeded, results) = txn_results(wire)?;
+    let (revision, succeeded, results) = decode_results(wire)?;
     Ok(Reply::Intent(IntentReply::Committed { revision, succeeded, results }))
 }
 
