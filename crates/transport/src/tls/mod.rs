@@ -97,14 +97,7 @@ impl Tls {
     /// Names the file that is missing, malformed or expired.
     pub fn load(folder: &Path) -> Result<Self, TlsError> {
         let clients = Folder::open(folder, Purpose::Client)?;
-        Ok(Self {
-            peers: clients.clone(),
-            clients,
-            node_name: None,
-            allows_plain: false,
-            warned_at: Arc::default(),
-            refusal: Arc::default(),
-        })
+        Ok(Self::new(clients.clone(), clients, None))
     }
 
     /// Reads a node's folders for clients and for peers, which may be the same.
@@ -120,14 +113,12 @@ impl Tls {
             true => peers.clone(),
             false => Folder::open(folder, Purpose::Server)?,
         };
-        Ok(Self {
-            clients,
-            peers,
-            node_name: Some(name),
-            allows_plain: false,
-            warned_at: Arc::default(),
-            refusal: Arc::default(),
-        })
+        Ok(Self::new(clients, peers, Some(name)))
+    }
+
+    fn new(clients: Arc<Folder>, peers: Arc<Folder>, name: Option<ServerName<'static>>) -> Self {
+        let (warned_at, refusal) = Default::default();
+        Self { clients, peers, node_name: name, allows_plain: false, warned_at, refusal }
     }
 
     /// Also accepts plain connections, and falls back to them for nodes without TLS.
