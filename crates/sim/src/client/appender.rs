@@ -82,7 +82,6 @@ impl Appender {
         if self.is_done {
             return;
         }
-        let now = ctx.fabric.now();
         let seen = self.seen.take_if(|_| !self.is_closing && self.rng.chance(2, 3));
         let appends = seen.filter(|(list, _)| list.len() < ELEMENTS_MAX);
         let (job, body) = match appends {
@@ -107,12 +106,7 @@ impl Appender {
             }
         };
         ctx.record.others.0 += 1;
-        self.requests.start_call(
-            slot,
-            job,
-            RetryingCall::new(self.shard, body, now.after(TIMEOUT)),
-            ctx,
-        );
+        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, TIMEOUT), ctx);
     }
 
     fn has_read(
@@ -153,7 +147,7 @@ impl Appender {
                 }
             },
             End::Refused(_) => Ended::Refused,
-            End::Unknown => Ended::Unknown,
+            End::Unknown(_) => Ended::Unknown,
         };
     }
 }

@@ -15,13 +15,14 @@ use atoll_cluster::operation::{
     ActionStep, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
 };
 use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{Command, KeyEnd, Op, RangeQuery, Reply, TxnOp};
+use atoll_state_machine::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
+use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
-use super::retrying_call::{End, RetryingCall};
+use super::retrying_call::RetryingCall;
 use crate::check::{placement, splits};
 
 /// Calls at once. The first slot reads the catalog.
@@ -129,7 +130,7 @@ impl Controller {
         query.at = (!query.start.is_empty()).then(|| catalog.revision());
         query.limit = self.rng.chance(1, 4).then(|| self.rng.range(3, 40));
         let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-        let call = call(ShardId::SYSTEM, body, CATALOG_TIMEOUT, ctx);
+        let call = RetryingCall::new(ShardId::SYSTEM, body, CATALOG_TIMEOUT);
         self.requests.start_call(0, Job::Read(catalog), call, ctx);
     }
 
@@ -174,7 +175,7 @@ impl Controller {
             self.advance(id, ctx);
             let stale = self.retires.get(self.rng.below(4 * RETIRES_MAX as u64) as usize);
             if let Some(stale) = stale.filter(|_| !self.is_closing && !ctx.shell.mix.retires_late) {
-                self.queued.push_back((Job::Repeat, query(*stale, ctx)));
+                self.queued.push_back((Job::Repeat, query(*stale)));
             }
         }
         // The next round sees a catalog that was read after the last action.
@@ -219,15 +220,15 @@ impl Controller {
                 return;
             }
         }
-        self.send(id, Some(request), query(request, ctx));
+        self.send(id, Some(request), query(request));
     }
 
     fn commit(&mut self, id: u64, txn: TxnOp, ctx: &mut ClientContext<'_>) {
         let catalog = &self.tasks[&id].catalog;
         let child = splits::finished_by(&txn, catalog);
         ctx.record.finished_splits.extend(child.map(|child| (child, catalog.clone())));
-        let body = RequestBody::Command(Command::anonymous(Op::Txn(txn)));
-        self.send(id, None, call(ShardId::SYSTEM, body, CATALOG_TIMEOUT, ctx));
+        let body = command(Op::Txn(txn));
+        self.send(id, None, RetryingCall::new(ShardId::SYSTEM, body, CATALOG_TIMEOUT));
     }
 
     fn on_response(
@@ -312,7 +313,7 @@ impl Controller {
                 let mut query = RangeQuery::new(shard.start.clone(), shard.range().key_end());
                 query.limit = Some(rank + 1);
                 let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-                self.send(id, None, call(shard.shard, body, TIMEOUT, ctx));
+                self.send(id, None, RetryingCall::new(shard.shard, body, TIMEOUT));
             }
             self.advance(id, ctx);
         }
@@ -378,11 +379,7 @@ impl Caller for Controller {
             }
             SlotOutcome::Open | SlotOutcome::Free(_) => return,
             SlotOutcome::Ended { slot, job, end, .. } => {
-                let response = match end {
-                    End::Answered(body) => Ok(*body),
-                    End::Refused(failure) => Err(failure),
-                    End::Unknown => Err(Failure::new(Code::Indeterminate, "no response")),
-                };
+                let response = end.into_result();
                 match job {
                     Job::Read(catalog) => self.on_page(catalog, response, ctx),
                     Job::Task(id, request) => self.on_response((id, request), response, ctx),
@@ -398,17 +395,8 @@ impl Caller for Controller {
     }
 }
 
-fn query((shard, node, query): Request, ctx: &ClientContext<'_>) -> RetryingCall {
+fn query((shard, node, query): Request) -> RetryingCall {
     // The planners need to know that a node has no replica.
     let timeout = if query == Query::Status { Duration::from_millis(1) } else { TIMEOUT };
-    node.into_iter().fold(call(shard, query.body(), timeout, ctx), RetryingCall::to)
-}
-
-fn call(
-    shard: ShardId,
-    body: RequestBody,
-    within: Duration,
-    ctx: &ClientContext<'_>,
-) -> RetryingCall {
-    RetryingCall::new(shard, body, ctx.fabric.now().after(within))
+    node.into_iter().fold(RetryingCall::new(shard, query.body(), timeout), RetryingCall::to)
 }

@@ -9,15 +9,15 @@ use std::time::Duration;
 use atoll_base::{Code, LeaseId, Rng, ShardId, Time};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{
-    AcquireOp, Command, Guard, GuardedOp, LeaseOp, LeaseReply, LockOp, LockReply, LockRequestId,
-    Mode, Op, PutOp, Reply, Token, Wait,
+    AcquireOp, Guard, GuardedOp, LeaseOp, LeaseReply, LockOp, LockReply, LockRequestId, Mode, Op,
+    PutOp, Reply, Token, Wait,
 };
 use bytes::Bytes;
 
-use super::ClientContext;
 use super::agent::Caller;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
+use super::{ClientContext, jobs};
 use crate::check::holding::{GuardedWrite, Hold, HoldEnd, trusted};
 use crate::history::{Call, KeyNumber, OperationNumber, Return};
 use crate::value::{GUARDED_FROM, LEASED_FROM, encode_key, encode_value};
@@ -131,12 +131,11 @@ impl Holder {
 
     fn call(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
         let timeout = Duration::from_millis(self.rng.range(500, 4_000));
-        let retrying = RetryingCall::new(self.shard, body, ctx.fabric.now().after(timeout));
-        self.requests.start_call(slot, job, retrying, ctx);
+        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, timeout), ctx);
     }
 
     fn op(&mut self, job: Job, op: Op, ctx: &mut ClientContext<'_>) {
-        self.call(WORK, job, RequestBody::Command(Command::anonymous(op)), ctx);
+        self.call(WORK, job, jobs::command(op), ctx);
     }
 
     /// Chooses what to do next.
@@ -308,7 +307,7 @@ impl Holder {
                     self.lost(&failure.message, ctx);
                 }
             }
-            (Job::Acquire { claim, lock, called }, End::Unknown) => {
+            (Job::Acquire { claim, lock, called }, End::Unknown(_)) => {
                 // It may hold the lock without knowing the token: it retries or revokes its lease.
                 let lives = self.session.is_some_and(|s| s.id == claim.session && s.until > now);
                 if lives && !self.is_closing && self.rng.chance(2, 3) {

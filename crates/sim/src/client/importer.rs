@@ -168,8 +168,7 @@ impl Importer {
         self.open.insert(self.read);
         let job = Job::Store(self.read);
         self.read += 1;
-        let deadline = ctx.fabric.now().after(TIMEOUT);
-        self.requests.start_call(slot, job, RetryingCall::new(shard, body, deadline), ctx);
+        self.requests.start_call(slot, job, RetryingCall::new(shard, body, TIMEOUT), ctx);
     }
 
     fn stored(&mut self, at: usize, end: End, ctx: &mut ClientContext<'_>) {
@@ -186,7 +185,7 @@ impl Importer {
             }
             // It stays open, so that `done` never passes it.
             End::Refused(_) => self.has_failed = true,
-            End::Unknown => {
+            End::Unknown(_) => {
                 self.has_failed = true;
                 self.input[at].again += 1;
             }
@@ -212,7 +211,7 @@ impl Importer {
         let mut query = RangeQuery::new(start, end);
         (query.at, query.limit) = (revision, Some(PAGE));
         let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-        let retrying = RetryingCall::new(shard, body, ctx.fabric.now().after(TIMEOUT));
+        let retrying = RetryingCall::new(shard, body, TIMEOUT);
         self.requests.start_call(slot, Job::Audit { revision, found }, retrying, ctx);
     }
 

@@ -61,7 +61,7 @@ pub(crate) fn bank(shape: &Shape) -> Bank {
     Bank { accounts: shape.accounts, total: START_AMOUNT * u64::from(shape.accounts) }
 }
 
-fn put(shard: ShardId, key: KeyNumber, value: Bytes) -> PutOp {
+pub(crate) fn put(shard: ShardId, key: KeyNumber, value: Bytes) -> PutOp {
     PutOp { key: encode_key(shard, key), value, ..PutOp::default() }
 }
 
@@ -70,7 +70,7 @@ fn compare(shard: ShardId, key: KeyNumber, target: CompareTarget) -> Compare {
     Compare { key, end: KeyEnd::Single, target, relation: Relation::Equal }
 }
 
-fn command(op: Op) -> RequestBody {
+pub(crate) fn command(op: Op) -> RequestBody {
     RequestBody::Command(Command::anonymous(op))
 }
 

@@ -66,19 +66,15 @@ impl Client {
         (job, body): (Job, RequestBody),
         ctx: &mut ClientContext<'_>,
     ) {
-        let deadline = ctx.fabric.now().after(within);
-        self.requests.start_call(0, job, RetryingCall::new(shard, body, deadline), ctx);
+        self.requests.start_call(0, job, RetryingCall::new(shard, body, within), ctx);
     }
 
     fn new_job(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         let shards = ctx.shell.user_shards();
         let shard = *self.rng.pick(&shards).expect("a run has user shards");
-        let deadline = ctx
-            .fabric
-            .now()
-            .after(Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1)));
+        let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
         let (job, body) = self.choose(shard, ctx);
-        let retrying = RetryingCall::new(shard, body, deadline);
+        let retrying = RetryingCall::new(shard, body, timeout);
         let retrying = if matches!(job, Job::Operator) { retrying.anonymous() } else { retrying };
         self.requests.start_call(slot, job, retrying, ctx);
     }
@@ -241,11 +237,10 @@ impl Client {
             let pair = ctx.record.pair(shard, kv);
             scan.pairs.extend(pair.filter(|pair| pair.key.0 < KEYS_END));
         }
-        let now = ctx.fabric.now();
         let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
         if page.more.is_some() {
             let body = jobs::page(shard, page.more, Some(revision), self.rng.range(1, 8));
-            let retrying = RetryingCall::new(shard, body, now.after(timeout));
+            let retrying = RetryingCall::new(shard, body, timeout);
             self.requests.start_call(slot, Job::Scan(scan), retrying, ctx);
             return;
         }
@@ -256,8 +251,7 @@ impl Client {
             Then::Close => ctx.record.close(shard, revision, scan.pairs),
             Then::Transfer => {
                 let (job, body) = self.transfer(shard, &scan, ctx);
-                let retrying = RetryingCall::new(shard, body, now.after(timeout));
-                self.requests.start_call(slot, job, retrying, ctx);
+                self.requests.start_call(slot, job, RetryingCall::new(shard, body, timeout), ctx);
             }
         }
     }

@@ -109,7 +109,7 @@ impl LeaderlessUser {
             }
         };
         let (op, body) = (request.op.clone(), RequestBody::Leaderless(request));
-        let call = RetryingCall::new(shard.shard, body, ctx.fabric.now().after(timeout));
+        let call = RetryingCall::new(shard.shard, body, timeout);
         ctx.record.others.0 += 1;
         self.requests.start_call(slot, op, node.into_iter().fold(call, RetryingCall::to), ctx);
     }

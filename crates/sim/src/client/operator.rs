@@ -11,13 +11,14 @@ use atoll_cluster::operation::{self, Goal, MemberGoal, Submission};
 use atoll_cluster::plan::{self, KeyspaceSpec, balance};
 use atoll_cluster::{Catalog, Consistency, Protocol, RequestBody, ResponseBody};
 use atoll_raft::Role;
-use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
+use atoll_state_machine::{Op, PutOp, Reply, TxnOp, TxnStep};
 use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
 use super::bootstrap::{founding, register_node};
 use super::goals::Goals;
+use super::jobs::command;
 use super::leaderless_user::LEADERLESS;
 use super::range_user::{SCRATCH, USERS, key_of, locate};
 use super::request_slots::{RequestSlots, SlotOutcome};
@@ -106,12 +107,11 @@ impl Operator {
     }
 
     fn send(&mut self, step: Step, shard: ShardId, body: RequestBody, ctx: &mut ClientContext<'_>) {
-        let call = RetryingCall::new(shard, body, ctx.fabric.now().after(STEP));
-        self.requests.start_call(0, step, call.anonymous(), ctx);
+        self.requests.start_call(0, step, RetryingCall::new(shard, body, STEP).anonymous(), ctx);
     }
 
     fn write(&mut self, step: Step, shard: ShardId, txn: TxnOp, ctx: &mut ClientContext<'_>) {
-        self.send(step, shard, RequestBody::Command(Command::anonymous(Op::Txn(txn))), ctx);
+        self.send(step, shard, command(Op::Txn(txn)), ctx);
     }
 
     /// Decides what to do now. The catalog may be stale, which compare-and-set detects.

@@ -233,8 +233,7 @@ impl RangeUser {
         let (task, _) = self.task.as_ref()?;
         let (key, body) = self.request(task, keyspace, ctx);
         let shard = locate(&key, ctx)?;
-        let mut retrying =
-            RetryingCall::new(shard.shard, body, now.after(TIMEOUT)).with_id(self.name);
+        let mut retrying = RetryingCall::new(shard.shard, body, TIMEOUT).with_id(self.name);
         if matches!(task, Task::Grant | Task::Renew(_)) {
             retrying.epoch = shard.epoch;
         }

@@ -49,6 +49,7 @@ struct Running<J> {
     id: Option<(ShardId, CommandId)>,
     /// The child of a split, if the newest attempt went to its parent instead.
     child: Option<ShardId>,
+    deadline: Time,
     /// When the newest attempt left.
     sent: Time,
     state: State,
@@ -74,8 +75,8 @@ pub(crate) enum SlotOutcome<J> {
     Open,
     /// A slot without a job is due.
     Free(usize),
-    /// A slot's job ended; its last attempt left at `sent`. `cause` explains an unknown end.
-    Ended { slot: usize, job: J, shard: ShardId, end: End, sent: Time, cause: Option<Failure> },
+    /// A slot's job ended; its last attempt left at `sent`.
+    Ended { slot: usize, job: J, shard: ShardId, end: End, sent: Time },
 }
 
 impl<J> RequestSlots<J> {
@@ -128,7 +129,8 @@ impl<J> RequestSlots<J> {
         ctx: &mut ClientContext<'_>,
     ) {
         let (sent, state) = (ctx.fabric.now(), State::BackingOff);
-        self.slots[slot].job = Some(Running { job, retrying, id: None, child: None, sent, state });
+        let (deadline, id, child) = (sent.after(retrying.timeout), None, None);
+        self.slots[slot].job = Some(Running { job, retrying, id, child, deadline, sent, state });
         self.attempt(slot, ctx);
     }
 
@@ -224,8 +226,8 @@ impl<J> RequestSlots<J> {
         ctx: &mut ClientContext<'_>,
     ) -> SlotOutcome<J> {
         let Some(running) = &mut self.slots[slot].job else { return SlotOutcome::Open };
-        let RetryingCall { shard, deadline, ref mut call, .. } = running.retrying;
-        let remaining = deadline.since(ctx.fabric.now());
+        let RetryingCall { shard, ref mut call, .. } = running.retrying;
+        let remaining = running.deadline.since(ctx.fabric.now());
         self.retries.observe(self.last_request);
         let Next { expired_id, target, wait, end, .. } = match failure {
             Some(failure) => call.on_failure(failure, remaining, &mut self.retries),
@@ -255,10 +257,10 @@ impl<J> RequestSlots<J> {
     fn end(&mut self, slot: usize, result: Result<ResponseBody, Failure>) -> SlotOutcome<J> {
         let Some(running) = self.take_job(slot) else { return SlotOutcome::Open };
         let Running { job, retrying: RetryingCall { shard, body, .. }, sent, .. } = running;
-        let (end, cause) = match result {
-            Ok(body) => (End::Answered(Box::new(body)), None),
-            Err(failure) if failure.happened == Happened::No => (End::Refused(failure), None),
-            Err(failure) => (End::Unknown, Some(failure)),
+        let end = match result {
+            Ok(body) => End::Answered(Box::new(body)),
+            Err(failure) if failure.happened == Happened::No => End::Refused(failure),
+            Err(failure) => End::Unknown(failure),
         };
         // Sometimes a duplicate of a finished command is delivered later.
         if matches!(&body, RequestBody::Command(command) if command.id.is_some())
@@ -267,7 +269,7 @@ impl<J> RequestSlots<J> {
         {
             self.late = Some((shard, body));
         }
-        SlotOutcome::Ended { slot, job, shard, end, sent, cause }
+        SlotOutcome::Ended { slot, job, shard, end, sent }
     }
 
     fn take_job(&mut self, slot: usize) -> Option<Running<J>> {

@@ -1,6 +1,8 @@
 //! One call of a simulated client: its request, and the client library's [`Call`] that retries it.
 
-use atoll_base::{ClientId, Epoch, Failure, NodeId, Sequence, ShardId, Time};
+use std::time::Duration;
+
+use atoll_base::{ClientId, Epoch, Failure, NodeId, Sequence, ShardId};
 use atoll_cluster::call::Call;
 use atoll_cluster::txn::Request;
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -13,7 +15,8 @@ pub(crate) struct RetryingCall {
     /// The epoch at which the caller knows the shard; zero for any.
     pub(crate) epoch: Epoch,
     pub(crate) body: RequestBody,
-    pub(crate) deadline: Time,
+    /// Counts from its start.
+    pub(crate) timeout: Duration,
     /// The only node to ask; `None`: the leader.
     pub(crate) node: Option<NodeId>,
     /// If set, `shard` is looked up by this key for each attempt.
@@ -29,22 +32,31 @@ pub(crate) enum End {
     /// It had no effect.
     Refused(Failure),
     /// The outcome is unknown.
-    Unknown,
+    Unknown(Failure),
+}
+
+impl End {
+    pub(crate) fn into_result(self) -> Result<ResponseBody, Failure> {
+        match self {
+            Self::Answered(body) => Ok(*body),
+            Self::Refused(failure) | Self::Unknown(failure) => Err(failure),
+        }
+    }
 }
 
 impl RetryingCall {
     /// A command gets an id, so that it happens once.
-    pub(crate) fn new(shard: ShardId, body: RequestBody, deadline: Time) -> Self {
+    pub(crate) fn new(shard: ShardId, body: RequestBody, timeout: Duration) -> Self {
         let call = match &body {
             RequestBody::Command(command) => Call::command(command),
             body => Call::of(body),
         };
-        Self { shard, epoch: Epoch::ZERO, body, deadline, node: None, key: None, call }
+        Self { shard, epoch: Epoch::ZERO, body, timeout, node: None, key: None, call }
     }
 
     /// A call of a transaction's coordinator.
-    pub(crate) fn of_txn(Request { to, body, call, .. }: Request, deadline: Time) -> Self {
-        Self { key: Some(to), call, ..Self::new(ShardId::default(), body, deadline) }
+    pub(crate) fn of_txn(Request { to, body, call, .. }: Request, timeout: Duration) -> Self {
+        Self { key: Some(to), call, ..Self::new(ShardId::default(), body, timeout) }
     }
 
     /// The same call without a new id. It may happen twice.

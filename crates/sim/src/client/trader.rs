@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_base::{Code, Failure, Revision, Rng, ShardId, Time};
+use atoll_base::{Code, Failure, Revision, Rng, ShardId};
 use atoll_cluster::call::IdPool;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds};
 use atoll_cluster::txn::{self, Division, Outcome, Plan, Step};
@@ -20,7 +20,7 @@ use super::account_lists::AccountLists;
 use super::agent::Caller;
 use super::record::Pair;
 use super::request_slots::{RequestSlots, SlotOutcome};
-use super::retrying_call::{End, RetryingCall};
+use super::retrying_call::RetryingCall;
 use crate::check::bank::Bank;
 use crate::check::serial::{self, Access, Committed};
 use crate::check::transfers::{self, Audit};
@@ -217,7 +217,7 @@ impl Trader {
                     *open = requests.len();
                     for request in requests {
                         let job = Job { coordinator: at, message: request.number };
-                        let retrying = RetryingCall::of_txn(request, deadline(ctx));
+                        let retrying = RetryingCall::of_txn(request, timeout(ctx));
                         self.requests.start_call(at * WIDTH + job.message, job, retrying, ctx);
                     }
                 }
@@ -317,10 +317,10 @@ impl Trader {
         questions: Vec<(usize, RequestBody)>,
         ctx: &mut ClientContext<'_>,
     ) {
-        let deadline = deadline(ctx);
+        let timeout = timeout(ctx);
         self.coordinators[at].open = questions.len();
         for (message, body) in questions {
-            let retrying = RetryingCall::new(self.groups[message].shard(ctx).shard, body, deadline);
+            let retrying = RetryingCall::new(self.groups[message].shard(ctx).shard, body, timeout);
             let job = Job { coordinator: at, message };
             self.requests.start_call(at * WIDTH + message, job, retrying, ctx);
         }
@@ -522,9 +522,8 @@ impl Trader {
     }
 }
 
-fn deadline(ctx: &ClientContext<'_>) -> Time {
-    let timeout = if ctx.shell.shape.reshapes { RESHAPING_TIMEOUT } else { TIMEOUT };
-    ctx.fabric.now().after(timeout)
+fn timeout(ctx: &ClientContext<'_>) -> Duration {
+    if ctx.shell.shape.reshapes { RESHAPING_TIMEOUT } else { TIMEOUT }
 }
 
 impl Caller for Trader {
@@ -542,14 +541,7 @@ impl Caller for Trader {
                 None => self.next(slot / WIDTH, ctx),
                 Some(_) => self.advance(slot / WIDTH, ctx),
             },
-            SlotOutcome::Ended { job, end: End::Answered(body), .. } => {
-                self.answered(job, Ok(*body), ctx);
-            }
-            SlotOutcome::Ended { job, end: End::Refused(failure), .. }
-            | SlotOutcome::Ended { job, cause: Some(failure), .. } => {
-                self.answered(job, Err(failure), ctx);
-            }
-            SlotOutcome::Ended { cause: None, .. } => unreachable!("an unknown end has a cause"),
+            SlotOutcome::Ended { job, end, .. } => self.answered(job, end.into_result(), ctx),
         }
     }
 }

@@ -8,13 +8,14 @@ use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
 use atoll_state_machine::{
-    Command, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
-    StreamOp, StreamOptions, StreamReply, Token, Worker, dead_letters_of,
+    Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
+    StreamOptions, StreamReply, Token, Worker, dead_letters_of,
 };
 use bytes::Bytes;
 
 use super::ClientContext;
 use super::agent::Caller;
+use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use crate::check::streams::{Outcome, Seen};
@@ -106,18 +107,13 @@ impl StreamUsers {
         (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
     }
 
-    fn command(op: Op) -> RequestBody {
-        RequestBody::Command(Command::anonymous(op))
-    }
-
     fn stream_command(op: StreamOp) -> RequestBody {
-        Self::command(Op::Stream(op))
+        command(Op::Stream(op))
     }
 
     fn begin(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
         ctx.record.others.0 += 1;
-        let deadline = ctx.fabric.now().after(TIMEOUT);
-        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, deadline), ctx);
+        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, TIMEOUT), ctx);
     }
 
     fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
@@ -180,7 +176,7 @@ impl StreamUsers {
         let Some(worker) = member.worker else {
             let ttl_ms = self.rng.range(300, 3_000);
             let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
-            return self.begin(slot, Job::Lease, Self::command(Op::Lease(grant)), ctx);
+            return self.begin(slot, Job::Lease, command(Op::Lease(grant)), ctx);
         };
         let (stream, consumer) = (self.stream.clone(), CONSUMER);
         if !member.is_joined {
