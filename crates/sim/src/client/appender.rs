@@ -39,7 +39,6 @@ pub(crate) struct Appender {
     seen: Option<(Vec<Value>, Revision)>,
     appends: Vec<Append>,
     reads: Vec<Read>,
-    is_closing: bool,
     is_done: bool,
 }
 
@@ -52,26 +51,8 @@ impl Appender {
             seen: None,
             appends: Vec::new(),
             reads: Vec::new(),
-            is_closing: false,
             is_done: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        for slot in 0..SLOTS {
-            let delay = Duration::from_micros(self.rng.below(100_000));
-            self.requests.set_timer(slot, delay, ctx);
-        }
-    }
-
-    /// Ends the workload with a final read.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        (!self.is_done).then(|| format!("the list of shard {} is not read", self.shard))
     }
 
     fn think(&self, ctx: &ClientContext<'_>) -> Duration {
@@ -82,15 +63,15 @@ impl Appender {
         if self.is_done {
             return;
         }
-        let seen = self.seen.take_if(|_| !self.is_closing && self.rng.chance(2, 3));
+        let seen = self.seen.take_if(|_| !ctx.record.is_closing && self.rng.chance(2, 3));
         let appends = seen.filter(|(list, _)| list.len() < ELEMENTS_MAX);
         let (job, body) = match appends {
             None => {
                 // The final read waits for all other calls.
-                if self.is_closing && !self.requests.is_idle() {
+                if ctx.record.is_closing && !self.requests.is_idle() {
                     return self.requests.set_timer(slot, Duration::from_millis(20), ctx);
                 }
-                let (called, is_last) = (ctx.record.history.stamp(), self.is_closing);
+                let (called, is_last) = (ctx.record.history.stamp(), ctx.record.is_closing);
                 let key = KeyNumber(LISTED);
                 let body = jobs::get(self.shard, key, None, Consistency::Linearizable);
                 (Job::Read { called, is_last }, body)
@@ -159,6 +140,17 @@ impl Caller for Appender {
         &mut self.requests
     }
 
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        for slot in 0..SLOTS {
+            let delay = Duration::from_micros(self.rng.below(100_000));
+            self.requests.set_timer(slot, delay, ctx);
+        }
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        (!self.is_done).then(|| format!("the list of shard {} is not read", self.shard))
+    }
+
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => {}
@@ -175,7 +167,7 @@ impl Caller for Appender {
                     }
                 }
                 let most =
-                    if self.is_closing { Duration::from_millis(20) } else { self.think(ctx) };
+                    if ctx.record.is_closing { Duration::from_millis(20) } else { self.think(ctx) };
                 let delay = Duration::from_micros(self.rng.below(most.as_micros() as u64));
                 self.requests.set_timer(slot, delay, ctx);
             }

@@ -81,7 +81,6 @@ pub(crate) struct Controller {
     next_round: Option<Time>,
     /// What the last round found unfinished.
     unfinished: Option<String>,
-    is_closing: bool,
 }
 
 impl Controller {
@@ -97,22 +96,7 @@ impl Controller {
             next_read: Time::ZERO,
             next_round: Some(Time::ZERO),
             unfinished: None,
-            is_closing: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, BUSY_PAUSE_MS)), ctx);
-    }
-
-    /// Keeps its planners from now on, and delays nothing.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-        self.unfinished = Some("the balancer makes no round".to_owned());
-    }
-
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        self.unfinished.clone()
     }
 
     fn on_tick(&mut self, ctx: &mut ClientContext<'_>) {
@@ -174,7 +158,9 @@ impl Controller {
             }
             self.advance(id, ctx);
             let stale = self.retires.get(self.rng.below(4 * RETIRES_MAX as u64) as usize);
-            if let Some(stale) = stale.filter(|_| !self.is_closing && !ctx.shell.mix.retires_late) {
+            if let Some(stale) =
+                stale.filter(|_| !ctx.record.is_closing && !ctx.shell.mix.retires_late)
+            {
                 self.queued.push_back((Job::Repeat, query(*stale)));
             }
         }
@@ -211,7 +197,7 @@ impl Controller {
                 self.retires.push_front(request);
             }
             // The node may be a member again before it gets the request.
-            if !self.is_closing && (ctx.shell.mix.retires_late || self.rng.chance(1, 3)) {
+            if !ctx.record.is_closing && (ctx.shell.mix.retires_late || self.rng.chance(1, 3)) {
                 if let Some(Work::Operate(planner, _)) =
                     self.tasks.get_mut(&id).map(|it| &mut it.work)
                 {
@@ -301,7 +287,7 @@ impl Controller {
         let acting = actions.first().map(|it| format!("the balancer does not end: {it:?}"));
         let operating = || self.operations().next().map(|it| format!("{it:?} does not end"));
         self.unfinished = acting.or_else(operating).or(placement::unfinished(catalog, reports));
-        ctx.record.is_balanced |= self.is_closing && self.unfinished.is_none();
+        ctx.record.is_balanced |= ctx.record.is_closing && self.unfinished.is_none();
         if actions.is_empty() && catalog.balance().moves().next().is_none() {
             self.next_round = Some(ctx.fabric.now().after(IDLE_PAUSE / 2));
         }
@@ -347,7 +333,7 @@ impl Controller {
     /// Sends the queued calls. Before and after one that changes something it may be replaced.
     fn flush(&mut self, ctx: &mut ClientContext<'_>) {
         let has_change = self.queued.iter().any(|(job, _)| matches!(job, Job::Task(_, None)));
-        let is_replaced = has_change && !self.is_closing && self.rng.chance(1, 10);
+        let is_replaced = has_change && !ctx.record.is_closing && self.rng.chance(1, 10);
         if !is_replaced || self.rng.chance(1, 2) {
             for slot in 1..SLOTS {
                 let is_free = self.requests.is_free(slot);
@@ -369,6 +355,19 @@ impl Caller for Controller {
 
     fn requests(&mut self) -> &mut RequestSlots<Job> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, BUSY_PAUSE_MS)), ctx);
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        self.unfinished.clone()
+    }
+
+    /// While closing it keeps its planners and delays nothing, until a round finds no work.
+    fn close(&mut self) {
+        self.unfinished = Some("the balancer makes no round".to_owned());
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {

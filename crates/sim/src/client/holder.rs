@@ -86,7 +86,6 @@ pub(crate) struct Holder {
     last_lease: u64,
     last_request: u64,
     has_key: bool,
-    is_closing: bool,
 }
 
 impl Holder {
@@ -103,25 +102,7 @@ impl Holder {
             last_lease: 0,
             last_request: 0,
             has_key: false,
-            is_closing: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.rest(20, ctx);
-    }
-
-    /// Stops renewing the lease.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        let busy = !self.requests.is_idle() || self.session.is_some();
-        let shard = self.shard;
-        let key = self.has_key.then(|| format!("a lease of shard {shard} that ended has a key"));
-        key.or_else(|| busy.then(|| format!("a lease of shard {shard} does not end")))
     }
 
     fn rest(&mut self, most_ms: u64, ctx: &mut ClientContext<'_>) {
@@ -141,12 +122,12 @@ impl Holder {
     /// Chooses what to do next.
     fn work(&mut self, ctx: &mut ClientContext<'_>) {
         let now = ctx.fabric.now();
-        if self.session.is_some_and(|s| self.is_closing || s.until <= now) {
+        if self.session.is_some_and(|s| ctx.record.is_closing || s.until <= now) {
             // The client must consider its lock lost.
             self.drop_session(HoldEnd::Expired, ctx);
         }
         let Some(session) = self.session else {
-            return match (self.is_closing, self.has_key) {
+            return match (ctx.record.is_closing, self.has_key) {
                 (false, _) => self.grant(ctx),
                 (true, true) => self.look(ctx),
                 (true, false) => {}
@@ -245,7 +226,7 @@ impl Holder {
 
     /// Keeps the lease alive.
     fn beat(&mut self, ctx: &mut ClientContext<'_>) {
-        let Some(session) = self.session.filter(|_| !self.is_closing) else { return };
+        let Some(session) = self.session.filter(|_| !ctx.record.is_closing) else { return };
         let body = RequestBody::KeepAlive { leases: vec![session.id] };
         self.call(BEAT, Job::KeepAlive, body, ctx);
     }
@@ -310,7 +291,7 @@ impl Holder {
             (Job::Acquire { claim, lock, called }, End::Unknown(_)) => {
                 // It may hold the lock without knowing the token: it retries or revokes its lease.
                 let lives = self.session.is_some_and(|s| s.id == claim.session && s.until > now);
-                if lives && !self.is_closing && self.rng.chance(2, 3) {
+                if lives && !ctx.record.is_closing && self.rng.chance(2, 3) {
                     return self.claim(claim, lock, called, ctx);
                 }
                 let Some(session) = self.session else { return };
@@ -399,6 +380,18 @@ impl Caller for Holder {
 
     fn requests(&mut self) -> &mut RequestSlots<Job> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.rest(20, ctx);
+    }
+
+    /// When closing, it stops renewing the lease.
+    fn pending_work(&self) -> Option<String> {
+        let busy = !self.requests.is_idle() || self.session.is_some();
+        let shard = self.shard;
+        let key = self.has_key.then(|| format!("a lease of shard {shard} that ended has a key"));
+        key.or_else(|| busy.then(|| format!("a lease of shard {shard} does not end")))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {

@@ -71,7 +71,6 @@ pub(crate) struct Importer {
     has_failed: bool,
     /// Shards not yet read back.
     unseen: Vec<ShardId>,
-    is_closing: bool,
 }
 
 impl Importer {
@@ -87,35 +86,7 @@ impl Importer {
             open: BTreeSet::new(),
             has_failed: false,
             unseen: Vec::new(),
-            is_closing: false,
         }
-    }
-
-    /// Generates the input and starts the import.
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        let shards = ctx.shell.user_shards();
-        for n in 0..self.records {
-            // Sometimes repeat an earlier key.
-            let again = self.rng.chance(1, 10);
-            let known = self.rng.pick(&self.input).filter(|_| again).map(|it| (it.shard, it.key));
-            let shard = *self.rng.pick(&shards).expect("a run has user shards");
-            let (shard, key) = known.unwrap_or((shard, KeyNumber(IMPORTED_FROM + n)));
-            let value = ctx.record.next_value();
-            self.input.push(Item { shard, key, value, again: 0 });
-        }
-        self.unseen = shards;
-        self.begin(300, ctx);
-    }
-
-    /// Stops killing the import.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        let (noted, all) = (self.note.done, self.input.len());
-        (!self.unseen.is_empty()).then(|| format!("an import stays at {noted} of {all} records"))
     }
 
     /// Starts a process within `within_ms`.
@@ -261,6 +232,28 @@ impl Caller for Importer {
         &mut self.requests
     }
 
+    /// Generates the input and starts the import.
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        let shards = ctx.shell.user_shards();
+        for n in 0..self.records {
+            // Sometimes repeat an earlier key.
+            let again = self.rng.chance(1, 10);
+            let known = self.rng.pick(&self.input).filter(|_| again).map(|it| (it.shard, it.key));
+            let shard = *self.rng.pick(&shards).expect("a run has user shards");
+            let (shard, key) = known.unwrap_or((shard, KeyNumber(IMPORTED_FROM + n)));
+            let value = ctx.record.next_value();
+            self.input.push(Item { shard, key, value, again: 0 });
+        }
+        self.unseen = shards;
+        self.begin(300, ctx);
+    }
+
+    /// When closing, the import is not killed any more.
+    fn pending_work(&self) -> Option<String> {
+        let (noted, all) = (self.note.done, self.input.len());
+        (!self.unseen.is_empty()).then(|| format!("an import stays at {noted} of {all} records"))
+    }
+
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => return,
@@ -279,7 +272,7 @@ impl Caller for Importer {
                 }
             }
         }
-        if !self.is_closing && !self.open.is_empty() && self.rng.chance(1, 25) {
+        if !ctx.record.is_closing && !self.open.is_empty() && self.rng.chance(1, 25) {
             self.kill(ctx);
         } else if self.has_failed && self.requests.is_idle() {
             self.save(ctx);

@@ -25,8 +25,8 @@ pub(crate) struct Client {
     /// What each register held when last seen.
     seen: BTreeMap<(ShardId, KeyNumber), Option<u64>>,
     newest: BTreeMap<ShardId, Revision>,
-    /// No new jobs.
-    is_closing: bool,
+    /// It runs only the jobs that [`Self::begin`] gives it.
+    is_closer: bool,
 }
 
 impl Client {
@@ -36,21 +36,13 @@ impl Client {
             rng,
             seen: BTreeMap::new(),
             newest: BTreeMap::new(),
-            is_closing: false,
+            is_closer: false,
         }
     }
 
-    /// Starts all slots.
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        for slot in 0..self.requests.slots() {
-            let delay = Duration::from_micros(self.rng.below(50_000));
-            self.requests.set_timer(slot, delay, ctx);
-        }
-    }
-
-    /// Takes no new jobs from now on.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
+    /// A client for the liveness probe and the final scan of a shard.
+    pub(crate) fn closer(number: u32, rng: Rng) -> Self {
+        Self { is_closer: true, ..Self::new(number, 1, rng) }
     }
 
     /// True when no call is in progress.
@@ -288,9 +280,26 @@ impl Caller for Client {
         &mut self.requests
     }
 
+    /// Starts all slots.
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        if self.is_closer {
+            return;
+        }
+        for slot in 0..self.requests.slots() {
+            let delay = Duration::from_micros(self.rng.below(50_000));
+            self.requests.set_timer(slot, delay, ctx);
+        }
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        (!self.is_closer && !self.is_idle()).then(|| "clients do not finish".to_owned())
+    }
+
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         let (slot, job, shard, end) = match outcome {
-            SlotOutcome::Free(slot) if !self.is_closing => return self.new_job(slot, ctx),
+            SlotOutcome::Free(slot) if !self.is_closer && !ctx.record.is_closing => {
+                return self.new_job(slot, ctx);
+            }
             SlotOutcome::Open | SlotOutcome::Free(_) => return,
             SlotOutcome::Ended { slot, job, shard, end, .. } => (slot, job, shard, end),
         };

@@ -33,7 +33,6 @@ pub(crate) struct LeaderlessUser {
     session: VersionVector,
     /// The versions last read of each key.
     contexts: BTreeMap<Bytes, Vec<VersionId>>,
-    is_closing: bool,
     /// The final reads that are left, and their nodes; `None` before they begin.
     final_reads: Option<Vec<(NodeId, LeaderlessRequest)>>,
 }
@@ -46,22 +45,8 @@ impl LeaderlessUser {
             rng,
             session: VersionVector::EMPTY,
             contexts: BTreeMap::new(),
-            is_closing: false,
             final_reads: None,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        (0..self.requests.slots()).for_each(|slot| self.rest(slot, ctx));
-    }
-
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        let is_busy = !self.requests.is_idle() || self.final_reads.iter().any(|it| !it.is_empty());
-        is_busy.then(|| "calls to the leaderless shard do not end".to_owned())
     }
 
     /// Reads all data from every voter, with all copies, after the updates in `has`.
@@ -83,7 +68,7 @@ impl LeaderlessUser {
     }
 
     fn rest(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
-        let most = if self.is_closing { 2 } else { PAUSE_MS };
+        let most = if ctx.record.is_closing { 2 } else { PAUSE_MS };
         self.requests.set_timer(slot, Duration::from_millis(self.rng.range(1, most)), ctx);
     }
 
@@ -95,7 +80,7 @@ impl LeaderlessUser {
         };
         let (node, request, timeout) = match self.final_reads.as_mut().and_then(Vec::pop) {
             Some((node, request)) => (Some(node), request, FINAL_TIMEOUT),
-            None if self.is_closing => return,
+            None if ctx.record.is_closing => return,
             None => {
                 // Also nodes that were removed, or never were members.
                 let any = NodeId(1 + self.rng.below(ctx.shell.shape.all_nodes() as u64));
@@ -173,6 +158,15 @@ impl Caller for LeaderlessUser {
 
     fn requests(&mut self) -> &mut RequestSlots<LeaderlessOp> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        (0..self.requests.slots()).for_each(|slot| self.rest(slot, ctx));
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        let is_busy = !self.requests.is_idle() || self.final_reads.iter().any(|it| !it.is_empty());
+        is_busy.then(|| "calls to the leaderless shard do not end".to_owned())
     }
 
     fn settle(&mut self, outcome: SlotOutcome<LeaderlessOp>, ctx: &mut ClientContext<'_>) {

@@ -65,7 +65,6 @@ pub(crate) struct Operator {
     filled: u8,
     /// Whether its last turn found nothing that it must do.
     is_done: bool,
-    is_closing: bool,
 }
 
 impl Operator {
@@ -84,26 +83,7 @@ impl Operator {
             change_next: None,
             filled: 0,
             is_done: false,
-            is_closing: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        let is_busy =
-            !self.is_done || self.is_closing || self.listed.is_some() || self.change_next.is_some();
-        let most = if is_busy { BUSY_PAUSE } else { ctx.shell.mix.operator_pause };
-        let pause = Duration::from_millis(self.rng.range(1, most.as_millis() as u64));
-        self.requests.set_timer(0, pause, ctx);
-    }
-
-    /// Starts no new changes.
-    pub(crate) fn close(&mut self) {
-        (self.is_closing, self.is_done) = (true, false);
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        (!self.is_done).then(|| "the operator is not done".to_owned())
     }
 
     fn send(&mut self, step: Step, shard: ShardId, body: RequestBody, ctx: &mut ClientContext<'_>) {
@@ -126,15 +106,15 @@ impl Operator {
             return self.write(Step::Commit(None), ShardId::SYSTEM, txn, ctx);
         }
         let resizes = shell.shape.reshapes && shell.mix.balances;
-        if resizes && self.filled < USERS && !self.is_closing {
+        if resizes && self.filled < USERS && !ctx.record.is_closing {
             let key = |n| [&key_of(self.filled)[..], &[b'~', n]].concat().into();
             let puts = (0..FILLER_KEYS).map(|n| put(key(n))).collect();
             let shard = locate(&key(0), ctx).expect("the keyspace exists").shard;
             return self.write(Step::Fill, shard, TxnOp { then: puts, ..TxnOp::default() }, ctx);
         }
-        self.is_done = !self.is_closing || ctx.record.is_balanced;
+        self.is_done = !ctx.record.is_closing || ctx.record.is_balanced;
         let txn = match self.rng.below(if shell.shape.reshapes { 60 } else { 12 }) {
-            _ if self.is_closing => None,
+            _ if ctx.record.is_closing => None,
             30.. if resizes => self.change_target(&catalog),
             _ if self.listed.is_some() && (resizes || !shell.shape.reshapes) => {
                 self.next_listed(&catalog, ctx)
@@ -189,12 +169,12 @@ impl Operator {
                 Some(create_scratch(spec, catalog, ctx).expect("there are enough nodes").txn)
             }
             // It may have too few replicas to survive the faults.
-            Some(_) if self.is_closing && shape.damages_logs && !shape.reshapes => {
+            Some(_) if ctx.record.is_closing && shape.damages_logs && !shape.reshapes => {
                 plan::drop_keyspace(catalog, SCRATCH).ok()
             }
             // A node that was removed while it was down deletes its replicas when it joins again.
             _ => register_node(catalog, shape)
-                .filter(|_| self.is_closing || mix.balances && self.listed.is_some()),
+                .filter(|_| ctx.record.is_closing || mix.balances && self.listed.is_some()),
         }
     }
 
@@ -302,6 +282,24 @@ impl Caller for Operator {
 
     fn requests(&mut self) -> &mut RequestSlots<Step> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        let is_busy = !self.is_done
+            || ctx.record.is_closing
+            || self.listed.is_some()
+            || self.change_next.is_some();
+        let most = if is_busy { BUSY_PAUSE } else { ctx.shell.mix.operator_pause };
+        let pause = Duration::from_millis(self.rng.range(1, most.as_millis() as u64));
+        self.requests.set_timer(0, pause, ctx);
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        (!self.is_done).then(|| "the operator is not done".to_owned())
+    }
+
+    fn close(&mut self) {
+        self.is_done = false;
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Step>, ctx: &mut ClientContext<'_>) {

@@ -103,24 +103,6 @@ impl RangeUser {
         }
     }
 
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        let longest = if self.first_reply.is_some() { 200 } else { 20 };
-        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, longest)), ctx);
-    }
-
-    pub(crate) fn close(&mut self) {
-        self.last_tasks = Some(vec![Task::Put, Task::Publish]);
-        if self.expiring.is_overdue() {
-            self.last_tasks.get_or_insert_default().push(Task::ReadExpiring);
-        }
-    }
-
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        let task = self.task.as_ref().map(|(task, _)| task);
-        let task = task.or(self.last_tasks.as_ref()?.last())?;
-        Some(format!("{task:?} of key {:?} has no result", self.key))
-    }
-
     fn choose(&mut self, ctx: &ClientContext<'_>) -> Option<Task> {
         let (now, has_expiry) = (ctx.fabric.now(), ctx.shell.shape.has_expiry);
         if let Some(tasks) = &mut self.last_tasks {
@@ -334,6 +316,24 @@ impl Caller for RangeUser {
 
     fn requests(&mut self) -> &mut RequestSlots<Bytes> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        let longest = if self.first_reply.is_some() { 200 } else { 20 };
+        self.requests.set_timer(0, Duration::from_millis(self.rng.range(1, longest)), ctx);
+    }
+
+    fn close(&mut self) {
+        self.last_tasks = Some(vec![Task::Put, Task::Publish]);
+        if self.expiring.is_overdue() {
+            self.last_tasks.get_or_insert_default().push(Task::ReadExpiring);
+        }
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        let task = self.task.as_ref().map(|(task, _)| task);
+        let task = task.or(self.last_tasks.as_ref()?.last())?;
+        Some(format!("{task:?} of key {:?} has no result", self.key))
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Bytes>, ctx: &mut ClientContext<'_>) {

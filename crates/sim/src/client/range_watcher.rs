@@ -24,14 +24,14 @@ impl RangeWatcher {
     pub(crate) fn new(number: u32, key: Bytes, rng: Rng) -> Self {
         Self { stream: WatchStream::new(number, rng), key, from: Revision(2), version: Some(0) }
     }
-
-    /// Connects to another replica after a while.
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.stream.set_timer((50, 2_000), ctx);
-    }
 }
 
 impl Agent for RangeWatcher {
+    /// Connects to another replica after a while.
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        self.stream.set_timer((50, 2_000), ctx);
+    }
+
     fn on_timer(&mut self, _: Token, ctx: &mut ClientContext<'_>) {
         self.start(ctx);
         let Some(shard) = locate(&self.key, ctx) else { return };

@@ -24,6 +24,8 @@ pub(crate) struct Record {
     pub(crate) is_catalog_stale: bool,
     /// The children of the splits that the controller finishes in this step, and its catalog.
     pub(crate) finished_splits: Vec<(Descriptor, Rc<Catalog>)>,
+    /// The faults are over and all shards serve: clients start no new work.
+    pub(crate) is_closing: bool,
     /// After the faults, a round of the balancer found nothing to do.
     pub(crate) is_balanced: bool,
     /// The node that lost its log or engine, until the leaderless shard is healthy again.

@@ -96,7 +96,6 @@ pub(crate) struct Trader {
     lists: AccountLists,
     begun: u64,
     acknowledged: u64,
-    is_closing: bool,
     is_done: bool,
 }
 
@@ -115,23 +114,8 @@ impl Trader {
             lists: AccountLists::default(),
             begun: 0,
             acknowledged: 0,
-            is_closing: false,
             is_done: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        (0..=COORDINATORS).for_each(|at| self.rest(at, 100, ctx));
-    }
-
-    /// Ends the workload with a final read.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        (!self.is_done).then(|| "the accounts of all shards are not read".to_owned())
     }
 
     /// A leader reported these transactions.
@@ -167,7 +151,7 @@ impl Trader {
         if self.groups.iter().any(|group| !group.exists(ctx)) {
             return self.rest(at, 40, ctx);
         }
-        let is_last = self.is_closing;
+        let is_last = ctx.record.is_closing;
         if is_last && (at > 0 || self.coordinators[..COORDINATORS].iter().any(|c| c.work.is_some()))
         {
             return self.rest(at, 40, ctx);
@@ -258,7 +242,7 @@ impl Trader {
             true => 200,
             false => 25,
         };
-        match !self.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
+        match !ctx.record.is_closing && at < COORDINATORS && self.rng.chance(1, crash_odds) {
             false => self.advance(at, ctx),
             // It only pauses, so that recovery may overtake its next step.
             true if self.coordinators[at].open == 0
@@ -403,7 +387,7 @@ impl Trader {
             self.requests.ids(shard).acknowledge(id);
         }
         let think_ms = u64::try_from(ctx.shell.shape.think.as_millis()).unwrap_or(100);
-        self.rest(at, if self.is_closing { 20 } else { 2 * think_ms + 1 }, ctx);
+        self.rest(at, if ctx.record.is_closing { 20 } else { 2 * think_ms + 1 }, ctx);
     }
 
     fn on_audit(
@@ -421,14 +405,14 @@ impl Trader {
             }
         }
         if seen.is_empty() && self.acknowledged == 0 {
-            self.must_create = !self.is_closing;
-            self.is_done = self.is_closing;
+            self.must_create = !ctx.record.is_closing;
+            self.is_done = ctx.record.is_closing;
             return;
         }
         self.check_read(at, acknowledged, &seen, ctx);
         // A read from before the accounts existed may be reported late.
         self.seen = Some(seen).filter(|seen| !seen.is_empty());
-        self.is_done = self.is_closing;
+        self.is_done = ctx.record.is_closing;
     }
 
     /// Checks what was seen of all accounts at one moment.
@@ -452,7 +436,7 @@ impl Trader {
         let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
         ctx.record.note(self.lists.on_read((began, ended), seen));
-        if self.is_closing {
+        if ctx.record.is_closing {
             ctx.record.note(serial::check(&self.history));
             ctx.record.note(self.lists.check(began));
         }
@@ -531,6 +515,14 @@ impl Caller for Trader {
 
     fn requests(&mut self) -> &mut RequestSlots<Job> {
         &mut self.requests
+    }
+
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        (0..=COORDINATORS).for_each(|at| self.rest(at, 100, ctx));
+    }
+
+    fn pending_work(&self) -> Option<String> {
+        (!self.is_done).then(|| "the accounts of all shards are not read".to_owned())
     }
 
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {

@@ -56,15 +56,6 @@ impl SimWatcher {
         self.following.as_ref().map_or(Revision::ZERO, Watcher::through)
     }
 
-    /// Resumes the watch on a random replica.
-    pub(crate) fn ask(&mut self, ctx: &mut ClientContext<'_>) {
-        let from = self.following.as_ref().map(Watcher::resume_from).or(self.start);
-        let [start, end] =
-            [self.keys.start, self.keys.end].map(|n| encode_key(self.shard, KeyNumber(n)));
-        self.stream.open(self.shard, (start, KeyEnd::Until(end)), from, ctx);
-        self.stream.set_timer(SILENCE_MS, ctx);
-    }
-
     fn deliver(&mut self, batch: &WatchEvents, ctx: &mut ClientContext<'_>) {
         let Some(watcher) = &mut self.following else {
             let what = format!("watcher {} got events before it was started", self.stream.number);
@@ -90,10 +81,19 @@ impl SimWatcher {
 }
 
 impl Agent for SimWatcher {
+    /// Resumes the watch on a random replica.
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        let from = self.following.as_ref().map(Watcher::resume_from).or(self.start);
+        let [start, end] =
+            [self.keys.start, self.keys.end].map(|n| encode_key(self.shard, KeyNumber(n)));
+        self.stream.open(self.shard, (start, KeyEnd::Until(end)), from, ctx);
+        self.stream.set_timer(SILENCE_MS, ctx);
+    }
+
     /// Reconnects after an idle timeout or a backoff.
     fn on_timer(&mut self, token: Token, ctx: &mut ClientContext<'_>) {
         if self.stream.is_due(token) {
-            self.ask(ctx);
+            self.start(ctx);
         }
     }
 

@@ -65,7 +65,6 @@ pub(crate) struct StreamUsers {
     is_created: bool,
     members: Vec<Member>,
     seen: Seen,
-    is_closing: bool,
     /// Every message is settled.
     is_settled: bool,
     is_read: bool,
@@ -82,29 +81,10 @@ impl StreamUsers {
             is_created: false,
             members: (0..SLOTS).map(|_| Member::default()).collect(),
             seen: Seen::default(),
-            is_closing: false,
             is_settled: false,
             is_read: false,
             is_done: false,
         }
-    }
-
-    pub(crate) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        for slot in 0..SLOTS {
-            let delay = Duration::from_micros(self.rng.below(100_000));
-            self.requests.set_timer(slot, delay, ctx);
-        }
-    }
-
-    /// Publishes nothing more; works until every message is settled.
-    pub(crate) fn close(&mut self) {
-        self.is_closing = true;
-    }
-
-    /// Describes unfinished work, if any.
-    pub(crate) fn pending_work(&self) -> Option<String> {
-        let (shard, settled) = (self.shard, self.is_settled);
-        (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
     }
 
     fn stream_command(op: StreamOp) -> RequestBody {
@@ -126,8 +106,8 @@ impl StreamUsers {
             return self.begin(slot, Job::Create, body, ctx);
         }
         match slot {
-            0 if self.is_closing => self.look(ctx),
-            0..PUBLISHERS if !self.is_closing && self.seen.published.len() < MESSAGES_MAX => {
+            0 if ctx.record.is_closing => self.look(ctx),
+            0..PUBLISHERS if !ctx.record.is_closing && self.seen.published.len() < MESSAGES_MAX => {
                 self.publish(slot, ctx);
             }
             0..PUBLISHERS => self.requests.set_timer(slot, Duration::from_millis(50), ctx),
@@ -200,7 +180,7 @@ impl StreamUsers {
         };
         let delivery = DeliveryId { stream, consumer, offset: message.offset, token };
         // In the end all messages must be settled soon.
-        let choice = if self.is_closing { 19 } else { self.rng.below(20) };
+        let choice = if ctx.record.is_closing { 19 } else { self.rng.below(20) };
         match choice {
             0 => {
                 // The worker crashes with its deliveries.
@@ -303,6 +283,19 @@ impl Caller for StreamUsers {
         &mut self.requests
     }
 
+    fn start(&mut self, ctx: &mut ClientContext<'_>) {
+        for slot in 0..SLOTS {
+            let delay = Duration::from_micros(self.rng.below(100_000));
+            self.requests.set_timer(slot, delay, ctx);
+        }
+    }
+
+    /// When closing, it publishes nothing more and works until every message is settled.
+    fn pending_work(&self) -> Option<String> {
+        let (shard, settled) = (self.shard, self.is_settled);
+        (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
+    }
+
     fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => {}
@@ -311,7 +304,7 @@ impl Caller for StreamUsers {
                 ctx.record.others.1 += u64::from(matches!(end, End::Answered(_)));
                 self.ended(slot, job, end, ctx);
                 let think = ctx.shell.shape.think.as_micros() as u64;
-                let most = if self.is_closing { 10_000 } else { think.max(1) };
+                let most = if ctx.record.is_closing { 10_000 } else { think.max(1) };
                 self.requests.set_timer(slot, Duration::from_micros(self.rng.below(most)), ctx);
             }
         }

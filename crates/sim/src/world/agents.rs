@@ -24,53 +24,15 @@ use crate::value::KEYS_END;
 
 /// All agents, in the order of their numbers.
 pub(super) struct Agents {
-    pub(super) clients: Vec<Client>,
+    clients: Vec<Client>,
     /// One client per shard for the liveness probe and the final scan.
     pub(super) closers: BTreeMap<ShardId, Client>,
     pub(super) watchers: Vec<SimWatcher>,
     pub(super) trader: Option<Trader>,
     pub(super) leaderless_user: Option<LeaderlessUser>,
     range_watchers: Vec<RangeWatcher>,
-    others: Vec<Box<dyn Workload>>,
+    others: Vec<Box<dyn Agent>>,
 }
-
-/// An agent that works until it is closed, and then finishes what it began.
-trait Workload: Agent {
-    fn start(&mut self, ctx: &mut ClientContext<'_>);
-    fn close(&mut self);
-    /// Describes unfinished work, if any.
-    fn pending_work(&self) -> Option<String>;
-}
-
-macro_rules! workloads {
-    ($($agent:ty),*) => {$(
-        impl Workload for $agent {
-            fn start(&mut self, ctx: &mut ClientContext<'_>) {
-                <$agent>::start(self, ctx);
-            }
-
-            fn close(&mut self) {
-                <$agent>::close(self);
-            }
-
-            fn pending_work(&self) -> Option<String> {
-                <$agent>::pending_work(self)
-            }
-        }
-    )*};
-}
-
-workloads!(
-    Appender,
-    Controller,
-    Holder,
-    Importer,
-    LeaderlessUser,
-    Operator,
-    RangeUser,
-    StreamUsers,
-    Trader
-);
 
 impl Agents {
     pub(super) fn new(shell: &Shell, script: Option<&Script>, rng: &mut Rng) -> Self {
@@ -80,7 +42,7 @@ impl Agents {
         let clients =
             (0..shape.clients).map(|_| Client::new(number(), shape.slots, rng.fork())).collect();
         let closers =
-            shards.iter().map(|shard| (*shard, Client::new(number(), 1, rng.fork()))).collect();
+            shards.iter().map(|shard| (*shard, Client::closer(number(), rng.fork()))).collect();
         let mut watchers = Vec::new();
         let all = Some(Revision(2));
         for shard in shards {
@@ -102,7 +64,7 @@ impl Agents {
         let users = 0..if shape.reshapes { USERS } else { 0 };
         let range_watchers =
             users.clone().map(|n| RangeWatcher::new(number(), key_of(n), rng.fork())).collect();
-        let mut others: Vec<Box<dyn Workload>> = Vec::new();
+        let mut others: Vec<Box<dyn Agent>> = Vec::new();
         if shape.changes {
             others.push(Box::new(Operator::new(number(), script, rng.fork())));
             others.push(Box::new(Controller::new(number(), rng.fork())));
@@ -129,23 +91,17 @@ impl Agents {
     }
 
     pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        self.clients.iter_mut().for_each(|client| client.start(ctx));
-        self.watchers.iter_mut().for_each(|watcher| watcher.ask(ctx));
-        self.range_watchers.iter_mut().for_each(|watcher| watcher.start(ctx));
-        self.workloads().for_each(|workload| workload.start(ctx));
+        self.all().for_each(|it| it.start(ctx));
     }
 
     /// No new work from now on.
     pub(super) fn close(&mut self) {
-        self.clients.iter_mut().for_each(Client::close);
-        self.workloads().for_each(|workload| workload.close());
+        self.all().for_each(Agent::close);
     }
 
     /// Describes unfinished work, if any.
     pub(super) fn pending_work(&mut self) -> Option<String> {
-        let busy = self.clients.iter().any(|client| !client.is_idle());
-        let busy = busy.then(|| "clients do not finish".to_owned());
-        let all: Vec<_> = self.workloads().filter_map(|it| it.pending_work()).chain(busy).collect();
+        let all: Vec<_> = self.all().filter_map(|it| it.pending_work()).collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 
@@ -164,11 +120,5 @@ impl Agents {
 
     pub(super) fn who(&mut self, number: u32) -> &mut dyn Agent {
         self.all().nth(number as usize).expect("only agents have numbers")
-    }
-
-    fn workloads(&mut self) -> impl Iterator<Item = &mut dyn Workload> {
-        let all = self.others.iter_mut().map(|it| &mut **it as &mut dyn Workload);
-        let all = all.chain(self.trader.iter_mut().map(|it| it as &mut dyn Workload));
-        all.chain(self.leaderless_user.iter_mut().map(|it| it as &mut dyn Workload))
     }
 }

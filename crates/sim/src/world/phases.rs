@@ -48,7 +48,6 @@ impl World {
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
         let job = closer.operation(shard, KeyNumber(0), call, &mut ctx);
         let number = if let Job::Operation(number) = job.0 { Some(number) } else { None };
-        closer.close();
         closer.begin(shard, LIVENESS_BOUND, job, &mut ctx);
         if let Some(number) = number {
             self.probes.insert(shard, (number, call));
@@ -104,6 +103,7 @@ impl World {
                 self.observer.note(liveness.check(now));
                 if liveness.is_satisfied() {
                     self.fabric.trace_line(format_args!("all shards serve"));
+                    self.record.is_closing = true;
                     self.agents.close();
                     self.enter(Phase::Finishing);
                 } else {
