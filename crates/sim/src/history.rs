@@ -68,6 +68,12 @@ pub enum Found {
     No,
 }
 
+impl From<bool> for Found {
+    fn from(holds: bool) -> Self {
+        if holds { Self::Yes } else { Self::No }
+    }
+}
+
 /// How a call ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {

@@ -81,18 +81,14 @@ fn step(state: State, op: &Operation) -> Option<State> {
     };
     let (next, would_return) = match op.call {
         Call::Put(value) => (Some(value), Return::Put),
-        Call::Delete(_) => (None, Return::Deleted(found(state.is_some()))),
+        Call::Delete(_) => (None, Return::Deleted(Found::from(state.is_some()))),
         Call::Swap { expect, value } => {
             let fits = state == expect;
-            (if fits { Some(value) } else { state }, Return::Swapped(found(fits)))
+            (if fits { Some(value) } else { state }, Return::Swapped(Found::from(fits)))
         }
         Call::Get => (state, Return::Got(state)),
     };
     returned.is_none_or(|returned| returned == would_return).then_some(next)
-}
-
-fn found(yes: bool) -> Found {
-    if yes { Found::Yes } else { Found::No }
 }
 
 /// Calls and returns of one key in a list that operations are lifted out of as they are placed.

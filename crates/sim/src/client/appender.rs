@@ -55,10 +55,6 @@ impl Appender {
         }
     }
 
-    fn think(&self, ctx: &ClientContext<'_>) -> Duration {
-        3 * ctx.shell.shape.think
-    }
-
     fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
         if self.is_done {
             return;
@@ -166,8 +162,8 @@ impl Caller for Appender {
                         self.appended(number, list, end, ctx);
                     }
                 }
-                let most =
-                    if ctx.record.is_closing { Duration::from_millis(20) } else { self.think(ctx) };
+                let think = 3 * ctx.shell.shape.think;
+                let most = if ctx.record.is_closing { Duration::from_millis(20) } else { think };
                 let delay = Duration::from_micros(self.rng.below(most.as_micros() as u64));
                 self.requests.set_timer(slot, delay, ctx);
             }

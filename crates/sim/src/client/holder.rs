@@ -32,6 +32,7 @@ pub(crate) enum Job {
     Grant {
         id: LeaseId,
         began: Time,
+        delay: Duration,
     },
     Attach,
     Acquire {
@@ -78,8 +79,6 @@ pub(crate) struct Holder {
     /// The number of locks; fewer cause more contention.
     locks: u64,
     session: Option<Session>,
-    /// The TTL and lock delay of the pending grant.
-    wanted: (Duration, Duration),
     held: Option<Held>,
     /// The previous hold: a paused client may still write with its token.
     before: Option<Held>,
@@ -96,7 +95,6 @@ impl Holder {
             shard,
             locks,
             session: None,
-            wanted: (Duration::ZERO, Duration::ZERO),
             held: None,
             before: None,
             last_lease: 0,
@@ -138,10 +136,7 @@ impl Holder {
             return self.write(before, ctx);
         }
         match (self.held, choice) {
-            (_, 0) => {
-                self.drop_session(HoldEnd::Released, ctx);
-                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), ctx);
-            }
+            (_, 0) => self.revoke(ctx),
             (Some(held), 1..7) => {
                 self.end_hold(HoldEnd::Released, ctx);
                 let (lock, session) = (self.lock_name(held.lock), session.id);
@@ -158,19 +153,22 @@ impl Holder {
         let id = LeaseId((u64::from(self.requests.number()) << 32) + self.last_lease);
         let ttl_ms = self.rng.range(300, 2_500);
         let lock_delay_ms = if self.rng.chance(1, 2) { self.rng.range(1, 800) } else { 0 };
-        self.wanted = (Duration::from_millis(ttl_ms), Duration::from_millis(lock_delay_ms));
+        let (began, delay) = (ctx.fabric.now(), Duration::from_millis(lock_delay_ms));
         let op = Op::Lease(LeaseOp::Grant { id: Some(id), ttl_ms, lock_delay_ms });
-        self.op(Job::Grant { id, began: ctx.fabric.now() }, op, ctx);
+        self.op(Job::Grant { id, began, delay }, op, ctx);
+    }
+
+    fn revoke(&mut self, ctx: &mut ClientContext<'_>) {
+        let Some(Session { id, .. }) = self.session else { return };
+        self.drop_session(HoldEnd::Released, ctx);
+        self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id }), ctx);
     }
 
     fn acquire(&mut self, session: Session, ctx: &mut ClientContext<'_>) {
         self.last_request += 1;
         let lock = self.rng.below(self.locks) as u32;
-        let claim = LockRequestId {
-            lock: self.lock_name(lock),
-            session: session.id,
-            request: self.last_request,
-        };
+        let (session, request) = (session.id, self.last_request);
+        let claim = LockRequestId { lock: self.lock_name(lock), session, request };
         self.claim(claim, lock, ctx.fabric.now(), ctx);
     }
 
@@ -201,7 +199,7 @@ impl Holder {
         let history = &mut ctx.record.history;
         let number = history.call(now, self.requests.number(), place, Call::Put(value));
         let value = encode_value(value, 0, ctx.shell.shape.padding_max);
-        let put = PutOp { key: encode_key(self.shard, key), value, ..PutOp::default() };
+        let put = jobs::put(self.shard, key, value);
         let guard = Guard {
             keyspace: ctx.shell.keyspace(self.shard),
             lock: self.lock_name(held.lock),
@@ -248,7 +246,7 @@ impl Holder {
     fn ended(&mut self, job: Job, end: End, sent: Time, ctx: &mut ClientContext<'_>) {
         let now = ctx.fabric.now();
         match (job, end) {
-            (Job::Grant { id, began }, End::Answered(body)) => {
+            (Job::Grant { id, began, delay }, End::Answered(body)) => {
                 let ResponseBody::Command(Reply::Lease(LeaseReply::Granted { ttl_ms, .. })) = *body
                 else {
                     return;
@@ -256,7 +254,7 @@ impl Holder {
                 let ttl = Duration::from_millis(ttl_ms);
                 // An earlier attempt may have granted it.
                 let until = began.after(trusted(ttl));
-                self.session = Some(Session { id, ttl, delay: self.wanted.1, until });
+                self.session = Some(Session { id, ttl, delay, until });
                 self.beat(ctx);
                 if !self.has_key || self.rng.chance(1, 3) {
                     self.attach(id, ctx);
@@ -294,9 +292,7 @@ impl Holder {
                 if lives && !ctx.record.is_closing && self.rng.chance(2, 3) {
                     return self.claim(claim, lock, called, ctx);
                 }
-                let Some(session) = self.session else { return };
-                self.drop_session(HoldEnd::Released, ctx);
-                self.op(Job::Revoke, Op::Lease(LeaseOp::Revoke { id: session.id }), ctx);
+                self.revoke(ctx);
             }
             (Job::Audit, End::Answered(body)) => {
                 if let ResponseBody::Get { kv, .. } = *body {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_base::{NodeId, Revision, Rng, ShardId};
+use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{
     Command, Compare, CompareTarget, DeleteOp, KeyEnd, Op, PutOp, RangeQuery, Relation, TxnOp,
@@ -14,9 +14,7 @@ use super::record::Pair;
 use crate::check::bank::Bank;
 use crate::history::{Call, KeyNumber, OperationNumber, Stamp, Value};
 use crate::shape::Shape;
-use crate::value::{
-    ACCOUNTS_FROM, COUNTERS_FROM, LISTED, encode_key, encode_list, encode_value, shard_start,
-};
+use crate::value::{ACCOUNTS_FROM, LISTED, encode_key, encode_list, encode_value, shard_start};
 
 /// Money of one account at the start.
 const START_AMOUNT: u64 = 100;
@@ -24,14 +22,12 @@ const START_AMOUNT: u64 = 100;
 /// The operation that occupies a slot.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// One operation on one key.
+    /// An operation that the history keeps: on one key, or on the accounts.
     Operation(OperationNumber),
     /// A stale or historical read.
     OldRead(KeyNumber),
     /// A paginated scan.
     Scan(Scan),
-    /// Creates the accounts or transfers money.
-    Transfer(OperationNumber),
     /// A compaction or a leadership transfer.
     Operator,
 }
@@ -198,19 +194,4 @@ pub(crate) fn transfer(
         otherwise: Vec::new(),
     };
     (Call::Swap { expect: Some(from.value), value }, command(Op::Txn(txn)))
-}
-
-/// Compacts history below `revision`.
-pub(crate) fn compact(revision: Revision) -> RequestBody {
-    command(Op::Compact { revision })
-}
-
-/// Transfers leadership.
-pub(crate) fn transfer_leader(to: NodeId) -> RequestBody {
-    RequestBody::Transfer(to)
-}
-
-/// The key of a counter.
-pub(crate) fn counter(client: u32) -> KeyNumber {
-    KeyNumber(COUNTERS_FROM + client)
 }

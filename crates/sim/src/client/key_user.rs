@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{RangePage, Reply};
+use atoll_state_machine::{Op, RangePage, Reply};
 
 use super::ClientContext;
 use super::agent::Caller;
 use super::jobs::{self, Job, Scan, Then, bank};
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
-use crate::history::{Call, Found, KeyNumber, Return};
-use crate::value::KEYS_END;
+use crate::history::{Call, Found, KeyNumber, OperationNumber, Return};
+use crate::value::{COUNTERS_FROM, KEYS_END};
 
 /// The range of job timeouts.
 const TIMEOUT_MS: (u64, u64) = (500, 5_000);
@@ -85,13 +85,12 @@ impl Client {
             }
             70..78 => {
                 let call = Call::Put(ctx.record.next_value());
-                return self.operation(shard, jobs::counter(self.requests.number()), call, ctx);
+                let counter = KeyNumber(COUNTERS_FROM + self.requests.number());
+                return self.operation(shard, counter, call, ctx);
             }
             78..84 => {
-                let at = self
-                    .rng
-                    .chance(1, 2)
-                    .then(|| Revision(newest.0.saturating_sub(self.rng.below(30)).max(1)));
+                let old = |rng: &mut Rng| Revision(newest.0.saturating_sub(rng.below(30)).max(1));
+                let at = self.rng.chance(1, 2).then(|| old(&mut self.rng));
                 let consistency = match at {
                     Some(_) if self.rng.chance(1, 2) => Consistency::Linearizable,
                     _ => {
@@ -106,12 +105,13 @@ impl Client {
                 return self.scan(shard, then, ctx);
             }
             97..98 if newest.0 > 200 => {
-                return (Job::Operator, jobs::compact(Revision(newest.0 - 150)));
+                let revision = Revision(newest.0 - 150);
+                return (Job::Operator, jobs::command(Op::Compact { revision }));
             }
             _ => {
                 let members = ctx.shell.members(shard);
                 let to = *self.rng.pick(&members).expect("every shard has members");
-                return (Job::Operator, jobs::transfer_leader(to));
+                return (Job::Operator, RequestBody::Transfer(to));
             }
         };
         self.operation(shard, register, call, ctx)
@@ -154,17 +154,19 @@ impl Client {
             self.note_revision(shard, body);
         }
         match (job, end) {
-            (Job::Operation(number) | Job::Transfer(number), End::Refused(failure)) => {
-                ctx.fabric.trace_line(format_args!(
-                    "client {} is refused: {failure}",
-                    self.requests.number()
-                ));
+            (Job::Operation(number), End::Refused(failure)) => {
+                let client = self.requests.number();
+                ctx.fabric.trace_line(format_args!("client {client} is refused: {failure}"));
                 ctx.record.history.refused(number);
             }
-            (Job::Operation(number) | Job::Transfer(number), End::Answered(body)) => {
+            (Job::Operation(number), End::Answered(body)) => {
                 self.operation_done(number, *body, ctx);
             }
-            (Job::OldRead(key), End::Answered(body)) => old_read_done(shard, key, *body, ctx),
+            (Job::OldRead(key), End::Answered(body)) => {
+                if let ResponseBody::Get { kv, revision, .. } = *body {
+                    ctx.record.read((shard, key), revision, kv);
+                }
+            }
             (Job::Scan(scan), End::Answered(body)) => {
                 if let ResponseBody::Range { page, .. } = *body {
                     self.page_done(slot, shard, (scan, page), ctx);
@@ -186,7 +188,7 @@ impl Client {
 
     fn operation_done(
         &mut self,
-        number: crate::history::OperationNumber,
+        number: OperationNumber,
         body: ResponseBody,
         ctx: &mut ClientContext<'_>,
     ) {
@@ -194,18 +196,14 @@ impl Client {
         let (returned, revision) = match body {
             ResponseBody::Command(Reply::Put { revision, .. }) => (Return::Put, revision),
             ResponseBody::Command(Reply::Delete { revision, deleted, .. }) => {
-                (Return::Deleted(found(deleted > 0)), revision)
+                (Return::Deleted(Found::from(deleted > 0)), revision)
             }
             ResponseBody::Command(Reply::Txn { revision, succeeded, .. }) => {
-                (Return::Swapped(found(succeeded)), revision)
+                (Return::Swapped(Found::from(succeeded)), revision)
             }
             ResponseBody::Get { kv, revision, .. } => {
-                let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
-                let held = pair.flatten().map(|pair| pair.value);
+                let held = ctx.record.read((shard, key), revision, kv);
                 self.seen.insert((shard, key), held);
-                let value = held;
-                let row = crate::check::reads::Row { shard, key, revision, value };
-                ctx.record.rows.push(row);
                 (Return::Got(held), revision)
             }
             other => {
@@ -240,7 +238,7 @@ impl Client {
         ctx.record.scan(shard, (scan.called, revision), &scan.pairs, bank);
         match scan.then {
             Then::Rest => {}
-            Then::Close => ctx.record.close(shard, revision, scan.pairs),
+            Then::Close => _ = ctx.record.closed.insert(shard, (revision, scan.pairs)),
             Then::Transfer => {
                 let (job, body) = self.transfer(shard, &scan, ctx);
                 self.requests.start_call(slot, job, RetryingCall::new(shard, body, timeout), ctx);
@@ -269,7 +267,7 @@ impl Client {
         };
         let now = ctx.fabric.now();
         let number = ctx.record.history.call(now, self.requests.number(), (shard, key), call);
-        (Job::Transfer(number), body)
+        (Job::Operation(number), body)
     }
 }
 
@@ -309,18 +307,5 @@ impl Caller for Client {
             let delay = Duration::from_micros(self.rng.below(2 * think));
             self.requests.set_timer(slot, delay, ctx);
         }
-    }
-}
-
-fn found(yes: bool) -> Found {
-    if yes { Found::Yes } else { Found::No }
-}
-
-fn old_read_done(shard: ShardId, key: KeyNumber, body: ResponseBody, ctx: &mut ClientContext<'_>) {
-    if let ResponseBody::Get { kv, revision, .. } = body {
-        let pair = kv.map(|kv| ctx.record.pair(shard, &kv));
-        let value = pair.flatten().map(|pair| pair.value);
-        let row = crate::check::reads::Row { shard, key, revision, value };
-        ctx.record.rows.push(row);
     }
 }

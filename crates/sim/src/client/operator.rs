@@ -235,12 +235,8 @@ impl Operator {
         if let Some(planned) = create_scratch(spec, catalog, ctx) {
             let probed = planned.shards.iter().find(|d| d.contains(&SCRATCH_KEY)).map(|d| d.shard);
             self.change_next = probed.filter(|_| self.rng.chance(1, 3));
-            self.write(
-                Step::Commit(probed.filter(|_| self.change_next.is_none())),
-                ShardId::SYSTEM,
-                planned.txn,
-                ctx,
-            );
+            let step = Step::Commit(probed.filter(|_| self.change_next.is_none()));
+            self.write(step, ShardId::SYSTEM, planned.txn, ctx);
         }
     }
 

@@ -98,6 +98,18 @@ impl Record {
         Some(Pair { key, value, amount, revision: kv.mod_revision, version: kv.version })
     }
 
+    /// Records a read of one key, and returns its value.
+    pub(crate) fn read(
+        &mut self,
+        (shard, key): (ShardId, KeyNumber),
+        revision: Revision,
+        kv: Option<KeyValue>,
+    ) -> Option<Value> {
+        let value = kv.and_then(|kv| self.pair(shard, &kv)).map(|pair| pair.value);
+        self.rows.push(Row { shard, key, revision, value });
+        value
+    }
+
     /// A whole scan of a shard, read at `revision` by calls between two stamps.
     pub(crate) fn scan(
         &mut self,
@@ -113,19 +125,11 @@ impl Record {
             let (key, value) = (pair.key, Some(pair.value));
             self.rows.push(Row { shard, key, revision, value });
         }
-        let accounts: Vec<(KeyNumber, u64)> = pairs
-            .iter()
-            .filter(|pair| pair.is_account())
-            .map(|pair| (pair.key, pair.amount))
-            .collect();
+        let accounts = pairs.iter().filter(|pair| pair.is_account());
+        let accounts: Vec<_> = accounts.map(|pair| (pair.key, pair.amount)).collect();
         // All accounts are made by one transaction: before it there is none.
         if !accounts.is_empty() {
             self.note(bank.check(&accounts));
         }
-    }
-
-    /// Records the final scan of a shard.
-    pub(crate) fn close(&mut self, shard: ShardId, revision: Revision, pairs: Vec<Pair>) {
-        self.closed.insert(shard, (revision, pairs));
     }
 }

@@ -54,8 +54,8 @@ pub(crate) struct Job {
 enum Goal {
     /// Creates all accounts.
     Bootstrap,
-    /// Reads all accounts. `acknowledged` counts the transfers that it must see.
-    Audit { acknowledged: u64 },
+    /// Reads all accounts.
+    Audit,
     /// Moves money.
     Transfer,
 }
@@ -64,9 +64,9 @@ enum Work {
     /// Commits a transaction, or recovers one, which has no goal.
     Txn(Box<txn::Coordinator>, Option<Goal>),
     /// Takes a snapshot.
-    Rounds { rounds: SnapshotRounds, acknowledged: u64 },
+    Rounds(SnapshotRounds),
     /// Reads one.
-    Read { found: Vec<(Group, Pair)>, acknowledged: u64 },
+    Read(Vec<(Group, Pair)>),
 }
 
 /// One coordinator's task and its number of pending messages.
@@ -78,6 +78,8 @@ struct Coordinator {
     open: usize,
     /// When its work began.
     began: Stamp,
+    /// The transfers that were acknowledged by then, which a read must see.
+    acknowledged: u64,
     /// What its transfer reads and writes.
     accesses: Vec<(Account, u64, Access)>,
 }
@@ -157,6 +159,7 @@ impl Trader {
             return self.rest(at, 40, ctx);
         }
         self.coordinators[at].began = ctx.record.history.stamp();
+        self.coordinators[at].acknowledged = self.acknowledged;
         if !is_last && !self.must_create && self.rng.chance(1, 4) {
             return self.begin_snapshot(at, ctx);
         }
@@ -164,7 +167,7 @@ impl Trader {
         let (goal, plan) = match seen {
             _ if self.must_create => (Goal::Bootstrap, self.create_accounts(ctx)),
             Some(accounts) => (Goal::Transfer, self.transfer(at, &accounts, ctx)),
-            None => (Goal::Audit { acknowledged: self.acknowledged }, self.read_accounts(ctx)),
+            None => (Goal::Audit, self.read_accounts(ctx)),
         };
         self.begin(at, goal, &plan, ctx);
     }
@@ -270,9 +273,7 @@ impl Trader {
         }
         ctx.record.others.1 += u64::from(matches!(outcome, Outcome::Done { .. }));
         match (outcome, goal) {
-            (Outcome::Done { results, .. }, Goal::Audit { acknowledged }) => {
-                self.on_audit(at, acknowledged, results, ctx);
-            }
+            (Outcome::Done { results, .. }, Goal::Audit) => self.on_audit(at, results, ctx),
             (Outcome::Done { succeeded: true, .. }, Goal::Transfer) => {
                 self.acknowledged += 1;
                 let accesses = std::mem::take(&mut coordinator.accesses);
@@ -287,10 +288,9 @@ impl Trader {
     }
 
     fn begin_snapshot(&mut self, at: usize, ctx: &mut ClientContext<'_>) {
-        let range = |group: &Group| group.range();
-        let (rounds, questions) = SnapshotRounds::begin(self.groups.iter().map(range).collect());
-        let acknowledged = self.acknowledged;
-        self.coordinators[at].work = Some(Work::Rounds { rounds, acknowledged });
+        let ranges = self.groups.iter().map(|group| group.range()).collect();
+        let (rounds, questions) = SnapshotRounds::begin(ranges);
+        self.coordinators[at].work = Some(Work::Rounds(rounds));
         self.ask(at, questions, ctx);
     }
 
@@ -320,16 +320,13 @@ impl Trader {
         self.coordinators[at].open -= 1;
         let is_last = self.coordinators[at].open == 0;
         match &mut self.coordinators[at].work {
-            Some(Work::Rounds { rounds, acknowledged }) => {
-                let acknowledged = *acknowledged;
-                match rounds.on_answer(message, answer) {
-                    Progress::Waiting => {}
-                    Progress::Ask(questions) => self.ask(at, questions, ctx),
-                    Progress::Taken(revisions) => self.read(at, revisions, acknowledged, ctx),
-                    Progress::Failed(_) => self.finish(at, ctx),
-                }
-            }
-            Some(Work::Read { found, acknowledged }) => {
+            Some(Work::Rounds(rounds)) => match rounds.on_answer(message, answer) {
+                Progress::Waiting => {}
+                Progress::Ask(questions) => self.ask(at, questions, ctx),
+                Progress::Taken(revisions) => self.read(at, revisions, ctx),
+                Progress::Failed(_) => self.finish(at, ctx),
+            },
+            Some(Work::Read(found)) => {
                 let Ok(ResponseBody::Range { page, .. }) = answer else {
                     // The revision may be compacted: abandon the snapshot.
                     (0..WIDTH).for_each(|slot| self.requests.drop_job(at * WIDTH + slot));
@@ -342,9 +339,9 @@ impl Trader {
                 }
                 if is_last {
                     atoll_base::cov_mark!("a snapshot of several shards was read");
-                    let (mut found, acknowledged) = (std::mem::take(found), *acknowledged);
+                    let mut found = std::mem::take(found);
                     found.sort_by_key(|(group, pair)| (*group, pair.key));
-                    self.check_read(at, acknowledged, &found, ctx);
+                    self.check_read(at, &found, ctx);
                     self.finish(at, ctx);
                 }
             }
@@ -353,13 +350,7 @@ impl Trader {
     }
 
     /// Reads all accounts as a snapshot has them.
-    fn read(
-        &mut self,
-        at: usize,
-        revisions: Vec<Revision>,
-        acknowledged: u64,
-        ctx: &mut ClientContext<'_>,
-    ) {
+    fn read(&mut self, at: usize, revisions: Vec<Revision>, ctx: &mut ClientContext<'_>) {
         let read = |(group, revision): (&Group, Revision)| {
             let start = group.key(KeyNumber(TRADED_FROM));
             let end = KeyEnd::Until(group.key(KeyNumber(TRADED_FROM + ACCOUNTS)));
@@ -367,7 +358,7 @@ impl Trader {
             RequestBody::Range { query, consistency: Consistency::Linearizable }
         };
         let questions = self.groups.iter().zip(revisions).map(read).enumerate().collect();
-        self.coordinators[at].work = Some(Work::Read { found: Vec::new(), acknowledged });
+        self.coordinators[at].work = Some(Work::Read(Vec::new()));
         self.ask(at, questions, ctx);
     }
 
@@ -390,13 +381,7 @@ impl Trader {
         self.rest(at, if ctx.record.is_closing { 20 } else { 2 * think_ms + 1 }, ctx);
     }
 
-    fn on_audit(
-        &mut self,
-        at: usize,
-        acknowledged: u64,
-        results: &[TxnResult],
-        ctx: &mut ClientContext<'_>,
-    ) {
+    fn on_audit(&mut self, at: usize, results: &[TxnResult], ctx: &mut ClientContext<'_>) {
         let mut seen = Vec::new();
         for ((group, _), result) in self.accounts().into_iter().zip(results) {
             let TxnResult::Range(page) = result else { continue };
@@ -409,20 +394,15 @@ impl Trader {
             self.is_done = ctx.record.is_closing;
             return;
         }
-        self.check_read(at, acknowledged, &seen, ctx);
+        self.check_read(at, &seen, ctx);
         // A read from before the accounts existed may be reported late.
         self.seen = Some(seen).filter(|seen| !seen.is_empty());
         self.is_done = ctx.record.is_closing;
     }
 
     /// Checks what was seen of all accounts at one moment.
-    fn check_read(
-        &mut self,
-        at: usize,
-        acknowledged: u64,
-        seen: &[(Group, Pair)],
-        ctx: &mut ClientContext<'_>,
-    ) {
+    fn check_read(&mut self, at: usize, seen: &[(Group, Pair)], ctx: &mut ClientContext<'_>) {
+        let Coordinator { began, acknowledged, .. } = self.coordinators[at];
         if seen.is_empty() && acknowledged == 0 {
             return;
         }
@@ -432,7 +412,7 @@ impl Trader {
         let bank = Bank { accounts: count, total: START_AMOUNT * u64::from(count) };
         let audit = Audit { accounts, acknowledged, begun: self.begun };
         ctx.record.note(transfers::check(&audit, bank));
-        let (began, ended) = (self.coordinators[at].began, ctx.record.history.stamp());
+        let ended = ctx.record.history.stamp();
         let read = |(group, pair): &(Group, Pair)| ((*group, pair.key), pair.version, Access::Read);
         self.history.push(Committed { began, ended, accesses: seen.iter().map(read).collect() });
         ctx.record.note(self.lists.on_read((began, ended), seen));
@@ -444,10 +424,7 @@ impl Trader {
 
     /// Every account, in order.
     fn accounts(&self) -> Vec<(Group, KeyNumber)> {
-        let of = |group: &Group| {
-            let group = *group;
-            (0..ACCOUNTS).map(move |n| (group, KeyNumber(TRADED_FROM + n)))
-        };
+        let of = |&group: &Group| (0..ACCOUNTS).map(move |n| (group, KeyNumber(TRADED_FROM + n)));
         self.groups.iter().flat_map(of).collect()
     }
 
