@@ -123,7 +123,7 @@ impl Placement {
 }
 
 /// Whether the catalog has the goal, or no longer has what it is about.
-fn holds(goal: &Goal, catalog: &Catalog) -> bool {
+pub(crate) fn holds(goal: &Goal, catalog: &Catalog) -> bool {
     let begins = |name: &str, key: &[u8]| {
         Some(catalog.shard_of(catalog.keyspace(name)?.record.id, key)?.start == key)
     };

@@ -23,6 +23,7 @@ use super::leaderless_user::LEADERLESS;
 use super::range_user::{SCRATCH, USERS, key_of, locate};
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
+use crate::check::placement;
 use crate::mix::Focus;
 use crate::script::{Change, Operating, Script};
 
@@ -209,20 +210,18 @@ impl Operator {
         let listed = self.listed.as_mut().filter(|_| catalog.balance().running().count() == 0)?;
         // A response may be lost, so the catalog decides whether a change was made.
         while listed.pop_front_if(|(_, change)| is_made(*change, catalog)).is_some() {}
-        let (node, shard, goal) = match listed.front().filter(|it| it.0 <= ctx.fabric.now())?.1 {
-            Change::Add(node, shard, role) => (node, shard, MemberGoal::Add(role)),
-            Change::AddDirectly(node, shard) => {
-                return plan::members::add(catalog, shard, node, Role::Learner).ok()?;
+        match listed.front().filter(|it| it.0 <= ctx.fabric.now())?.1 {
+            Change::Members(node, shard, goal) => {
+                submit(catalog, &Goal::Members(node, Some(shard), goal), Duration::ZERO, ctx)
             }
-            Change::Promote(node, shard) => (node, shard, MemberGoal::Promote),
-            Change::Prefer(node, shard) => (node, shard, MemberGoal::Lead),
-            Change::Remove(node, shard) => (node, shard, MemberGoal::Remove),
+            Change::AddDirectly(node, shard) => {
+                plan::members::add(catalog, shard, node, Role::Learner).ok()?
+            }
             Change::Create | Change::Drop => {
                 self.create_or_drop(catalog, ctx);
-                return None;
+                None
             }
-        };
-        submit(catalog, &Goal::Members(node, Some(shard), goal), Duration::ZERO, ctx)
+        }
     }
 
     fn create_or_drop(&mut self, catalog: &Catalog, ctx: &mut ClientContext<'_>) {
@@ -351,16 +350,10 @@ fn put(key: Bytes) -> TxnStep {
 
 /// Whether the catalog reflects the change.
 fn is_made(change: Change, catalog: &Catalog) -> bool {
-    let role = |node, shard| catalog.live_shard(shard)?.role_of(node);
+    let holds = |node, shard, it| placement::holds(&Goal::Members(node, Some(shard), it), catalog);
     match change {
-        Change::Add(node, shard, _) | Change::AddDirectly(node, shard) => {
-            role(node, shard).is_some()
-        }
-        Change::Promote(node, shard) => role(node, shard) == Some(Role::Voter),
-        Change::Remove(node, shard) => role(node, shard).is_none(),
-        Change::Prefer(node, shard) => {
-            catalog.live_shard(shard).is_some_and(|it| it.members[0].node == node)
-        }
+        Change::Members(node, shard, goal) => holds(node, shard, goal),
+        Change::AddDirectly(node, shard) => holds(node, shard, MemberGoal::Add(Role::Learner)),
         Change::Create => catalog.keyspace(SCRATCH).is_some(),
         Change::Drop => catalog.keyspace(SCRATCH).is_none(),
     }

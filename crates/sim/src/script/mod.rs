@@ -44,7 +44,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use atoll_base::{NodeId, ShardId, Time};
-use atoll_raft::Role;
+use atoll_cluster::operation::MemberGoal;
 
 use crate::faults::Planned;
 use crate::network::NetworkProfile;
@@ -99,16 +99,10 @@ fn millis(ms: u64) -> std::time::Duration {
 /// A change of members, or of keyspaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
-    /// Adds a member.
-    Add(NodeId, ShardId, Role),
+    /// Submits an operation.
+    Members(NodeId, ShardId, MemberGoal),
     /// Adds a learner without an operation, which would wait for the group to start.
     AddDirectly(NodeId, ShardId),
-    /// Promotes a learner.
-    Promote(NodeId, ShardId),
-    /// Removes a member.
-    Remove(NodeId, ShardId),
-    /// Sets the preferred leader.
-    Prefer(NodeId, ShardId),
     /// Creates the scratch keyspace.
     Create,
     /// Drops it.

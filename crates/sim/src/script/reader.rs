@@ -5,6 +5,7 @@ use std::str::{FromStr, SplitWhitespace};
 use std::time::Duration;
 
 use atoll_base::{NodeId, ShardId, Time};
+use atoll_cluster::operation::MemberGoal;
 use atoll_raft::Role;
 
 use super::{Change, Operating, SETTINGS, Script, ScriptError};
@@ -150,6 +151,7 @@ fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
         script.drains.get_or_insert_default().push((at, words.node()?));
         return Ok(());
     }
+    let change = |(node, shard), goal| Change::Members(node, shard, goal);
     let change = match words.next("a change")? {
         "add" => {
             let (node, shard) = words.replica("to")?;
@@ -157,12 +159,12 @@ fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
             let role = if is_witness { Role::Witness } else { Role::Learner };
             match !is_witness && words.may("directly") {
                 true => Change::AddDirectly(node, shard),
-                false => Change::Add(node, shard, role),
+                false => Change::Members(node, shard, MemberGoal::Add(role)),
             }
         }
-        "promote" => words.replica("in").map(|(node, shard)| Change::Promote(node, shard))?,
-        "remove" => words.replica("from").map(|(node, shard)| Change::Remove(node, shard))?,
-        "prefer" => words.replica("in").map(|(node, shard)| Change::Prefer(node, shard))?,
+        "promote" => change(words.replica("in")?, MemberGoal::Promote),
+        "remove" => change(words.replica("from")?, MemberGoal::Remove),
+        "prefer" => change(words.replica("in")?, MemberGoal::Lead),
         "create" => Change::Create,
         "drop" => Change::Drop,
         other => {
@@ -391,8 +393,8 @@ mod tests {
         assert_eq!(
             script.operating,
             Operating::Listed(vec![
-                (at(1_000), Change::Add(node, shard, Role::Witness)),
-                (at(2_000), Change::Remove(node, shard)),
+                (at(1_000), Change::Members(node, shard, MemberGoal::Add(Role::Witness))),
+                (at(2_000), Change::Members(node, shard, MemberGoal::Remove)),
             ])
         );
         assert_eq!(script.faults[0].fault, Fault::Transfer { shard: 1, to: 2 });
