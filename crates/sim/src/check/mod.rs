@@ -58,3 +58,12 @@ impl fmt::Display for Violation {
         write!(f, "{}: {}", self.checker, self.what)
     }
 }
+
+/// A violation of `checker`, unless the property `holds`.
+pub(crate) fn require(
+    holds: bool,
+    checker: &'static str,
+    what: impl FnOnce() -> String,
+) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation::new(checker, what())) }
+}

@@ -16,7 +16,7 @@ use atoll_state_machine::versions::read_writes;
 use atoll_state_machine::{Version, VersionId, Write};
 use bytes::Bytes;
 
-use super::Violation;
+use super::{Violation, require};
 
 struct Recorded {
     before: VersionVector,
@@ -40,10 +40,6 @@ pub struct Versions {
     /// What any completed request has written or read.
     acknowledged: VersionVector,
     digests: BTreeMap<Bytes, u64>,
-}
-
-fn require(holds: bool, checker: &'static str, what: impl Fn() -> String) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation::new(checker, what())) }
 }
 
 impl Versions {

@@ -6,7 +6,7 @@ use atoll_base::{Revision, ShardId};
 
 use super::World;
 use crate::check::effects::{self, Effect, FinalState};
-use crate::check::{Violation, linear, order, reads};
+use crate::check::{Violation, linear, order, reads, require};
 use crate::history::{KeyNumber, Operation, Outcome, Value};
 use crate::value::{ACCOUNTS_FROM, COUNTERS_FROM, KEYS_END};
 
@@ -14,15 +14,10 @@ use crate::value::{ACCOUNTS_FROM, COUNTERS_FROM, KEYS_END};
 const LINEAR_STEPS_MAX: u64 = 200_000;
 
 impl World {
-    pub(super) fn final_check(&mut self) {
-        for shard in self.shell.user_shards() {
-            let result = self.check_shard(shard);
-            self.observer.note(result);
-        }
-        let result = self.record.holding.check();
-        self.observer.note(result);
-        let result = order::check(self.record.history.operations(), &self.record.observations);
-        self.observer.note(result);
+    pub(super) fn final_check(&mut self) -> Result<(), Violation> {
+        self.shell.user_shards().into_iter().try_for_each(|shard| self.check_shard(shard))?;
+        self.record.holding.check()?;
+        order::check(self.record.history.operations(), &self.record.observations)
     }
 
     fn check_shard(&mut self, shard: ShardId) -> Result<(), Violation> {
@@ -56,13 +51,9 @@ impl World {
                 spans.push((followed.through(), followed.from));
                 for effect in followed.events() {
                     let before = reported.insert((effect.revision, effect.key), effect.value);
-                    if before.is_some_and(|before| before != effect.value) {
-                        let what = format!(
-                            "shard {shard}: watchers differ: {effect:?}, \
-                        {before:?}"
-                        );
-                        return Err(Violation::new("watch", what));
-                    }
+                    require(before.is_none_or(|before| before == effect.value), "watch", || {
+                        format!("shard {shard}: watchers differ: {effect:?}, {before:?}")
+                    })?;
                 }
             }
         }

@@ -32,7 +32,7 @@ use atoll_base::{LogIndex, NodeId, Rng, ShardId, Time};
 use crate::check::liveness::Liveness;
 use crate::check::machines::Sample;
 use crate::check::ranges::{self, Range};
-use crate::check::{Violation, splits};
+use crate::check::{Violation, require, splits};
 use crate::client::ClientContext;
 use crate::client::record::Record;
 use crate::clock::NodeClock;
@@ -283,7 +283,10 @@ impl World {
                 }
             }
             Event::Heal => self.heal(),
-            Event::Inspect => self.inspect(),
+            Event::Inspect => {
+                let checked = self.inspect();
+                self.observer.note(checked);
+            }
         }
     }
 
@@ -351,30 +354,25 @@ impl World {
         }
     }
 
-    fn inspect_nodes(&mut self, scrutiny: CheckLevel) {
+    fn inspect_nodes(&mut self, scrutiny: CheckLevel) -> Result<(), Violation> {
         if scrutiny != CheckLevel::Glance {
-            let compared = self.leaderless_vectors();
-            self.observer.note(compared.map(drop));
+            self.leaderless_vectors()?;
         }
         for node in &self.nodes {
             let (waiting, unsynced) = node.backlogs();
             let observer = &mut self.observer;
-            let result = observer.bounds.size(node.id, "inputs of a lane", waiting as u64, 5_000);
-            observer.note(result);
-            let result = observer.bounds.size(node.id, "log writes", unsynced as u64, 2_000);
-            observer.note(result);
+            observer.bounds.size(node.id, "inputs of a lane", waiting as u64, 5_000)?;
+            observer.bounds.size(node.id, "log writes", unsynced as u64, 2_000)?;
             let ranges = node.lanes().flat_map(|lane| lane.ranges());
             let held =
                 ranges.map(|(shard, keyspace, keys)| Range { shard, keyspace, keys: keys.clone() });
-            observer.note(ranges::check(node.id, held.collect()));
+            ranges::check(node.id, held.collect())?;
             for lane in node.lanes() {
                 for (shard, applied, is_sound) in lane.conditions() {
-                    if !is_sound {
-                        let what = format!("node {} shard {shard}", node.id);
+                    require(is_sound, "assertions", || {
                         let why = lane.trouble(shard).unwrap_or_default();
-                        observer.report("assertions", format!("{what}: {why}"));
-                        continue;
-                    }
+                        format!("node {} shard {shard}: {why}", node.id)
+                    })?;
                     let place = (node.id, shard);
                     let known = self.sampled.get(&place) == Some(&(node.life, applied));
                     let checked = match scrutiny {
@@ -385,18 +383,13 @@ impl World {
                     };
                     let Some(checked) = checked else { continue };
                     self.sampled.insert(place, (node.life, applied));
-                    match checked {
-                        Ok(hash) => {
-                            let revision = lane.revision(shard).unwrap_or_default();
-                            let sample = Sample { applied, revision, hash };
-                            let result = observer.machines.sample(shard, node.id, sample);
-                            observer.note(result);
-                        }
-                        Err(error) => observer.report("machine invariants", error),
-                    }
+                    let hash = checked.map_err(|why| Violation::new("machine invariants", why))?;
+                    let revision = lane.revision(shard).unwrap_or_default();
+                    observer.machines.sample(shard, node.id, Sample { applied, revision, hash })?;
                 }
             }
         }
+        Ok(())
     }
 
     /// The first violation of any checker.

@@ -140,7 +140,8 @@ impl SimNode {
         if self.has_lost_log {
             recovered.unexplained = Some("the log is unreadable".to_owned());
         }
-        observer.recovered(self.id, self.is_damaged, &recovered);
+        let checked = observer.recovered(self.id, self.is_damaged, &recovered);
+        observer.note(checked);
         let now = self.clock.monotonic(fabric.now());
         let engine: Arc<dyn Engine> = Arc::new(self.engine.clone());
         let mut lanes = Vec::new();
@@ -193,8 +194,7 @@ impl SimNode {
     fn check_log_gaps(&self, lane: &Lane, observer: &mut Observer) {
         for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged && !self.has_lost_engine) {
             let trouble = lane.trouble(shard).unwrap_or_default();
-            let result = observer.cuts.check(self.id, shard, &trouble);
-            observer.note(result);
+            observer.note(observer.cuts.check(self.id, shard, &trouble));
         }
     }
 
@@ -303,7 +303,8 @@ impl SimNode {
             let what = format!("node {} lane {lane}: now {mono:?}, next {next:?}", self.id);
             observer.report("idle turns", what);
         }
-        observer.output(self.id, wall, &output);
+        let checked = observer.output(self.id, wall, &output);
+        observer.note(checked);
         self.carry_out(lane, &mut output, fabric, shell);
         if let Some(running) = &mut self.running {
             running.output = Some(output);
@@ -449,7 +450,8 @@ impl SimNode {
         (fabric, observer, shell): (&mut Fabric, &mut Observer, &mut Shell),
     ) {
         fabric.trace.fold(&[5, fabric.now().0, self.id.0, write.ticket.0]);
-        observer.durable(self.id, &write);
+        let checked = observer.durable(self.id, &write);
+        observer.note(checked);
         self.send_all(std::mem::take(&mut write.after), fabric);
         let ticket = write.ticket;
         if shell.was_reported(self.id, lane, ticket) {

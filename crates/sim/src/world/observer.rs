@@ -10,7 +10,6 @@ use atoll_state_machine::{Event, EventKind};
 use atoll_storage::{LogRecord, Recovered, StartReason, StoredLogLoss};
 
 use super::leaderless_observer::LeaderlessObserver;
-use crate::check::Violation;
 use crate::check::bounds::Bounds;
 use crate::check::cut::Cuts;
 use crate::check::election::Elections;
@@ -18,6 +17,7 @@ use crate::check::in_sync::InSyncSets;
 use crate::check::logs::{Kept, Logs, Stage};
 use crate::check::machines::Machines;
 use crate::check::placement::Placement;
+use crate::check::{Violation, require};
 use crate::moment::{FaultTriggers, Moment};
 
 /// All observers, and the first violation that any of them found.
@@ -57,41 +57,41 @@ impl Observer {
     }
 
     /// Checks the output of a lane of `node`.
-    pub(crate) fn output(&mut self, node: NodeId, wall: Timestamp, output: &Output) {
-        output.catalog.iter().for_each(|event| self.catalog_changed(event));
+    pub(crate) fn output(
+        &mut self,
+        node: NodeId,
+        wall: Timestamp,
+        output: &Output,
+    ) -> Result<(), Violation> {
+        output.catalog.iter().try_for_each(|event| self.catalog_changed(event))?;
         let known = self.catalog.revision();
         let changes = output.catalog.chunk_by(|a, b| a.revision == b.revision);
-        changes.filter(|events| events[0].revision > known).for_each(|it| self.follow_catalog(it));
-        if let Some(write) = &output.write {
-            self.records(Stage::Issued, node, write);
-        }
-        for message in output.messages.values().flatten() {
-            self.message(node, message);
-        }
-        let result = self.leaderless.on_turn(node, wall, &output.answers);
-        self.note(result);
+        changes.filter(|it| it[0].revision > known).try_for_each(|it| self.follow_catalog(it))?;
+        output.write.iter().try_for_each(|write| self.records(Stage::Issued, node, write))?;
+        output.messages.values().flatten().try_for_each(|message| self.message(node, message))?;
+        self.leaderless.on_turn(node, wall, &output.answers)
     }
 
     /// A log write of `node` is durable, so the messages that waited for it are sent.
-    pub(crate) fn durable(&mut self, node: NodeId, write: &LogWrite) {
-        self.records(Stage::Durable, node, write);
-        for message in write.after.values().flatten() {
-            self.message(node, message);
-        }
+    pub(crate) fn durable(&mut self, node: NodeId, write: &LogWrite) -> Result<(), Violation> {
+        self.records(Stage::Durable, node, write)?;
+        write.after.values().flatten().try_for_each(|message| self.message(node, message))
     }
 
     /// `node` restarted with these logs. After damage it may have lost whole shards.
-    pub(crate) fn recovered(&mut self, node: NodeId, is_damaged: bool, recovered: &Recovered) {
+    pub(crate) fn recovered(
+        &mut self,
+        node: NodeId,
+        is_damaged: bool,
+        recovered: &Recovered,
+    ) -> Result<(), Violation> {
         let present = recovered.shards.keys().copied().collect();
         if is_damaged {
             for shard in self.logs.absent(node, &present) {
                 self.damaged(node, shard, LogIndex(1), &[]);
             }
         } else {
-            match self.logs.present(node, &present) {
-                Ok(gone) => gone.into_iter().for_each(|shard| self.gone(node, shard)),
-                Err(violation) => self.note(Err(violation)),
-            }
+            self.logs.present(node, &present)?.into_iter().for_each(|shard| self.gone(node, shard));
         }
         let leaderless = self.leaderless.shard;
         let log = leaderless.and_then(|shard| recovered.shards.get(&shard));
@@ -101,22 +101,18 @@ impl Observer {
         for (shard, it) in recovered.shards.iter().filter(|(id, _)| Some(**id) != leaderless) {
             let (first, last) = (it.log.first_index(), it.log.last_index());
             let mut entries = Vec::new();
-            let read = match last < first {
-                true => Ok(()),
-                false => it.log.entries(first, last.next(), usize::MAX, &mut entries),
-            };
-            match read {
-                Ok(()) if it.damaged.is_some() => self.damaged(node, *shard, first, &entries),
-                Ok(()) => {
-                    let result = self.logs.recovered(node, *shard, first, &entries);
-                    self.note(result);
-                }
-                Err(error) => self.report(
-                    "log durability",
-                    format!("node {node} shard {shard}: recovered log can't be read: {error}"),
-                ),
+            if first <= last {
+                it.log.entries(first, last.next(), usize::MAX, &mut entries).map_err(|error| {
+                    let what = format!("node {node} shard {shard}: recovered log can't be read");
+                    Violation::new("log durability", format!("{what}: {error}"))
+                })?;
+            }
+            match it.damaged {
+                Some(_) => self.damaged(node, *shard, first, &entries),
+                None => self.logs.recovered(node, *shard, first, &entries)?,
             }
         }
+        Ok(())
     }
 
     /// `node` restarted with a damaged log of `shard` that has these entries left.
@@ -127,32 +123,28 @@ impl Observer {
     }
 
     /// Applies the events of one transaction.
-    fn follow_catalog(&mut self, events: &[Event]) {
+    fn follow_catalog(&mut self, events: &[Event]) -> Result<(), Violation> {
         let before = self.catalog.clone();
         let changed: Vec<_> = events.iter().flat_map(|event| self.catalog.apply(event)).collect();
         for shard in changed.iter().flatten().filter(|it| it.protocol == Protocol::Leaderless) {
             if self.leaderless.shard.replace(shard.shard).is_some() {
                 self.leaderless.count("changes of members");
             }
-            let mut members = before
-                .live_shard(shard.shard)
-                .into_iter()
-                .flat_map(|it| &it.members)
-                .map(|m| m.node);
-            self.leaderless_removal = members.find(|node| shard.role_of(*node).is_none());
+            let members = before.live_shard(shard.shard).into_iter().flat_map(|it| &it.members);
+            let mut nodes = members.map(|member| member.node);
+            self.leaderless_removal = nodes.find(|node| shard.role_of(*node).is_none());
         }
-        let result = self.placement.observe(&before, &self.catalog);
-        self.note(result);
+        self.placement.observe(&before, &self.catalog)
     }
 
-    fn catalog_changed(&mut self, event: &Event) {
-        let EventKind::Put(put) = &event.kind else { return };
-        if let Ok(Some(Record::InSync(shard, record))) = Record::decode(&event.key, &put.value) {
-            self.logs.mark_primary_backup(shard);
-            let record = InSyncRecord { revision: event.revision, ..record };
-            let result = self.in_sync.recorded(shard, record);
-            self.note(result.and_then(|()| self.in_sync.check(shard, &self.logs)));
-        }
+    fn catalog_changed(&mut self, event: &Event) -> Result<(), Violation> {
+        let EventKind::Put(put) = &event.kind else { return Ok(()) };
+        let Ok(Some(Record::InSync(shard, record))) = Record::decode(&event.key, &put.value) else {
+            return Ok(());
+        };
+        self.logs.mark_primary_backup(shard);
+        self.in_sync.recorded(shard, InSyncRecord { revision: event.revision, ..record })?;
+        self.in_sync.check(shard, &self.logs)
     }
 
     fn gone(&mut self, node: NodeId, shard: ShardId) {
@@ -160,19 +152,21 @@ impl Observer {
         self.machines.removed(shard, node);
     }
 
-    fn records(&mut self, stage: Stage, node: NodeId, write: &LogWrite) {
+    fn records(&mut self, stage: Stage, node: NodeId, write: &LogWrite) -> Result<(), Violation> {
         for record in &write.batch.records {
             if stage == Stage::Issued
                 && let Some(moment) = moment_of(record)
             {
                 self.triggers.came(moment, node);
             }
-            let result = match record {
+            match record {
                 _ if Some(record.shard()) == self.leaderless.shard => match stage {
-                    Stage::Issued => self.leaderless.on_record(node, record),
-                    Stage::Durable => Ok(()),
+                    Stage::Issued => self.leaderless.on_record(node, record)?,
+                    Stage::Durable => {}
                 },
-                LogRecord::Entry { shard, entry } => self.logs.append(stage, node, *shard, entry),
+                LogRecord::Entry { shard, entry } => {
+                    self.logs.append(stage, node, *shard, entry)?
+                }
                 LogRecord::HardState { shard, state } if stage == Stage::Durable => {
                     // Its term and vote are lost. The votes that it sent are still checked.
                     if state.log_loss == StoredLogLoss::Votes {
@@ -181,7 +175,7 @@ impl Observer {
                     if state.log_loss == StoredLogLoss::Entries {
                         self.in_sync.damaged(*shard, node);
                     }
-                    self.elections.promised(*shard, node, state.term, state.vote)
+                    self.elections.promised(*shard, node, state.term, state.vote)?;
                 }
                 LogRecord::LogStart { shard, first, reason, .. } => {
                     let kept = match reason {
@@ -192,7 +186,6 @@ impl Observer {
                     if stage == Stage::Durable && kept == Kept::Nothing {
                         self.cuts.is_settled(node, *shard);
                     }
-                    Ok(())
                 }
                 LogRecord::ShardRemoved { shard } => {
                     self.logs.remove(stage, node, *shard);
@@ -203,70 +196,55 @@ impl Observer {
                             self.gone(node, *shard);
                         }
                     }
-                    Ok(())
                 }
-                LogRecord::HardState { .. } => Ok(()),
-            };
-            self.note(result);
+                LogRecord::HardState { .. } => {}
+            }
         }
+        Ok(())
     }
 
-    fn message(&mut self, node: NodeId, message: &PeerMessage) {
+    fn message(&mut self, node: NodeId, message: &PeerMessage) -> Result<(), Violation> {
         if let PeerBody::Leaderless(message) = &message.body {
-            return self.leaderless.on_message(node, message);
+            self.leaderless.on_message(node, message);
         }
-        let PeerBody::Raft(Message { from, to, term, body }) = &message.body else { return };
-        if *from != node {
-            self.report("forged sender", format!("node {node} sends as node {from}: {body:?}"));
-        }
-        let commit = match body {
-            Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => Some(*commit),
+        let PeerBody::Raft(Message { from, to, term, body }) = &message.body else { return Ok(()) };
+        let (shard, term) = (message.shard, *term);
+        let forged = || format!("node {node} sends as node {from}: {body:?}");
+        require(*from == node, "forged sender", forged)?;
+        match body {
+            Body::Append { commit, .. } | Body::Heartbeat { commit, .. } => {
+                self.leads(shard, term, node)?;
+                self.logs.committed(node, shard, term, *commit)?;
+                self.in_sync.check(shard, &self.logs)
+            }
             Body::Snapshot { .. } => {
                 self.triggers.came(Moment::Announce, node);
-                None
+                self.leads(shard, term, node)
             }
-            Body::TimeoutNow => None,
+            Body::TimeoutNow => self.leads(shard, term, node),
             Body::VoteReply { ballot } if ballot.is_yes() => {
                 self.triggers.came(Moment::Vote, node);
-                let result = self.elections.voted(message.shard, node, *term, *to);
-                self.note(result);
-                if self.logs.is_blank(node, message.shard) {
-                    let shard = message.shard;
-                    let what = format!(
+                self.elections.voted(shard, node, term, *to)?;
+                require(!self.logs.is_blank(node, shard), "election safety", || {
+                    format!(
                         "shard {shard} term {term}: node {node}, which deleted its replica, votes \
                          for node {to} without a log"
-                    );
-                    self.report("election safety", what);
-                }
-                return;
+                    )
+                })
             }
             // A candidate votes for itself, durably before it asks others.
-            Body::Vote { .. } => {
-                let result = self.elections.voted(message.shard, node, *term, node);
-                return self.note(result);
-            }
-            _ => return,
-        };
-        self.leads(message.shard, *term, node);
-        if let Some(commit) = commit {
-            let result = self.logs.committed(node, message.shard, *term, commit);
-            self.note(result);
-            self.note(self.in_sync.check(message.shard, &self.logs));
+            Body::Vote { .. } => self.elections.voted(shard, node, term, node),
+            _ => Ok(()),
         }
     }
 
-    fn leads(&mut self, shard: ShardId, term: Term, node: NodeId) {
-        let result = self.in_sync.led(shard, term, node);
-        self.note(result);
-        match self.elections.led(shard, term, node) {
-            Ok(true) => {
-                self.triggers.came(Moment::Lead, node);
-                let result = self.logs.led(node, shard, term);
-                self.note(result);
-            }
-            Ok(false) => {}
-            Err(violation) => self.note(Err(violation)),
+    fn leads(&mut self, shard: ShardId, term: Term, node: NodeId) -> Result<(), Violation> {
+        self.in_sync.led(shard, term, node)?;
+        if self.elections.led(shard, term, node)? {
+            self.triggers.came(Moment::Lead, node);
+            self.logs.led(node, shard, term)?;
         }
+        Ok(())
     }
 
     pub(crate) fn crashed(&mut self, node: NodeId) {

@@ -9,7 +9,7 @@ use super::{
     CHECK_EVERY, COMPARE_EVERY, CheckLevel, INSPECT_INTERVAL, LIVENESS_BOUND, Phase, World,
 };
 use crate::check::liveness::Liveness;
-use crate::check::placement;
+use crate::check::{Violation, placement, require};
 use crate::client::jobs::{Job, Then};
 use crate::client::range_user::SCRATCH;
 use crate::fabric::Event;
@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Inspects all nodes, and advances the phase when it is complete.
-    pub(super) fn inspect(&mut self) {
+    pub(super) fn inspect(&mut self) -> Result<(), Violation> {
         self.inspections += 1;
         self.observer.leaderless.quiet_inspections += 1;
         self.fabric.queue.after(INSPECT_INTERVAL, Event::Inspect);
@@ -89,7 +89,7 @@ impl World {
             n if n.is_multiple_of(CHECK_EVERY) => CheckLevel::Check,
             n if n.is_multiple_of(COMPARE_EVERY) => CheckLevel::Compare,
             _ => CheckLevel::Glance,
-        });
+        })?;
         let now = self.fabric.now();
         match self.phase.clone() {
             Phase::Safety => self.disrupt_leaderless(),
@@ -100,7 +100,7 @@ impl World {
                         liveness.served(shard, now);
                     }
                 }
-                self.observer.note(liveness.check(now));
+                liveness.check(now)?;
                 if liveness.is_satisfied() {
                     self.fabric.trace_line(format_args!("all shards serve"));
                     self.record.is_closing = true;
@@ -117,17 +117,18 @@ impl World {
                     }
                     self.enter(Phase::Closing);
                 }
-                Some(who) => self.expect_end(&who, now),
+                Some(who) => self.expect_end(&who, now)?,
             },
             Phase::Closing => match self.unfinished() {
                 None => {
-                    self.inspect_nodes(CheckLevel::Check);
-                    self.final_check();
+                    self.inspect_nodes(CheckLevel::Check)?;
+                    self.final_check()?;
                     self.phase = Phase::Over;
                 }
-                Some(who) => self.expect_end(&who, now),
+                Some(who) => self.expect_end(&who, now)?,
             },
         }
+        Ok(())
     }
 
     fn enter(&mut self, phase: Phase) {
@@ -135,11 +136,8 @@ impl World {
         self.phase_ends = self.fabric.now().after(LIVENESS_BOUND);
     }
 
-    fn expect_end(&mut self, what: &str, now: Time) {
-        if now >= self.phase_ends {
-            let what = format!("{what} within {LIVENESS_BOUND:?}");
-            self.observer.report("liveness", what);
-        }
+    fn expect_end(&self, what: &str, now: Time) -> Result<(), Violation> {
+        require(now < self.phase_ends, "liveness", || format!("{what} within {LIVENESS_BOUND:?}"))
     }
 
     /// Describes what the final checks still wait for.
