@@ -4,7 +4,7 @@
 //! on two accounts of one shard; every scan, however many pages it takes and however long, must
 //! find all accounts once, in order, and the whole sum.
 
-use super::Violation;
+use super::{Violation, require};
 use crate::history::KeyNumber;
 
 /// A bank in one shard.
@@ -29,12 +29,9 @@ impl Bank {
             return Err(Violation::new("scan consistency", what));
         }
         let sum: u64 = scan.iter().map(|(_, balance)| balance).sum();
-        if sum == self.total {
-            return Ok(());
-        }
         let balances: Vec<u64> = scan.iter().map(|(_, balance)| *balance).collect();
-        let what = format!("a scan sums to {sum}, not {}: {balances:?}", self.total);
-        Err(Violation::new("scan consistency", what))
+        let what = || format!("a scan sums to {sum}, not {}: {balances:?}", self.total);
+        require(sum == self.total, "scan consistency", what)
     }
 }
 

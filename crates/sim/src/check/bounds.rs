@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::NodeId;
 
-use super::Violation;
+use super::{Violation, require};
 
 /// The largest sizes seen.
 #[derive(Default, Debug)]
@@ -28,11 +28,9 @@ impl Bounds {
     ) -> Result<(), Violation> {
         let largest = self.largest.entry(what).or_default();
         *largest = size.max(*largest);
-        if size <= limit {
-            return Ok(());
-        }
-        let text = format!("node {node}: {what} has size {size}, the limit is {limit}");
-        Err(Violation::new("bounded queues", text))
+        require(size <= limit, "bounded queues", || {
+            format!("node {node}: {what} has size {size}, the limit is {limit}")
+        })
     }
 
     /// The largest sizes seen, by name.

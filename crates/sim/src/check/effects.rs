@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::{Revision, ShardId};
 
-use super::Violation;
+use super::{Violation, require};
 use crate::history::{Call, KeyNumber, Operation, Outcome, Value};
 
 /// One change of one key in the shard's history.
@@ -134,15 +134,13 @@ pub fn check_counter(
             _ => {}
         }
     }
-    if (sure..=sure + maybe).contains(&version) {
-        return Ok(());
-    }
-    let what = format!(
-        "shard {shard} key {}: version {version} after {sure} acknowledged puts and {maybe} \
-        unknown ones",
-        key.0
-    );
-    Err(Violation::new("exactly once", what))
+    require((sure..=sure + maybe).contains(&version), "exactly once", || {
+        format!(
+            "shard {shard} key {}: version {version} after {sure} acknowledged puts and {maybe} \
+             unknown ones",
+            key.0
+        )
+    })
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::{NodeId, ShardId, Term};
 
-use super::Violation;
+use super::{Violation, require};
 
 /// Leaders and votes seen so far.
 #[derive(Default, Debug)]
@@ -48,14 +48,12 @@ impl Elections {
         let before = self.promises.insert((shard, node), (term, vote)).unwrap_or_default();
         let kept =
             term > before.0 || (term == before.0 && (before.1.is_none() || before.1 == vote));
-        if kept {
-            return Ok(());
-        }
-        let what = format!(
-            "shard {shard} node {node}: term {term} vote {vote:?} after term {} vote {:?}",
-            before.0, before.1
-        );
-        Err(Violation::new("election safety", what))
+        require(kept, "election safety", || {
+            format!(
+                "shard {shard} node {node}: term {term} vote {vote:?} after term {} vote {:?}",
+                before.0, before.1
+            )
+        })
     }
 
     /// `node` granted its vote in `term` to `candidate`, which may be itself.

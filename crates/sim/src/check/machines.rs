@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use atoll_base::{LogIndex, NodeId, Revision, ShardId};
 
-use super::Violation;
+use super::{Violation, require};
 
 /// A replica's state at an applied index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,15 +48,12 @@ impl Machines {
             return Ok(());
         };
         self.compared += u64::from(peer != node);
-        if (peer_revision, peer_hash) == (revision, hash) {
-            return Ok(());
-        }
-        let what = format!(
-            "shard {shard} at applied {applied}: node {node} has revision {revision} state \
-            {hash:016x}, \
-             node {peer} had revision {peer_revision} state {peer_hash:016x}"
-        );
-        Err(Violation::new("state machine safety", what))
+        require((peer_revision, peer_hash) == (revision, hash), "state machine safety", || {
+            format!(
+                "shard {shard} at applied {applied}: node {node} has revision {revision} state \
+                 {hash:016x}, node {peer} had revision {peer_revision} state {peer_hash:016x}"
+            )
+        })
     }
 
     /// `node` crashed: what it had applied without persisting it is applied again.

@@ -11,7 +11,7 @@ use atoll_raft::Role;
 use atoll_state_machine::{StateMachine, TxnOp, TxnStep};
 use atoll_storage::MemEngine;
 
-use super::Violation;
+use super::{Violation, require};
 
 /// The child of the split that a transaction on `catalog` finishes, if it does.
 pub(crate) fn finished_by(txn: &TxnOp, catalog: &Catalog) -> Option<Descriptor> {
@@ -58,10 +58,7 @@ pub fn check<'a>(
     let (done, missing): (Vec<_>, Vec<_>) = voters
         .copied()
         .partition(|member| member.role == Role::Witness || is_persisted(member.node));
-    if done.len() > missing.len() {
-        return Ok(());
-    }
-    let what =
-        format!("SHARD-3: shard {} is split off, but not on disk at {missing:?}", child.shard);
-    Err(Violation::new("splits", what))
+    require(done.len() > missing.len(), "splits", || {
+        format!("SHARD-3: shard {} is split off, but not on disk at {missing:?}", child.shard)
+    })
 }
