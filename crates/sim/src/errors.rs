@@ -11,22 +11,18 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
-    static ERRORS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+    static FIRST_ERROR: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Runs `f` while errors logged on this thread are kept.
 pub(crate) fn kept_during<R>(f: impl FnOnce() -> R) -> R {
-    ERRORS.take();
+    FIRST_ERROR.take();
     tracing::subscriber::with_default(Keeper, f)
 }
 
 /// The first error since the last call, if there was one.
 pub(crate) fn take_first() -> Option<String> {
-    ERRORS.with_borrow_mut(|errors| {
-        let first = errors.first_mut().map(std::mem::take);
-        errors.clear();
-        first
-    })
+    FIRST_ERROR.take()
 }
 
 struct Keeper;
@@ -51,7 +47,7 @@ impl Subscriber for Keeper {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line(String::new());
         event.record(&mut line);
-        ERRORS.with_borrow_mut(|errors| errors.push(line.0));
+        FIRST_ERROR.with_borrow_mut(|first| _ = first.get_or_insert(line.0));
     }
 
     fn enter(&self, _span: &Id) {}

@@ -113,13 +113,7 @@ impl Network {
 
     /// When a message sent now arrives: never, once or twice.
     pub fn send(&mut self, now: Time, from: Place, to: Place) -> [Option<Time>; 2] {
-        self.counts.sent += 1;
-        if self.cuts.contains(&(from, to)) {
-            self.counts.cut += 1;
-            return [None, None];
-        }
-        if self.rng.chance(self.profile.loss_ppm, 1_000_000) {
-            self.counts.lost += 1;
+        if self.is_lost(from, to, self.profile.loss_ppm) {
             return [None, None];
         }
         let first = self.arrival(now, from, to);
@@ -132,20 +126,24 @@ impl Network {
 
     /// When a message sent now on a stream arrives, in order, or `None` when the stream breaks.
     pub fn stream(&mut self, now: Time, from: Place, to: Place) -> Option<Time> {
-        self.counts.sent += 1;
-        if self.cuts.contains(&(from, to)) {
-            self.counts.cut += 1;
-            return None;
-        }
         // A stream hides most losses: it breaks far more rarely than a message is lost.
-        if self.rng.chance(self.profile.loss_ppm / 20, 1_000_000) {
-            self.counts.lost += 1;
+        if self.is_lost(from, to, self.profile.loss_ppm / 20) {
             return None;
         }
         let order = std::mem::replace(&mut self.profile.order, LinkOrder::Kept);
         let at = self.arrival(now, from, to);
         self.profile.order = order;
         Some(at)
+    }
+
+    /// Counts a message, and decides whether it vanishes.
+    fn is_lost(&mut self, from: Place, to: Place, loss_ppm: u64) -> bool {
+        let is_cut = self.is_cut(from, to);
+        let is_lost = !is_cut && self.rng.chance(loss_ppm, 1_000_000);
+        self.counts.sent += 1;
+        self.counts.cut += u64::from(is_cut);
+        self.counts.lost += u64::from(is_lost);
+        is_cut || is_lost
     }
 
     fn arrival(&mut self, now: Time, from: Place, to: Place) -> Time {

@@ -9,8 +9,8 @@ use atoll_base::{
     ShardId,
 };
 use atoll_cluster::{
-    Consistency, Descriptor, Protocol, ReplicaMember, RequestBody, ResponseBody, ShardOptions,
-    ShardRequest,
+    Catalog, Consistency, Descriptor, Protocol, ReplicaMember, RequestBody, ResponseBody,
+    ShardOptions, ShardRequest,
 };
 use atoll_node::{LogWrite, Output};
 use atoll_raft::{Body, Role};
@@ -117,16 +117,8 @@ impl Shell {
         self.healed = true;
     }
 
-    pub(crate) fn disk_full(&self, node: NodeId) -> Failure {
-        Failure::new(Code::DiskFull, format!("node {node} has no space for its log"))
-    }
-
     pub(crate) fn injects(&self, shell_bug: ShellBug) -> bool {
         self.shell_bug == Some(shell_bug)
-    }
-
-    pub(crate) fn lies_about_persisting(&self) -> bool {
-        self.injects(ShellBug::PersistLie)
     }
 
     /// Whether a lane never takes a turn again.
@@ -294,10 +286,7 @@ fn founding(shape: &Shape) -> Vec<Descriptor> {
                     lease_reads: primary_backup.is_some_and(|it| it.lease_reads),
                     ..ShardOptions::default()
                 },
-                dropped: false,
-                parent: None,
-                child: None,
-                merge: None,
+                ..Catalog::system_descriptor(&[])
             }
         })
         .collect()

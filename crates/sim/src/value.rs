@@ -27,33 +27,16 @@ pub const TRADED_FROM: u32 = 4_950;
 /// Keys from here on belong to leases and go with them.
 pub const LEASED_FROM: u32 = 5_000;
 
-const FIXED_BYTES: usize = 20;
-
 /// The value left by write `number`, with up to `padding_max` more bytes.
 #[must_use]
 pub fn encode_value(number: Value, amount: u64, padding_max: u64) -> Bytes {
-    let padding = Rng::new(number).below(padding_max + 1) as usize;
-    let mut bytes = Vec::with_capacity(FIXED_BYTES + padding);
-    bytes.extend_from_slice(&number.to_be_bytes());
-    bytes.extend_from_slice(&amount.to_be_bytes());
-    bytes.resize(16 + padding, number as u8);
-    let crc = crc32c(&bytes);
-    bytes.extend_from_slice(&crc.to_be_bytes());
-    Bytes::from(bytes)
+    with_checksum(number, amount, &[], padding_max)
 }
 
 /// A list: a value whose padding is its elements, left by the write that appended the last one.
 #[must_use]
 pub fn encode_list(list: &[Value]) -> Bytes {
-    let mut bytes = Vec::with_capacity(FIXED_BYTES + 8 * list.len());
-    bytes.extend_from_slice(&list.last().copied().unwrap_or_default().to_be_bytes());
-    bytes.extend_from_slice(&(list.len() as u64).to_be_bytes());
-    for element in list {
-        bytes.extend_from_slice(&element.to_be_bytes());
-    }
-    let crc = crc32c(&bytes);
-    bytes.extend_from_slice(&crc.to_be_bytes());
-    Bytes::from(bytes)
+    with_checksum(list.last().copied().unwrap_or_default(), list.len() as u64, list, 0)
 }
 
 /// The elements of a list, or `None` when a bit of it is wrong.
@@ -68,9 +51,14 @@ pub fn decode_list(value: &[u8]) -> Option<Vec<Value>> {
 /// An account: like [`encode_value`], but the padding begins with a list and its length.
 #[must_use]
 pub fn encode_account(number: Value, amount: u64, list: &[Value], padding_max: u64) -> Bytes {
+    with_checksum(number, amount, &[&[list.len() as u64], list].concat(), padding_max)
+}
+
+/// A value whose padding begins with `words`.
+fn with_checksum(number: Value, amount: u64, words: &[u64], padding_max: u64) -> Bytes {
     let padding = Rng::new(number).below(padding_max + 1) as usize;
-    let head = [number, amount, list.len() as u64];
-    let mut bytes: Vec<u8> = head.iter().chain(list).flat_map(|word| word.to_be_bytes()).collect();
+    let head = [number, amount];
+    let mut bytes: Vec<u8> = head.iter().chain(words).flat_map(|word| word.to_be_bytes()).collect();
     bytes.resize(bytes.len().max(16 + padding), number as u8);
     let crc = crc32c(&bytes);
     bytes.extend_from_slice(&crc.to_be_bytes());

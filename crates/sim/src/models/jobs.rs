@@ -7,21 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{
-    Entry, EntryKind, KeyspaceId, LeaseId, NodeId, Rng, ShardId, Term, Time, Timestamp,
-};
+use atoll_base::{LeaseId, NodeId, Rng, ShardId, Time, Timestamp};
 use atoll_cluster::job::plan::{self, Outcome};
 use atoll_cluster::job::{
     ClaimRecord, DoneRecord, FailRecord, Fit, JobId, JobRecord, JobState, Jobs, Phase,
     ResultLocation, Step, Task, choose,
 };
 use atoll_job::{Job, PartSummary};
-use atoll_state_machine::{
-    BatchWriter, Command, Event, KeyRange, LeaseOp, MachineLimits, Op, Reply, StateMachine, TxnOp,
-    TxnStep,
-};
-use atoll_storage::{Engine, MemEngine};
+use atoll_state_machine::{Command, Event, KeyRange, LeaseOp, Op, Reply, TxnOp, TxnStep};
+use atoll_storage::MemEngine;
 
+use super::shard::Shard;
 use crate::check::{self, Violation};
 
 const JOB: JobId = JobId(1);
@@ -73,8 +69,7 @@ struct World {
     bug: Option<JobBug>,
     step: u64,
     faults_until: u64,
-    engine: MemEngine,
-    state_machine: StateMachine,
+    shard: Shard,
     events: Vec<Event>,
     newest: Jobs,
     nodes: Vec<Node>,
@@ -122,16 +117,12 @@ fn random_job(rng: &mut Rng) -> JobRecord {
 
 impl World {
     fn new(seed: u64, bug: Option<JobBug>) -> Self {
-        let (mut rng, engine, limits) =
-            (Rng::new(seed), MemEngine::new(), MachineLimits::default());
-        let state_machine =
-            StateMachine::open(ShardId(2), KeyspaceId::DEFAULT, KeyRange::ALL, limits, &engine);
+        let mut rng = Rng::new(seed);
         Self {
             bug,
             step: 0,
             faults_until: rng.range(100, 1_500),
-            state_machine: state_machine.expect("the engine is empty"),
-            engine,
+            shard: Shard::open(ShardId(2), KeyRange::ALL, MemEngine::new()),
             events: Vec::new(),
             newest: Jobs::default(),
             nodes: (0..rng.range(1, 6)).map(|_| Node::default()).collect(),
@@ -317,23 +308,16 @@ impl World {
         if let (Op::Txn(txn), Some(bug)) = (&mut op, self.bug) {
             inject(bug, txn);
         }
-        let mut payload = BatchWriter::new(Timestamp(self.step));
-        payload.push(&Command::anonymous(op));
-        let (index, payload) = (self.state_machine.applied().next(), payload.finish());
-        let entry = Entry { term: Term(1), index, kind: EntryKind::Commands, payload };
-        let (mut batch, mut replies) = (self.state_machine.begin(&self.engine), Vec::new());
-        let applied = batch.apply(&entry, &mut replies).and_then(|()| batch.finish());
-        let applied = applied.expect("the engine has no faults");
-        self.engine.write(applied.writes).expect("the engine has no faults");
+        let (reply, events) = self.shard.apply_at(&Command::anonymous(op), Timestamp(self.step));
         let before = self.newest.get(JOB).cloned();
-        for event in applied.events {
+        for event in events {
             self.newest.apply(&event, Time::ZERO).expect("plans write valid records");
             self.events.push(event);
         }
         if let Some(before) = before {
             check::jobs::check(&before, self.job(), self.output.as_deref())?;
         }
-        Ok(matches!(replies[..], [Reply::Txn { succeeded: true, .. }]))
+        Ok(matches!(reply, Reply::Txn { succeeded: true, .. }))
     }
 }
 

@@ -3,5 +3,6 @@
 
 pub mod cache;
 pub mod jobs;
+mod shard;
 pub mod subjects;
 pub mod transactions;

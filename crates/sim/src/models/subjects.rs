@@ -124,7 +124,7 @@ impl World {
     }
 
     fn pick<T: Copy>(&mut self, all: &[T]) -> Option<T> {
-        all.get(self.rng.below(all.len() as u64) as usize).copied()
+        self.rng.pick(all).copied()
     }
 
     fn send(&mut self, direction: Direction, frame: Frame) -> bool {
@@ -261,12 +261,15 @@ impl World {
                 frames.truncate(self.rng.below(frames.len() as u64 + 1) as usize);
                 frames.push_back(Frame::End);
             }
-            Some((_, false)) => {
-                self.open.remove(&direction);
-                let gap = self.node(direction.0).table.link_closed(direction.1);
-                self.report_gap(direction.0, gap);
-            }
+            Some((_, false)) => self.close(direction),
         }
+    }
+
+    /// The node notices that its connection is broken.
+    fn close(&mut self, direction: Direction) {
+        self.open.remove(&direction);
+        let gap = self.node(direction.0).table.link_closed(direction.1);
+        self.report_gap(direction.0, gap);
     }
 
     /// Delivers one frame. Returns false when none is in transit.
@@ -338,14 +341,11 @@ impl World {
     fn heal(&mut self) {
         self.has_cuts = false;
         for direction in self.directions() {
-            while !self.open.get(&direction).is_some_and(|(_, carries)| *carries) {
-                match self.open.remove(&direction) {
-                    Some(_) => {
-                        let gap = self.node(direction.0).table.link_closed(direction.1);
-                        self.report_gap(direction.0, gap);
-                    }
-                    None => self.connect(direction),
-                }
+            if self.open.get(&direction).is_some_and(|(_, carries)| !carries) {
+                self.close(direction);
+            }
+            if !self.open.contains_key(&direction) {
+                self.connect(direction);
             }
         }
         self.drain();

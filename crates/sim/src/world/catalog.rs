@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, ShardId};
+use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
 use atoll_node::Input;
 use atoll_raft::Role;
@@ -26,8 +26,7 @@ impl SimNode {
     ) {
         let Some(running) = self.running.as_mut().filter(|_| !events.is_empty()) else { return };
         // The view may already be newer, from a remote catalog.
-        let known = running.view.revision();
-        let format = running.view.format();
+        let (known, format) = (running.view.revision(), running.view.format());
         let mut changed: BTreeMap<ShardId, Descriptor> = BTreeMap::new();
         for event in events.iter().filter(|event| event.revision > known) {
             match running.view.apply(event) {
@@ -35,18 +34,7 @@ impl SimNode {
                 Err(error) => fabric.trace_line(format_args!("n{} catalog: {error}", self.id)),
             }
         }
-        self.send_in_sync(known, fabric);
-        self.send_format(format, fabric);
-        self.notify_lanes(changed.into_values().collect(), fabric, shell);
-    }
-
-    /// Sends the cluster format to the lanes if it changed.
-    fn send_format(&mut self, before: ClusterFormat, fabric: &mut Fabric) {
-        let Some(running) = &self.running else { return };
-        let format = running.view.format();
-        if format != before {
-            self.give_all(|| Input::Format(format), fabric);
-        }
+        self.notify_lanes((known, format), changed.into_values().collect(), fabric, shell);
     }
 
     /// Shards that were split off here, and replicas that hold fewer keys now.
@@ -56,12 +44,27 @@ impl SimNode {
         self.give_all(|| Input::Catalog(described.clone()), fabric);
     }
 
-    fn notify_lanes(&mut self, changed: Vec<Descriptor>, fabric: &mut Fabric, shell: &mut Shell) {
-        if changed.is_empty() {
-            return;
+    /// Passes on what has changed since the view had this revision and format.
+    fn notify_lanes(
+        &mut self,
+        (known, old_format): (Revision, ClusterFormat),
+        changed: Vec<Descriptor>,
+        fabric: &mut Fabric,
+        shell: &mut Shell,
+    ) {
+        let Some(running) = &self.running else { return };
+        let (records, format) = (running.view.in_sync_since(known), running.view.format());
+        if !records.is_empty() {
+            fabric.trace_line(format_args!("n{} receives {records:?}", self.id));
+            self.give_all(|| Input::InSync(records.clone()), fabric);
         }
-        shell.on_descriptors(&changed);
-        self.give_all(|| Input::Catalog(changed.clone()), fabric);
+        if format != old_format {
+            self.give_all(|| Input::Format(format), fabric);
+        }
+        if !changed.is_empty() {
+            shell.on_descriptors(&changed);
+            self.give_all(|| Input::Catalog(changed.clone()), fabric);
+        }
     }
 
     /// Polls a peer for a newer catalog if no local replica supplies it.
@@ -104,12 +107,9 @@ impl SimNode {
                     known.is_none_or(|known| known.record.descriptor != **d)
                 };
                 let changed = catalog.descriptors().filter(is_news).cloned().collect();
-                let format = running.view.format();
-                let known = running.view.revision();
+                let before = (running.view.revision(), running.view.format());
                 running.view = Catalog::clone(&catalog);
-                self.send_in_sync(known, fabric);
-                self.send_format(format, fabric);
-                self.notify_lanes(changed, fabric, shell);
+                self.notify_lanes(before, changed, fabric, shell);
             }
             Packet::InSync(txn) => self.propose_in_sync(*txn, fabric),
             _ => {}

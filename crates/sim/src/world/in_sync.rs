@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use atoll_base::{NodeId, Revision, ShardId};
+use atoll_base::{NodeId, ShardId};
 use atoll_cluster::{RequestBody, plan};
-use atoll_node::Input;
 use atoll_raft::InSyncRecord;
 use atoll_state_machine::{Command, Op, TxnOp};
 
@@ -14,16 +13,6 @@ use crate::fabric::{Fabric, Packet};
 use crate::shell::Shell;
 
 impl SimNode {
-    /// Passes the records written after `known` to the lanes.
-    pub(super) fn send_in_sync(&mut self, known: Revision, fabric: &mut Fabric) {
-        let Some(running) = &self.running else { return };
-        let records = running.view.in_sync_since(known);
-        if !records.is_empty() {
-            fabric.trace_line(format_args!("n{} receives {records:?}", self.id));
-            self.give_all(|| Input::InSync(records.clone()), fabric);
-        }
-    }
-
     /// Sends a lane's requests to all nodes; only the catalog's leader accepts them.
     pub(super) fn request_in_sync(
         &mut self,

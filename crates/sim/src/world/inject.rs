@@ -8,7 +8,7 @@ use atoll_node::records::RecordsCopy;
 use atoll_storage::{Disk, Engine, Location, MemEngine};
 
 use super::log::log_dir;
-use super::{World, index};
+use super::{SimNode, World, index};
 use crate::fabric::Event;
 use crate::faults::{Damage, Direction, Fault, FaultKind, Planned, Reach, Target, length};
 use crate::mix::Focus;
@@ -137,26 +137,14 @@ impl World {
                     self.power_off(self.nodes[i].id, extra + delay);
                 }
             }
-            Fault::Pause { target } => {
-                let node = self.resolve(target);
-                self.nodes[index(node)].paused_until = until;
-            }
-            Fault::WallJump { target, by_ms } => {
-                let node = self.resolve(target);
-                self.nodes[index(node)].clock.jump(by_ms);
-            }
-            Fault::DiskStall { target, extra } => {
-                let node = self.resolve(target);
-                self.nodes[index(node)].disk_stall = extra;
-            }
+            Fault::Pause { target } => self.node(target).paused_until = until,
+            Fault::WallJump { target, by_ms } => self.node(target).clock.jump(by_ms),
+            Fault::DiskStall { target, extra } => self.node(target).disk_stall = extra,
             Fault::DiskFull { target, short_writes } => {
                 let node = self.resolve(target);
                 self.fill_disk(node, short_writes);
             }
-            Fault::SyncFails { target } => {
-                let node = self.resolve(target);
-                self.nodes[index(node)].disk.fail_syncs(1);
-            }
+            Fault::SyncFails { target } => self.node(target).disk.fail_syncs(1),
             Fault::Transfer { shard, to } => self.transfer_leader(shard, to),
         }
         self.fabric.queue.at(until, Event::EndFault(i));
@@ -206,10 +194,6 @@ impl World {
         self.nodes.iter().map(|node| Place::Node(node.id)).collect()
     }
 
-    fn client_places(&mut self) -> Vec<Place> {
-        (0..self.agents.all().count() as u32).map(Place::Client).collect()
-    }
-
     /// The node that `target` currently refers to.
     fn resolve(&mut self, target: Target) -> NodeId {
         match target {
@@ -220,7 +204,7 @@ impl World {
             },
             Target::LeaderOf(i) => {
                 let shard = self.shell.founding[i].shard;
-                let leads = |node: &&super::SimNode| node.lanes().any(|lane| lane.leads(shard));
+                let leads = |node: &&SimNode| node.lanes().any(|lane| lane.leads(shard));
                 let leader = self.nodes.iter().find(leads).map(|node| node.id);
                 let any = self.nodes[self.rng.below(self.nodes.len() as u64) as usize].id;
                 leader.unwrap_or(any)
@@ -228,11 +212,16 @@ impl World {
         }
     }
 
+    fn node(&mut self, target: Target) -> &mut SimNode {
+        let node = self.resolve(target);
+        &mut self.nodes[index(node)]
+    }
+
     fn isolate(&mut self, target: Target, clients: Reach) {
         let node = Place::Node(self.resolve(target));
         let mut others = self.places();
         if clients == Reach::Closed {
-            others.extend(self.client_places());
+            others.extend((0..self.agents.all().count() as u32).map(Place::Client));
         }
         others.retain(|place| *place != node);
         self.fabric.network.part(&[node], &others);

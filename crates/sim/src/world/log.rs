@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_base::{LaneId, LogIndex, Rng, ShardId};
 use atoll_node::LogWrite;
@@ -98,11 +97,8 @@ impl SimLog {
                 let mut entries = written.entries.into_iter();
                 let mut done = Vec::with_capacity(self.writing.len());
                 for ((lane, mut write), batch) in self.writing.drain(..).zip(batches.drain(..)) {
-                    let count = batch
-                        .records
-                        .iter()
-                        .filter(|r| matches!(r, LogRecord::Entry { .. }))
-                        .count();
+                    let is_entry = |it: &&LogRecord| matches!(it, LogRecord::Entry { .. });
+                    let count = batch.records.iter().filter(is_entry).count();
                     write.batch = batch;
                     done.push((lane, write, entries.by_ref().take(count).collect()));
                 }
@@ -126,15 +122,14 @@ impl SimLog {
         self.writer.take_pins()
     }
 
-    /// Runs log maintenance if no write is pending.
-    pub(crate) fn maintain(&mut self) -> WriteEnd {
+    /// Runs log maintenance if no write is pending. After an error the process must abort.
+    pub(crate) fn maintain(&mut self) -> Result<(), String> {
         if self.backlog() > 0 {
-            return WriteEnd::Done(Vec::new());
+            return Ok(());
         }
         match self.writer.maintain() {
-            Ok(()) => WriteEnd::Done(Vec::new()),
-            Err(LogError::DiskFull { .. }) => WriteEnd::Full,
-            Err(other) => WriteEnd::Failed(other.to_string()),
+            Ok(()) | Err(LogError::DiskFull { .. }) => Ok(()),
+            Err(other) => Err(other.to_string()),
         }
     }
 
@@ -147,15 +142,4 @@ impl SimLog {
         }
         self.older
     }
-}
-
-/// How long the next write takes.
-pub(crate) fn write_time(
-    rng: &mut Rng,
-    least: Duration,
-    spread: Duration,
-    stall: Duration,
-) -> Duration {
-    let spread = u64::try_from(spread.as_nanos()).unwrap_or(u64::MAX);
-    least + Duration::from_nanos(rng.below(spread)) + stall
 }

@@ -9,13 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Epoch, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time};
+use atoll_base::{
+    ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
+};
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
 use atoll_node::{Input, Lane, LaneStart, LogWrite, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
-use super::log::{SimLog, WriteEnd, write_time};
+use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
 use crate::clock::NodeClock;
@@ -23,6 +25,7 @@ use crate::fabric::{Event, Fabric, Life, Packet};
 use crate::network::Place;
 use crate::shape::lane_config;
 use crate::shell::Shell;
+use crate::shell_bug::ShellBug;
 
 /// The interval between keepalives.
 const ALIVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -344,9 +347,6 @@ impl SimNode {
             let batch = self.engine.newest_batch();
             fabric.queue.at(at, Event::Persisted { node: id, life, lane, request, batch });
         }
-        let events = std::mem::take(&mut output.catalog);
-        let dropped = std::mem::take(&mut output.dropped);
-        let described = std::mem::take(&mut output.described);
         output.leaders.clear();
         output.replicated.clear();
         shell.unsettled.append(&mut output.unsettled);
@@ -355,10 +355,10 @@ impl SimNode {
             self.give(lane, Input::Written { ticket, entries: Vec::new() }, fabric);
         }
         self.start_write(fabric, shell);
-        self.follow_catalog(events, fabric, shell);
-        self.describe(described, fabric);
+        self.follow_catalog(std::mem::take(&mut output.catalog), fabric, shell);
+        self.describe(std::mem::take(&mut output.described), fabric);
         self.request_in_sync(std::mem::take(&mut output.in_sync), fabric, shell);
-        self.drop_keyspaces(lane, dropped);
+        self.drop_keyspaces(lane, std::mem::take(&mut output.dropped));
     }
 
     fn send_all(&self, messages: BTreeMap<NodeId, Vec<PeerMessage>>, fabric: &mut Fabric) {
@@ -383,8 +383,8 @@ impl SimNode {
             return;
         }
         let (least, spread) = shell.shape.sync;
-        let time = write_time(&mut self.rng, least, spread, self.disk_stall);
-        let at = self.done_at(fabric.now(), time);
+        let time = least + Duration::from_nanos(self.rng.below(spread.as_nanos() as u64));
+        let at = self.done_at(fabric.now(), time + self.disk_stall);
         fabric.queue.at(at, Event::LogDone { node: self.id, life: self.life });
     }
 
@@ -416,14 +416,15 @@ impl SimNode {
                     self.give_all(|| Input::DiskFull(None), fabric);
                 }
                 self.start_write(fabric, shell);
-                if self.rng.chance(1, 20) {
-                    return self.maintain();
+                if let Some(running) = self.running.as_mut().filter(|_| self.rng.chance(1, 20)) {
+                    return running.log.maintain();
                 }
             }
             WriteEnd::Full => {
                 if !std::mem::replace(&mut running.disk_full, true) {
                     atoll_base::cov_mark!("the log found no room");
-                    let failure = shell.disk_full(self.id);
+                    let text = format!("node {} has no space for its log", self.id);
+                    let failure = Failure::new(Code::DiskFull, text);
                     self.give_all(|| Input::DiskFull(Some(failure.clone())), fabric);
                 }
                 let event = Event::LogDone { node: self.id, life: self.life };
@@ -432,14 +433,6 @@ impl SimNode {
             WriteEnd::Failed(reason) => return Err(reason),
         }
         Ok(())
-    }
-
-    fn maintain(&mut self) -> Result<(), String> {
-        let Some(running) = &mut self.running else { return Ok(()) };
-        match running.log.maintain() {
-            WriteEnd::Failed(reason) => Err(reason),
-            WriteEnd::Done(_) | WriteEnd::Full => Ok(()),
-        }
     }
 
     fn written(
@@ -468,7 +461,7 @@ impl SimNode {
         fabric: &mut Fabric,
         shell: &Shell,
     ) {
-        if !shell.lies_about_persisting() {
+        if !shell.injects(ShellBug::PersistLie) {
             self.engine.persist_to(batch);
         }
         self.give(lane, Input::Persisted { request }, fabric);
@@ -561,17 +554,17 @@ impl SimNode {
         within: Duration,
         (fabric, shell): (&mut Fabric, &mut Shell),
     ) {
-        if self.running.is_none() {
+        let Some(running) = &mut self.running else {
             // The connection dies with the node, or was made to a node that is down.
-            let ends = (Place::Client(client), Place::Node(self.id));
-            fabric.break_stream(ends.0, ends.1, request.origin);
-            return;
-        }
+            return fabric.break_stream(
+                Place::Client(client),
+                Place::Node(self.id),
+                request.origin,
+            );
+        };
         request.deadline = self.clock.monotonic(fabric.now()).after(within);
         shell.corrupt_request(&mut request);
-        if let Some(running) = &mut self.running {
-            running.clients.insert(request.origin, client);
-        }
+        running.clients.insert(request.origin, client);
         let lane = self.lane_of(request.shard);
         self.give(lane, Input::Requests(vec![request]), fabric);
     }

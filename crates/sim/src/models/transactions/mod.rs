@@ -22,8 +22,9 @@ use atoll_state_machine::{
 };
 use bytes::Bytes;
 
-use self::shard::{Shard, clear_revisions};
+use self::shard::clear_revisions;
 use self::workload::{KEYS, KEYS_PER_SHARD, key, random_txn};
+use super::shard::Shard;
 use crate::check::Violation;
 
 /// Events of one run.
@@ -108,9 +109,7 @@ impl World {
         };
         let descriptors: Vec<_> =
             (0..KEYS).step_by(KEYS_PER_SHARD as usize).map(descriptor).collect();
-        let shard = |it: &Descriptor| {
-            Shard::new(it.shard, KeyRange { start: it.start.clone(), end: it.end.clone() })
-        };
+        let shard = |it: &Descriptor| Shard::new(it.shard, it.range());
         Self {
             rng: Rng::new(seed),
             shards: descriptors.iter().map(shard).collect(),
@@ -142,8 +141,8 @@ impl World {
         }
         self.txns.values_mut().try_for_each(Txn::check)?;
         for shard in &self.shards {
-            let (found, expected) =
-                (shard.content(&shard.range), self.reference.content(&shard.range));
+            let range = shard.state.key_range();
+            let (found, expected) = (shard.content(range), self.reference.content(range));
             if found != expected || shard.state.has_unsettled() {
                 return Err(format!("after recovery a shard has {found:?}, expected {expected:?}"));
             }
