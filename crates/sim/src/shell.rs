@@ -2,17 +2,16 @@
 //!
 //! These bugs are injected in the inputs and outputs of lanes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use atoll_base::{
-    Code, Epoch, Failure, Incarnation, KeyspaceId, LaneId, LogIndex, LogWriteId, NodeId, Rng,
-    ShardId,
+    Code, Epoch, Failure, Incarnation, KeyspaceId, LaneId, LogIndex, NodeId, Rng, ShardId,
 };
 use atoll_cluster::{
     Catalog, Consistency, Descriptor, Protocol, ReplicaMember, RequestBody, ResponseBody,
     ShardOptions, ShardRequest,
 };
-use atoll_node::{LogWrite, Output};
+use atoll_node::Output;
 use atoll_raft::{Body, Role};
 use atoll_replica::{PeerBody, PeerMessage};
 use atoll_state_machine::{Op, Unsettled};
@@ -34,8 +33,6 @@ pub(crate) struct Shell {
     described: BTreeMap<ShardId, Descriptor>,
     shell_bug: Option<ShellBug>,
     rng: Rng,
-    /// Writes that were reported to their lane before they were durable.
-    reported: BTreeSet<(NodeId, LaneId, LogWriteId)>,
     healed: bool,
     /// The lane that takes no more turns.
     stuck: Option<(NodeId, LaneId)>,
@@ -61,7 +58,6 @@ impl Shell {
             founding,
             shell_bug,
             rng,
-            reported: BTreeSet::new(),
             healed: false,
             stuck: None,
             turns: 0,
@@ -131,25 +127,6 @@ impl Shell {
             self.stuck = Some((node, lane));
         }
         self.stuck == Some((node, lane))
-    }
-
-    /// Whether to report this write as durable before it is.
-    pub(crate) fn reports_early(&mut self, node: NodeId, lane: LaneId, write: &LogWrite) -> bool {
-        let early = self.injects(ShellBug::AckBeforeSync);
-        if early {
-            self.reported.insert((node, lane, write.ticket));
-        }
-        early
-    }
-
-    /// Whether this write was already reported as durable.
-    pub(crate) fn was_reported(&mut self, node: NodeId, lane: LaneId, ticket: LogWriteId) -> bool {
-        self.reported.remove(&(node, lane, ticket))
-    }
-
-    /// A node restarted: its tickets start again.
-    pub(crate) fn forget(&mut self, node: NodeId) {
-        self.reported.retain(|(n, _, _)| *n != node);
     }
 
     /// Injects the bug into a lane's output.

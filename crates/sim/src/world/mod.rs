@@ -326,7 +326,6 @@ impl World {
     }
 
     pub(crate) fn boot(&mut self, i: usize) {
-        self.shell.forget(self.nodes[i].id);
         let booted = self.nodes[i].boot(&mut self.fabric, &mut self.observer, &self.shell);
         if let Err(reason) = booted {
             let id = self.nodes[i].id;

@@ -329,7 +329,7 @@ impl SimNode {
         let mut reported = None;
         if let Some(mut write) = output.write.take() {
             fabric.trace.fold(&[3, write.ticket.0, write.batch.records.len() as u64]);
-            if shell.reports_early(id, lane, &write) {
+            if shell.injects(ShellBug::AckBeforeSync) {
                 reported = Some((write.ticket, std::mem::take(&mut write.after)));
             }
             running.log.push(lane, write);
@@ -446,11 +446,9 @@ impl SimNode {
         let checked = observer.durable(self.id, &write);
         observer.note(checked);
         self.send_all(std::mem::take(&mut write.after), fabric);
-        let ticket = write.ticket;
-        if shell.was_reported(self.id, lane, ticket) {
-            return;
+        if !shell.injects(ShellBug::AckBeforeSync) {
+            self.give(lane, Input::Written { ticket: write.ticket, entries }, fabric);
         }
-        self.give(lane, Input::Written { ticket, entries }, fabric);
     }
 
     /// Completes a request to persist the engine.
