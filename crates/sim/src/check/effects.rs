@@ -9,7 +9,7 @@
 //! - unknown: at most one effect;
 //! - the newest version of every key is what its last change left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Revision, ShardId};
 
@@ -48,12 +48,8 @@ pub fn check(
     after: &FinalState,
 ) -> Result<(), Violation> {
     let effects = by_value(shard, after)?;
-    let deletes: BTreeMap<(Revision, KeyNumber), ()> = after
-        .effects
-        .iter()
-        .filter(|effect| effect.value.is_none())
-        .map(|effect| ((effect.revision, effect.key), ()))
-        .collect();
+    let deletes = after.effects.iter().filter(|effect| effect.value.is_none());
+    let deletes: BTreeSet<_> = deletes.map(|effect| (effect.revision, effect.key)).collect();
     for op in operations.iter().filter(|op| op.shard == shard) {
         let Some(value) = op.call.write() else { continue };
         let effect = effects.get(&value);
@@ -63,7 +59,7 @@ pub fn check(
                     continue;
                 }
                 let stands = match op.call {
-                    Call::Delete(_) => deletes.contains_key(&(revision, op.key)),
+                    Call::Delete(_) => deletes.contains(&(revision, op.key)),
                     _ => effect.is_some_and(|e| e.revision == revision && e.key == op.key),
                 };
                 if !stands {
@@ -98,10 +94,8 @@ fn by_value(shard: ShardId, after: &FinalState) -> Result<BTreeMap<Value, Effect
 }
 
 fn check_newest(shard: ShardId, after: &FinalState) -> Result<(), Violation> {
-    let mut last: BTreeMap<KeyNumber, Effect> = BTreeMap::new();
-    for effect in &after.effects {
-        last.insert(effect.key, *effect);
-    }
+    let mut last = BTreeMap::new();
+    last.extend(after.effects.iter().map(|effect| (effect.key, effect)));
     for (key, effect) in last {
         let reported = effect.value.map(|value| (value, effect.revision));
         let newest = after.newest.get(&key).copied();

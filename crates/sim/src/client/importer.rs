@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use atoll_base::{Revision, Rng, ShardId};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
-use atoll_state_machine::{KeyEnd, RangePage, RangeQuery, Reply};
+use atoll_state_machine::{KeyEnd, RangeQuery, Reply};
 use bytes::Bytes;
 
 use super::agent::Caller;
+use super::record::Pair;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
 use super::{ClientContext, jobs};
@@ -36,8 +37,8 @@ const PAGE: u64 = 16;
 pub(crate) enum Job {
     /// Stores the record with this index.
     Store(usize),
-    /// Reads back the records of one shard.
-    Audit { revision: Option<Revision>, found: Vec<Found> },
+    /// Reads back the records of one shard, after these.
+    Audit(Vec<Found>),
 }
 
 struct Item {
@@ -117,7 +118,7 @@ impl Importer {
         let Some(item) = self.input.get(self.read) else {
             if self.open.is_empty() && self.requests.is_idle() {
                 self.note.done = self.read;
-                self.look(slot, (None, None, Vec::new()), ctx);
+                self.look(slot, None, Vec::new(), ctx);
             }
             return;
         };
@@ -169,45 +170,42 @@ impl Importer {
         self.note.done = first.unwrap_or(self.read);
     }
 
-    /// Reads a page of the records in the next shard.
+    /// Reads a page of the records in the next shard: the first, or the one at a key and revision.
     fn look(
         &mut self,
         slot: usize,
-        (from, revision, found): (Option<Bytes>, Option<Revision>, Vec<Found>),
+        next: Option<(Bytes, Revision)>,
+        found: Vec<Found>,
         ctx: &mut ClientContext<'_>,
     ) {
         let Some(shard) = self.unseen.last().copied() else { return };
+        let (from, revision) = next.unzip();
         let start = from.unwrap_or_else(|| encode_key(shard, KeyNumber(IMPORTED_FROM)));
         let end = KeyEnd::Until(encode_key(shard, KeyNumber(LISTED)));
         let mut query = RangeQuery::new(start, end);
         (query.at, query.limit) = (revision, Some(PAGE));
         let body = RequestBody::Range { query, consistency: Consistency::Linearizable };
-        let retrying = RetryingCall::new(shard, body, TIMEOUT);
-        self.requests.start_call(slot, Job::Audit { revision, found }, retrying, ctx);
+        self.requests.start_call(
+            slot,
+            Job::Audit(found),
+            RetryingCall::new(shard, body, TIMEOUT),
+            ctx,
+        );
     }
 
     fn on_audit(
         &mut self,
         (slot, shard): (usize, ShardId),
-        (revision, mut found): (Option<Revision>, Vec<Found>),
+        mut found: Vec<Found>,
         end: End,
         ctx: &mut ClientContext<'_>,
     ) {
         // Without a response the scan restarts.
-        let End::Answered(body) = end else { return };
-        let ResponseBody::Range { page: RangePage { kvs, more, revision: read_at, .. }, .. } =
-            *body
-        else {
-            return;
-        };
-        let pairs = kvs.iter().filter_map(|kv| ctx.record.pair(shard, kv));
-        found.extend(pairs.map(|pair| Found {
-            key: pair.key,
-            value: pair.value,
-            version: pair.version,
-        }));
-        if more.is_some() {
-            return self.look(slot, (more, Some(revision.unwrap_or(read_at)), found), ctx);
+        let Ok(ResponseBody::Range { page, .. }) = end.into_result() else { return };
+        let pairs = page.kvs.iter().filter_map(|kv| ctx.record.pair(shard, kv));
+        found.extend(pairs.map(|Pair { key, value, version, .. }| Found { key, value, version }));
+        if let Some(from) = page.more {
+            return self.look(slot, Some((from, page.revision)), found, ctx);
         }
         ctx.record.note(importing::check(&self.expected(shard), &found));
         self.unseen.pop();
@@ -261,9 +259,7 @@ impl Caller for Importer {
             SlotOutcome::Ended { slot, job, shard, end, .. } => {
                 match job {
                     Job::Store(at) => self.stored(at, end, ctx),
-                    Job::Audit { revision, found } => {
-                        self.on_audit((slot, shard), (revision, found), end, ctx);
-                    }
+                    Job::Audit(found) => self.on_audit((slot, shard), found, end, ctx),
                 }
                 if self.requests.is_free(slot) {
                     let think = ctx.shell.shape.think.as_micros() as u64;

@@ -70,6 +70,11 @@ pub(crate) fn command(op: Op) -> RequestBody {
     RequestBody::Command(Command::anonymous(op))
 }
 
+fn put_if(compares: Vec<Compare>, puts: impl IntoIterator<Item = PutOp>) -> RequestBody {
+    let then = puts.into_iter().map(TxnStep::Put).collect();
+    command(Op::Txn(TxnOp { compares, then, otherwise: Vec::new() }))
+}
+
 /// The request that makes `call`.
 pub(crate) fn request(shard: ShardId, key: KeyNumber, call: Call, padding_max: u64) -> RequestBody {
     match call {
@@ -84,11 +89,7 @@ pub(crate) fn request(shard: ShardId, key: KeyNumber, call: Call, padding_max: u
                 None => CompareTarget::Version(0),
             };
             let new = put(shard, key, encode_value(value, 0, padding_max));
-            command(Op::Txn(TxnOp {
-                compares: vec![compare(shard, key, target)],
-                then: vec![TxnStep::Put(new)],
-                otherwise: Vec::new(),
-            }))
+            put_if(vec![compare(shard, key, target)], [new])
         }
         Call::Get => get(shard, key, None, Consistency::Linearizable),
     }
@@ -115,9 +116,7 @@ pub(crate) fn store(
 /// Writes a list that is longer by one, if it is still as it was at `revision`.
 pub(crate) fn append(shard: ShardId, list: &[Value], revision: Option<Revision>) -> RequestBody {
     let same = |revision| compare(shard, KeyNumber(LISTED), CompareTarget::Mod(revision));
-    let compares = revision.map(same).into_iter().collect();
-    let longer = TxnStep::Put(put(shard, KeyNumber(LISTED), encode_list(list)));
-    command(Op::Txn(TxnOp { compares, then: vec![longer], otherwise: Vec::new() }))
+    put_if(Vec::from_iter(revision.map(same)), [put(shard, KeyNumber(LISTED), encode_list(list))])
 }
 
 /// A read of one key.
@@ -165,11 +164,10 @@ pub(crate) fn create_accounts(
     for n in 0..shape.accounts {
         let number = if n == 0 { first } else { value() };
         let bytes = encode_value(number, START_AMOUNT, shape.padding_max);
-        then.push(TxnStep::Put(put(shard, KeyNumber(ACCOUNTS_FROM + n), bytes)));
+        then.push(put(shard, KeyNumber(ACCOUNTS_FROM + n), bytes));
     }
     let account = compare(shard, KeyNumber(ACCOUNTS_FROM), CompareTarget::Version(0));
-    let txn = TxnOp { compares: vec![account], then, otherwise: Vec::new() };
-    (Call::Swap { expect: None, value: first }, command(Op::Txn(txn)))
+    (Call::Swap { expect: None, value: first }, put_if(vec![account], then))
 }
 
 /// Moves money between two accounts as they were seen.
@@ -182,16 +180,9 @@ pub(crate) fn transfer(
 ) -> (Call, RequestBody) {
     let amount = rng.below(from.amount + 1);
     let step = |pair: Pair, number: Value, amount: u64| {
-        TxnStep::Put(put(shard, pair.key, encode_value(number, amount, shape.padding_max)))
+        put(shard, pair.key, encode_value(number, amount, shape.padding_max))
     };
     let seen = |pair: Pair| compare(shard, pair.key, CompareTarget::Mod(pair.revision));
-    let txn = TxnOp {
-        compares: vec![seen(from), seen(to)],
-        then: vec![
-            step(from, value, from.amount - amount),
-            step(to, value + 1, to.amount + amount),
-        ],
-        otherwise: Vec::new(),
-    };
-    (Call::Swap { expect: Some(from.value), value }, command(Op::Txn(txn)))
+    let puts = [step(from, value, from.amount - amount), step(to, value + 1, to.amount + amount)];
+    (Call::Swap { expect: Some(from.value), value }, put_if(vec![seen(from), seen(to)], puts))
 }

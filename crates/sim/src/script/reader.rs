@@ -31,17 +31,11 @@ type Read<T> = Result<T, String>;
 
 pub(super) fn read(text: &str) -> Result<Script, ScriptError> {
     let mut script = Script::default();
-    let mut line = 0;
-    let mut lines = text.lines();
-    let read = lines.by_ref().try_for_each(|text| {
-        line += 1;
-        match text.trim() {
-            "" => Ok(()),
-            text if text.starts_with('#') => Ok(()),
-            text => statement(&mut script, text),
+    for (line, text) in (1..).zip(text.lines().map(str::trim)) {
+        if !text.is_empty() && !text.starts_with('#') {
+            statement(&mut script, text).map_err(|what| ScriptError { line, what })?;
         }
-    });
-    read.map_err(|what| ScriptError { line, what })?;
+    }
     script.faults.sort_by_key(|planned| planned.from);
     Ok(script)
 }
@@ -133,20 +127,16 @@ fn setting(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
 }
 
 fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
-    let first = words.next("`random`, `balance`, `late` or a time")?;
-    if first == "random" {
-        script.operating = Operating::Random;
-        return Ok(());
+    match words.next("`random`, `balance`, `late` or a time")? {
+        "random" => script.operating = Operating::Random,
+        "balance" => _ = script.drains.get_or_insert_default(),
+        "late" => script.is_late = true,
+        time => timed_change(script, words.size()?.time(time)?, words)?,
     }
-    if first == "balance" {
-        script.drains.get_or_insert_default();
-        return Ok(());
-    }
-    if first == "late" {
-        script.is_late = true;
-        return Ok(());
-    }
-    let at = words.size()?.time(first)?;
+    Ok(())
+}
+
+fn timed_change(script: &mut Script, at: Time, words: &mut Words<'_>) -> Read<()> {
     if words.may("drain") {
         script.drains.get_or_insert_default().push((at, words.node()?));
         return Ok(());

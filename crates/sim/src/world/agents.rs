@@ -30,7 +30,6 @@ pub(super) struct Agents {
     pub(super) watchers: Vec<SimWatcher>,
     pub(super) trader: Option<Trader>,
     pub(super) leaderless_user: Option<LeaderlessUser>,
-    range_watchers: Vec<RangeWatcher>,
     others: Vec<Box<dyn Agent>>,
 }
 
@@ -62,9 +61,10 @@ impl Agents {
         let leaderless_user = (shell.mix.leaderless)
             .map(|_| LeaderlessUser::new(number(), shell.mix.focus, rng.fork()));
         let users = 0..if shape.reshapes { USERS } else { 0 };
-        let range_watchers =
-            users.clone().map(|n| RangeWatcher::new(number(), key_of(n), rng.fork())).collect();
         let mut others: Vec<Box<dyn Agent>> = Vec::new();
+        for user in users.clone() {
+            others.push(Box::new(RangeWatcher::new(number(), key_of(user), rng.fork())));
+        }
         if shape.changes {
             others.push(Box::new(Operator::new(number(), script, rng.fork())));
             others.push(Box::new(Controller::new(number(), rng.fork())));
@@ -87,7 +87,7 @@ impl Agents {
         if let Some(shard) = rng.pick(shards).filter(|_| shape.has_stream) {
             others.push(Box::new(StreamUsers::new(number(), *shard, rng.fork())));
         }
-        Self { clients, closers, watchers, trader, leaderless_user, range_watchers, others }
+        Self { clients, closers, watchers, trader, leaderless_user, others }
     }
 
     pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
@@ -114,7 +114,6 @@ impl Agents {
         let all = all.chain(self.watchers.iter_mut().map(listed));
         let all = all.chain(self.trader.iter_mut().map(listed));
         let all = all.chain(self.leaderless_user.iter_mut().map(listed));
-        let all = all.chain(self.range_watchers.iter_mut().map(listed));
         all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent))
     }
 

@@ -7,7 +7,7 @@ use atoll_base::{Revision, ShardId};
 use super::World;
 use crate::check::effects::{self, Effect, FinalState};
 use crate::check::{Violation, linear, order, reads, require};
-use crate::history::{KeyNumber, Operation, Outcome, Value};
+use crate::history::{Call, KeyNumber, Operation, Outcome, Value};
 use crate::value::{ACCOUNTS_FROM, COUNTERS_FROM, KEYS_END};
 
 /// Search steps per key before linearizability is left undecided.
@@ -87,22 +87,16 @@ fn complete_from(mut spans: Vec<(Revision, Revision)>, last: Revision) -> Revisi
 fn registers(shard: ShardId, operations: &[Operation], after: &FinalState) -> Vec<Operation> {
     let stands: BTreeSet<Value> = after.effects.iter().filter_map(|e| e.value).collect();
     let is_whole = after.complete_from <= Revision(2);
-    operations
-        .iter()
-        .filter(|op| op.shard == shard && op.key.0 < COUNTERS_FROM)
-        .cloned()
-        .map(|mut op| {
-            let is_unknown = op.outcome == Outcome::Unknown && is_whole;
-            let leaves_value = !matches!(op.call, crate::history::Call::Delete(_));
-            if is_unknown
-                && leaves_value
-                && op.call.write().is_some_and(|value| !stands.contains(&value))
-            {
-                op.outcome = Outcome::Refused { stamp: op.called };
-            }
-            op
-        })
-        .collect()
+    let own = operations.iter().filter(|op| op.shard == shard && op.key.0 < COUNTERS_FROM);
+    let mut own: Vec<Operation> = own.cloned().collect();
+    for op in own.iter_mut().filter(|op| is_whole && op.outcome == Outcome::Unknown) {
+        if let Call::Put(value) | Call::Swap { value, .. } = op.call
+            && !stands.contains(&value)
+        {
+            op.outcome = Outcome::Refused { stamp: op.called };
+        }
+    }
+    own
 }
 
 #[cfg(test)]

@@ -47,11 +47,9 @@ impl World {
         let (agents, mut ctx) = self.ctx();
         let Some(closer) = agents.closers.get_mut(&shard) else { return };
         let job = closer.operation(shard, KeyNumber(0), call, &mut ctx);
-        let number = if let Job::Operation(number) = job.0 { Some(number) } else { None };
+        let Job::Operation(number) = job.0 else { unreachable!("it is an operation") };
         closer.begin(shard, LIVENESS_BOUND, job, &mut ctx);
-        if let Some(number) = number {
-            self.probes.insert(shard, (number, call));
-        }
+        self.probes.insert(shard, (number, call));
     }
 
     /// Whether the shard has served a write and then a read. Sends the next probe if not.
@@ -62,8 +60,7 @@ impl World {
         }
         match (self.record.history.is_done(number), call) {
             (true, Call::Get) => return true,
-            (true, _) => self.probe(shard, Call::Get),
-            (false, Call::Get) => self.probe(shard, Call::Get),
+            (true, _) | (false, Call::Get) => self.probe(shard, Call::Get),
             (false, _) => {
                 let call = Call::Put(self.record.next_value());
                 self.probe(shard, call);
@@ -154,8 +151,8 @@ impl World {
                 return Some(format!("shard {shard} is not read"));
             };
             for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
-                if watcher.through() < *revision {
-                    let through = watcher.through();
+                let through = watcher.through();
+                if through < *revision {
                     return Some(format!(
                         "a watcher of shard {shard} stays at revision {through} of {revision}"
                     ));
@@ -206,7 +203,7 @@ impl World {
 
     fn is_member(&self, node: NodeId, shard: ShardId) -> bool {
         let descriptor = self.shell.descriptor(shard);
-        descriptor.is_none_or(|d| !d.dropped && d.members.iter().any(|m| m.node == node))
+        descriptor.is_none_or(|d| !d.dropped && d.role_of(node).is_some())
     }
 
     /// Describes a group whose members differ from its descriptor.
@@ -223,14 +220,11 @@ impl World {
 
     /// Describes a replica that should have been deleted.
     fn leftover(&self) -> Option<String> {
-        for node in &self.nodes {
-            for (shard, ..) in node.lanes().flat_map(|lane| lane.conditions()) {
-                if !self.is_member(node.id, shard) {
-                    return Some(format!("node {} keeps a replica of shard {shard}", node.id));
-                }
-            }
-        }
-        None
+        self.nodes.iter().find_map(|node| {
+            let mut replicas = node.lanes().flat_map(|lane| lane.conditions());
+            let (shard, ..) = replicas.find(|(shard, ..)| !self.is_member(node.id, *shard))?;
+            Some(format!("node {} keeps a replica of shard {shard}", node.id))
+        })
     }
 
     fn progress_of(&self, shard: ShardId) -> Vec<ReplicaStatus> {
