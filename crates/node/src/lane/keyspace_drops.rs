@@ -22,14 +22,10 @@ use crate::strict::snapshot::staged as staged_snapshot;
 impl Lane {
     /// Starts to delete a dropped shard, if this node has any state of it.
     pub(crate) fn destroy(&mut self, descriptor: &Descriptor) {
-        let (shard, keyspace) = (descriptor.shard, descriptor.keyspace);
+        let shard = descriptor.shard;
+        let dropped = Dropped { keyspace: descriptor.keyspace, shard };
         self.waiting.remove(&shard);
-        if self
-            .keyspace_drops
-            .in_progress
-            .get(&keyspace)
-            .is_some_and(|shards| shards.contains(&shard))
-        {
+        if self.keyspace_drops.in_progress.contains(&dropped) {
             return;
         }
         if self.undescribed.remove(&shard).is_some() {
@@ -47,8 +43,8 @@ impl Lane {
         } else {
             records::put_replica_tombstone(&mut self.turn.applied, shard, descriptor.epoch);
         }
-        self.keyspace_drops.in_progress.entry(keyspace).or_default().insert(shard);
-        self.maintenance.after_persist().dropped.push(Dropped { shard, keyspace });
+        self.keyspace_drops.in_progress.insert(dropped);
+        self.maintenance.after_persist().dropped.push(dropped);
     }
 
     /// Whether a power loss left records in the engine after the log had dropped the shard.
@@ -79,7 +75,8 @@ impl Lane {
             records::remove(&mut self.turn.applied, it.shard);
             staged_snapshot::forget(self.turn.engine.as_ref(), &mut self.turn.applied, it.shard);
             erase_shard_records(it.shard, &mut self.turn.applied);
-            if self.keyspace_drops.end(it) {
+            self.keyspace_drops.in_progress.remove(&it);
+            if !self.keyspace_drops.is_in_progress(it.keyspace) {
                 output.dropped.push(it.keyspace);
             }
         }

@@ -143,11 +143,7 @@ impl Lane {
             (self.replicas[&shard].descriptor.clone(), self.replicas[&shard].held.clone());
         tracing::info!(shard = shard.0, epoch = descriptor.epoch.0, "replica is retired");
         self.remove_replica(shard, "it left the group");
-        let mut writer = SnapshotWriter::new(shard, held.keyspace, held.range.clone());
-        let mut batch = writer.begin();
-        records::remove(&mut batch, shard);
-        // Reserve the range until its keys are deleted.
-        records::put_held(&mut batch, shard, &held);
+        let (writer, mut batch) = begin_deletion(shard, &held);
         staged_snapshot::forget(self.turn.engine.as_ref(), &mut batch, shard);
         records::put_replica_tombstone(&mut batch, shard, tombstone);
         let logged = self.next_ticket();
@@ -165,10 +161,7 @@ impl Lane {
             return;
         }
         atoll_base::cov_mark!("keys without a replica were deleted");
-        let mut writer = SnapshotWriter::new(shard, held.keyspace, held.range.clone());
-        let mut batch = writer.begin();
-        records::remove(&mut batch, shard);
-        records::put_held(&mut batch, shard, held);
+        let (writer, batch) = begin_deletion(shard, held);
         if let Err(reason) = self.turn.engine.write(batch) {
             tracing::error!(shard = shard.0, %reason, "leftover keys can't be cleared");
             return;
@@ -237,6 +230,16 @@ impl Lane {
             self.describe(descriptor);
         }
     }
+}
+
+/// The writer that deletes a replica's keys, and the batch that removes its records.
+fn begin_deletion(shard: ShardId, held: &Held) -> (SnapshotWriter, WriteBatch) {
+    let mut writer = SnapshotWriter::new(shard, held.keyspace, held.range.clone());
+    let mut batch = writer.begin();
+    records::remove(&mut batch, shard);
+    // Reserve the range until its keys are deleted.
+    records::put_held(&mut batch, shard, held);
+    (writer, batch)
 }
 
 /// Deletes a few batches of keys. Returns whether none are left.

@@ -47,10 +47,10 @@ impl FullDisks {
 }
 
 /// A shard of a dropped keyspace.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Dropped {
-    pub(crate) shard: ShardId,
     pub(crate) keyspace: KeyspaceId,
+    pub(crate) shard: ShardId,
 }
 
 /// The keyspace deletions in progress on one lane.
@@ -58,24 +58,14 @@ pub(crate) struct Dropped {
 pub(crate) struct KeyspaceDrops {
     /// Shards that wait for the log write that removes them.
     pub(crate) logged: VecDeque<(LogWriteId, Dropped)>,
-    pub(crate) in_progress: BTreeMap<KeyspaceId, BTreeSet<ShardId>>,
+    pub(crate) in_progress: BTreeSet<Dropped>,
 }
 
 impl KeyspaceDrops {
     /// Whether this lane may still hold data of the keyspace.
     pub(crate) fn is_in_progress(&self, keyspace: KeyspaceId) -> bool {
-        self.in_progress.contains_key(&keyspace)
-    }
-
-    /// Marks a shard as deleted. Returns whether it was the keyspace's last one in this lane.
-    pub(crate) fn end(&mut self, Dropped { shard, keyspace }: Dropped) -> bool {
-        let Some(shards) = self.in_progress.get_mut(&keyspace) else { return false };
-        shards.remove(&shard);
-        let is_last = shards.is_empty();
-        if is_last {
-            self.in_progress.remove(&keyspace);
-        }
-        is_last
+        let first = self.in_progress.range(Dropped { keyspace, shard: ShardId(0) }..).next();
+        first.is_some_and(|it| it.keyspace == keyspace)
     }
 }
 

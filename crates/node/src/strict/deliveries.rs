@@ -29,13 +29,8 @@ pub(crate) struct Deliveries {
     workers: BTreeMap<WorkerName, (PendingRequest, Token)>,
     readers: BTreeMap<Bytes, Vec<(PendingRequest, MessagesQuery)>>,
     /// Workers and streams that changed since the last `serve`.
-    changed: BTreeSet<Change>,
-}
-
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Change {
-    Worker(WorkerName),
-    Stream(Bytes),
+    changed_workers: BTreeSet<WorkerName>,
+    changed_streams: BTreeSet<Bytes>,
 }
 
 impl Deliveries {
@@ -92,14 +87,14 @@ impl Deliveries {
         match effect {
             StreamEffect::Changed { stream } => {
                 if self.readers.contains_key(&stream) {
-                    self.changed.insert(Change::Stream(stream));
+                    self.changed_streams.insert(stream);
                 }
             }
             StreamEffect::Delivered { stream, consumer, worker }
             | StreamEffect::Left { stream, consumer, worker } => {
                 let name = (stream, consumer, worker);
                 if self.workers.contains_key(&name) {
-                    self.changed.insert(Change::Worker(name));
+                    self.changed_workers.insert(name);
                 }
             }
             StreamEffect::Paused { .. }
@@ -110,25 +105,21 @@ impl Deliveries {
 
     /// Streams may have moved to another shard: every waiting request is checked again.
     pub(crate) fn note_reshaped(&mut self) {
-        self.changed.extend(self.workers.keys().cloned().map(Change::Worker));
-        self.changed.extend(self.readers.keys().cloned().map(Change::Stream));
+        self.changed_workers.extend(self.workers.keys().cloned());
+        self.changed_streams.extend(self.readers.keys().cloned());
     }
 
     /// Retries the marked requests.
     pub(crate) fn serve(&mut self, state_machine: &StateMachine, turn: &mut TurnContext) {
-        for changed in std::mem::take(&mut self.changed) {
-            match changed {
-                Change::Worker(name) => {
-                    let Some((caller, after)) = self.workers.remove(&name) else { continue };
-                    let (stream, consumer, worker) = name;
-                    let query = StreamQuery::Deliveries { stream, consumer, worker, after };
-                    self.on_request(caller, query, state_machine, turn);
-                }
-                Change::Stream(stream) => {
-                    for (caller, query) in self.readers.remove(&stream).unwrap_or_default() {
-                        self.on_request(caller, StreamQuery::Messages(query), state_machine, turn);
-                    }
-                }
+        for name in std::mem::take(&mut self.changed_workers) {
+            let Some((caller, after)) = self.workers.remove(&name) else { continue };
+            let (stream, consumer, worker) = name;
+            let query = StreamQuery::Deliveries { stream, consumer, worker, after };
+            self.on_request(caller, query, state_machine, turn);
+        }
+        for stream in std::mem::take(&mut self.changed_streams) {
+            for (caller, query) in self.readers.remove(&stream).unwrap_or_default() {
+                self.on_request(caller, StreamQuery::Messages(query), state_machine, turn);
             }
         }
     }
@@ -157,7 +148,8 @@ impl Deliveries {
 
     /// Fails all pending requests; callers retry at the next leader.
     pub(crate) fn leadership_lost(&mut self, turn: &mut TurnContext) {
-        self.changed.clear();
+        self.changed_workers.clear();
+        self.changed_streams.clear();
         let gone = Failure::new(Code::NotLeader, "this replica is no longer the leader");
         for caller in self.take_out(|_| true) {
             turn.refuse(caller, gone.clone());

@@ -49,19 +49,19 @@ impl LockWaiters {
         for claim in std::mem::take(&mut self.fresh) {
             if let Err(moved) = state_machine.check_serves(&claim.lock, &KeyEnd::Single) {
                 // The request keeps its place in the shard that has the lock.
-                self.refuse(&claim, &moved.with_happened(Happened::Maybe), turn);
+                self.respond(&claim, Err(moved.with_happened(Happened::Maybe)), turn);
                 continue;
             }
             match state_machine.claim_place(&claim) {
                 LockRequestState::Waits => {}
-                LockRequestState::Holds(token) => self.acquired(&claim, token, turn),
+                LockRequestState::Holds(token) => self.respond(&claim, Ok(token), turn),
                 LockRequestState::Nowhere => {
                     let (session, request) = (claim.session, claim.request);
                     let lock = claim.lock.escape_ascii();
                     let text = format!(
                         "request {request} of session {session} no longer waits for lock {lock}"
                     );
-                    self.refuse(&claim, &Failure::new(Code::NotFound, text), turn);
+                    self.respond(&claim, Err(Failure::new(Code::NotFound, text)), turn);
                 }
             }
         }
@@ -78,25 +78,24 @@ impl LockWaiters {
         }
     }
 
-    fn acquired(&mut self, claim: &LockRequestId, token: Token, turn: &mut TurnContext) {
+    fn respond(
+        &mut self,
+        claim: &LockRequestId,
+        result: Result<Token, Failure>,
+        turn: &mut TurnContext,
+    ) {
+        let acquired = |token| ResponseBody::Command(Reply::Lock(LockReply::Acquired { token }));
         for caller in self.waiting.remove(claim).unwrap_or_default() {
-            let reply = Reply::Lock(LockReply::Acquired { token });
-            turn.answer(caller, ResponseBody::Command(reply));
-        }
-    }
-
-    fn refuse(&mut self, claim: &LockRequestId, failure: &Failure, turn: &mut TurnContext) {
-        for caller in self.waiting.remove(claim).unwrap_or_default() {
-            turn.refuse(caller, failure.clone());
+            turn.answers.push(caller.answer(result.clone().map(acquired)));
         }
     }
 
     /// Notifies the waiters or observers that `effect` concerns.
     pub(crate) fn notify(&mut self, effect: Effect, turn: &mut TurnContext) {
         match effect {
-            Effect::Granted { claim, token, .. } => self.acquired(&claim, token, turn),
+            Effect::Granted { claim, token, .. } => self.respond(&claim, Ok(token), turn),
             Effect::LeftQueue { claim, why, .. } => {
-                self.refuse(&claim, &left(&claim, why), turn);
+                self.respond(&claim, Err(left(&claim, why)), turn);
             }
             Effect::Leads { lock, leadership } => self.notify_observers(&lock, &leadership, turn),
             _ => {}

@@ -156,7 +156,7 @@ impl Reads {
     pub(crate) fn forget_age(&mut self) {
         self.complete_at = None;
         for group in self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g)) {
-            // `serve_confirmed` derives no bound from this value.
+            // `serve` derives no bound from this value.
             group.asked_at = Time::ZERO;
         }
     }
@@ -240,32 +240,10 @@ impl Reads {
         for (caller, what) in std::mem::take(&mut self.locked) {
             self.serve_one(caller, what, state_machine, leases, turn);
         }
-        self.serve_confirmed(applied, state_machine, leases, turn);
-        let since = self.locked_since.unwrap_or(turn.now);
-        self.locked_since = (!self.locked.is_empty()).then_some(since);
-    }
-
-    /// Whether `part` must yield to reads that have waited too long for intents.
-    pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
-        self.locked_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
-            && self.locked.iter().any(|(_, what)| what.is_stopped_by(part))
-    }
-
-    fn serve_confirmed(
-        &mut self,
-        applied: LogIndex,
-        state_machine: &StateMachine,
-        leases: &mut Leases,
-        turn: &mut TurnContext,
-    ) {
-        if self.confirmed.is_empty() {
-            return;
-        }
-        let mut waiting = VecDeque::new();
         for (index, group) in std::mem::take(&mut self.confirmed) {
             if index > applied && !injected_bug!(ReadUnapplied) {
                 atoll_base::cov_mark!("a read waited for its index to be applied");
-                waiting.push_back((index, group));
+                self.confirmed.push_back((index, group));
                 continue;
             }
             if group.asked_at > Time::ZERO {
@@ -275,7 +253,14 @@ impl Reads {
                 self.serve_one(caller, what, state_machine, leases, turn);
             }
         }
-        self.confirmed = waiting;
+        let since = self.locked_since.unwrap_or(turn.now);
+        self.locked_since = (!self.locked.is_empty()).then_some(since);
+    }
+
+    /// Whether `part` must yield to reads that have waited too long for intents.
+    pub(crate) fn have_waited_for(&self, part: &TxnOp, now: Time) -> bool {
+        self.locked_since.is_some_and(|since| now.since(since) >= LOCKED_MAX)
+            && self.locked.iter().any(|(_, what)| what.is_stopped_by(part))
     }
 
     /// Serves a read, or parks it behind an intent, whose transaction may already be committed.
