@@ -41,18 +41,19 @@ pub struct Peer {
 /// All links of a node. `send` may be called from any thread and never blocks.
 pub struct Links {
     identity: Identity,
-    tls: Option<Tls>,
-    settings: LinkSettings,
+    /// The certificates, if links are encrypted.
+    pub(super) tls: Option<Tls>,
+    pub(super) settings: LinkSettings,
     runtime: Handle,
     stats: Arc<LinkStats>,
-    alive: Arc<Liveness>,
+    pub(super) alive: Arc<Liveness>,
     peers: RwLock<BTreeMap<NodeId, Link>>,
     format: watch::Sender<ClusterFormat>,
     foundings: watch::Sender<Foundings>,
-    subjects: OnceLock<Arc<dyn SubjectSink>>,
+    pub(super) subjects: OnceLock<Arc<dyn SubjectSink>>,
     stop: watch::Sender<bool>,
     /// Set by `isolate`, cleared by `rejoin`.
-    isolated: watch::Sender<bool>,
+    pub(super) isolated: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -113,7 +114,7 @@ impl Links {
             settings,
             runtime,
             stats: Arc::default(),
-            alive: Arc::new(Liveness::new(sink)),
+            alive: Arc::new(Liveness { sink, peers: Mutex::default() }),
             peers: RwLock::default(),
             format: watch::Sender::new(ClusterFormat::V1),
             foundings: watch::Sender::default(),
@@ -129,11 +130,6 @@ impl Links {
     pub fn with_tls(mut self, tls: Option<Tls>) -> Self {
         self.tls = tls;
         self
-    }
-
-    /// The certificates, if links are encrypted.
-    pub(super) fn tls(&self) -> Option<&Tls> {
-        self.tls.as_ref()
     }
 
     /// Returns this node's identity.
@@ -166,14 +162,6 @@ impl Links {
         &self.stats
     }
 
-    pub(super) fn liveness(&self) -> &Arc<Liveness> {
-        &self.alive
-    }
-
-    pub(super) fn settings(&self) -> &LinkSettings {
-        &self.settings
-    }
-
     /// Enables publish-subscribe connections to and from every peer. Call it only once every node
     /// of the cluster supports them. Idempotent.
     pub fn carry_subjects(&self, sink: Arc<dyn SubjectSink>) {
@@ -185,10 +173,6 @@ impl Links {
                 self.own(*node, traffic, link.addresses.subscribe());
             }
         }
-    }
-
-    pub(super) fn subjects(&self) -> Option<&Arc<dyn SubjectSink>> {
-        self.subjects.get()
     }
 
     /// Starts the task that owns a connection.
@@ -221,11 +205,6 @@ impl Links {
     /// Undoes [`Links::isolate`].
     pub fn rejoin(&self) {
         self.isolated.send_replace(false);
-    }
-
-    /// Subscribes to whether this node is isolated.
-    pub(super) fn isolation(&self) -> watch::Receiver<bool> {
-        self.isolated.subscribe()
     }
 
     /// Whether `node` is a peer of this one.
@@ -302,7 +281,7 @@ impl Links {
 
 /// Tracks which peers are alive: connected in both directions (LINK-4).
 pub(super) struct Liveness {
-    sink: Arc<dyn PeerSink>,
+    pub(super) sink: Arc<dyn PeerSink>,
     peers: Mutex<BTreeMap<NodeId, Directions>>,
 }
 
@@ -315,14 +294,6 @@ struct Directions {
 }
 
 impl Liveness {
-    fn new(sink: Arc<dyn PeerSink>) -> Self {
-        Self { sink, peers: Mutex::default() }
-    }
-
-    pub(super) fn sink(&self) -> &Arc<dyn PeerSink> {
-        &self.sink
-    }
-
     fn outbound(&self, node: NodeId, stands: bool) {
         self.change(node, |d| d.outbound = stands);
     }

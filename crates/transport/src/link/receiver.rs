@@ -76,7 +76,7 @@ impl Receiver {
     pub async fn serve(self, listener: TcpListener) {
         let limits =
             AcceptLimits { spoken: AcceptedProtocols::Http2AndLink, ..AcceptLimits::default() };
-        let tls = self.links.tls().map(|tls| (tls.clone(), Callers::Nodes));
+        let tls = self.links.tls.clone().map(|tls| (tls, Callers::Nodes));
         let mut incoming = std::pin::pin!(accept(listener, limits, tls));
         let (calls, called) = mpsc::channel(1);
         let server = WireLimits::default().server().add_service(PeerServer::new(self.clone()));
@@ -108,7 +108,7 @@ impl Receiver {
 
     /// Serves one link until it ends. If this side closes it, sends the peer the reason.
     async fn serve_link(self, mut link: Accepted) {
-        let mut isolation = self.links.isolation();
+        let mut isolation = self.links.isolated.subscribe();
         let ended = tokio::select! {
             // Check isolation first, or the first frames of a new connection would get through.
             biased;
@@ -154,23 +154,19 @@ impl Receiver {
         mut frames: Frames,
         hello: Hello,
     ) -> Result<(), Ended> {
-        let settings = self.links.settings();
+        let settings = &self.links.settings;
         let from = NodeId(hello.from);
         if hello.subjects != 0 {
             return self.take_subjects(link, frames, hello).await;
         }
         // The connection for snapshot chunks does not count for liveness.
-        let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.liveness().clone(), from));
+        let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.alive.clone(), from));
         let mut keepalive_at = Instant::now();
         loop {
             while let Some(frame) = frames.next()? {
                 self.take(frame, from)?;
             }
-            if Instant::now() >= keepalive_at {
-                link.write_all(&[KEEPALIVE_BYTE]).await?;
-                link.flush().await?;
-                keepalive_at = Instant::now() + settings.wire.keepalive_interval;
-            }
+            self.keep_alive(link, &mut keepalive_at).await?;
             let more = match timeout(settings.silence_max, frames.read(link)).await {
                 Ok(more) => more?,
                 Err(_) => {
@@ -192,12 +188,12 @@ impl Receiver {
         mut frames: Frames,
         hello: Hello,
     ) -> Result<(), Ended> {
-        let settings = self.links.settings();
+        let settings = &self.links.settings;
         let no_sink = || {
             let us = self.links.identity().node;
             Ended::Refused(format!("node {us} has not enabled publish-subscribe yet"))
         };
-        let sink = self.links.subjects().ok_or_else(no_sink)?;
+        let sink = self.links.subjects.get().ok_or_else(no_sink)?;
         let connection = ConnectionNumber(hello.subjects);
         let mut peer = sink.peer_opened(NodeId(hello.from), connection);
         frames.read_bytes = SUBJECTS_READ_BYTES;
@@ -210,15 +206,21 @@ impl Receiver {
             }
             // May wait for slow subscribers, which applies backpressure to the peer.
             peer.end_batch().await;
-            if Instant::now() >= keepalive_at {
-                link.write_all(&[KEEPALIVE_BYTE]).await?;
-                link.flush().await?;
-                keepalive_at = Instant::now() + settings.wire.keepalive_interval;
-            }
+            self.keep_alive(link, &mut keepalive_at).await?;
             if timeout(settings.idle_timeout(), frames.read(link)).await?? == 0 {
                 return Ok(());
             }
         }
+    }
+
+    /// Sends a keepalive if one is due, and schedules the next.
+    async fn keep_alive(&self, link: &mut Accepted, due: &mut Instant) -> io::Result<()> {
+        if Instant::now() >= *due {
+            link.write_all(&[KEEPALIVE_BYTE]).await?;
+            link.flush().await?;
+            *due = Instant::now() + self.links.settings.wire.keepalive_interval;
+        }
+        Ok(())
     }
 
     /// Reads the preface and the hello.
@@ -236,7 +238,7 @@ impl Receiver {
         let no_hello = || Ended::Refused("the first frame of a peer has no hello".to_owned());
         let hello = first.hello.ok_or_else(no_hello)?;
         self.check(hello)?;
-        frames.codec.set_max_frame_length(self.links.settings().wire.message_bytes_max);
+        frames.codec.set_max_frame_length(self.links.settings.wire.message_bytes_max);
         Ok((frames, hello))
     }
 
@@ -256,7 +258,7 @@ impl Receiver {
             }
         }
         if !messages.is_empty() {
-            self.links.liveness().sink().deliver(from, messages);
+            self.links.alive.sink.deliver(from, messages);
         }
         Ok(())
     }
