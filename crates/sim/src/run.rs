@@ -132,7 +132,7 @@ pub(crate) fn run_with(options: &Options, focus: Focus) -> (Outcome, BTreeMap<&'
 }
 
 fn describe(world: World, outcome: &mut Outcome) {
-    outcome.violation = world.violation().cloned();
+    outcome.violation = world.record.violation.clone();
     outcome.trace = world.fabric.trace.hash();
     outcome.events = world.fabric.trace.events();
     outcome.steps = world.fabric.trace.steps();

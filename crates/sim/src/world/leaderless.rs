@@ -147,7 +147,7 @@ impl World {
                 let (agents, mut ctx) = self.ctx();
                 agents.leaderless_user.as_mut()?.read_all(&shard, &has, &mut ctx);
             }
-            Err(violation) => self.observer.note(Err(violation)),
+            Err(violation) => self.record.note(Err(violation)),
         }
         Some(format!("shard {} is not read", shard.shard))
     }

@@ -197,7 +197,7 @@ impl World {
     /// Runs one event. False when the run is over.
     pub(crate) fn step(&mut self) -> bool {
         let Some((now, due)) = self.fabric.queue.pop() else {
-            self.observer.report("liveness", "the event queue is empty");
+            self.record.report("liveness", "the event queue is empty".to_owned());
             return false;
         };
         self.fabric.trace.begin_step();
@@ -208,7 +208,7 @@ impl World {
         }
         while let Some((child, catalog)) = self.record.finished_splits.pop() {
             let engine_of = |node| &self.nodes[index(node)].engine;
-            self.observer.note(splits::check_in(&catalog, &child, engine_of));
+            self.record.note(splits::check_in(&catalog, &child, engine_of));
         }
         if let Some(node) = self.observer.leaderless_removal.take() {
             self.on_leaderless_removal(node);
@@ -219,10 +219,10 @@ impl World {
         if let Some(line) = errors::take_first() {
             self.on_error_line(&line);
         }
-        if self.violation().is_some() {
+        if self.record.violation.is_some() {
             self.describe_replicas();
         }
-        self.violation().is_none() && !matches!(self.phase, Phase::Over)
+        self.record.violation.is_none() && !matches!(self.phase, Phase::Over)
     }
 
     /// Fails the run on an error log, unless an injected fault explains it.
@@ -232,14 +232,14 @@ impl World {
         let is_explained = line.contains("replica is quarantined")
             || line.contains("replica is damaged") && self.nodes.iter().any(|node| node.is_damaged);
         if !is_explained {
-            self.observer.report("error lines", line);
+            self.record.report("error lines", line.to_owned());
         }
     }
 
     fn turn(&mut self, alarm: usize) {
         let (node, lane) = lane_of_alarm(alarm);
         let it = &mut self.nodes[index(node)];
-        it.turn(lane, &mut self.fabric, &mut self.observer, &mut self.shell);
+        self.record.note(it.turn(lane, &mut self.fabric, &mut self.observer, &mut self.shell));
         let unsettled = std::mem::take(&mut self.shell.unsettled);
         if let Some(trader) = self.agents.trader.as_mut().filter(|_| !unsettled.is_empty()) {
             trader.report(unsettled);
@@ -249,19 +249,19 @@ impl World {
     fn dispatch(&mut self, event: Event) {
         match event {
             Event::Arrive { from, to, packet } => self.arrive(from, to, packet),
-            Event::LogDone { node, life } => self.log_done(node, life),
-            Event::Persisted { node, life, lane, request, batch } => {
+            // It belongs to an earlier run of the node's process.
+            Event::LogDone { node, life }
+            | Event::Persisted { node, life, .. }
+            | Event::Heartbeat { node, life }
+            | Event::Boot { node, life }
+                if self.nodes[index(node)].life != life => {}
+            Event::LogDone { node, .. } => self.log_done(node),
+            Event::Persisted { node, lane, request, batch, .. } => {
                 let it = &mut self.nodes[index(node)];
-                if it.life == life {
-                    it.persisted(lane, (request, batch), &mut self.fabric, &self.shell);
-                }
+                it.persisted(lane, (request, batch), &mut self.fabric, &self.shell);
             }
-            Event::Heartbeat { node, life } => {
-                let nodes = self.nodes.len();
-                let it = &mut self.nodes[index(node)];
-                if it.life == life {
-                    it.heartbeat(nodes, &mut self.fabric);
-                }
+            Event::Heartbeat { node, .. } => {
+                self.nodes[index(node)].heartbeat(self.shell.shape.all_nodes(), &mut self.fabric);
             }
             Event::Gone { node, origin } => {
                 self.nodes[index(node)].on_gone(origin, &mut self.fabric);
@@ -276,16 +276,12 @@ impl World {
             }
             Event::StartFault(i) => self.inject_or_wait(i),
             Event::EndFault(i) => self.end_fault(i),
-            Event::Boot { node, life } => {
-                let i = index(node);
-                if self.nodes[i].life == life && self.nodes[i].running.is_none() {
-                    self.boot(i);
-                }
-            }
+            Event::Boot { node, .. } if self.nodes[index(node)].running.is_some() => {}
+            Event::Boot { node, .. } => self.boot(index(node)),
             Event::Heal => self.heal(),
             Event::Inspect => {
                 let checked = self.inspect();
-                self.observer.note(checked);
+                self.record.note(checked);
             }
         }
     }
@@ -310,27 +306,20 @@ impl World {
         }
     }
 
-    fn log_done(&mut self, node: NodeId, life: Life) {
+    fn log_done(&mut self, node: NodeId) {
         let it = &mut self.nodes[index(node)];
-        if it.life != life {
-            return;
-        }
-        let done = it.log_done(&mut self.fabric, &mut self.observer, &mut self.shell);
-        if let Err(reason) = done {
-            atoll_base::cov_mark!("a node aborted because its disk failed");
-            self.fabric.trace_line(format_args!("n{node} aborts: {reason}"));
-            self.crash(index(node));
-            let (life, delay) = (self.nodes[index(node)].life, self.rng.range(1, 2_000));
-            self.fabric.queue.after(Duration::from_millis(delay), Event::Boot { node, life });
-        }
+        let done = it.log_done(&mut self.fabric, &mut self.observer, &self.shell);
+        let Ok(Some(reason)) = done else { return self.record.note(done.map(drop)) };
+        atoll_base::cov_mark!("a node aborted because its disk failed");
+        self.fabric.trace_line(format_args!("n{node} aborts: {reason}"));
+        self.crash(index(node));
+        let (life, delay) = (self.nodes[index(node)].life, self.rng.range(1, 2_000));
+        self.fabric.queue.after(Duration::from_millis(delay), Event::Boot { node, life });
     }
 
     pub(crate) fn boot(&mut self, i: usize) {
         let booted = self.nodes[i].boot(&mut self.fabric, &mut self.observer, &self.shell);
-        if let Err(reason) = booted {
-            let id = self.nodes[i].id;
-            self.observer.report("recovery", format!("node {id} can't start: {reason}"));
-        }
+        self.record.note(booted);
         self.observer.triggers.came(Moment::Boot, self.nodes[i].id);
     }
 
@@ -389,11 +378,6 @@ impl World {
             }
         }
         Ok(())
-    }
-
-    /// The first violation of any checker.
-    pub(crate) fn violation(&self) -> Option<&Violation> {
-        self.observer.violation().or(self.record.violation.as_ref())
     }
 }
 

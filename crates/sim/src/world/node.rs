@@ -13,13 +13,14 @@ use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, Rng, ShardId, Time,
 };
 use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest};
-use atoll_node::{Input, Lane, LaneStart, LogWrite, Output};
+use atoll_node::{Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
+use crate::check::{Violation, require};
 use crate::clock::NodeClock;
 use crate::fabric::{Event, Fabric, Life, Packet};
 use crate::network::Place;
@@ -120,7 +121,7 @@ impl SimNode {
         fabric: &mut Fabric,
         observer: &mut Observer,
         shell: &Shell,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         assert!(self.running.is_none(), "node {} boots twice", self.id);
         self.life.0 += 1;
         // Short writes are injected only into running nodes.
@@ -135,7 +136,7 @@ impl SimNode {
                 fabric.queue.after(BOOT_RETRY, event);
                 return Ok(());
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(cannot_start(self.id, &error)),
         };
         for warning in &recovered.warnings {
             fabric.trace_line(format_args!("n{} log: {warning}", self.id));
@@ -143,8 +144,7 @@ impl SimNode {
         if self.has_lost_log {
             recovered.unexplained = Some("the log is unreadable".to_owned());
         }
-        let checked = observer.recovered(self.id, self.is_damaged, &recovered);
-        observer.note(checked);
+        observer.recovered(self.id, self.is_damaged, &recovered)?;
         let now = self.clock.monotonic(fabric.now());
         let engine: Arc<dyn Engine> = Arc::new(self.engine.clone());
         let mut lanes = Vec::new();
@@ -160,8 +160,8 @@ impl SimNode {
             };
             let seed = self.rng.next_u64();
             let config = lane_config(&shell.settings, self.id, number, shell.shape.lanes, seed);
-            let lane = Lane::open(config, now, start).map_err(|e| e.to_string())?;
-            self.check_log_gaps(&lane, observer);
+            let lane = Lane::open(config, now, start).map_err(|e| cannot_start(self.id, &e))?;
+            self.check_log_gaps(&lane, observer)?;
             lanes.push(SimLane {
                 lane,
                 inputs: Vec::new(),
@@ -194,11 +194,11 @@ impl SimNode {
     }
 
     /// On an undamaged disk there must be no gap between the engine and the log.
-    fn check_log_gaps(&self, lane: &Lane, observer: &mut Observer) {
+    fn check_log_gaps(&self, lane: &Lane, observer: &Observer) -> Result<(), Violation> {
         for (shard, ..) in lane.conditions().filter(|_| !self.is_damaged && !self.has_lost_engine) {
-            let trouble = lane.trouble(shard).unwrap_or_default();
-            observer.note(observer.cuts.check(self.id, shard, &trouble));
+            observer.cuts.check(self.id, shard, &lane.trouble(shard).unwrap_or_default())?;
         }
+        Ok(())
     }
 
     /// Loses power.
@@ -277,19 +277,18 @@ impl SimNode {
         fabric: &mut Fabric,
         observer: &mut Observer,
         shell: &mut Shell,
-    ) {
+    ) -> Result<(), Violation> {
         let now = fabric.now();
         let (mono, wall) = (self.clock.monotonic(now), self.clock.wall(now));
-        let paused = self.paused_until;
-        let Some(running) = &mut self.running else { return };
+        let Some(running) = &mut self.running else { return Ok(()) };
         let it = &mut running.lanes[usize::from(lane.0)];
         it.turn_at = None;
-        if now < it.busy_until.max(paused) {
+        if now < it.busy_until.max(self.paused_until) {
             self.schedule(lane, fabric);
-            return;
+            return Ok(());
         }
         if shell.is_stuck(self.id, lane) {
-            return;
+            return Ok(());
         }
         let inputs = it.inputs.len() as u64;
         self.turns += 1;
@@ -301,18 +300,20 @@ impl SimNode {
         fabric.trace.fold(&[2, now.0, self.id.0, u64::from(lane.0), inputs]);
         let is_idle = inputs == 0 && output.write.is_none() && output.messages.is_empty();
         it.idle_turns = if is_idle { it.idle_turns + 1 } else { 0 };
-        if it.idle_turns > IDLE_TURNS_MAX {
-            let next = it.lane.next_deadline();
-            let what = format!("node {} lane {lane}: now {mono:?}, next {next:?}", self.id);
-            observer.report("idle turns", what);
-        }
-        let checked = observer.output(self.id, wall, &output);
-        observer.note(checked);
+        require(it.idle_turns <= IDLE_TURNS_MAX, "idle turns", || {
+            format!(
+                "node {} lane {lane}: now {mono:?}, next {:?}",
+                self.id,
+                it.lane.next_deadline()
+            )
+        })?;
+        observer.output(self.id, wall, &output)?;
         self.carry_out(lane, &mut output, fabric, shell);
         if let Some(running) = &mut self.running {
             running.output = Some(output);
         }
         self.schedule(lane, fabric);
+        Ok(())
     }
 
     fn carry_out(
@@ -388,26 +389,30 @@ impl SimNode {
         fabric.queue.at(at, Event::LogDone { node: self.id, life: self.life });
     }
 
-    /// Completes a log write. Returns an error text if the process must abort.
+    /// Completes a log write. Returns the reason if the process must abort.
     pub(crate) fn log_done(
         &mut self,
         fabric: &mut Fabric,
         observer: &mut Observer,
-        shell: &mut Shell,
-    ) -> Result<(), String> {
-        let now = fabric.now();
-        if now < self.paused_until {
-            let event = Event::LogDone { node: self.id, life: self.life };
-            fabric.queue.at(self.paused_until, event);
-            return Ok(());
+        shell: &Shell,
+    ) -> Result<Option<String>, Violation> {
+        let again = Event::LogDone { node: self.id, life: self.life };
+        if fabric.now() < self.paused_until {
+            fabric.queue.at(self.paused_until, again);
+            return Ok(None);
         }
-        let Some(running) = &mut self.running else { return Ok(()) };
+        let Some(running) = &mut self.running else { return Ok(None) };
         match running.log.finish() {
             WriteEnd::Done(done) => {
                 let was_full = std::mem::take(&mut running.disk_full);
                 let pins = running.log.take_pins();
                 for (lane, write, entries) in done {
-                    self.written(lane, write, entries, (fabric, observer, shell));
+                    fabric.trace.fold(&[5, fabric.now().0, self.id.0, write.ticket.0]);
+                    observer.durable(self.id, &write)?;
+                    self.send_all(write.after, fabric);
+                    if !shell.injects(ShellBug::AckBeforeSync) {
+                        self.give(lane, Input::Written { ticket: write.ticket, entries }, fabric);
+                    }
                 }
                 if !pins.is_empty() {
                     self.give_all(|| Input::LogPinned(pins.clone()), fabric);
@@ -416,9 +421,8 @@ impl SimNode {
                     self.give_all(|| Input::DiskFull(None), fabric);
                 }
                 self.start_write(fabric, shell);
-                if let Some(running) = self.running.as_mut().filter(|_| self.rng.chance(1, 20)) {
-                    return running.log.maintain();
-                }
+                let running = self.running.as_mut().filter(|_| self.rng.chance(1, 20));
+                Ok(running.and_then(|it| it.log.maintain().err()))
             }
             WriteEnd::Full => {
                 if !std::mem::replace(&mut running.disk_full, true) {
@@ -427,27 +431,10 @@ impl SimNode {
                     let failure = Failure::new(Code::DiskFull, text);
                     self.give_all(|| Input::DiskFull(Some(failure.clone())), fabric);
                 }
-                let event = Event::LogDone { node: self.id, life: self.life };
-                fabric.queue.after(FULL_RETRY, event);
+                fabric.queue.after(FULL_RETRY, again);
+                Ok(None)
             }
-            WriteEnd::Failed(reason) => return Err(reason),
-        }
-        Ok(())
-    }
-
-    fn written(
-        &mut self,
-        lane: LaneId,
-        mut write: LogWrite,
-        entries: Vec<atoll_storage::WrittenEntry>,
-        (fabric, observer, shell): (&mut Fabric, &mut Observer, &mut Shell),
-    ) {
-        fabric.trace.fold(&[5, fabric.now().0, self.id.0, write.ticket.0]);
-        let checked = observer.durable(self.id, &write);
-        observer.note(checked);
-        self.send_all(std::mem::take(&mut write.after), fabric);
-        if !shell.injects(ShellBug::AckBeforeSync) {
-            self.give(lane, Input::Written { ticket: write.ticket, entries }, fabric);
+            WriteEnd::Failed(reason) => Ok(Some(reason)),
         }
     }
 
@@ -586,4 +573,8 @@ impl SimNode {
         let waiting = running.lanes.iter().map(|it| it.inputs.len()).max().unwrap_or(0);
         (waiting, running.log.backlog())
     }
+}
+
+fn cannot_start(node: NodeId, error: &dyn std::error::Error) -> Violation {
+    Violation::new("recovery", format!("node {node} can't start: {error}"))
 }

@@ -20,7 +20,7 @@ use crate::check::placement::Placement;
 use crate::check::{Violation, require};
 use crate::moment::{FaultTriggers, Moment};
 
-/// All observers, and the first violation that any of them found.
+/// All observers.
 #[derive(Default)]
 pub(crate) struct Observer {
     pub(crate) elections: Elections,
@@ -36,26 +36,9 @@ pub(crate) struct Observer {
     /// The node that the catalog has just removed from the leaderless shard.
     pub(super) leaderless_removal: Option<NodeId>,
     pub(crate) triggers: FaultTriggers,
-    violation: Option<Violation>,
 }
 
 impl Observer {
-    /// Keeps the first violation.
-    pub(crate) fn note(&mut self, result: Result<(), Violation>) {
-        if let Err(violation) = result {
-            self.violation.get_or_insert(violation);
-        }
-    }
-
-    /// Adds a violation found elsewhere.
-    pub(crate) fn report(&mut self, checker: &'static str, what: impl Into<String>) {
-        self.note(Err(Violation::new(checker, what)));
-    }
-
-    pub(crate) fn violation(&self) -> Option<&Violation> {
-        self.violation.as_ref()
-    }
-
     /// Checks the output of a lane of `node`.
     pub(crate) fn output(
         &mut self,
