@@ -1,7 +1,7 @@
 //! A request that awaits its response.
 
-use atoll_base::{Code, Failure, Time};
-use atoll_cluster::{CallerId, ResponseBody, ShardRequest, ShardResponse};
+use atoll_base::{Code, Epoch, Failure, NodeId, Time};
+use atoll_cluster::{CallerId, Descriptor, ResponseBody, ShardRequest, ShardResponse};
 
 /// The response address and deadline of an admitted request.
 #[derive(Clone, Copy, Debug)]
@@ -33,4 +33,20 @@ pub(crate) fn limit(
     }
     let text = format!("{what} has {has} {unit}, limit {max} ({setting})");
     Err(Failure::new(Code::TooLarge, text))
+}
+
+/// Refuses a retire request of `epoch` unless the descriptor is as new and omits `node`.
+pub(crate) fn check_removed(known: &Descriptor, node: NodeId, epoch: Epoch) -> Result<(), Failure> {
+    let (shard, is_member, known) = (known.shard, known.role_of(node).is_some(), known.epoch);
+    if known < epoch {
+        atoll_base::cov_mark!("a retire request came before its descriptor");
+        let text = format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
+        return Err(Failure::new(Code::StaleEpoch, text));
+    }
+    if is_member {
+        atoll_base::cov_mark!("a retire request reached a member");
+        let text = format!("node {node} is a member of shard {shard} at epoch {known}");
+        return Err(Failure::new(Code::PreconditionFailed, text));
+    }
+    Ok(())
 }

@@ -22,7 +22,7 @@ use atoll_storage::WriteBatch;
 use super::merge::MERGED;
 use super::state::{PendingRetirement, Retiring};
 use crate::lane::Lane;
-use crate::pending_request::PendingRequest;
+use crate::pending_request::{PendingRequest, check_removed};
 use crate::records::{self, Held, RecordsError, erase_shard_records};
 use crate::strict::snapshot::staged as staged_snapshot;
 
@@ -109,26 +109,16 @@ impl Lane {
     ) -> Result<(), Failure> {
         let node = self.turn.config.node;
         let replica = &self.replicas[&shard];
-        let known = replica.descriptor.epoch;
-        if known < epoch {
-            atoll_base::cov_mark!("a retire request came before its descriptor");
-            let text =
-                format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
-            return Err(Failure::new(Code::StaleEpoch, text));
-        }
-        let refuse = |why: String| Err(Failure::new(Code::PreconditionFailed, why));
-        if replica.descriptor.members.iter().any(|m| m.node == node) {
-            atoll_base::cov_mark!("a retire request reached a member");
-            return refuse(format!("node {node} is a member of shard {shard} at epoch {known}"));
-        }
+        check_removed(&replica.descriptor, node, epoch)?;
         let core = replica.group.core();
         let at = core.membership_index();
         if core.membership().contains(node) && at > index || core.is_leader() {
             atoll_base::cov_mark!("a retire request found a later configuration");
-            return refuse(format!(
+            let text = format!(
                 "node {node} is in the configuration of shard {shard} at entry {at}, \
                  request has {index}"
-            ));
+            );
+            return Err(Failure::new(Code::PreconditionFailed, text));
         }
         Ok(())
     }

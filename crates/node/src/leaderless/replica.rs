@@ -21,7 +21,7 @@ use super::open::{Phase, empty_store, first_phase};
 use super::running::Running;
 use super::snapshot::discard_some;
 use super::state::members_of;
-use crate::pending_request::PendingRequest;
+use crate::pending_request::{PendingRequest, check_removed};
 use crate::records::erase_shard_records;
 use crate::turn::TurnContext;
 
@@ -110,15 +110,7 @@ impl Replica {
         turn: &mut TurnContext,
     ) -> Result<(), Failure> {
         let (shard, known, node) = (self.descriptor.shard, self.descriptor.epoch, turn.config.node);
-        if known < epoch {
-            let text =
-                format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
-            return Err(Failure::new(Code::StaleEpoch, text));
-        }
-        if self.is_member(turn) {
-            let text = format!("node {node} is a member of shard {shard} at epoch {known}");
-            return Err(Failure::new(Code::PreconditionFailed, text));
-        }
+        check_removed(&self.descriptor, node, epoch)?;
         match &self.phase {
             Phase::Opening(it, _) | Phase::Running(it) if !it.group.can_retire() => {
                 let text = format!("node {node} is handing over its writes to shard {shard}");
