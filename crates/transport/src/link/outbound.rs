@@ -298,12 +298,9 @@ impl Liveness {
         self.change(node, |d| d.outbound = stands);
     }
 
-    pub(super) fn inbound_opened(&self, node: NodeId) {
-        self.change(node, |d| d.inbound += 1);
-    }
-
-    pub(super) fn inbound_closed(&self, node: NodeId) {
-        self.change(node, |d| d.inbound = d.inbound.saturating_sub(1));
+    pub(super) fn inbound(&self, node: NodeId, is_heard: bool) {
+        let step = if is_heard { 1 } else { -1 };
+        self.change(node, |d| d.inbound = d.inbound.saturating_add_signed(step));
     }
 
     fn change(&self, node: NodeId, change: impl FnOnce(&mut Directions)) {

@@ -170,14 +170,14 @@ impl Receiver {
             let more = match timeout(settings.silence_max, frames.read(link)).await {
                 Ok(more) => more?,
                 Err(_) => {
-                    opened.iter_mut().for_each(Opened::is_silent);
+                    opened.iter_mut().for_each(|it| it.count(false));
                     timeout(settings.idle_timeout(), frames.read(link)).await??
                 }
             };
             if more == 0 {
                 return Ok(());
             }
-            opened.iter_mut().for_each(Opened::is_heard);
+            opened.iter_mut().for_each(|it| it.count(true));
         }
     }
 
@@ -360,26 +360,20 @@ struct Opened {
 
 impl Opened {
     fn new(alive: Arc<Liveness>, node: NodeId) -> Self {
-        alive.inbound_opened(node);
+        alive.inbound(node, true);
         Self { alive, node, counts: true }
     }
 
-    fn is_silent(&mut self) {
-        if std::mem::replace(&mut self.counts, false) {
-            self.alive.inbound_closed(self.node);
-        }
-    }
-
-    fn is_heard(&mut self) {
-        if !std::mem::replace(&mut self.counts, true) {
-            self.alive.inbound_opened(self.node);
+    fn count(&mut self, is_heard: bool) {
+        if std::mem::replace(&mut self.counts, is_heard) != is_heard {
+            self.alive.inbound(self.node, is_heard);
         }
     }
 }
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        self.is_silent();
+        self.count(false);
     }
 }
 
