@@ -148,6 +148,12 @@ impl Replica {
     /// The error, if leadership can't be transferred to `to` now.
     fn transfer_error(&self, to: NodeId, turn: &TurnContext) -> Option<Failure> {
         let (core, shard) = (self.group.core(), self.shard());
+        if !core.membership().can_lead(to) {
+            let is_witness = core.membership().role(to) == Some(Role::Witness);
+            let what = if is_witness { "a witness" } else { "not a voter" };
+            let text = format!("node {to} is {what} of shard {shard} and can't lead it");
+            return Some(Failure::new(Code::InvalidArgument, text));
+        }
         if let Some((_, other)) = &self.transfer {
             let text = format!("shard {shard} is transferring leadership to node {other}");
             return Some(Failure::new(Code::Overloaded, text));
@@ -196,26 +202,14 @@ impl Replica {
 
     /// Starts a leadership transfer.
     pub(crate) fn transfer(&mut self, caller: PendingRequest, to: NodeId, turn: &mut TurnContext) {
-        let core = self.group.core();
-        if core.leader() == Some(to) {
+        if self.group.core().leader() == Some(to) {
             turn.answer(caller, ResponseBody::Transferred);
-            return;
-        }
-        if !core.membership().can_lead(to) {
-            let what = match core.membership().role(to) {
-                Some(Role::Witness) => "a witness",
-                _ => "not a voter",
-            };
-            let text = format!("node {to} is {what} of shard {} and can't lead it", self.shard());
-            turn.refuse(caller, Failure::new(Code::InvalidArgument, text));
-            return;
-        }
-        if let Some(refusal) = self.transfer_error(to, turn) {
+        } else if let Some(refusal) = self.transfer_error(to, turn) {
             turn.refuse(caller, refusal);
-            return;
+        } else {
+            self.transfer = Some((caller, to));
+            self.step(Input::Transfer(to), turn);
         }
-        self.transfer = Some((caller, to));
-        self.step(Input::Transfer(to), turn);
     }
 }
 
