@@ -20,12 +20,11 @@ use atoll_cluster::{Descriptor, Protocol};
 use atoll_raft::{Config, Input, LogLoss, Membership, ReadError};
 use atoll_replica::raft_group::{GroupStart, RaftGroup};
 use atoll_state_machine::{
-    CHILD_START, Event, EventKind, KeyEnd, KeyValue, MachineError, RangeQuery, Record, StateMachine,
+    CHILD_START, Event, EventKind, KeyValue, MachineError, Record, StateMachine,
 };
 use atoll_storage::{
     Engine, LogReaderHandle, LogRecord, RecoveredShard, ShardLog, StartReason, StoredLogLoss,
 };
-use bytes::Bytes;
 
 use super::bootstrap::{Configurations, LogStart, is_initial_member, is_witness_of_child};
 use super::merge::MERGED;
@@ -34,6 +33,7 @@ use crate::error_text::text_of;
 use crate::lane::Lane;
 use crate::output::Output;
 use crate::records::{self, Held, INITIAL_EPOCH, RecordsError};
+use crate::strict::catalog_writes::read_catalog;
 use crate::strict::replica::{Replica, ReplicaState};
 use crate::strict::snapshot::staged as staged_snapshot;
 use crate::strict::snapshot::staged::StagedSnapshot;
@@ -104,20 +104,9 @@ impl Lane {
     pub(crate) fn emit_catalog(&mut self) {
         let Some(replica) = self.replicas.get(&ShardId::SYSTEM) else { return };
         let Some(state_machine) = replica.state_machine() else { return };
-        let engine = self.turn.engine.clone();
-        let mut query = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
-        loop {
-            let view = engine.view();
-            let page = match state_machine.range(view.as_ref(), &query) {
-                Ok(page) => page,
-                Err(failure) => {
-                    tracing::error!(%failure, "catalog can't be read");
-                    return;
-                }
-            };
-            self.turn.catalog.extend(page.kvs.into_iter().map(put_event));
-            let Some(next) = page.more else { return };
-            query.start = next;
+        match read_catalog(state_machine, self.turn.engine.as_ref()) {
+            Ok(records) => self.turn.catalog.extend(records.into_iter().map(put_event)),
+            Err(failure) => tracing::error!(%failure, "catalog can't be read"),
         }
     }
 

@@ -7,7 +7,7 @@
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::catalog::check::{change_of, check_change, check_form};
 use atoll_cluster::{Catalog, job};
-use atoll_state_machine::{KeyEnd, Op, RangeQuery, StateMachine, TxnOp};
+use atoll_state_machine::{KeyEnd, KeyValue, Op, RangeQuery, StateMachine, TxnOp};
 use atoll_storage::Engine;
 use bytes::Bytes;
 
@@ -58,16 +58,25 @@ fn check(state_machine: &StateMachine, engine: &dyn Engine, txn: &TxnOp) -> Resu
     if txn.otherwise.is_empty() && !state_machine.check_compares(engine, &txn.compares)? {
         return Ok(());
     }
-    let (mut catalog, view) = (Catalog::new(), engine.view());
-    let mut next = Some(Bytes::new());
-    while let Some(start) = next {
-        let page = state_machine.range(view.as_ref(), &RangeQuery::new(start, KeyEnd::ToEnd))?;
-        for kv in &page.kvs {
-            // Every view skips an unreadable record.
-            let _ = catalog.put(&kv.key, &kv.value, kv.mod_revision);
-        }
-        next = page.more;
+    let mut catalog = Catalog::new();
+    for kv in read_catalog(state_machine, engine)? {
+        // Every view skips an unreadable record.
+        let _ = catalog.put(&kv.key, &kv.value, kv.mod_revision);
     }
     catalog.advance(state_machine.revision());
     check_change(&catalog, txn, &|compares| state_machine.check_compares(engine, compares))
+}
+
+/// All records of the catalog, from the state machine of shard 1.
+pub(crate) fn read_catalog(
+    state: &StateMachine,
+    engine: &dyn Engine,
+) -> Result<Vec<KeyValue>, Failure> {
+    let (mut all, view, mut next) = (Vec::new(), engine.view(), Some(Bytes::new()));
+    while let Some(start) = next {
+        let page = state.range(view.as_ref(), &RangeQuery::new(start, KeyEnd::ToEnd))?;
+        all.extend(page.kvs);
+        next = page.more;
+    }
+    Ok(all)
 }
