@@ -20,7 +20,7 @@ const SILENCE_MS: (u64, u64) = (300, 3_000);
 /// A watcher and its connection.
 pub(crate) struct SimWatcher {
     stream: WatchStream,
-    shard: ShardId,
+    pub(crate) shard: ShardId,
     keys: std::ops::Range<u32>,
     /// The current watch; `None` until its start revision is known.
     following: Option<Watcher>,
@@ -40,10 +40,6 @@ impl SimWatcher {
     ) -> Self {
         let stream = WatchStream::new(number, rng);
         Self { stream, shard, keys, following: None, start, past: Vec::new() }
-    }
-
-    pub(crate) fn shard(&self) -> ShardId {
-        self.shard
     }
 
     /// All watches, in order.

@@ -25,7 +25,7 @@ impl World {
         let after = self.final_state(shard)?;
         effects::check(shard, operations, &after)?;
         reads::check(shard, &self.record.rows, &after)?;
-        for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
+        for watcher in self.agents.watchers.iter().filter(|w| w.shard == shard) {
             for followed in watcher.all().filter(|w| w.from >= after.complete_from) {
                 followed.check(&after.effects)?;
             }
@@ -46,7 +46,7 @@ impl World {
         let whole = 0..KEYS_END;
         let mut reported: BTreeMap<(Revision, KeyNumber), Option<Value>> = BTreeMap::new();
         let mut spans = Vec::new();
-        for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
+        for watcher in self.agents.watchers.iter().filter(|w| w.shard == shard) {
             for followed in watcher.all().filter(|w| w.keys == whole) {
                 spans.push((followed.through(), followed.from));
                 for effect in followed.events() {

@@ -35,8 +35,6 @@ pub(crate) struct SimLog {
     writer: LogWriter,
     queued: VecDeque<(LaneId, LogWrite)>,
     writing: Vec<(LaneId, LogWrite)>,
-    /// Empty between writes.
-    batches: Vec<LogBatch>,
     /// An entry from before the last write, so damage to it is not taken for a torn tail.
     older: Option<Location>,
     newest: Option<Location>,
@@ -50,14 +48,8 @@ impl SimLog {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let (writer, recovered) = LogWriter::open(disk, &log_dir(), options.clone())?;
         let reader = writer.reader();
-        let this = Self {
-            writer,
-            queued: VecDeque::new(),
-            writing: Vec::new(),
-            batches: Vec::new(),
-            older: None,
-            newest: None,
-        };
+        let (queued, writing) = Default::default();
+        let this = Self { writer, queued, writing, older: None, newest: None };
         Ok((this, recovered, reader))
     }
 
@@ -86,8 +78,8 @@ impl SimLog {
 
     /// Performs the write, after its simulated latency.
     pub(crate) fn finish(&mut self) -> WriteEnd {
-        let mut batches = std::mem::take(&mut self.batches);
-        batches.extend(self.writing.iter_mut().map(|(_, write)| std::mem::take(&mut write.batch)));
+        let batches = self.writing.iter_mut().map(|(_, write)| std::mem::take(&mut write.batch));
+        let batches: Vec<LogBatch> = batches.collect();
         match self.writer.write(&batches) {
             Ok(written) => {
                 if written.bytes > 0 {
@@ -96,13 +88,12 @@ impl SimLog {
                 self.newest = written.entries.last().map(|e| e.location).or(self.newest);
                 let mut entries = written.entries.into_iter();
                 let mut done = Vec::with_capacity(self.writing.len());
-                for ((lane, mut write), batch) in self.writing.drain(..).zip(batches.drain(..)) {
+                for ((lane, mut write), batch) in self.writing.drain(..).zip(batches) {
                     let is_entry = |it: &&LogRecord| matches!(it, LogRecord::Entry { .. });
                     let count = batch.records.iter().filter(is_entry).count();
                     write.batch = batch;
                     done.push((lane, write, entries.by_ref().take(count).collect()));
                 }
-                self.batches = batches;
                 WriteEnd::Done(done)
             }
             Err(error) => {

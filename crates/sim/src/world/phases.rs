@@ -150,7 +150,7 @@ impl World {
             let Some((revision, _)) = self.record.closed.get(&shard) else {
                 return Some(format!("shard {shard} is not read"));
             };
-            for watcher in self.agents.watchers.iter().filter(|w| w.shard() == shard) {
+            for watcher in self.agents.watchers.iter().filter(|w| w.shard == shard) {
                 let through = watcher.through();
                 if through < *revision {
                     return Some(format!(
