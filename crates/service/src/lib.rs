@@ -20,6 +20,7 @@ mod fnv;
 mod gateway;
 mod instance;
 mod job;
+mod mutex;
 mod open_files;
 mod remote_catalog;
 mod restart;

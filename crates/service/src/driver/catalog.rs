@@ -1,7 +1,7 @@
 //! The node's view of the catalog; passes changes on to lanes and links.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Revision, ShardId};
 use atoll_cluster::auth::Auth;
@@ -14,6 +14,7 @@ use atoll_transport::link::{Links, Peer};
 use tokio::sync::watch;
 
 use super::lanes::Lanes;
+use crate::mutex::lock;
 
 /// Catalog state that other tasks wait on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,10 +92,6 @@ impl CatalogView {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Subscribes to readiness changes.
     pub(crate) fn readiness(&self) -> watch::Receiver<Readiness> {
         self.readiness.subscribe()
@@ -107,18 +104,18 @@ impl CatalogView {
 
     /// Marks this node as an initial member: a catalog that does not list it has removed it.
     pub(crate) fn expect_listed(&self) {
-        self.lock().was_listed = true;
+        lock(&self.state).was_listed = true;
     }
 
     /// Reads the catalog under its lock. The closure must be fast, since it blocks the lanes.
     pub(crate) fn with<R>(&self, read: impl FnOnce(&Catalog) -> R) -> R {
-        read(&self.lock().catalog)
+        read(&lock(&self.state).catalog)
     }
 
     /// Applies events of the local replica, notifies all lanes, and connects to new nodes.
     pub(super) fn on_events(&self, events: Vec<Event>, links: &Links, lanes: &Lanes) {
         let mut changed: BTreeMap<ShardId, Descriptor> = BTreeMap::new();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         // A catalog fetched from other nodes may be ahead of the local replica.
         let known = state.catalog.revision();
         for event in events.into_iter().filter(|e| e.revision > known) {
@@ -139,7 +136,7 @@ impl CatalogView {
         if !catalog.admits(self.node, links.foundings().borrow().own) {
             return;
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if catalog.revision() > state.catalog.revision() {
             let is_changed = |d: &&Descriptor| {
                 let known = state.catalog.shard(d.shard);
@@ -236,7 +233,7 @@ impl CatalogView {
         keyspaces: Vec<KeyspaceId>,
         lanes: u16,
     ) -> Vec<KeyspaceId> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut free = Vec::new();
         for keyspace in keyspaces {
             let released = state.dropped.entry(keyspace).or_default();
@@ -255,7 +252,7 @@ impl CatalogView {
         leaders: Vec<(ShardId, Option<NodeId>)>,
         node: NodeId,
     ) -> usize {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut system = None;
         for (shard, leader) in leaders {
             match leader {
@@ -279,7 +276,7 @@ impl CatalogView {
 
     /// The shards that this node leads.
     pub(crate) fn led_by(&self, node: NodeId) -> Vec<ShardId> {
-        let state = self.lock();
+        let state = lock(&self.state);
         state.leaders.iter().filter(|(_, l)| **l == node).map(|(s, _)| *s).collect()
     }
 }

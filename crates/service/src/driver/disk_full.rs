@@ -1,11 +1,12 @@
 //! The disk-full state, combined from two observers.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use atoll_base::Failure;
 use atoll_node::Input;
 
 use super::lanes::Lanes;
+use crate::mutex::lock;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Observer {
@@ -24,13 +25,13 @@ pub(crate) struct DiskFullState {
 impl DiskFullState {
     /// Whether new data is refused.
     pub(crate) fn is_full(&self) -> bool {
-        let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = lock(&self.failures);
         failures.iter().any(Option::is_some)
     }
 
     /// Records an observer's report and notifies all lanes if the combined state changes.
     pub(crate) fn set(&self, observer: Observer, failure: Option<Failure>, lanes: &Lanes) {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = lock(&self.failures);
         let before = failures.iter().flatten().next().cloned();
         failures[observer as usize] = failure;
         let now = failures.iter().flatten().next().cloned();

@@ -8,10 +8,12 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use atoll_base::{Code, Failure};
 use atoll_storage::{Disk, RealDisk};
+
+use crate::mutex::lock;
 
 /// The file's name.
 const RESERVE: &str = "RESERVE";
@@ -67,7 +69,7 @@ impl DiskReserve {
             segment_bytes,
             kept: Mutex::new(kept),
         };
-        let mut kept = this.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&this.kept);
         let free = this.free();
         if held && free < this.low() {
             this.release();
@@ -81,14 +83,14 @@ impl DiskReserve {
 
     /// The error for new data if the disk is full, as of the last check.
     pub(crate) fn refusal(&self) -> Option<Failure> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = lock(&self.kept);
         (*kept == Kept::Nothing).then(|| self.full(self.free()))
     }
 
     /// Checks free space, and deletes or recreates the reserve file. `pending_bytes` are
     /// about to be written.
     pub(crate) fn check(&self, pending_bytes: u64) -> SpaceCheck {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.kept);
         let free_bytes = self.free();
         let left = free_bytes.saturating_sub(pending_bytes);
         let is_low = match *kept {

@@ -4,7 +4,7 @@
 //! write is not retried here.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use atoll_base::ShardId;
 use atoll_client::{Client, InSyncRecord};
@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use super::node_context::NodeContext;
 use crate::config::NodeConfig;
+use crate::mutex::lock;
 
 /// Records in one transaction.
 const BATCH_MAX: u64 = 64;
@@ -29,13 +30,13 @@ pub(crate) struct InSyncRequests {
 
 impl InSyncRequests {
     pub(super) fn push(&self, requests: Vec<(ShardId, InSyncRecord)>) {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).extend(requests);
+        lock(&self.waiting).extend(requests);
         self.arrived.notify_one();
     }
 
     async fn take(&self) -> Vec<(ShardId, InSyncRecord)> {
         self.arrived.notified().await;
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         std::mem::take(&mut *waiting).into_iter().collect()
     }
 }

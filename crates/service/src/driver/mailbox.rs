@@ -7,6 +7,8 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::mutex::lock;
+
 /// A multi-producer, single-consumer queue.
 #[derive(Debug)]
 pub(crate) struct Mailbox<T> {
@@ -68,13 +70,9 @@ impl<T> Mailbox<T> {
         Self { state: Mutex::new(state), wake: Condvar::new(), weight_max }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Pushes an item that must not be lost, ignoring the limit. The producer must bound these.
     pub(crate) fn push(&self, item: T) {
-        let state = self.lock();
+        let state = lock(&self.state);
         if !state.is_closed {
             self.add(state, item, 0);
         }
@@ -82,7 +80,7 @@ impl<T> Mailbox<T> {
 
     /// Adds an item of this weight if there is space.
     pub(crate) fn try_push(&self, item: T, weight: usize, urgency: Urgency) -> Result<(), Refused> {
-        let state = self.lock();
+        let state = lock(&self.state);
         match self.refusal(&state, weight, urgency) {
             Some(refused) => Err(refused),
             None => {
@@ -94,7 +92,7 @@ impl<T> Mailbox<T> {
 
     /// Makes the current or next `take` return, even if the queue is empty.
     pub(crate) fn nudge(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_nudged = true;
         self.wake(state);
     }
@@ -116,7 +114,7 @@ impl<T> Mailbox<T> {
 
     /// The error that a normal push of this weight would return now.
     pub(crate) fn would_refuse(&self, weight: usize) -> Option<Refused> {
-        self.refusal(&self.lock(), weight, Urgency::Normal)
+        self.refusal(&lock(&self.state), weight, Urgency::Normal)
     }
 
     fn refusal(&self, state: &State<T>, weight: usize, urgency: Urgency) -> Option<Refused> {
@@ -135,7 +133,7 @@ impl<T> Mailbox<T> {
     /// Swaps all items into `out`, which must be empty. Waits up to `timeout` for the first one.
     pub(crate) fn take(&self, out: &mut Vec<T>, timeout: Option<Duration>) -> Taken {
         let end = timeout.map(|t| Instant::now() + t);
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         loop {
             if let Some(taken) = state.take(out) {
                 return taken;
@@ -157,7 +155,7 @@ impl<T> Mailbox<T> {
 
     /// Rejects further pushes. Queued items can still be taken.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_closed = true;
         self.wake(state);
     }

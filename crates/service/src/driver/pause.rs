@@ -1,6 +1,8 @@
 //! Pauses a node's lanes, to imitate a stopped process.
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex};
+
+use crate::mutex::lock;
 
 /// The pause flag of a node's lanes, initially clear.
 #[derive(Debug, Default)]
@@ -12,18 +14,18 @@ pub(crate) struct Pause {
 impl Pause {
     /// Stops lanes before their next turn.
     pub(crate) fn begin(&self) {
-        *self.is_paused.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *lock(&self.is_paused) = true;
     }
 
     /// Lets the lanes continue.
     pub(crate) fn end(&self) {
-        *self.is_paused.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        *lock(&self.is_paused) = false;
         self.resumed.notify_all();
     }
 
     /// Blocks a lane's thread while the node is paused.
     pub(super) fn wait(&self) {
-        let paused = self.is_paused.lock().unwrap_or_else(PoisonError::into_inner);
+        let paused = lock(&self.is_paused);
         drop(self.resumed.wait_while(paused, |paused| *paused));
     }
 }

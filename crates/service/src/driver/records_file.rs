@@ -2,14 +2,15 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, PoisonError};
 
 use atoll_node::records::{RecordsCopy, RecordsError};
 use atoll_storage::{Engine, EngineError};
 
 use super::identity::replace_file;
+use crate::mutex::lock;
 
 const FILE: &str = "REPLICAS";
 
@@ -46,7 +47,7 @@ impl RecordsFile {
 
     /// Persists the engine, then the copy (RECORDS-1). Returns [`RecordsCopy::has_peers`].
     pub(super) fn persist(&self, engine: &dyn Engine) -> Result<bool, EngineError> {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = lock(&self.written);
         if self.is_outdated.swap(false, SeqCst) {
             *written = written.take().or_else(|| self.read().ok());
             let copy = self.replace(engine, written.as_ref());

@@ -1,10 +1,12 @@
 //! The health of this node's replicas, for `/metrics`. Lanes report it with their Raft counters.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use atoll_base::LaneId;
 use atoll_cluster::ReplicaStatus;
+
+use crate::mutex::lock;
 
 /// The last report of each lane.
 #[derive(Default, Debug)]
@@ -37,12 +39,12 @@ impl ReplicaStats {
                 report.lag_max = report.lag_max.max(lag);
             }
         }
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner).insert(lane, report);
+        lock(&self.lanes).insert(lane, report);
     }
 
     /// Name, help text and value of each gauge.
     pub(crate) fn gauges(&self) -> [(&'static str, &'static str, u64); 4] {
-        let lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
+        let lanes = lock(&self.lanes);
         let sum = |field: fn(&Report) -> u64| lanes.values().map(field).sum();
         let lag_max = lanes.values().map(|report| report.lag_max).max().unwrap_or(0);
         [

@@ -2,13 +2,14 @@
 //! participating shard reports such a transaction, and its node settles it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use atoll_client::{Client, Unsettled};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::node_context::NodeContext;
+use crate::mutex::lock;
 
 /// Queue capacity. A dropped report is repeated a second later.
 const QUEUE_MAX: usize = 1024;
@@ -40,7 +41,7 @@ impl Reports {
 impl NodeContext {
     /// Settles reported transactions until the future is dropped.
     pub(crate) async fn settle_reported(self: Arc<Self>, client: Client) {
-        let queue = self.unsettled.receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let queue = lock(&self.unsettled.receiver).take();
         let Some(queue) = queue else { return };
         let settle = |found| {
             let client = client.clone();

@@ -1,7 +1,7 @@
 //! Metrics of the streams in shards that this node leads. Lanes report them with their Raft
 //! counters.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use atoll_base::LaneId;
 use atoll_node::StreamReport;
@@ -12,6 +12,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::catalog::CatalogView;
 use super::clock::Clock;
+use crate::mutex::lock;
 
 /// Limit on reported streams, since each adds lines to every scrape.
 const STREAMS_MAX: usize = 1000;
@@ -29,13 +30,9 @@ impl StreamStats {
         Self { lanes: (0..lanes.max(1)).map(|_| Mutex::default()).collect() }
     }
 
-    fn lane(&self, lane: usize) -> MutexGuard<'_, Vec<StreamReport>> {
-        self.lanes[lane].lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores a lane's report.
     pub(super) fn report(&self, lane: LaneId, streams: Vec<StreamReport>) {
-        *self.lane(usize::from(lane.0)) = streams;
+        *lock(&self.lanes[usize::from(lane.0)]) = streams;
     }
 
     /// Writes the metrics. The catalog names the keyspaces.
@@ -45,7 +42,7 @@ impl StreamStats {
         catalog: &CatalogView,
     ) -> Result<(), std::fmt::Error> {
         let all: Vec<StreamReport> =
-            (0..self.lanes.len()).flat_map(|lane| self.lane(lane).clone()).collect();
+            self.lanes.iter().flat_map(|lane| lock(lane).clone()).collect();
         let all = &all[..all.len().min(STREAMS_MAX)];
         if all.is_empty() {
             return Ok(());

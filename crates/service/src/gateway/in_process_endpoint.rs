@@ -1,7 +1,7 @@
 //! The endpoint for in-process clients, with the same requests and responses as a session.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use atoll_base::{Epoch, Failure, ShardId, Time};
 use atoll_client::link::{Answers, InProcessNode};
@@ -10,6 +10,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::driver::{Attached, NodeContext, observe};
+use crate::mutex::lock;
 
 pub(super) struct InProcessEndpoint {
     ctx: Arc<NodeContext>,
@@ -18,10 +19,6 @@ pub(super) struct InProcessEndpoint {
 }
 
 type Watches = BTreeMap<(CallerId, u64), ShardId>;
-
-fn lock(watches: &Mutex<Watches>) -> MutexGuard<'_, Watches> {
-    watches.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 impl InProcessEndpoint {
     pub(super) fn new(ctx: Arc<NodeContext>) -> Self {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Appended, Client, NewMessage};
@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::{SubjectConnection, Subjects};
+use crate::mutex::lock;
 
 /// Reading from publishers pauses at this many queued bytes for their stream.
 const QUEUE_BYTES_HIGH: u64 = 4 << 20;
@@ -74,10 +75,6 @@ struct Queue {
     bytes: u64,
     /// The stream has no subjects any more.
     is_closed: bool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Feeds {

@@ -15,7 +15,7 @@ mod deferred;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -42,6 +42,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deferred::Deferred;
 use super::old_clients::OldClients;
 use crate::driver::{Batch, NodeContext, Pool, Reservation, observe};
+use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
 use crate::rpc::in_flight::{InFlight, InFlightGuard};
@@ -240,7 +241,7 @@ impl Session {
                 let verdict = access.check(&mut request)?;
                 if bytes >= BUDGETED_BYTES_MIN && !request.body.may_wait() {
                     let reservation = self.ctx.request_budget.reserve(Pool::Sessions, bytes)?;
-                    self.reservations().insert(id, reservation);
+                    lock(&self.reservations).insert(id, reservation);
                 }
                 self.admit(&request)?;
                 self.old_client.iter().for_each(|old| old.on_request(&request));
@@ -285,7 +286,7 @@ impl Session {
     fn admit(&self, request: &ShardRequest) -> Result<(), Failure> {
         let id = request.id;
         if request.body.may_wait() {
-            let mut long = self.long();
+            let mut long = lock(&self.long);
             if long.waits.len() >= self.in_flight_max {
                 return Err(self.too_many("calls waiting for locks and messages"));
             }
@@ -298,20 +299,12 @@ impl Session {
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         if request.body.keeps_coming() {
             let watched = Watched { shard: request.shard, is_established: false };
-            self.long().watches.insert(id, watched);
+            lock(&self.long).watches.insert(id, watched);
         }
         if let RequestBody::CancelWatch { watch } = request.body {
-            self.long().cancels.insert(id, watch);
+            lock(&self.long).cancels.insert(id, watch);
         }
         Ok(())
-    }
-
-    fn reservations(&self) -> MutexGuard<'_, BTreeMap<u64, Reservation>> {
-        self.reservations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn long(&self) -> MutexGuard<'_, LongCalls> {
-        self.long.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays
@@ -319,36 +312,36 @@ impl Session {
     fn on_response(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
         match &answer.body {
             Ok(ResponseBody::Watch(_)) => {
-                let watched = self.long().watches.get(&answer.id).copied();
+                let watched = lock(&self.long).watches.get(&answer.id).copied();
                 credits.extend(watched.map(|w| self.credit(w.shard, answer.id)));
                 false
             }
             Ok(ResponseBody::WatchStarted { .. }) => {
-                if let Some(watched) = self.long().watches.get_mut(&answer.id) {
+                if let Some(watched) = lock(&self.long).watches.get_mut(&answer.id) {
                     watched.is_established = true;
                 }
                 true
             }
             // The first event also establishes the observation.
             Ok(ResponseBody::Observed(_)) => {
-                let mut long = self.long();
+                let mut long = lock(&self.long);
                 let Some(watched) = long.watches.get_mut(&answer.id) else { return false };
                 credits.push(self.credit(watched.shard, answer.id));
                 !std::mem::replace(&mut watched.is_established, true)
             }
             // Removed only now: the watch may send a final error before the cancel reaches it.
             Ok(ResponseBody::WatchCancelled) => {
-                let mut long = self.long();
+                let mut long = lock(&self.long);
                 if let Some(watch) = long.cancels.remove(&answer.id) {
                     long.watches.remove(&watch);
                 }
                 true
             }
             Ok(ResponseBody::Command(Reply::Lock(_)) | ResponseBody::Stream(_)) => {
-                !self.long().waits.remove(&answer.id)
+                !lock(&self.long).waits.remove(&answer.id)
             }
             Ok(ResponseBody::WatchCompacted { .. }) | Err(_) => {
-                let mut long = self.long();
+                let mut long = lock(&self.long);
                 long.cancels.remove(&answer.id);
                 let waited = long.waits.remove(&answer.id);
                 !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.is_established)
@@ -407,7 +400,7 @@ impl Stream for ServerFrames {
                 observe(&this.session.ctx.metrics.reply, first.left_at.elapsed());
             }
             this.waiting.extend(this.batches.drain(..).flat_map(|batch| batch.answers));
-            let mut reservations = this.session.reservations();
+            let mut reservations = lock(&this.session.reservations);
             for answer in &this.waiting {
                 reservations.remove(&answer.id);
             }

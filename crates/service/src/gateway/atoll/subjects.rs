@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use atoll_base::{Code, Failure};
@@ -25,6 +25,7 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
+use crate::mutex::lock;
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 
@@ -86,13 +87,9 @@ struct State {
 }
 
 impl GrpcSubscriber {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a response to a frame.
     fn answer(&self, answer: Answer) -> Result<(), Failure> {
-        let (mut state, bytes) = (self.lock(), FRAME_BYTES + answer.encoded_len());
+        let (mut state, bytes) = (lock(&self.state), FRAME_BYTES + answer.encoded_len());
         if !self.all.fits(state.backlog.bytes(), bytes) {
             let text = "too many responses wait: the client does not read them";
             return Err(Failure::new(Code::Overloaded, text));
@@ -103,13 +100,13 @@ impl GrpcSubscriber {
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         change(&mut state);
         state.wake();
     }
 
     fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<pb::SubjectsResponse, Status>>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some((subscription, received)) = state.backlog.pop() {
             let frame = match received {
                 Received::Message(frame) => frame,
@@ -145,7 +142,7 @@ impl Subscriber for GrpcSubscriber {
     fn deliver(&self, name: &str, message: &Message<'_>) -> Appended {
         let Ok(subscription) = name.parse() else { return Appended::Closed };
         let bytes = message.size() + message.subject.len() + message.reply.len() + FRAME_BYTES;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !self.all.fits(state.backlog.bytes(), bytes) {
             return Appended::Full;
         }
@@ -173,7 +170,7 @@ impl Subscriber for GrpcSubscriber {
     }
 
     fn flush(&self) -> Fill {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_flush_due = false;
         let bytes = state.backlog.bytes();
         self.all.hold(&mut state.held, bytes);
@@ -205,7 +202,7 @@ impl Stream for Responses {
 impl Drop for Responses {
     fn drop(&mut self) {
         self.reader.abort();
-        let mut state = self.subscriber.lock();
+        let mut state = lock(&self.subscriber.state);
         state.backlog = Backlog::default();
         self.subscriber.all.hold(&mut state.held, 0);
     }

@@ -1,7 +1,7 @@
 //! The cluster's state, sampled while a page is open.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_client::json::status_json;
@@ -19,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::error::ApiError;
 use super::escape::escape;
 use super::guard::name_of;
+use crate::mutex::lock;
 use crate::rpc::deadline::stopped;
 
 /// Limit on concurrent live views per node.
@@ -106,7 +107,7 @@ impl Live {
     }
 
     fn start_sampling(self: Arc<Self>) {
-        let mut is_sampling = self.is_sampling.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_sampling = lock(&self.is_sampling);
         if !std::mem::replace(&mut *is_sampling, true) {
             tokio::spawn(self.clone().sample_while_read());
         }
@@ -121,7 +122,7 @@ impl Live {
             // Back off after a slow sample, but not far: the cause may be a hung node, which is
             // when users watch the page.
             tokio::time::sleep((began.elapsed() * 4).clamp(self.interval, self.interval * 4)).await;
-            let mut is_sampling = self.is_sampling.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut is_sampling = lock(&self.is_sampling);
             if self.latest.receiver_count() == 0 {
                 *is_sampling = false;
                 self.latest.send_replace(Bytes::new());

@@ -14,7 +14,7 @@
 //!   waiters have been notified and removed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Revision};
@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{Call, TIMEOUT};
+use crate::mutex::lock;
 use crate::rpc::etcd::refusal::{refused, stopped};
 
 /// A queue's watch ends after this long without local waiters.
@@ -128,17 +129,13 @@ pub(super) struct LockQueues {
 }
 
 impl LockQueues {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Bytes, LockQueue>> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the queue is being followed.
     pub(super) fn is_followed(&self, name: &[u8]) -> bool {
-        self.lock().contains_key(name)
+        lock(&self.all).contains_key(name)
     }
 
     fn with<T>(&self, name: &[u8], change: impl FnOnce(&mut LockQueue) -> T) -> Option<T> {
-        self.lock().get_mut(name).map(change)
+        lock(&self.all).get_mut(name).map(change)
     }
 }
 
@@ -150,7 +147,7 @@ pub(super) async fn wait_result(
 ) -> Result<WaitResult, Status> {
     let (waiter, receiver) = oneshot::channel();
     {
-        let mut all = call.lock_queues.lock();
+        let mut all = lock(&call.lock_queues.all);
         let state = all.entry(name.clone()).or_insert_with(|| {
             tokio::spawn(follow(call.with_default_timeout(), name.clone()));
             LockQueue::default()
@@ -164,7 +161,7 @@ pub(super) async fn wait_result(
 async fn follow(call: Call, name: Bytes) {
     let ended = watch_queue(&call, &name).await;
     let Err(status) = ended else { return };
-    let state = call.lock_queues.lock().remove(&name);
+    let state = lock(&call.lock_queues.all).remove(&name);
     let waiters = state.into_iter().flat_map(|state| state.waiters.into_values()).flatten();
     waiters.for_each(|w| drop(w.send(Err(status.clone()))));
 }
@@ -195,7 +192,7 @@ async fn apply_events(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(),
     loop {
         let Ok(next) = timeout_at(check_at, watch.next()).await else {
             check_at = Instant::now() + LINGER;
-            let mut all = call.lock_queues.lock();
+            let mut all = lock(&call.lock_queues.all);
             if all.get_mut(name).is_none_or(LockQueue::is_unused) {
                 all.remove(name);
                 return Ok(());

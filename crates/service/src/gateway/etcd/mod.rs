@@ -37,7 +37,7 @@ mod txn;
 mod watch;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure};
@@ -58,6 +58,7 @@ use self::watch::Feed;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 use crate::gateway::etcd::etcd_store::{LOCAL_READ_TIMEOUT, as_follower_read};
+use crate::mutex::lock;
 use crate::rpc::deadline::request_timeout;
 use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 
@@ -167,13 +168,9 @@ impl Etcd {
         }
     }
 
-    fn stores(&self) -> MutexGuard<'_, BTreeMap<String, OpenStore>> {
-        self.shared.stores.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The default store, if it is open.
     fn default_store(&self) -> Option<Arc<EtcdStore>> {
-        self.stores().get(&self.shared.keyspace).map(|known| known.store.clone())
+        lock(&self.shared.stores).get(&self.shared.keyspace).map(|known| known.store.clone())
     }
 
     /// The store that a request is for.
@@ -186,7 +183,7 @@ impl Etcd {
             })?,
         };
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));
-        let known = self.stores().get(name).cloned();
+        let known = lock(&self.shared.stores).get(name).cloned();
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
         let OpenStore { store, feed, lock_queues, keyspace } = match known {
             Some(known) if !known.store.is_dropped() => known,
@@ -238,8 +235,8 @@ impl Etcd {
         finds_leader(&store).await;
         let (feed, lock_queues) = (Arc::default(), Arc::default());
         let known = OpenStore { store, feed, lock_queues, keyspace: client.keyspace(name) };
-        self.stores().retain(|_, known| !known.store.is_dropped());
-        let known = self.stores().entry(name.to_owned()).or_insert(known).clone();
+        lock(&self.shared.stores).retain(|_, known| !known.store.is_dropped());
+        let known = lock(&self.shared.stores).entry(name.to_owned()).or_insert(known).clone();
         etcd_store::follow(&known.store);
         Ok(known)
     }

@@ -1,8 +1,8 @@
 //! Encodes and buffers messages for a NATS subscriber.
 
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_cluster::auth::Protection;
 use atoll_cluster::subjects::{Message, Pattern};
@@ -10,6 +10,7 @@ use atoll_transport::outbox::{Appended, Fill, Outbox};
 use tokio::sync::Notify;
 
 use crate::driver::Subscriber;
+use crate::mutex::lock;
 use crate::rpc::access::Login;
 
 /// The buffer of a client's connection.
@@ -21,12 +22,6 @@ pub(super) struct NatsClient {
     pub(super) is_too_slow: Notify,
     /// The credentials of the last CONNECT.
     pub(super) login: Mutex<Login>,
-}
-
-impl NatsClient {
-    pub(super) fn login(&self) -> MutexGuard<'_, Login> {
-        self.login.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Subscriber for NatsClient {
@@ -43,7 +38,7 @@ impl Subscriber for NatsClient {
     }
 
     fn may_receive(&self, protection: &Protection, pattern: &Pattern) -> bool {
-        self.login().may_receive(protection, pattern)
+        lock(&self.login).may_receive(protection, pattern)
     }
 
     fn flush(&self) -> Fill {

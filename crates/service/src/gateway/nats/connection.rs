@@ -27,6 +27,7 @@ use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{
     NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
 };
+use crate::mutex::lock;
 use crate::rpc::access::Login;
 
 const PING_INTERVAL: Duration = Duration::from_secs(120);
@@ -270,7 +271,7 @@ impl Reader {
         if let Operation::Connect(options) = operation {
             let login = handshake::log_in(&self.login, options).await;
             self.login = login.map_err(|failure| self.not_admitted(failure))?;
-            *self.client.login() = self.login.clone();
+            *lock(&self.client.login) = self.login.clone();
             self.protected.mark_changed();
             self.is_admitted = false;
         }

@@ -1,7 +1,7 @@
 //! The identity of a caller, and the decision about its calls.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use atoll_base::{Code, Failure};
@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use super::audit::{Audit, Entry};
 use super::token::{self, Token};
 use super::{Access, Stage};
+use crate::mutex::lock;
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
 static OBSERVED: Rights = Rights::of_level(Level::Observed);
@@ -102,7 +103,7 @@ impl Remote {
             let text = "call refused: this node can't tell whether users are enabled";
             return Err(Failure::new(Code::Unauthenticated, text));
         }
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         let known = last.as_ref().filter(|last| last.token.as_deref() == token);
         if let Some(known) = known.filter(|known| Arc::ptr_eq(&known.auth, &auth)) {
             return Ok(known.caller.clone());

@@ -30,7 +30,7 @@ mod token;
 mod verified;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use atoll_base::{Code, Failure};
 use atoll_client::Client;
@@ -47,6 +47,7 @@ pub(crate) use self::session::{SessionAccess, Verdict};
 use self::verified::Verified;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::mutex::lock;
 
 /// Limits on concurrent and queued password hashes.
 const HASHES_RUNNING_MAX: usize = 2;
@@ -133,7 +134,7 @@ impl Access {
     }
 
     fn rights_of(&self, auth: &Arc<Auth>, name: &str, user: &UserRecord) -> Arc<Rights> {
-        let mut merged = self.merged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut merged = lock(&self.merged);
         if !Arc::ptr_eq(&merged.auth, auth) {
             *merged = MergedRights { auth: auth.clone(), users: BTreeMap::new() };
         }

@@ -4,12 +4,14 @@
 //! process. A new password has another salt, so it matches no entry.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use atoll_client::password::random_secret;
 use atoll_cluster::auth::{Password, Secret};
 use ring::hmac;
+
+use crate::mutex::lock;
 
 /// Longer than clients keep reconnecting after a restart.
 const LIFETIME: Duration = Duration::from_secs(600);
@@ -27,7 +29,7 @@ impl Verified {
     }
 
     pub(super) fn contains(&self, user: &str, given: &Secret, stored: &Password) -> bool {
-        let found = self.lock().get(user).copied().filter(|(_, at)| at.elapsed() < LIFETIME);
+        let found = lock(&self.users).get(user).copied().filter(|(_, at)| at.elapsed() < LIFETIME);
         found.is_some_and(|(tag, _)| {
             hmac::verify(&self.key, &signed(given, stored), tag.as_ref()).is_ok()
         })
@@ -41,15 +43,11 @@ impl Verified {
         let is_right = atoll_client::password::verify(given, stored);
         if is_right {
             let tag = hmac::sign(&self.key, &signed(given, stored));
-            let mut users = self.lock();
+            let mut users = lock(&self.users);
             users.retain(|_, (_, at)| at.elapsed() < LIFETIME);
             users.insert(user.to_owned(), (tag, Instant::now()));
         }
         is_right
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (hmac::Tag, Instant)>> {
-        self.users.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -19,7 +19,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use atoll_base::{Failure, Revision};
@@ -35,6 +35,7 @@ use tokio::time::{Instant, interval};
 use super::super::Call;
 use super::super::etcd_store::EtcdStore;
 use super::outbox::{Outbox, QueuedEvent, Refused};
+use crate::mutex::lock;
 use crate::rpc::etcd::translate;
 
 /// Bytes of recent events kept for joining watches.
@@ -191,10 +192,6 @@ pub(in super::super) struct Feed {
 }
 
 impl Feed {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Subscribes to the feed's revision.
     pub(super) fn advanced(&self) -> signal::Receiver<Revision> {
         self.advanced.subscribe()
@@ -208,18 +205,18 @@ impl Feed {
     /// Starts the feed if it does not run.
     pub(super) async fn ensure(call: &Call) -> Result<(), Failure> {
         let feed = &call.feed;
-        if feed.lock().is_running {
+        if lock(&feed.state).is_running {
             return Ok(());
         }
         let _starting = feed.starting.lock().await;
-        if feed.lock().is_running {
+        if lock(&feed.state).is_running {
             return Ok(());
         }
         let all = call.keyspace.watch(Keys::all()).with_previous().with_progress();
         let watch = all.start().await?;
         let from = watch.from().values().next().copied().unwrap_or_default();
         {
-            let mut state = feed.lock();
+            let mut state = lock(&feed.state);
             (state.is_running, state.through) = (true, from.prev());
             state.unused_since = None;
             (state.ring_first, state.ring_bytes) = (from, 0);
@@ -237,7 +234,7 @@ impl Feed {
         (from, newest): (Option<Revision>, Revision),
         created: pb::WatchResponse,
     ) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let now = state.through.max(newest);
         if !state.is_running || from.is_some_and(|from| from <= now) {
             return false;
@@ -249,7 +246,7 @@ impl Feed {
 
     /// Adds a watch that has all events before `next`, if the ring still has the later ones.
     pub(super) fn join(&self, params: &WatchParams, next: Revision) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.is_running || (next <= state.through && next < state.ring_first) {
             return false;
         }
@@ -269,20 +266,20 @@ impl Feed {
 
     /// Removes a watch.
     pub(super) fn leave(&self, position: &WatchProgress) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let place = position.place.load(Ordering::Acquire);
         state.remove(WatchId(place));
     }
 
     /// Whether a watch is in the feed.
     pub(super) fn contains(&self, position: &WatchProgress) -> bool {
-        let _state = self.lock();
+        let _state = lock(&self.state);
         position.is_shared()
     }
 
     /// Whether all of a watch's events up to `wanted` are in its outbox.
     pub(super) fn has_delivered(&self, position: &WatchProgress, wanted: Revision) -> bool {
-        let state = self.lock();
+        let state = lock(&self.state);
         match position.is_shared() {
             true => state.through >= wanted,
             false => position.through.load(Ordering::Acquire) >= wanted.0,
@@ -293,7 +290,7 @@ impl Feed {
     fn take(&self, changes: WatchResponse) -> bool {
         let WatchResponse { events, through, .. } = changes;
         let encoded: Vec<EncodedEvent> = events.into_iter().map(EncodedEvent::new).collect();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let mut reached: Vec<(usize, WatchId, usize)> = Vec::new();
         for (n, encoded) in encoded.iter().enumerate() {
             let subscribers = &state.subscribers;
@@ -319,7 +316,7 @@ impl Feed {
 
     /// Evicts all subscribers after the source failed.
     fn evict_all(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_running = false;
         let (next, all) = (state.through.next(), std::mem::take(&mut state.subscribers));
         for (id, subscriber) in all {
@@ -332,7 +329,7 @@ impl Feed {
 
     /// Sends progress notifications to idle watches.
     fn send_progress(&self, store: &EtcdStore) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let through = state.through;
         let now = Instant::now();
         for subscriber in state.subscribers.values_mut() {

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use atoll_base::Revision;
@@ -18,6 +18,7 @@ use tokio_stream::Stream;
 use tonic::Status;
 
 use super::super::etcd_store::EtcdStore;
+use crate::mutex::lock;
 
 /// Queue capacity.
 const WAITING_BYTES_MAX: usize = 2 << 20;
@@ -85,10 +86,6 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn put(mut queue: MutexGuard<'_, Queue>, items: impl Iterator<Item = Item>) {
         for item in items {
             queue.bytes += item.cost();
@@ -123,7 +120,7 @@ impl Outbox {
         &self,
         message: &mut Option<Result<pb::WatchResponse, Status>>,
     ) -> Result<bool, StreamClosed> {
-        let queue = self.lock();
+        let queue = lock(&self.queue);
         if queue.is_closed {
             return Err(StreamClosed);
         }
@@ -136,11 +133,11 @@ impl Outbox {
 
     /// Enqueues a small response, ignoring the capacity.
     pub(super) fn send_now(&self, message: pb::WatchResponse) {
-        Self::put(self.lock(), std::iter::once(Item::Response(Ok(message))));
+        Self::put(lock(&self.queue), std::iter::once(Item::Response(Ok(message))));
     }
 
     pub(super) fn has_capacity(&self) -> bool {
-        self.lock().bytes < WAITING_BYTES_MAX
+        lock(&self.queue).bytes < WAITING_BYTES_MAX
     }
 
     /// Enqueues all events or none. A revision's events must be passed together.
@@ -148,7 +145,7 @@ impl Outbox {
         &self,
         pieces: &mut dyn Iterator<Item = QueuedEvent>,
     ) -> Result<(), Refused> {
-        let queue = self.lock();
+        let queue = lock(&self.queue);
         if queue.is_closed {
             return Err(Refused::Closed);
         }
@@ -161,19 +158,19 @@ impl Outbox {
 
     /// Records that a watch was evicted; `next` is its first undelivered revision.
     pub(super) fn note_behind(&self, watch: i64, next: Revision) {
-        self.lock().behind.push((watch, next));
+        lock(&self.queue).behind.push((watch, next));
         self.fell_behind.notify_one();
     }
 
     /// Whether a watch was evicted and `behind` has not returned it yet.
     pub(super) fn is_behind(&self, watch: i64) -> bool {
-        self.lock().behind.iter().any(|(id, _)| *id == watch)
+        lock(&self.queue).behind.iter().any(|(id, _)| *id == watch)
     }
 
     /// Waits for evicted watches and returns them.
     pub(super) async fn behind(&self) -> Vec<(i64, Revision)> {
         loop {
-            let behind = std::mem::take(&mut self.lock().behind);
+            let behind = std::mem::take(&mut lock(&self.queue).behind);
             if !behind.is_empty() {
                 return behind;
             }
@@ -183,14 +180,14 @@ impl Outbox {
 
     /// Waits until the client closes the stream.
     pub(super) async fn closed(&self) {
-        while !self.lock().is_closed {
+        while !lock(&self.queue).is_closed {
             self.closed.notified().await;
         }
     }
 
     /// Ends the stream after the queued items.
     pub(super) fn end(&self) {
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         queue.is_ended = true;
         Self::put(queue, std::iter::empty());
     }
@@ -212,7 +209,7 @@ impl Stream for Responses {
     type Item = Result<pb::WatchResponse, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut queue = self.outbox.lock();
+        let mut queue = lock(&self.outbox.queue);
         if queue.responses.is_empty() {
             queue.assemble(&self.store);
         }
@@ -236,7 +233,7 @@ impl Stream for Responses {
 
 impl Drop for Responses {
     fn drop(&mut self) {
-        self.outbox.lock().is_closed = true;
+        lock(&self.outbox.queue).is_closed = true;
         self.outbox.capacity_freed.notify_waiters();
         self.outbox.closed.notify_one();
     }
