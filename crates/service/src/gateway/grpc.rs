@@ -8,6 +8,7 @@ use atoll_client::link::LocalLink;
 use atoll_transport::limits::WireLimits;
 use atoll_transport::stub::v1::admin_server::AdminServer;
 use atoll_transport::stub::v1::coordination_server::CoordinationServer;
+use atoll_transport::stub::v1::jobs_server::JobsServer;
 use atoll_transport::stub::v1::kv_server::KvServer;
 use atoll_transport::stub::v1::session_server::SessionServer;
 use atoll_transport::stub::v1::streams_server::StreamsServer;
@@ -19,16 +20,12 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use super::atoll::admin::Admin;
-use super::atoll::coordination::Coordination;
-use super::atoll::kv::Kv;
-use super::atoll::session::Sessions;
-use super::atoll::streams::Streams;
-use super::atoll::subjects::SubjectsService;
+use super::atoll::Services;
 use super::etcd::Etcd;
 use super::in_process_endpoint::InProcessEndpoint;
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::job::results_folder;
 use crate::rpc::access::Access;
 use crate::rpc::in_flight::InFlight;
 use crate::rpc::service::Service;
@@ -65,52 +62,48 @@ pub(super) fn serve(
         .build_v1()
         .expect("the schema was compiled by this build");
     let old_clients = super::atoll::old_clients::OldClients::new(ctx.clone(), client.clone());
-    let sessions = Sessions {
-        old_clients: old_clients.clone(),
+    let atoll = Arc::new(Services {
         ctx: ctx.clone(),
         client: client.clone(),
+        old_clients: old_clients.clone(),
         requests_in_flight_max: config.requests_in_flight_max,
         message_bytes_max: config.message_bytes_max,
+        job_folders: config.job_folders.clone(),
+        job_results: results_folder(&config.data),
         flight: flight.clone(),
         stop: stop.clone(),
-    };
+    });
     tasks.spawn("access control", access.clone().run());
-    tasks.spawn("the task for old clients", old_clients.clone().run());
-    let etcd = Etcd::new(&config, ctx.clone(), client.clone(), stop.clone());
+    tasks.spawn("the task for old clients", old_clients.run());
+    let etcd = Etcd::new(&config, ctx.clone(), client, stop.clone());
     let site = super::etcd::http::routes(ctx.clone(), monitoring);
-    let kv = Kv { client: client.clone(), old_clients, flight: flight.clone(), stop: stop.clone() };
-    let coordination = Coordination { client: client.clone(), stop: stop.clone() };
-    let subjects = SubjectsService { ctx: ctx.clone(), stop: stop.clone() };
-    let streams = Streams { client: client.clone(), stop: stop.clone() };
-    let jobs = super::atoll::jobs::service(&config, client.clone());
-    let admin = Admin { ctx: ctx.clone(), client, stop: stop.clone() };
     tasks.spawn("the health reporter", report_health(ctx, reporter, stop.clone()));
     let bytes_max = config.message_bytes_max;
     let mut routes = Routes::builder();
     routes
         .add_service(
-            SessionServer::new(sessions)
+            SessionServer::from_arc(atoll.clone())
                 .max_decoding_message_size(bytes_max)
                 .max_encoding_message_size(bytes_max),
         )
         .add_service(
-            KvServer::new(kv)
+            KvServer::from_arc(atoll.clone())
                 .max_decoding_message_size(bytes_max)
                 .max_encoding_message_size(bytes_max),
         )
         .add_service(
-            CoordinationServer::new(coordination)
+            CoordinationServer::from_arc(atoll.clone())
                 .max_decoding_message_size(bytes_max)
                 .max_encoding_message_size(bytes_max),
         )
-        .add_service(SubjectsServer::new(subjects).max_decoding_message_size(bytes_max))
+        .add_service(SubjectsServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
         .add_service(
-            StreamsServer::new(streams)
+            StreamsServer::from_arc(atoll.clone())
                 .max_decoding_message_size(bytes_max)
                 .max_encoding_message_size(bytes_max),
         )
-        .add_service(AdminServer::new(admin).max_decoding_message_size(bytes_max))
-        .add_service(jobs)
+        .add_service(AdminServer::from_arc(atoll.clone()).max_decoding_message_size(bytes_max))
+        .add_service(JobsServer::from_arc(atoll).max_decoding_message_size(bytes_max))
         .add_service(health)
         .add_service(reflection);
     etcd.add_to(&mut routes);

@@ -1,6 +1,5 @@
 //! Keyspaces and the cluster, for clients in any language.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
@@ -15,22 +14,13 @@ use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
-use super::balance;
 use super::kv::{keyspace_of, mismatch};
-use crate::driver::NodeContext;
+use super::{Services, balance};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
 
 /// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);
-
-/// `atoll.v1.Admin`.
-#[derive(Clone)]
-pub(crate) struct Admin {
-    pub(crate) ctx: Arc<NodeContext>,
-    pub(crate) client: Client,
-    pub(crate) stop: tokio::sync::watch::Receiver<bool>,
-}
 
 fn refused(failure: Failure) -> Status {
     to_status(&failure)
@@ -103,7 +93,7 @@ fn encode_node(status: NodeStatus) -> pb::NodeStatus {
     wire
 }
 
-impl Admin {
+impl Services {
     /// This node's own status.
     async fn own_status(&self) -> Result<NodeStatus, Failure> {
         let ctx = &self.ctx;
@@ -127,7 +117,7 @@ impl Admin {
 }
 
 #[tonic::async_trait]
-impl admin_server::Admin for Admin {
+impl admin_server::Admin for Services {
     type MovesStream = balance::MovesStream;
 
     async fn create_keyspace(

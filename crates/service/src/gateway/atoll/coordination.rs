@@ -15,20 +15,13 @@ use atoll_transport::call::{
 use atoll_transport::stub::v1::coordination_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
-use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Services;
 use super::kv::{TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, in_order};
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
-
-/// `atoll.v1.Coordination`.
-#[derive(Clone)]
-pub(crate) struct Coordination {
-    pub(crate) client: Client,
-    pub(crate) stop: watch::Receiver<bool>,
-}
 
 /// The error that ends a waiting call on shutdown.
 fn stopping() -> Failure {
@@ -77,7 +70,7 @@ async fn keep(
 }
 
 #[tonic::async_trait]
-impl coordination_server::Coordination for Coordination {
+impl coordination_server::Coordination for Services {
     type KeepAliveStream = Answers<pb::KeepAliveResponse>;
     type ObserveStream = Answers<pb::ObserveResponse>;
 

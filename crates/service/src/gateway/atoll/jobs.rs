@@ -3,37 +3,24 @@
 use std::path::{Component, Path, PathBuf};
 
 use atoll_base::{Code, Failure};
-use atoll_client::{ATTEMPTS_MAX, Client, Job, JobId, JobResults, JobState};
+use atoll_client::{ATTEMPTS_MAX, Job, JobId, JobResults, JobState};
 use atoll_job::KEYSPACE_INPUT;
 use atoll_transport::status::to_status;
-use atoll_transport::stub::v1::jobs_server::{self, JobsServer};
+use atoll_transport::stub::v1::jobs_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
-use crate::config::NodeConfig;
-use crate::job::{read_result, results_folder};
-
-pub(crate) struct Jobs {
-    client: Client,
-    /// The setting `job_folders`.
-    folders: Vec<PathBuf>,
-    results: PathBuf,
-}
-
-pub(crate) fn service(config: &NodeConfig, client: Client) -> JobsServer<Jobs> {
-    let (folders, results) = (config.job_folders.clone(), results_folder(&config.data));
-    JobsServer::new(Jobs { client, folders, results })
-        .max_decoding_message_size(config.message_bytes_max)
-}
+use super::Services;
+use crate::job::read_result;
 
 #[tonic::async_trait]
-impl jobs_server::Jobs for Jobs {
+impl jobs_server::Jobs for Services {
     async fn run(
         &self,
         request: Request<pb::JobRunRequest>,
     ) -> Result<Response<pb::JobRunResponse>, Status> {
         let wire = request.into_inner();
-        wire.inputs.iter().chain([&wire.output]).try_for_each(|path| self.check_path(path))?;
+        wire.inputs.iter().chain([&wire.output]).try_for_each(|path| self.check_job_path(path))?;
         let attempts = if wire.attempts == 0 { ATTEMPTS_MAX } else { wire.attempts };
         let handle = self.client.jobs().run_with(decode_job(wire)?, attempts).await;
         Ok(Response::new(pb::JobRunResponse { job: handle.map_err(refused)?.id().0 }))
@@ -65,7 +52,7 @@ impl jobs_server::Jobs for Jobs {
         if length > limit {
             return Err(invalid(format!("fetch of {length} bytes refused, limit is {limit}")));
         }
-        let results = self.results.clone();
+        let results = self.job_results.clone();
         let read = move || read_result(&results, (JobId(job), task, attempt), offset, length);
         let read = tokio::task::spawn_blocking(read).await;
         let data = read.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
@@ -75,13 +62,13 @@ impl jobs_server::Jobs for Jobs {
     }
 }
 
-impl Jobs {
+impl Services {
     /// Submitting lists the input and creates a folder beside the output, here on the node.
-    fn check_path(&self, text: &str) -> Result<(), Status> {
+    fn check_job_path(&self, text: &str) -> Result<(), Status> {
         let path = Path::new(text);
         let is_within = |folder: &PathBuf| path.parent().is_some_and(|at| at.starts_with(folder));
         let leads_up = path.components().any(|component| component == Component::ParentDir);
-        if text.starts_with(KEYSPACE_INPUT) || !leads_up && self.folders.iter().any(is_within) {
+        if text.starts_with(KEYSPACE_INPUT) || !leads_up && self.job_folders.iter().any(is_within) {
             return Ok(());
         }
         Err(invalid(format!("job refused: {text:?} is not below a folder of job_folders")))

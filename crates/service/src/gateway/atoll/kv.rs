@@ -22,14 +22,13 @@ use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::kv_server;
 use atoll_wire::v1 as pb;
 use pb::response::Body;
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
+use super::Services;
 use super::expiry::{self, expires_at_ms};
-use super::old_clients::{OldClients, has_several_keys};
+use super::old_clients::has_several_keys;
 use crate::rpc::access::Login;
 use crate::rpc::deadline::request_timeout;
-use crate::rpc::in_flight::InFlight;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// Upper bound on a caller's timeout.
@@ -44,20 +43,7 @@ const TICKET_BYTES_MAX: usize = 2560;
 /// Default number of keys per page.
 const PAGE_KEYS: u64 = 1000;
 
-/// `atoll.v1.Kv`.
-#[derive(Clone)]
-pub(crate) struct Kv {
-    pub(crate) client: Client,
-    pub(crate) old_clients: OldClients,
-    pub(crate) flight: InFlight,
-    pub(crate) stop: watch::Receiver<bool>,
-}
-
-impl Kv {
-    fn keyspace<T>(&self, request: &Request<T>, name: &str) -> Keyspace {
-        keyspace_of(&self.client, request, name)
-    }
-
+impl Services {
     /// Builds the scan for a request that reads or counts its whole range.
     async fn whole_scan(
         &self,
@@ -254,7 +240,7 @@ async fn page(scan: &mut Scan, is_descending: bool) -> Result<Option<pb::RangeRe
 }
 
 #[tonic::async_trait]
-impl kv_server::Kv for Kv {
+impl kv_server::Kv for Services {
     type ScanStream = Answers<pb::RangeResponse>;
     type WatchStream = Answers<pb::WatchResponse>;
 
@@ -262,7 +248,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut put = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
         let id = put.id.take().map(command_id);
@@ -277,7 +263,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let get = request.into_inner();
         let as_range = pb::RangeRequest {
             consistency: get.consistency,
@@ -303,7 +289,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::DeleteResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
@@ -321,7 +307,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let (count_only, is_descending) = (wire.count_only, wire.descending);
         let mut scan = match count_only || wire.count_total {
@@ -347,7 +333,7 @@ impl kv_server::Kv for Kv {
             let count = self.range(request).await?.into_inner();
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
         }
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let is_descending = wire.descending;
         let mut scan = self.whole_scan(&keyspace, &wire).await?;
@@ -373,7 +359,8 @@ impl kv_server::Kv for Kv {
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
         let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace).on_behalf_of(&user);
+        let keyspace =
+            keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
@@ -394,7 +381,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::LeaderlessRequest>,
     ) -> Result<Response<pb::LeaderlessResponse>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
         let request = decode_leaderless(wire).map_err(refused)?;
@@ -408,7 +395,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::TxnOutcomeRequest>,
     ) -> Result<Response<pb::TxnOutcomeResponse>, Status> {
-        let keyspace = self.keyspace(&request, "");
+        let keyspace = keyspace_of(&self.client, &request, "");
         let ticket = request.into_inner().ticket.parse().map_err(refused)?;
         let outcome = keyspace.client().txn_outcome(&ticket).await.map_err(refused)?;
         Ok(Response::new(pb::TxnOutcomeResponse {
@@ -421,7 +408,7 @@ impl kv_server::Kv for Kv {
         &self,
         request: Request<pb::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let keyspace = self.keyspace(&request, &request.get_ref().keyspace);
+        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
             // After a split, one revision can't resume a watch of both halves.
             self.old_clients.on_single_shard_call(&keyspace);

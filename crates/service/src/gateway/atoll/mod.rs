@@ -1,12 +1,36 @@
 //! Atoll's own gRPC services.
 
-pub(crate) mod admin;
-pub(crate) mod balance;
-pub(crate) mod coordination;
-pub(crate) mod expiry;
-pub(crate) mod jobs;
-pub(crate) mod kv;
+mod admin;
+mod balance;
+mod coordination;
+mod expiry;
+mod jobs;
+mod kv;
 pub(crate) mod old_clients;
-pub(crate) mod session;
-pub(crate) mod streams;
-pub(crate) mod subjects;
+mod session;
+mod streams;
+mod subjects;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use atoll_client::Client;
+use tokio::sync::watch;
+
+use self::old_clients::OldClients;
+use crate::driver::NodeContext;
+use crate::rpc::in_flight::InFlight;
+
+/// Implements all services of `atoll.v1`.
+pub(super) struct Services {
+    pub(super) ctx: Arc<NodeContext>,
+    /// Carries out calls, and forwards the requests of sessions to other nodes.
+    pub(super) client: Client,
+    pub(super) old_clients: OldClients,
+    pub(super) requests_in_flight_max: usize,
+    pub(super) message_bytes_max: usize,
+    pub(super) job_folders: Vec<PathBuf>,
+    pub(super) job_results: PathBuf,
+    pub(super) flight: InFlight,
+    pub(super) stop: watch::Receiver<bool>,
+}

@@ -40,12 +40,13 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deferred::Deferred;
+use super::Services;
 use super::old_clients::OldClients;
 use crate::driver::{Batch, NodeContext, Pool, Reservation, observe};
 use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
-use crate::rpc::in_flight::{InFlight, InFlightGuard};
+use crate::rpc::in_flight::InFlightGuard;
 
 /// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
@@ -53,19 +54,6 @@ const GATHER_MAX: usize = 256;
 const BUDGETED_BYTES_MIN: usize = 1 << 10;
 /// How long calls in flight may take after the caller's rights have changed.
 const RIGHTS_CHANGE_GRACE: Duration = Duration::from_secs(2);
-
-/// Opens sessions.
-#[derive(Clone)]
-pub(crate) struct Sessions {
-    pub(crate) ctx: Arc<NodeContext>,
-    /// Forwards requests to other nodes.
-    pub(crate) client: Client,
-    pub(crate) old_clients: OldClients,
-    pub(crate) requests_in_flight_max: usize,
-    pub(crate) message_bytes_max: usize,
-    pub(crate) flight: InFlight,
-    pub(crate) stop: watch::Receiver<bool>,
-}
 
 /// What the two directions of a session share.
 struct Session {
@@ -109,7 +97,7 @@ impl Drop for Session {
 }
 
 #[tonic::async_trait]
-impl session_server::Session for Sessions {
+impl session_server::Session for Services {
     type OpenStream = ServerFrames;
 
     async fn open(

@@ -6,7 +6,7 @@ mod deliveries;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened};
-use atoll_client::{Client, Consumer, Delivery, Keyspace, MessageReader};
+use atoll_client::{Consumer, Delivery, Keyspace, MessageReader};
 use atoll_cluster::ReadFrom;
 use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
@@ -22,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
+use super::Services;
 use super::kv::keyspace_of;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
@@ -30,13 +31,6 @@ use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 const STREAM_QUEUE: usize = 4;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
-
-/// `atoll.v1.Streams`.
-#[derive(Clone)]
-pub(crate) struct Streams {
-    pub(crate) client: Client,
-    pub(crate) stop: watch::Receiver<bool>,
-}
 
 fn refused(failure: Failure) -> Status {
     to_status(&failure)
@@ -48,7 +42,7 @@ fn stopping() -> Status {
 }
 
 #[tonic::async_trait]
-impl streams_server::Streams for Streams {
+impl streams_server::Streams for Services {
     type ReadStream = Answers<pb::StreamReadResponse>;
     type ConsumeStream = Answers<pb::StreamConsumeResponse>;
 

@@ -24,6 +24,7 @@ use tokio::task::AbortHandle;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Services;
 use crate::driver::{NodeContext, SubjectConnection, Subscriber, Subscription};
 use crate::mutex::lock;
 use crate::rpc::access::Login;
@@ -36,15 +37,8 @@ const STREAM: u64 = 0;
 /// Bytes counted per frame, in addition to its message.
 const FRAME_BYTES: usize = 64;
 
-/// `atoll.v1.Subjects`.
-#[derive(Clone)]
-pub(crate) struct SubjectsService {
-    pub(crate) ctx: Arc<NodeContext>,
-    pub(crate) stop: watch::Receiver<bool>,
-}
-
 #[tonic::async_trait]
-impl subjects_server::Subjects for SubjectsService {
+impl subjects_server::Subjects for Services {
     type OpenStream = Responses;
 
     async fn open(
