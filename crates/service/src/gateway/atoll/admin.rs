@@ -9,22 +9,17 @@ use atoll_client::{
 use atoll_cluster::{auth, plan};
 use atoll_state_machine::{Command, Op, Reply};
 use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
-use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
-use super::kv::{keyspace_of, mismatch};
+use super::kv::{invalid, keyspace_of, mismatch, refused};
 use super::{Services, balance};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
 
 /// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);
-
-fn refused(failure: Failure) -> Status {
-    to_status(&failure)
-}
 
 fn encode_keyspace(info: KeyspaceInfo, client: &Client) -> pb::Keyspace {
     let in_sync = |shard: &Descriptor| client.in_sync(shard.shard).unwrap_or_default();
@@ -305,7 +300,7 @@ impl admin_server::Admin for Services {
         if let Some(shard) = shard {
             check = check.shard(ShardId(shard), trust.map(NodeId));
         } else if trust.is_some() {
-            return Err(refused(Failure::new(Code::InvalidArgument, "trust needs a shard")));
+            return Err(invalid("trust needs a shard"));
         }
         let report = check.run().await.map_err(refused)?;
         let findings = report.findings.into_iter().map(|it| pb::check_cluster_response::Finding {

@@ -18,7 +18,7 @@ use pb::response::Body;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Services;
-use super::kv::{TIMEOUT_MAX, execute, keyspace_of, mismatch, refused, time_to_serve};
+use super::kv::{TIMEOUT_MAX, execute, invalid, keyspace_of, mismatch, refused, time_to_serve};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, in_order};
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
@@ -125,7 +125,7 @@ impl coordination_server::Coordination for Services {
         let wire = request.into_inner();
         if wire.outside.is_some() {
             let text = "request refused: the field outside is for the sessions of nodes";
-            return Err(refused(Failure::new(Code::InvalidArgument, text)));
+            return Err(invalid(text));
         }
         let keys = if wire.keys { Include::Yes } else { Include::No };
         let status = keyspace.lease_status(&key_of(wire.key), LeaseId(wire.lease), keys).await;

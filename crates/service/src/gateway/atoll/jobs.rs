@@ -5,12 +5,12 @@ use std::path::{Component, Path, PathBuf};
 use atoll_base::{Code, Failure};
 use atoll_client::{ATTEMPTS_MAX, Job, JobId, JobResults, JobState};
 use atoll_job::KEYSPACE_INPUT;
-use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::jobs_server;
 use atoll_wire::v1 as pb;
 use tonic::{Request, Response, Status};
 
 use super::Services;
+use super::kv::{invalid, refused};
 use crate::job::read_result;
 
 #[tonic::async_trait]
@@ -81,7 +81,7 @@ fn decode_job(wire: pb::JobRunRequest) -> Result<Job, Status> {
     let job = match (text(wire.name), text(wire.map), text(wire.reduce)) {
         (Some(name), None, None) => Job::new(&name),
         (None, Some(map), reduce) => Job::programs(&map, reduce.as_deref()),
-        _ => return Err(invalid("job refused: it needs either a name or map".to_owned())),
+        _ => return Err(invalid("job refused: it needs either a name or map")),
     };
     let job = Job {
         inputs: wire.inputs,
@@ -112,12 +112,4 @@ fn encode_status((id, job): &(JobId, JobState)) -> pb::JobStatus {
         error: job.record.error.clone(),
         counters: counters.collect(),
     }
-}
-
-fn refused(failure: Failure) -> Status {
-    to_status(&failure)
-}
-
-fn invalid(text: String) -> Status {
-    refused(Failure::new(Code::InvalidArgument, text))
 }

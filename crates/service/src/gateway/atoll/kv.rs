@@ -103,7 +103,7 @@ pub(super) fn refused(failure: Failure) -> Status {
     status
 }
 
-fn invalid(text: &str) -> Status {
+pub(super) fn invalid(text: impl Into<String>) -> Status {
     refused(Failure::new(Code::InvalidArgument, text))
 }
 
@@ -149,10 +149,7 @@ pub(super) async fn execute(
 
 /// The error for a response of the wrong kind.
 pub(super) fn mismatch() -> Status {
-    refused(Failure::new(
-        Code::InvalidArgument,
-        "the request's id belongs to an earlier request of another kind",
-    ))
+    invalid("the request's id belongs to an earlier request of another kind")
 }
 
 async fn delete(keyspace: &Keyspace, op: DeleteOp) -> Result<Reply, Failure> {
@@ -420,7 +417,7 @@ impl kv_server::Kv for Services {
         let watch = watch_of(&keyspace, request.into_inner()).start().await.map_err(refused)?;
         // Only revision 1 means the same in every shard.
         if let (2.., shards @ 2..) = (from, watch.from().len()) {
-            return Err(invalid(&format!(
+            return Err(invalid(format!(
                 "from_revision {from} belongs to one shard, but the keys span {shards} shards: use \
                  resume_after, or 1 for all history"
             )));

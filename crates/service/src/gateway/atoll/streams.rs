@@ -12,7 +12,6 @@ use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
     encode_published, encode_stream_info,
 };
-use atoll_transport::status::to_status;
 use atoll_transport::stub::v1::streams_server;
 use atoll_wire::v1 as pb;
 use pb::stream_consume_request::Request as IncomingCall;
@@ -23,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::deliveries::Deliveries;
 use super::Services;
-use super::kv::keyspace_of;
+use super::kv::{invalid, keyspace_of, refused};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
@@ -31,10 +30,6 @@ use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 const STREAM_QUEUE: usize = 4;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
-
-fn refused(failure: Failure) -> Status {
-    to_status(&failure)
-}
 
 fn stopping() -> Status {
     let text = "this node is stopping, retry on another one";
@@ -159,7 +154,7 @@ impl streams_server::Streams for Services {
         let first = requests.message().await?.and_then(|first| first.request);
         let Some(IncomingCall::Join(join)) = first else {
             let text = "the first request of a worker must join a consumer";
-            return Err(refused(Failure::new(Code::InvalidArgument, text)));
+            return Err(invalid(text));
         };
         let keyspace = keyspace_of(&self.client, &Request::new(()), &join.keyspace);
         let held = Deliveries::new(keyspace.stream(join.stream.clone()), join.consumer.clone());
