@@ -4,17 +4,19 @@ use std::time::Duration;
 
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId, Time};
 use atoll_client::{
-    Bytes, Client, Descriptor, KeyspaceInfo, NodeInfo, NodeStatus, OperationInfo, Role,
+    Bytes, Client, Descriptor, KeyspaceInfo, MoveStatus, NodeInfo, NodeStatus, OperationInfo, Role,
 };
 use atoll_cluster::{auth, plan};
 use atoll_state_machine::{Command, Op, Reply};
 use atoll_transport::call::{command_id, decode_change, decode_spec, encode_member, encode_status};
 use atoll_transport::stub::v1::admin_server;
 use atoll_wire::v1 as pb;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::Services;
 use super::kv::{invalid, keyspace_of, mismatch, refused};
-use super::{Services, balance};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
 
@@ -88,6 +90,20 @@ fn encode_node(status: NodeStatus) -> pb::NodeStatus {
     wire
 }
 
+fn encode_moves(moves: Vec<MoveStatus>) -> pb::MovesResponse {
+    let encode = |it: MoveStatus| pb::MoveStatus {
+        shard: it.shard.0,
+        change: it.change,
+        state: it.state,
+        from_node: it.from.unwrap_or_default().0,
+        to_node: it.to.unwrap_or_default().0,
+        started: it.is_started,
+        sent_bytes: it.sent_bytes,
+        total_bytes: it.total_bytes,
+    };
+    pb::MovesResponse { moves: moves.into_iter().map(encode).collect() }
+}
+
 impl Services {
     /// This node's own status.
     async fn own_status(&self) -> Result<NodeStatus, Failure> {
@@ -113,7 +129,7 @@ impl Services {
 
 #[tonic::async_trait]
 impl admin_server::Admin for Services {
-    type MovesStream = balance::MovesStream;
+    type MovesStream = ReceiverStream<Result<pb::MovesResponse, Status>>;
 
     async fn create_keyspace(
         &self,
@@ -237,32 +253,75 @@ impl admin_server::Admin for Services {
         &self,
         request: Request<pb::DrainRequest>,
     ) -> Result<Response<pb::DrainResponse>, Status> {
-        let response = balance::drain(&self.client, request.into_inner()).await;
-        response.map(Response::new).map_err(refused)
+        let pb::DrainRequest { node, cancel } = request.into_inner();
+        let drain = self.client.drain(NodeId(node));
+        let remaining = if cancel { drain.cancel().await } else { drain.start().await };
+        let remaining_replicas = remaining.map_err(refused)? as u64;
+        Ok(Response::new(pb::DrainResponse { remaining_replicas }))
     }
 
     async fn balance(
         &self,
         request: Request<pb::BalanceSettings>,
     ) -> Result<Response<pb::BalanceSettings>, Status> {
-        let response = balance::settings(&self.client, request.into_inner()).await;
-        response.map(Response::new).map_err(refused)
+        let new = request.into_inner();
+        let update = self.client.balance(|it| {
+            it.enabled = new.enabled.unwrap_or(it.enabled);
+            it.split_size = new.split_size.unwrap_or(it.split_size);
+            it.split_load = new.split_load.unwrap_or(it.split_load);
+            it.split_after = new.split_after_ms.map_or(it.split_after, Duration::from_millis);
+            it.merge_after = new.merge_after_ms.map_or(it.merge_after, Duration::from_millis);
+            it.replace_after = new.replace_after_ms.map_or(it.replace_after, Duration::from_millis);
+            it.join_delay = new.join_delay_ms.map_or(it.join_delay, Duration::from_millis);
+        });
+        let settings = update.await.map_err(refused)?;
+        let millis = |time: Duration| u64::try_from(time.as_millis()).ok();
+        Ok(Response::new(pb::BalanceSettings {
+            enabled: Some(settings.enabled),
+            split_size: Some(settings.split_size),
+            split_load: Some(settings.split_load),
+            split_after_ms: millis(settings.split_after),
+            merge_after_ms: millis(settings.merge_after),
+            replace_after_ms: millis(settings.replace_after),
+            join_delay_ms: millis(settings.join_delay),
+        }))
     }
 
     async fn balance_keyspace(
         &self,
         request: Request<pb::KeyspacePolicy>,
     ) -> Result<Response<pb::KeyspacePolicy>, Status> {
-        let response = balance::keyspace(&self.client, request.into_inner()).await;
-        response.map(Response::new).map_err(refused)
+        let new = request.into_inner();
+        let update = self.client.balance_keyspace(&new.keyspace, |it| {
+            it.auto_split = new.auto_split.unwrap_or(it.auto_split);
+            it.target_shards = new.target_shards.unwrap_or(it.target_shards);
+        });
+        let policy = update.await.map_err(refused)?;
+        let (auto_split, target_shards) = (Some(policy.auto_split), Some(policy.target_shards));
+        Ok(Response::new(pb::KeyspacePolicy { auto_split, target_shards, ..new }))
     }
 
+    /// A stream that follows ends when its reader disconnects or the node stops.
     async fn moves(
         &self,
         request: Request<pb::MovesRequest>,
     ) -> Result<Response<Self::MovesStream>, Status> {
-        let response = balance::moves(&self.client, request.into_inner(), self.stop.clone()).await;
-        response.map(Response::new).map_err(refused)
+        let (sender, receiver) = mpsc::channel(1);
+        if !request.into_inner().follow {
+            let _ = sender.try_send(Ok(encode_moves(self.client.moves().await.map_err(refused)?)));
+            return Ok(Response::new(receiver.into()));
+        }
+        let (mut feed, stop) = (self.client.follow_moves(), self.stop.clone());
+        tokio::spawn(async move {
+            let send =
+                async { while sender.send(Ok(encode_moves(feed.next().await))).await.is_ok() {} };
+            tokio::select! {
+                () = send => {}
+                () = sender.closed() => {}
+                () = crate::rpc::deadline::stopped(stop) => {}
+            }
+        });
+        Ok(Response::new(receiver.into()))
     }
 
     async fn list_operations(

@@ -1,7 +1,6 @@
 //! Atoll's own gRPC services.
 
 mod admin;
-mod balance;
 mod coordination;
 mod expiry;
 mod jobs;
