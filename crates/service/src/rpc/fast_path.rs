@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 use prost::Message;
+use tonic::Request;
 use tonic::codegen::http::request::Parts;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
 
-use super::response::{ResponseFuture, respond};
+use super::response::{ResponseFuture, RpcResult, respond};
 
 /// Takes the headers out of the request's head, unless the message is malformed.
 type Handler = dyn Fn(&mut Parts, Bytes) -> Option<ResponseFuture> + Send + Sync;
@@ -33,7 +33,7 @@ impl FastMethod {
         S: Clone + Send + Sync + 'static,
         M: Message + Default,
         R: Message,
-        F: Future<Output = Result<Response<R>, Status>> + Send + 'static,
+        F: Future<Output = RpcResult<R>> + Send + 'static,
     {
         let handler = move |head: &mut Parts, message| -> Option<ResponseFuture> {
             let message = M::decode(message).ok()?;

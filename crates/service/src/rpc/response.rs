@@ -14,12 +14,13 @@ use tonic::{Response, Status};
 
 use super::frames::PREFIX;
 
+/// What the handler of a gRPC method returns.
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = http::Response<OutgoingBody>> + Send>>;
 
 /// Encodes a result as a gRPC response.
-pub(crate) fn respond<T: Message>(
-    answer: Result<Response<T>, Status>,
-) -> http::Response<OutgoingBody> {
+pub(crate) fn respond<T: Message>(answer: RpcResult<T>) -> http::Response<OutgoingBody> {
     let (metadata, message, extensions) = match answer {
         Ok(answer) => answer.into_parts(),
         Err(status) => return status.into_http(),

@@ -19,6 +19,7 @@ use super::Services;
 use super::kv::{invalid, keyspace_of, mismatch, refused};
 use crate::gateway::metrics::{VERSION, resident_bytes};
 use crate::rpc::access::grpc::login_of;
+use crate::rpc::response::RpcResult;
 
 /// How long a call waits for a membership change. A retry continues to wait for it.
 const MEMBERS_WAIT: Duration = Duration::from_secs(60);
@@ -134,7 +135,7 @@ impl admin_server::Admin for Services {
     async fn create_keyspace(
         &self,
         request: Request<pb::CreateKeyspaceRequest>,
-    ) -> Result<Response<pb::CreateKeyspaceResponse>, Status> {
+    ) -> RpcResult<pb::CreateKeyspaceResponse> {
         let wire = request.into_inner().spec.unwrap_or_default();
         let (min_in_sync, spec) = (wire.min_in_sync, decode_spec(wire).map_err(refused)?);
         let created = match min_in_sync {
@@ -149,7 +150,7 @@ impl admin_server::Admin for Services {
     async fn change_catalog(
         &self,
         request: Request<pb::CatalogChange>,
-    ) -> Result<Response<pb::CatalogChangeResponse>, Status> {
+    ) -> RpcResult<pb::CatalogChangeResponse> {
         const CALL: &str = "/atoll.v1.Admin/ChangeCatalog";
         let (login, system) = (login_of(&request)?, keyspace_of(&self.client, &request, "system"));
         let wire = request.into_inner();
@@ -177,7 +178,7 @@ impl admin_server::Admin for Services {
     async fn change_password(
         &self,
         request: Request<pb::ChangePasswordRequest>,
-    ) -> Result<Response<pb::ChangePasswordResponse>, Status> {
+    ) -> RpcResult<pb::ChangePasswordResponse> {
         let (login, wire) = (login_of(&request)?, request.into_inner());
         let [old, new] = [wire.old_password, wire.new_password].map(auth::Secret::new);
         let done = login.change_password(old, new).await.map_err(refused)?;
@@ -189,7 +190,7 @@ impl admin_server::Admin for Services {
     async fn list_keyspaces(
         &self,
         _: Request<pb::ListKeyspacesRequest>,
-    ) -> Result<Response<pb::ListKeyspacesResponse>, Status> {
+    ) -> RpcResult<pb::ListKeyspacesResponse> {
         let keyspaces = self.client.keyspaces().await.map_err(refused)?;
         let keyspaces = keyspaces.into_iter().map(|it| encode_keyspace(it, &self.client)).collect();
         Ok(Response::new(pb::ListKeyspacesResponse { keyspaces }))
@@ -198,27 +199,21 @@ impl admin_server::Admin for Services {
     async fn describe_keyspace(
         &self,
         request: Request<pb::DescribeKeyspaceRequest>,
-    ) -> Result<Response<pb::DescribeKeyspaceResponse>, Status> {
+    ) -> RpcResult<pb::DescribeKeyspaceResponse> {
         let name = request.into_inner().name;
         let info = self.client.describe_keyspace(&name).await.map_err(refused)?;
         let keyspace = Some(encode_keyspace(info, &self.client));
         Ok(Response::new(pb::DescribeKeyspaceResponse { keyspace }))
     }
 
-    async fn split(
-        &self,
-        request: Request<pb::SplitRequest>,
-    ) -> Result<Response<pb::SplitResponse>, Status> {
+    async fn split(&self, request: Request<pb::SplitRequest>) -> RpcResult<pb::SplitResponse> {
         let pb::SplitRequest { keyspace, key } = request.into_inner();
         self.client.split(&keyspace, key).await.map_err(refused)?;
         let info = self.client.describe_keyspace(&keyspace).await.map_err(refused)?;
         Ok(Response::new(pb::SplitResponse { keyspace: Some(encode_keyspace(info, &self.client)) }))
     }
 
-    async fn merge(
-        &self,
-        request: Request<pb::MergeRequest>,
-    ) -> Result<Response<pb::MergeResponse>, Status> {
+    async fn merge(&self, request: Request<pb::MergeRequest>) -> RpcResult<pb::MergeResponse> {
         let pb::MergeRequest { keyspace, key } = request.into_inner();
         self.client.merge(&keyspace, key).await.map_err(refused)?;
         let info = self.client.describe_keyspace(&keyspace).await.map_err(refused)?;
@@ -228,7 +223,7 @@ impl admin_server::Admin for Services {
     async fn drop_keyspace(
         &self,
         request: Request<pb::DropKeyspaceRequest>,
-    ) -> Result<Response<pb::DropKeyspaceResponse>, Status> {
+    ) -> RpcResult<pb::DropKeyspaceResponse> {
         let name = request.into_inner().name;
         self.client.drop_keyspace(&name).await.map_err(refused)?;
         Ok(Response::new(pb::DropKeyspaceResponse {}))
@@ -237,7 +232,7 @@ impl admin_server::Admin for Services {
     async fn cluster_status(
         &self,
         request: Request<pb::ClusterStatusRequest>,
-    ) -> Result<Response<pb::ClusterStatusResponse>, Status> {
+    ) -> RpcResult<pb::ClusterStatusResponse> {
         let (nodes, cluster_id) = match request.into_inner().all {
             true => {
                 let status = self.client.cluster_status().await.map_err(refused)?;
@@ -249,10 +244,7 @@ impl admin_server::Admin for Services {
         Ok(Response::new(pb::ClusterStatusResponse { nodes, cluster_id }))
     }
 
-    async fn drain(
-        &self,
-        request: Request<pb::DrainRequest>,
-    ) -> Result<Response<pb::DrainResponse>, Status> {
+    async fn drain(&self, request: Request<pb::DrainRequest>) -> RpcResult<pb::DrainResponse> {
         let pb::DrainRequest { node, cancel } = request.into_inner();
         let drain = self.client.drain(NodeId(node));
         let remaining = if cancel { drain.cancel().await } else { drain.start().await };
@@ -263,7 +255,7 @@ impl admin_server::Admin for Services {
     async fn balance(
         &self,
         request: Request<pb::BalanceSettings>,
-    ) -> Result<Response<pb::BalanceSettings>, Status> {
+    ) -> RpcResult<pb::BalanceSettings> {
         let new = request.into_inner();
         let update = self.client.balance(|it| {
             it.enabled = new.enabled.unwrap_or(it.enabled);
@@ -290,7 +282,7 @@ impl admin_server::Admin for Services {
     async fn balance_keyspace(
         &self,
         request: Request<pb::KeyspacePolicy>,
-    ) -> Result<Response<pb::KeyspacePolicy>, Status> {
+    ) -> RpcResult<pb::KeyspacePolicy> {
         let new = request.into_inner();
         let update = self.client.balance_keyspace(&new.keyspace, |it| {
             it.auto_split = new.auto_split.unwrap_or(it.auto_split);
@@ -302,10 +294,7 @@ impl admin_server::Admin for Services {
     }
 
     /// A stream that follows ends when its reader disconnects or the node stops.
-    async fn moves(
-        &self,
-        request: Request<pb::MovesRequest>,
-    ) -> Result<Response<Self::MovesStream>, Status> {
+    async fn moves(&self, request: Request<pb::MovesRequest>) -> RpcResult<Self::MovesStream> {
         let (sender, receiver) = mpsc::channel(1);
         if !request.into_inner().follow {
             let _ = sender.try_send(Ok(encode_moves(self.client.moves().await.map_err(refused)?)));
@@ -327,7 +316,7 @@ impl admin_server::Admin for Services {
     async fn list_operations(
         &self,
         _: Request<pb::ListOperationsRequest>,
-    ) -> Result<Response<pb::ListOperationsResponse>, Status> {
+    ) -> RpcResult<pb::ListOperationsResponse> {
         let encode = |it: OperationInfo| pb::list_operations_response::Operation {
             id: it.id,
             goal: it.goal,
@@ -342,7 +331,7 @@ impl admin_server::Admin for Services {
     async fn cancel_operation(
         &self,
         request: Request<pb::CancelOperationRequest>,
-    ) -> Result<Response<pb::CancelOperationResponse>, Status> {
+    ) -> RpcResult<pb::CancelOperationResponse> {
         self.client.cancel_operation(request.into_inner().id).await.map_err(refused)?;
         Ok(Response::new(pb::CancelOperationResponse {}))
     }
@@ -350,7 +339,7 @@ impl admin_server::Admin for Services {
     async fn check_cluster(
         &self,
         request: Request<pb::CheckClusterRequest>,
-    ) -> Result<Response<pb::CheckClusterResponse>, Status> {
+    ) -> RpcResult<pb::CheckClusterResponse> {
         let pb::CheckClusterRequest { no_repair, shard, trust } = request.into_inner();
         let mut check = self.client.check_cluster();
         if no_repair {
@@ -375,7 +364,7 @@ impl admin_server::Admin for Services {
     async fn transfer_leader(
         &self,
         request: Request<pb::TransferLeaderRequest>,
-    ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
+    ) -> RpcResult<pb::TransferLeaderResponse> {
         let pb::TransferLeaderRequest { shard, to } = request.into_inner();
         self.client.transfer_leader(ShardId(shard), NodeId(to)).await.map_err(refused)?;
         Ok(Response::new(pb::TransferLeaderResponse {}))
@@ -384,7 +373,7 @@ impl admin_server::Admin for Services {
     async fn change_members(
         &self,
         request: Request<pb::ChangeMembersRequest>,
-    ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
+    ) -> RpcResult<pb::ChangeMembersResponse> {
         use pb::change_members_request::Change;
         let request = request.into_inner();
         let mut change = self.client.change_members(NodeId(request.node)).wait(MEMBERS_WAIT);

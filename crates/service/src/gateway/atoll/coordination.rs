@@ -21,6 +21,7 @@ use super::Services;
 use super::kv::{TIMEOUT_MAX, execute, invalid, keyspace_of, mismatch, refused, time_to_serve};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, in_order};
+use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// The error that ends a waiting call on shutdown.
@@ -77,7 +78,7 @@ impl coordination_server::Coordination for Services {
     async fn grant_lease(
         &self,
         request: Request<pb::LeaseGrantRequest>,
-    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+    ) -> RpcResult<pb::LeaseGrantResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
@@ -97,7 +98,7 @@ impl coordination_server::Coordination for Services {
     async fn revoke_lease(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
-    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+    ) -> RpcResult<pb::LeaseRevokeResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
@@ -111,7 +112,7 @@ impl coordination_server::Coordination for Services {
     async fn keep_alive(
         &self,
         request: Request<Streaming<pb::KeepAliveRequest>>,
-    ) -> Result<Response<Self::KeepAliveStream>, Status> {
+    ) -> RpcResult<Self::KeepAliveStream> {
         let (client, login) = (self.client.clone(), login_of(&request)?);
         let stopped = on_stop(self.stop.clone(), refused(stopping()));
         Ok(streaming::spawn(stopped, |out| keep(client, login, request.into_inner(), out)))
@@ -120,7 +121,7 @@ impl coordination_server::Coordination for Services {
     async fn show_lease(
         &self,
         request: Request<pb::LeaseShowRequest>,
-    ) -> Result<Response<pb::LeaseShowResponse>, Status> {
+    ) -> RpcResult<pb::LeaseShowResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         if wire.outside.is_some() {
@@ -135,7 +136,7 @@ impl coordination_server::Coordination for Services {
     async fn list_leases(
         &self,
         request: Request<pb::LeaseListRequest>,
-    ) -> Result<Response<pb::LeaseListResponse>, Status> {
+    ) -> RpcResult<pb::LeaseListResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let limit = match wire.limit {
@@ -151,7 +152,7 @@ impl coordination_server::Coordination for Services {
     async fn acquire(
         &self,
         request: Request<pb::AcquireRequest>,
-    ) -> Result<Response<pb::AcquireResponse>, Status> {
+    ) -> RpcResult<pb::AcquireResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wait_max = time_to_serve(&request).unwrap_or(TIMEOUT_MAX);
         let mut wire = request.into_inner();
@@ -178,7 +179,7 @@ impl coordination_server::Coordination for Services {
     async fn release(
         &self,
         request: Request<pb::ReleaseRequest>,
-    ) -> Result<Response<pb::ReleaseResponse>, Status> {
+    ) -> RpcResult<pb::ReleaseResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
@@ -189,7 +190,7 @@ impl coordination_server::Coordination for Services {
     async fn cancel_acquire(
         &self,
         request: Request<pb::CancelAcquireRequest>,
-    ) -> Result<Response<pb::CancelAcquireResponse>, Status> {
+    ) -> RpcResult<pb::CancelAcquireResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
@@ -197,10 +198,7 @@ impl coordination_server::Coordination for Services {
         Ok(Response::new(pb::CancelAcquireResponse { token: acquired.map_or(0, |a| a.token) }))
     }
 
-    async fn show_lock(
-        &self,
-        request: Request<pb::LockRequest>,
-    ) -> Result<Response<pb::LockResponse>, Status> {
+    async fn show_lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let info = keyspace.lock_info(&request.into_inner().lock).await.map_err(refused)?;
         Ok(Response::new(encode_lock_info(info)))
@@ -209,7 +207,7 @@ impl coordination_server::Coordination for Services {
     async fn set_semaphore(
         &self,
         request: Request<pb::SetSemaphoreRequest>,
-    ) -> Result<Response<pb::SetSemaphoreResponse>, Status> {
+    ) -> RpcResult<pb::SetSemaphoreResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
@@ -220,7 +218,7 @@ impl coordination_server::Coordination for Services {
     async fn proclaim(
         &self,
         request: Request<pb::ProclaimRequest>,
-    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+    ) -> RpcResult<pb::ProclaimResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let id = wire.id.take().map(command_id);
@@ -231,7 +229,7 @@ impl coordination_server::Coordination for Services {
     async fn observe(
         &self,
         request: Request<pb::ObserveRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
+    ) -> RpcResult<Self::ObserveStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut observation = keyspace.election(request.into_inner().lock).observe();
         Ok(streaming::spawn(on_stop(self.stop.clone(), refused(stopping())), |out| async move {

@@ -12,13 +12,11 @@ use tonic::{Request, Response, Status};
 use super::Services;
 use super::kv::{invalid, refused};
 use crate::job::read_result;
+use crate::rpc::response::RpcResult;
 
 #[tonic::async_trait]
 impl jobs_server::Jobs for Services {
-    async fn run(
-        &self,
-        request: Request<pb::JobRunRequest>,
-    ) -> Result<Response<pb::JobRunResponse>, Status> {
+    async fn run(&self, request: Request<pb::JobRunRequest>) -> RpcResult<pb::JobRunResponse> {
         let wire = request.into_inner();
         wire.inputs.iter().chain([&wire.output]).try_for_each(|path| self.check_job_path(path))?;
         let attempts = if wire.attempts == 0 { ATTEMPTS_MAX } else { wire.attempts };
@@ -26,10 +24,7 @@ impl jobs_server::Jobs for Services {
         Ok(Response::new(pb::JobRunResponse { job: handle.map_err(refused)?.id().0 }))
     }
 
-    async fn list(
-        &self,
-        _: Request<pb::JobListRequest>,
-    ) -> Result<Response<pb::JobListResponse>, Status> {
+    async fn list(&self, _: Request<pb::JobListRequest>) -> RpcResult<pb::JobListResponse> {
         let jobs = self.client.jobs().list().await.map_err(refused)?;
         Ok(Response::new(pb::JobListResponse { jobs: jobs.iter().map(encode_status).collect() }))
     }
@@ -37,7 +32,7 @@ impl jobs_server::Jobs for Services {
     async fn cancel(
         &self,
         request: Request<pb::JobCancelRequest>,
-    ) -> Result<Response<pb::JobCancelResponse>, Status> {
+    ) -> RpcResult<pb::JobCancelResponse> {
         let job = self.client.jobs().get(JobId(request.get_ref().job));
         Ok(Response::new(pb::JobCancelResponse { cancelled: job.cancel().await.map_err(refused)? }))
     }
@@ -45,7 +40,7 @@ impl jobs_server::Jobs for Services {
     async fn fetch(
         &self,
         request: Request<pb::JobFetchRequest>,
-    ) -> Result<Response<pb::JobFetchResponse>, Status> {
+    ) -> RpcResult<pb::JobFetchResponse> {
         let pb::JobFetchRequest { job, task, attempt, offset, length } = request.into_inner();
         let task = task.parse().map_err(|()| invalid(format!("{task:.40} is not a task")))?;
         let (length, limit) = (length as usize, JobResults::FETCH_BYTES_MAX);

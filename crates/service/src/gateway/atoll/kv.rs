@@ -29,6 +29,7 @@ use super::expiry::{self, expires_at_ms};
 use super::old_clients::has_several_keys;
 use crate::rpc::access::Login;
 use crate::rpc::deadline::request_timeout;
+use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// Upper bound on a caller's timeout.
@@ -241,10 +242,7 @@ impl kv_server::Kv for Services {
     type ScanStream = Answers<pb::RangeResponse>;
     type WatchStream = Answers<pb::WatchResponse>;
 
-    async fn put(
-        &self,
-        request: Request<pb::PutRequest>,
-    ) -> Result<Response<pb::PutResponse>, Status> {
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut put = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
@@ -256,10 +254,7 @@ impl kv_server::Kv for Services {
         }
     }
 
-    async fn get(
-        &self,
-        request: Request<pb::GetRequest>,
-    ) -> Result<Response<pb::GetResponse>, Status> {
+    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let get = request.into_inner();
         let as_range = pb::RangeRequest {
@@ -282,10 +277,7 @@ impl kv_server::Kv for Services {
         }))
     }
 
-    async fn delete(
-        &self,
-        request: Request<pb::DeleteRequest>,
-    ) -> Result<Response<pb::DeleteResponse>, Status> {
+    async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
@@ -300,10 +292,7 @@ impl kv_server::Kv for Services {
         }
     }
 
-    async fn range(
-        &self,
-        request: Request<pb::RangeRequest>,
-    ) -> Result<Response<pb::RangeResponse>, Status> {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let (count_only, is_descending) = (wire.count_only, wire.descending);
@@ -322,10 +311,7 @@ impl kv_server::Kv for Services {
         Ok(Response::new(page.map_err(refused)?.unwrap_or_default()))
     }
 
-    async fn scan(
-        &self,
-        request: Request<pb::RangeRequest>,
-    ) -> Result<Response<Self::ScanStream>, Status> {
+    async fn scan(&self, request: Request<pb::RangeRequest>) -> RpcResult<Self::ScanStream> {
         if request.get_ref().count_only {
             let count = self.range(request).await?.into_inner();
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
@@ -351,10 +337,7 @@ impl kv_server::Kv for Services {
         }))
     }
 
-    async fn txn(
-        &self,
-        request: Request<pb::TxnRequest>,
-    ) -> Result<Response<pb::TxnResponse>, Status> {
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         let user = request.extensions().get().and_then(Login::user).unwrap_or_default();
         let keyspace =
             keyspace_of(&self.client, &request, &request.get_ref().keyspace).on_behalf_of(&user);
@@ -377,7 +360,7 @@ impl kv_server::Kv for Services {
     async fn leaderless(
         &self,
         request: Request<pb::LeaderlessRequest>,
-    ) -> Result<Response<pb::LeaderlessResponse>, Status> {
+    ) -> RpcResult<pb::LeaderlessResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut wire = request.into_inner();
         let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
@@ -391,7 +374,7 @@ impl kv_server::Kv for Services {
     async fn txn_outcome(
         &self,
         request: Request<pb::TxnOutcomeRequest>,
-    ) -> Result<Response<pb::TxnOutcomeResponse>, Status> {
+    ) -> RpcResult<pb::TxnOutcomeResponse> {
         let keyspace = keyspace_of(&self.client, &request, "");
         let ticket = request.into_inner().ticket.parse().map_err(refused)?;
         let outcome = keyspace.client().txn_outcome(&ticket).await.map_err(refused)?;
@@ -401,10 +384,7 @@ impl kv_server::Kv for Services {
         }))
     }
 
-    async fn watch(
-        &self,
-        request: Request<pb::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         if request.get_ref().from_revision != 0 && request.get_ref().end.is_some() {
             // After a split, one revision can't resume a watch of both halves.

@@ -47,6 +47,7 @@ use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
 use crate::rpc::in_flight::InFlightGuard;
+use crate::rpc::response::RpcResult;
 
 /// Limit on response batches per frame.
 const GATHER_MAX: usize = 256;
@@ -100,10 +101,7 @@ impl Drop for Session {
 impl session_server::Session for Services {
     type OpenStream = ServerFrames;
 
-    async fn open(
-        &self,
-        request: Request<Streaming<ClientFrame>>,
-    ) -> Result<Response<ServerFrames>, Status> {
+    async fn open(&self, request: Request<Streaming<ClientFrame>>) -> RpcResult<ServerFrames> {
         if self.ctx.is_stopping() {
             let text = format!("session refused: node {} is stopping", self.ctx.node);
             return Err(to_status(&Failure::new(Code::ShuttingDown, text)));

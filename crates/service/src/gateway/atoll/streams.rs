@@ -24,6 +24,7 @@ use self::deliveries::Deliveries;
 use super::Services;
 use super::kv::{invalid, keyspace_of, refused};
 use crate::rpc::access::grpc::login_of;
+use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers, Responder, on_stop};
 
 /// Buffered responses per call.
@@ -44,7 +45,7 @@ impl streams_server::Streams for Services {
     async fn create(
         &self,
         request: Request<pb::StreamCreateRequest>,
-    ) -> Result<Response<pb::StreamCreateResponse>, Status> {
+    ) -> RpcResult<pb::StreamCreateResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let options = decode_stream_options(wire.options);
@@ -56,7 +57,7 @@ impl streams_server::Streams for Services {
     async fn update(
         &self,
         request: Request<pb::StreamUpdateRequest>,
-    ) -> Result<Response<pb::StreamUpdateResponse>, Status> {
+    ) -> RpcResult<pb::StreamUpdateResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let update = decode_stream_update(request.get_ref());
         keyspace.stream(request.into_inner().stream).update(update).await.map_err(refused)?;
@@ -66,7 +67,7 @@ impl streams_server::Streams for Services {
     async fn redrive(
         &self,
         request: Request<pb::StreamRedriveRequest>,
-    ) -> Result<Response<pb::StreamRedriveResponse>, Status> {
+    ) -> RpcResult<pb::StreamRedriveResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let limit = (wire.limit > 0).then_some(wire.limit);
@@ -77,7 +78,7 @@ impl streams_server::Streams for Services {
     async fn delete(
         &self,
         request: Request<pb::StreamDeleteRequest>,
-    ) -> Result<Response<pb::StreamDeleteResponse>, Status> {
+    ) -> RpcResult<pb::StreamDeleteResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         keyspace.stream(request.into_inner().stream).delete().await.map_err(refused)?;
         Ok(Response::new(pb::StreamDeleteResponse {}))
@@ -86,7 +87,7 @@ impl streams_server::Streams for Services {
     async fn publish(
         &self,
         request: Request<pb::StreamPublishRequest>,
-    ) -> Result<Response<pb::StreamPublishResponse>, Status> {
+    ) -> RpcResult<pb::StreamPublishResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let messages = decode_new_messages(wire.messages);
@@ -94,10 +95,7 @@ impl streams_server::Streams for Services {
         Ok(Response::new(encode_published(appended.map_err(refused)?)))
     }
 
-    async fn read(
-        &self,
-        request: Request<pb::StreamReadRequest>,
-    ) -> Result<Response<Self::ReadStream>, Status> {
+    async fn read(&self, request: Request<pb::StreamReadRequest>) -> RpcResult<Self::ReadStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let query = decode_read(request.into_inner());
         let read = keyspace.stream(query.stream).read();
@@ -118,7 +116,7 @@ impl streams_server::Streams for Services {
     async fn info(
         &self,
         request: Request<pb::StreamInfoRequest>,
-    ) -> Result<Response<pb::StreamInfoResponse>, Status> {
+    ) -> RpcResult<pb::StreamInfoResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let stream = keyspace.stream(request.into_inner().stream);
         let info = encode_stream_info(stream.status().await.map_err(refused)?);
@@ -128,7 +126,7 @@ impl streams_server::Streams for Services {
     async fn list(
         &self,
         request: Request<pb::StreamListRequest>,
-    ) -> Result<Response<pb::StreamListResponse>, Status> {
+    ) -> RpcResult<pb::StreamListResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let mut streams = keyspace.streams().await.map_err(refused)?;
         login_of(&request)?.retain_readable(keyspace.name(), &mut streams).map_err(refused)?;
@@ -138,7 +136,7 @@ impl streams_server::Streams for Services {
     async fn delete_consumer(
         &self,
         request: Request<pb::StreamDeleteConsumerRequest>,
-    ) -> Result<Response<pb::StreamDeleteConsumerResponse>, Status> {
+    ) -> RpcResult<pb::StreamDeleteConsumerResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let wire = request.into_inner();
         let stream = keyspace.stream(wire.stream);
@@ -149,7 +147,7 @@ impl streams_server::Streams for Services {
     async fn consume(
         &self,
         request: Request<Streaming<pb::StreamConsumeRequest>>,
-    ) -> Result<Response<Self::ConsumeStream>, Status> {
+    ) -> RpcResult<Self::ConsumeStream> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.and_then(|first| first.request);
         let Some(IncomingCall::Join(join)) = first else {

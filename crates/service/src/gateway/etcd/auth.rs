@@ -15,11 +15,10 @@ use tonic::{Request, Response, Status};
 use super::Etcd;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::{refusal, translate};
+use crate::rpc::response::RpcResult;
 
 /// As a first key and as an end: no bound.
 const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
-
-type Reply<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl auth_server::Auth for Etcd {
@@ -27,7 +26,7 @@ impl auth_server::Auth for Etcd {
     async fn auth_status(
         &self,
         request: Request<pb::AuthStatusRequest>,
-    ) -> Reply<pb::AuthStatusResponse> {
+    ) -> RpcResult<pb::AuthStatusResponse> {
         let auth = login_of(&request)?.access().auth().map_err(refused)?;
         Ok(Response::new(pb::AuthStatusResponse {
             header: self.auth_header(),
@@ -40,7 +39,7 @@ impl auth_server::Auth for Etcd {
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
-    ) -> Reply<pb::AuthenticateResponse> {
+    ) -> RpcResult<pb::AuthenticateResponse> {
         let (login, wire) = (login_of(&request)?, request.into_inner());
         let token = login.authenticate(&wire.name, Secret::new(wire.password)).await;
         let token = token.map_err(refused)?.expose().to_owned();
@@ -50,7 +49,7 @@ impl auth_server::Auth for Etcd {
     async fn auth_enable(
         &self,
         request: Request<pb::AuthEnableRequest>,
-    ) -> Reply<pb::AuthEnableResponse> {
+    ) -> RpcResult<pb::AuthEnableResponse> {
         let change =
             AuthChange::SetMode { mode: AuthMode::On, token_key: password::random_secret() };
         let header = self.change(&request, change).await?;
@@ -60,7 +59,7 @@ impl auth_server::Auth for Etcd {
     async fn auth_disable(
         &self,
         request: Request<pb::AuthDisableRequest>,
-    ) -> Reply<pb::AuthDisableResponse> {
+    ) -> RpcResult<pb::AuthDisableResponse> {
         let change = AuthChange::SetMode { mode: AuthMode::Off, token_key: Secret::default() };
         let header = self.change(&request, change).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
@@ -69,7 +68,7 @@ impl auth_server::Auth for Etcd {
     async fn user_add(
         &self,
         request: Request<pb::AuthUserAddRequest>,
-    ) -> Reply<pb::AuthUserAddResponse> {
+    ) -> RpcResult<pb::AuthUserAddResponse> {
         let wire = request.get_ref().clone();
         let password = match wire.options.is_some_and(|options| options.no_password) {
             true => password::none(),
@@ -83,7 +82,7 @@ impl auth_server::Auth for Etcd {
     async fn user_get(
         &self,
         request: Request<pb::AuthUserGetRequest>,
-    ) -> Reply<pb::AuthUserGetResponse> {
+    ) -> RpcResult<pb::AuthUserGetResponse> {
         let (login, name) = (login_of(&request)?, &request.get_ref().name);
         if login.user().as_ref() != Some(name) {
             login.check_users("/etcdserverpb.Auth/UserGet").map_err(refused)?;
@@ -96,7 +95,7 @@ impl auth_server::Auth for Etcd {
     async fn user_list(
         &self,
         _: Request<pb::AuthUserListRequest>,
-    ) -> Reply<pb::AuthUserListResponse> {
+    ) -> RpcResult<pb::AuthUserListResponse> {
         let users = self.users().await?.users.keys().cloned().collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.auth_header(), users }))
     }
@@ -104,7 +103,7 @@ impl auth_server::Auth for Etcd {
     async fn user_delete(
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
-    ) -> Reply<pb::AuthUserDeleteResponse> {
+    ) -> RpcResult<pb::AuthUserDeleteResponse> {
         let wire = request.get_ref().clone();
         let change = AuthChange::DeleteUser { user: wire.name };
         let header = self.change(&request, change).await?;
@@ -114,7 +113,7 @@ impl auth_server::Auth for Etcd {
     async fn user_change_password(
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
-    ) -> Reply<pb::AuthUserChangePasswordResponse> {
+    ) -> RpcResult<pb::AuthUserChangePasswordResponse> {
         let wire = request.get_ref().clone();
         let password = hash(&request, wire.password).await?;
         let change = AuthChange::SetPassword { user: wire.name, password };
@@ -125,7 +124,7 @@ impl auth_server::Auth for Etcd {
     async fn user_grant_role(
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
-    ) -> Reply<pb::AuthUserGrantRoleResponse> {
+    ) -> RpcResult<pb::AuthUserGrantRoleResponse> {
         let wire = request.get_ref().clone();
         let change = AuthChange::GrantRole { user: wire.user, role: wire.role };
         let header = self.change(&request, change).await?;
@@ -135,7 +134,7 @@ impl auth_server::Auth for Etcd {
     async fn user_revoke_role(
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
-    ) -> Reply<pb::AuthUserRevokeRoleResponse> {
+    ) -> RpcResult<pb::AuthUserRevokeRoleResponse> {
         let wire = request.get_ref().clone();
         let change = AuthChange::RevokeRole { user: wire.name, role: wire.role };
         let header = self.change(&request, change).await?;
@@ -145,7 +144,7 @@ impl auth_server::Auth for Etcd {
     async fn role_add(
         &self,
         request: Request<pb::AuthRoleAddRequest>,
-    ) -> Reply<pb::AuthRoleAddResponse> {
+    ) -> RpcResult<pb::AuthRoleAddResponse> {
         let wire = request.get_ref().clone();
         let change = AuthChange::AddRole { role: wire.name };
         let header = self.change(&request, change).await?;
@@ -155,7 +154,7 @@ impl auth_server::Auth for Etcd {
     async fn role_get(
         &self,
         request: Request<pb::AuthRoleGetRequest>,
-    ) -> Reply<pb::AuthRoleGetResponse> {
+    ) -> RpcResult<pb::AuthRoleGetResponse> {
         let (login, role, auth) =
             (login_of(&request)?, &request.get_ref().role, self.users().await?);
         let caller = login.user().and_then(|name| auth.users.get(&name));
@@ -171,7 +170,7 @@ impl auth_server::Auth for Etcd {
     async fn role_list(
         &self,
         _: Request<pb::AuthRoleListRequest>,
-    ) -> Reply<pb::AuthRoleListResponse> {
+    ) -> RpcResult<pb::AuthRoleListResponse> {
         let roles = self.users().await?.roles.keys().cloned().collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.auth_header(), roles }))
     }
@@ -179,7 +178,7 @@ impl auth_server::Auth for Etcd {
     async fn role_delete(
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
-    ) -> Reply<pb::AuthRoleDeleteResponse> {
+    ) -> RpcResult<pb::AuthRoleDeleteResponse> {
         let wire = request.get_ref().clone();
         let change = AuthChange::DeleteRole { role: wire.role };
         let header = self.change(&request, change).await?;
@@ -189,7 +188,7 @@ impl auth_server::Auth for Etcd {
     async fn role_grant_permission(
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
-    ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
+    ) -> RpcResult<pb::AuthRoleGrantPermissionResponse> {
         let wire = request.get_ref().clone();
         let permission = wire.perm.and_then(|wire| decode(wire, self.keyspace_name(&request)));
         let permission = permission.ok_or_else(refusal::permission_not_given)?;
@@ -201,7 +200,7 @@ impl auth_server::Auth for Etcd {
     async fn role_revoke_permission(
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
-    ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
+    ) -> RpcResult<pb::AuthRoleRevokePermissionResponse> {
         let wire = request.get_ref().clone();
         let (keyspace, (start, end)) =
             (self.keyspace_name(&request), range(wire.key, wire.range_end));

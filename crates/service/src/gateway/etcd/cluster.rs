@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Call, Etcd};
 use crate::rpc::etcd::refusal::{self, refused};
+use crate::rpc::response::RpcResult;
 
 /// How long a call waits for a membership change, which continues after a timeout.
 const CHANGE_WAIT: Duration = Duration::from_secs(60);
@@ -86,7 +87,7 @@ impl cluster_server::Cluster for Etcd {
     async fn member_add(
         &self,
         request: Request<pb::MemberAddRequest>,
-    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+    ) -> RpcResult<pb::MemberAddResponse> {
         let call = self.open(&request).await?;
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let Some(node) = call.node_at(&peer_ur_ls) else {
@@ -113,7 +114,7 @@ impl cluster_server::Cluster for Etcd {
     async fn member_remove(
         &self,
         request: Request<pb::MemberRemoveRequest>,
-    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+    ) -> RpcResult<pb::MemberRemoveResponse> {
         let call = self.open(&request).await?;
         let id = request.get_ref().id;
         if call.role_once(id, |role| role.is_some()).await.is_none() {
@@ -129,7 +130,7 @@ impl cluster_server::Cluster for Etcd {
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
-    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+    ) -> RpcResult<pb::MemberUpdateResponse> {
         let call = self.open(&request).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         if call.role_once(id, |role| role.is_some()).await.is_none() {
@@ -147,7 +148,7 @@ impl cluster_server::Cluster for Etcd {
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
-    ) -> Result<Response<pb::MemberListResponse>, Status> {
+    ) -> RpcResult<pb::MemberListResponse> {
         let call = self.open(&request).await?;
         if request.get_ref().linearizable {
             let newest = call.client.newest_catalog().await.map_err(|f| refused(&f))?;
@@ -164,7 +165,7 @@ impl cluster_server::Cluster for Etcd {
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
-    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+    ) -> RpcResult<pb::MemberPromoteResponse> {
         let call = self.open(&request).await?;
         let id = request.get_ref().id;
         match call.role_once(id, |role| role == Some(Role::Learner)).await {

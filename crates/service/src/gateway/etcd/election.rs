@@ -22,6 +22,7 @@ use super::queue::{QueueEntry, created_at};
 use super::{Call, Etcd};
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
+use crate::rpc::response::RpcResult;
 
 /// Buffered responses per call.
 const STREAM_QUEUE: usize = 16;
@@ -70,7 +71,7 @@ impl election_server::Election for Etcd {
     async fn campaign(
         &self,
         request: Request<pb::CampaignRequest>,
-    ) -> Result<Response<pb::CampaignResponse>, Status> {
+    ) -> RpcResult<pb::CampaignResponse> {
         let call = Arc::new(self.open(&request).await?);
         let pb::CampaignRequest { name, lease: lease_id, value } = request.into_inner();
         let Some(lease) = translate::lease(lease_id) else {
@@ -96,7 +97,7 @@ impl election_server::Election for Etcd {
     async fn proclaim(
         &self,
         request: Request<pb::ProclaimRequest>,
-    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+    ) -> RpcResult<pb::ProclaimResponse> {
         let call = self.open(&request).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader_key(leader)?;
@@ -105,10 +106,7 @@ impl election_server::Election for Etcd {
         Ok(Response::new(pb::ProclaimResponse { header: call.header(revision) }))
     }
 
-    async fn leader(
-        &self,
-        request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<pb::LeaderResponse>, Status> {
+    async fn leader(&self, request: Request<pb::LeaderRequest>) -> RpcResult<pb::LeaderResponse> {
         let call = self.open(&request).await?;
         let (revision, queue) = call.queue(&request.get_ref().name).await?;
         let kv = first(queue).ok_or_else(no_leader)?;
@@ -116,10 +114,7 @@ impl election_server::Election for Etcd {
         Ok(Response::new(pb::LeaderResponse { header: call.header(revision), kv }))
     }
 
-    async fn observe(
-        &self,
-        request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
+    async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
         let call = self.open(&request).await?;
         let name = request.into_inner().name;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
@@ -131,10 +126,7 @@ impl election_server::Election for Etcd {
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
 
-    async fn resign(
-        &self,
-        request: Request<pb::ResignRequest>,
-    ) -> Result<Response<pb::ResignResponse>, Status> {
+    async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {
         let call = self.open(&request).await?;
         let leader = leader_key(request.into_inner().leader)?;
         let delete = DeleteOp { key: leader.key.clone(), end: KeyEnd::Single, prev_kv: false };

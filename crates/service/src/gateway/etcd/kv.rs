@@ -12,6 +12,7 @@ use super::range::Plan;
 use super::{Call, Etcd, check, txn};
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
+use crate::rpc::response::RpcResult;
 
 /// The key for reads that only need the response's revision.
 const ANY_KEY: Bytes = Bytes::from_static(&[0]);
@@ -34,10 +35,7 @@ impl Call {
 
 #[tonic::async_trait]
 impl kv_server::Kv for Etcd {
-    async fn range(
-        &self,
-        request: Request<pb::RangeRequest>,
-    ) -> Result<Response<pb::RangeResponse>, Status> {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
         check::range(request.get_ref())?;
         let call = self.open(&request).await?;
         let plan = Plan::new(request.into_inner());
@@ -45,10 +43,7 @@ impl kv_server::Kv for Etcd {
         Ok(Response::new(pb::RangeResponse { header: call.header(newest), ..answer }))
     }
 
-    async fn put(
-        &self,
-        request: Request<pb::PutRequest>,
-    ) -> Result<Response<pb::PutResponse>, Status> {
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         check::put(request.get_ref())?;
         self.shared.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
@@ -64,7 +59,7 @@ impl kv_server::Kv for Etcd {
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
-    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+    ) -> RpcResult<pb::DeleteRangeResponse> {
         check::delete(request.get_ref())?;
         self.shared.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
@@ -80,10 +75,7 @@ impl kv_server::Kv for Etcd {
         }
     }
 
-    async fn txn(
-        &self,
-        request: Request<pb::TxnRequest>,
-    ) -> Result<Response<pb::TxnResponse>, Status> {
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         check::txn(request.get_ref(), self.shared.limits.txn_ops_max)?;
         self.shared.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
@@ -107,7 +99,7 @@ impl kv_server::Kv for Etcd {
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
-    ) -> Result<Response<pb::CompactionResponse>, Status> {
+    ) -> RpcResult<pb::CompactionResponse> {
         let call = self.open(&request).await?;
         let Ok(revision) = u64::try_from(request.get_ref().revision) else {
             return Err(refusal::compacted());

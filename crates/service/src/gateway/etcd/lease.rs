@@ -19,6 +19,7 @@ use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
+use crate::rpc::response::RpcResult;
 
 /// Maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -67,7 +68,7 @@ impl lease_server::Lease for Etcd {
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
-    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+    ) -> RpcResult<pb::LeaseGrantResponse> {
         let began = Instant::now();
         // etcd's clients repeat an `Unavailable` grant a hundred times, so `etcdctl lock` would
         // hang for minutes without a majority.
@@ -105,7 +106,7 @@ impl lease_server::Lease for Etcd {
     async fn lease_revoke(
         &self,
         request: Request<pb::LeaseRevokeRequest>,
-    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+    ) -> RpcResult<pb::LeaseRevokeResponse> {
         let call = self.open(&request).await?;
         let Some(id) = translate::lease(request.get_ref().id) else {
             return Err(refusal::lease_not_found());
@@ -121,7 +122,7 @@ impl lease_server::Lease for Etcd {
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let call = self.open(&request).await?;
         let (login, mut asked) = (login_of(&request)?, request.into_inner());
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
@@ -140,7 +141,7 @@ impl lease_server::Lease for Etcd {
     async fn lease_time_to_live(
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> RpcResult<pb::LeaseTimeToLiveResponse> {
         let call = self.open(&request).await?;
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let keys = if keys { Include::Yes } else { Include::No };
@@ -168,7 +169,7 @@ impl lease_server::Lease for Etcd {
     async fn lease_leases(
         &self,
         request: Request<pb::LeaseLeasesRequest>,
-    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+    ) -> RpcResult<pb::LeaseLeasesResponse> {
         let call = self.open(&request).await?;
         let mut leases: Vec<LeaseId> = Vec::new();
         loop {

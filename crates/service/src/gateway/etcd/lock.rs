@@ -6,19 +6,17 @@ use atoll_state_machine::{DeleteOp, KeyEnd, Op, Reply};
 use atoll_transport::stub::v3lockpb::lock_server;
 use atoll_wire::etcd::v3lockpb as pb;
 use bytes::Bytes;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::Etcd;
 use super::queue::QueueEntry;
 use crate::rpc::etcd::refusal::{self, unexpected};
 use crate::rpc::etcd::translate;
+use crate::rpc::response::RpcResult;
 
 #[tonic::async_trait]
 impl lock_server::Lock for Etcd {
-    async fn lock(
-        &self,
-        request: Request<pb::LockRequest>,
-    ) -> Result<Response<pb::LockResponse>, Status> {
+    async fn lock(&self, request: Request<pb::LockRequest>) -> RpcResult<pb::LockResponse> {
         let call = Arc::new(self.open(&request).await?);
         let pb::LockRequest { name, lease } = request.into_inner();
         let Some(lease) = translate::lease(lease) else { return Err(refusal::lease_not_found()) };
@@ -28,10 +26,7 @@ impl lock_server::Lock for Etcd {
         Ok(Response::new(pb::LockResponse { header: call.header(revision), key }))
     }
 
-    async fn unlock(
-        &self,
-        request: Request<pb::UnlockRequest>,
-    ) -> Result<Response<pb::UnlockResponse>, Status> {
+    async fn unlock(&self, request: Request<pb::UnlockRequest>) -> RpcResult<pb::UnlockResponse> {
         let call = self.open(&request).await?;
         let key = request.into_inner().key;
         if key.is_empty() {

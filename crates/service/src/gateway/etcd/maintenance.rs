@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status};
 use super::{Call, Etcd, VERSION};
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::etcd::translate;
+use crate::rpc::response::RpcResult;
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
@@ -97,10 +98,7 @@ pub(super) fn everything(at: u64) -> RangeQuery {
 impl maintenance_server::Maintenance for Etcd {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
-    async fn alarm(
-        &self,
-        request: Request<pb::AlarmRequest>,
-    ) -> Result<Response<pb::AlarmResponse>, Status> {
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> RpcResult<pb::AlarmResponse> {
         let call = self.open(&request).await?;
         let asked = request.into_inner();
         if asked.action() == pb::alarm_request::AlarmAction::Activate {
@@ -118,10 +116,7 @@ impl maintenance_server::Maintenance for Etcd {
         Ok(Response::new(pb::AlarmResponse { header: call.header_now(), alarms }))
     }
 
-    async fn status(
-        &self,
-        request: Request<pb::StatusRequest>,
-    ) -> Result<Response<pb::StatusResponse>, Status> {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
         let call = self.open(&request).await?;
         let status = call.status().await?;
         let ctx = &self.shared.ctx;
@@ -151,25 +146,19 @@ impl maintenance_server::Maintenance for Etcd {
     async fn defragment(
         &self,
         request: Request<pb::DefragmentRequest>,
-    ) -> Result<Response<pb::DefragmentResponse>, Status> {
+    ) -> RpcResult<pb::DefragmentResponse> {
         // A no-op: the engine reclaims space continuously.
         let call = self.open(&request).await?;
         Ok(Response::new(pb::DefragmentResponse { header: call.header_now() }))
     }
 
-    async fn hash(
-        &self,
-        request: Request<pb::HashRequest>,
-    ) -> Result<Response<pb::HashResponse>, Status> {
+    async fn hash(&self, request: Request<pb::HashRequest>) -> RpcResult<pb::HashResponse> {
         let call = self.open(&request).await?;
         let (revision, hash) = call.hash_at(0).await?;
         Ok(Response::new(pb::HashResponse { header: call.header(revision), hash }))
     }
 
-    async fn hash_kv(
-        &self,
-        request: Request<pb::HashKvRequest>,
-    ) -> Result<Response<pb::HashKvResponse>, Status> {
+    async fn hash_kv(&self, request: Request<pb::HashKvRequest>) -> RpcResult<pb::HashKvResponse> {
         let call = self.open(&request).await?;
         let at = u64::try_from(request.get_ref().revision).unwrap_or(0);
         let status = call.status().await?;
@@ -185,7 +174,7 @@ impl maintenance_server::Maintenance for Etcd {
     async fn snapshot(
         &self,
         request: Request<pb::SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+    ) -> RpcResult<Self::SnapshotStream> {
         let call = self.open(&request).await?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
         let folder = self.shared.data.clone();
@@ -200,7 +189,7 @@ impl maintenance_server::Maintenance for Etcd {
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
-    ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
+    ) -> RpcResult<pb::MoveLeaderResponse> {
         let call = self.open(&request).await?;
         let target = NodeId(request.get_ref().target_id);
         if call.status().await?.leader != Some(self.shared.ctx.node) {

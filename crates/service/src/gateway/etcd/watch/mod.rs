@@ -37,6 +37,7 @@ use super::{Call, Etcd, LEADER_METADATA};
 use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused};
+use crate::rpc::response::RpcResult;
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
@@ -56,7 +57,7 @@ impl watch_server::Watch for Etcd {
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> RpcResult<Self::WatchStream> {
         let call = self.open(&request).await?;
         let wants_leader = request.metadata().get(LEADER_METADATA).is_some_and(|v| v == "true");
         let outbox = Arc::<Outbox>::default();
