@@ -25,10 +25,8 @@ use super::Services;
 use super::kv::{invalid, keyspace_of, refused};
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::response::RpcResult;
-use crate::rpc::streaming::{self, Answers, Responder, on_stop};
+use crate::rpc::streaming::{self, Answers, Responder, STREAM_QUEUE, on_stop};
 
-/// Buffered responses per call.
-const STREAM_QUEUE: usize = 4;
 /// Default limit on a worker's unacknowledged messages.
 const PREFETCH: u64 = 16;
 

@@ -1,7 +1,6 @@
 //! `v3electionpb.Election`.
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use atoll_base::Revision;
@@ -12,9 +11,6 @@ use atoll_state_machine::{
 use atoll_transport::stub::v3electionpb::election_server;
 use atoll_wire::etcd::v3electionpb as pb;
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::lock_queues::prefix;
@@ -23,9 +19,7 @@ use super::{Call, Etcd};
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
-
-/// Buffered responses per call.
-const STREAM_QUEUE: usize = 16;
+use crate::rpc::streaming::{self, Answers, Responder};
 
 fn not_leader() -> Status {
     Status::unknown("election: not leader")
@@ -66,7 +60,7 @@ fn set(key: Bytes, value: Bytes, lease: i64) -> TxnStep {
 
 #[tonic::async_trait]
 impl election_server::Election for Etcd {
-    type ObserveStream = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
+    type ObserveStream = Answers<pb::LeaderResponse>;
 
     async fn campaign(
         &self,
@@ -117,13 +111,7 @@ impl election_server::Election for Etcd {
     async fn observe(&self, request: Request<pb::LeaderRequest>) -> RpcResult<Self::ObserveStream> {
         let call = self.open(&request).await?;
         let name = request.into_inner().name;
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(async move {
-            if let Err(status) = observe(&call, &name, &sender).await {
-                let _ = sender.send(Err(status)).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(streaming::spawn(std::future::pending(), |out| observe(call, name, out)))
     }
 
     async fn resign(&self, request: Request<pb::ResignRequest>) -> RpcResult<pb::ResignResponse> {
@@ -143,12 +131,12 @@ impl election_server::Election for Etcd {
 
 /// Sends the current leader, then each change of the leader or its value.
 async fn observe(
-    call: &Call,
-    name: &[u8],
-    sender: &mpsc::Sender<Result<pb::LeaderResponse, Status>>,
+    call: Call,
+    name: Bytes,
+    out: Responder<pb::LeaderResponse>,
 ) -> Result<(), Status> {
-    let (revision, queue) = call.queue(name).await?;
-    let watch = call.keyspace.watch(Keys::prefix(prefix(name))).from(revision.next());
+    let (revision, queue) = call.queue(&name).await?;
+    let watch = call.keyspace.watch(Keys::prefix(prefix(&name))).from(revision.next());
     let mut watch = watch.start().await.map_err(|f| refused(&f))?;
     let mut queue: BTreeMap<Bytes, KeyValue> =
         queue.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
@@ -161,27 +149,16 @@ async fn observe(
         if let Some(kv) = news {
             last_sent = Some((kv.key.clone(), kv.mod_revision));
             let kv = Some(translate::key_value(kv));
-            let answer = pb::LeaderResponse { header: call.header(through), kv };
-            if sender.send(Ok(answer)).await.is_err() {
-                return Ok(());
-            }
+            out.send(pb::LeaderResponse { header: call.header(through), kv }).await?;
         }
-        let next = tokio::select! {
-            next = watch.next() => next,
-            () = sender.closed() => return Ok(()),
-        };
-        let Some(changes) = next else { return Ok(()) };
+        let Some(changes) = watch.next().await else { return Ok(()) };
         let changes = changes.map_err(|f| refused(&f))?;
         through = changes.through;
         for Event { key, kind, .. } in changes.events {
             match kind {
-                EventKind::Put(record) => {
-                    queue.insert(key.clone(), record.with_key(key));
-                }
-                EventKind::Delete => {
-                    queue.remove(&key);
-                }
-            }
+                EventKind::Put(record) => queue.insert(key.clone(), record.with_key(key)),
+                EventKind::Delete => queue.remove(&key),
+            };
         }
     }
 }

@@ -1,6 +1,5 @@
 //! `etcdserverpb.Lease`.
 
-use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use atoll_base::{Code, LeaseId};
@@ -9,9 +8,6 @@ use atoll_state_machine::{LeaseOp, LeaseReply, Op, Reply};
 use atoll_transport::stub::etcdserverpb::lease_server;
 use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
-use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Call, Etcd};
@@ -20,14 +16,13 @@ use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
+use crate::rpc::streaming::{self, Answers};
 
 /// Maximum TTL in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
 /// A grant that fails after this long has outlasted several elections.
 const GRANT_RETRIED_FOR: Duration = Duration::from_secs(5);
 const LEASES_PER_PAGE: usize = 10_000;
-/// Buffered responses per call.
-const STREAM_QUEUE: usize = 16;
 
 fn seconds(d: Duration) -> i64 {
     i64::try_from(d.as_secs()).unwrap_or(i64::MAX)
@@ -62,8 +57,7 @@ impl Call {
 
 #[tonic::async_trait]
 impl lease_server::Lease for Etcd {
-    type LeaseKeepAliveStream =
-        Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+    type LeaseKeepAliveStream = Answers<pb::LeaseKeepAliveResponse>;
 
     async fn lease_grant(
         &self,
@@ -125,17 +119,12 @@ impl lease_server::Lease for Etcd {
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let call = self.open(&request).await?;
         let (login, mut asked) = (login_of(&request)?, request.into_inner());
-        let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        tokio::spawn(async move {
+        Ok(streaming::spawn(std::future::pending(), |out| async move {
             while let Ok(Some(pb::LeaseKeepAliveRequest { id })) = asked.message().await {
-                let answer = call.keep_alive(&login, id).await;
-                let is_over = answer.is_err();
-                if sender.send(answer).await.is_err() || is_over {
-                    return;
-                }
+                out.send(call.keep_alive(&login, id).await?).await?;
             }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+            Ok(())
+        }))
     }
 
     async fn lease_time_to_live(

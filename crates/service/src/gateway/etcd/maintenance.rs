@@ -1,6 +1,5 @@
 //! `etcdserverpb.Maintenance`: calls about this node and its replica.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use atoll_base::checksum::crc32c_append;
@@ -13,7 +12,6 @@ use atoll_wire::etcd::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
@@ -21,11 +19,10 @@ use super::{Call, Etcd, VERSION};
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
+use crate::rpc::streaming::{Answers, STREAM_QUEUE};
 
 /// Timeout of one request to a replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(7);
-/// Buffered responses per call.
-const STREAM_QUEUE: usize = 4;
 
 impl Call {
     /// The status of the local replica, or of the leader if there is none.
@@ -96,7 +93,7 @@ pub(super) fn everything(at: u64) -> RangeQuery {
 
 #[tonic::async_trait]
 impl maintenance_server::Maintenance for Etcd {
-    type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
+    type SnapshotStream = Answers<pb::SnapshotResponse>;
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> RpcResult<pb::AlarmResponse> {
         let call = self.open(&request).await?;

@@ -10,7 +10,6 @@ mod feed;
 mod outbox;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,8 +24,7 @@ use pb::watch_request::RequestUnion;
 use tokio::sync::watch as signal;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
 pub(super) use self::feed::Feed;
 
@@ -38,6 +36,7 @@ use crate::rpc::access::Login;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::etcd::refusal::{self, refused};
 use crate::rpc::response::RpcResult;
+use crate::rpc::streaming::Answers;
 
 /// Watches of one stream.
 const WATCHES_MAX: usize = 100_000;
@@ -52,7 +51,7 @@ const ALL: i64 = -1;
 
 #[tonic::async_trait]
 impl watch_server::Watch for Etcd {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
+    type WatchStream = Answers<pb::WatchResponse>;
 
     async fn watch(
         &self,
