@@ -149,7 +149,7 @@ pub(super) async fn wait_result(
     {
         let mut all = lock(&call.lock_queues.all);
         let state = all.entry(name.clone()).or_insert_with(|| {
-            tokio::spawn(follow(call.with_default_timeout(), name.clone()));
+            tokio::spawn(follow(call.clone().with_timeout(TIMEOUT), name.clone()));
             LockQueue::default()
         });
         state.wait(position, waiter);
@@ -203,20 +203,6 @@ async fn apply_events(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(),
         let changes = next.ok_or_else(ended)??;
         call.store.observe_revision(changes.through);
         call.lock_queues.with(name, |state| state.take(changes.events, changes.through));
-    }
-}
-
-impl Call {
-    /// A copy with the default timeout instead of this call's deadline.
-    fn with_default_timeout(&self) -> Self {
-        Self {
-            store: self.store.clone(),
-            feed: self.feed.clone(),
-            lock_queues: self.lock_queues.clone(),
-            client: self.client.clone(),
-            keyspace: self.keyspace.clone().with_timeout(TIMEOUT),
-            timeout: TIMEOUT,
-        }
     }
 }
 

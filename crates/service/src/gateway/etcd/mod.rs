@@ -60,6 +60,7 @@ use crate::driver::NodeContext;
 use crate::gateway::etcd::etcd_store::{LOCAL_READ_TIMEOUT, as_follower_read};
 use crate::mutex::lock;
 use crate::rpc::deadline::request_timeout;
+use crate::rpc::etcd::refusal;
 use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 
 /// The reported etcd version. Clients use it to detect features.
@@ -92,19 +93,12 @@ struct Shared {
     /// Of the members' URLs: `https` with TLS.
     scheme: &'static str,
     stop: signal::Receiver<bool>,
-    stores: Mutex<BTreeMap<String, OpenStore>>,
+    /// The open stores. `open` sets the timeout of each call.
+    stores: Mutex<BTreeMap<String, Call>>,
 }
 
-/// An open store with its shared watch feed and lock queues.
+/// The context of one call: its store with the shared watch feed and lock queues, and its timeout.
 #[derive(Clone)]
-struct OpenStore {
-    store: Arc<EtcdStore>,
-    feed: Arc<Feed>,
-    lock_queues: Arc<LockQueues>,
-    keyspace: Keyspace,
-}
-
-/// The context of one call: its store and its timeout.
 struct Call {
     store: Arc<EtcdStore>,
     feed: Arc<Feed>,
@@ -125,20 +119,17 @@ impl Etcd {
             txn_ops_max: config.etcd_txn_ops_max,
             request_bytes_max: config.etcd_request_bytes_max,
         };
-        let keyspace = config.etcd_keyspace.clone();
-        let stores = Mutex::default();
-        Self {
-            shared: Arc::new(Shared {
-                ctx,
-                client,
-                keyspace,
-                data: config.data.clone(),
-                limits,
-                scheme: if config.tls.is_some() { "https" } else { "http" },
-                stop,
-                stores,
-            }),
-        }
+        let shared = Shared {
+            ctx,
+            client,
+            keyspace: config.etcd_keyspace.clone(),
+            data: config.data.clone(),
+            limits,
+            scheme: if config.tls.is_some() { "https" } else { "http" },
+            stop,
+            stores: Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
     }
 
     /// Adds etcd's services to those of a server.
@@ -164,7 +155,7 @@ impl Etcd {
     ) -> Result<T, Status> {
         tokio::select! {
             done = waited_for => done,
-            () = crate::rpc::deadline::stopped(self.shared.stop.clone()) => Err(crate::rpc::etcd::refusal::stopped()),
+            () = crate::rpc::deadline::stopped(self.shared.stop.clone()) => Err(refusal::stopped()),
         }
     }
 
@@ -185,23 +176,19 @@ impl Etcd {
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));
         let known = lock(&self.shared.stores).get(name).cloned();
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
-        let OpenStore { store, feed, lock_queues, keyspace } = match known {
+        let call = match known {
             Some(known) if !known.store.is_dropped() => known,
-            _ => {
-                self.find(name).await.map_err(|f| crate::rpc::etcd::refusal::while_starting(&f))?
-            }
+            _ => self.find(name).await.map_err(|f| refusal::while_starting(&f))?,
         };
 
-        if wants_leader && !store.has_leader() && !finds_leader(&store).await {
-            return Err(crate::rpc::etcd::refusal::no_leader());
+        if wants_leader && !call.store.has_leader() && !finds_leader(&call.store).await {
+            return Err(refusal::no_leader());
         }
-        let keyspace = keyspace.with_timeout(timeout);
-        let client = self.shared.client.clone();
-        Ok(Call { store, feed, lock_queues, client, keyspace, timeout })
+        Ok(call.with_timeout(timeout))
     }
 
     /// Opens a keyspace as a store. Creates the default one if it does not exist.
-    async fn find(&self, name: &str) -> Result<OpenStore, Failure> {
+    async fn find(&self, name: &str) -> Result<Call, Failure> {
         let client = &self.shared.client;
         let info = match client.describe_keyspace(name).await {
             Err(failure) if failure.code == Code::NotFound && name == self.shared.keyspace => {
@@ -234,7 +221,8 @@ impl Etcd {
         let store = Arc::new(EtcdStore::new(self.shared.ctx.clone(), shard.shard));
         finds_leader(&store).await;
         let (feed, lock_queues) = (Arc::default(), Arc::default());
-        let known = OpenStore { store, feed, lock_queues, keyspace: client.keyspace(name) };
+        let (client, keyspace) = (client.clone(), client.keyspace(name));
+        let known = Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT };
         lock(&self.shared.stores).retain(|_, known| !known.store.is_dropped());
         let known = lock(&self.shared.stores).entry(name.to_owned()).or_insert(known).clone();
         etcd_store::follow(&known.store);
@@ -260,9 +248,11 @@ impl Call {
         self.store.observe_revision(revision);
         Some(self.store.header(revision))
     }
-}
 
-impl Call {
+    fn with_timeout(self, timeout: Duration) -> Self {
+        Self { keyspace: self.keyspace.with_timeout(timeout), timeout, ..self }
+    }
+
     /// Sends a read-only request. Cancel safe: yes.
     pub(super) async fn ask(&self, body: RequestBody) -> Result<ResponseBody, Failure> {
         if let Some(body) = as_follower_read(&body)
