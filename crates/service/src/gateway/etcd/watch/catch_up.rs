@@ -40,20 +40,19 @@ pub(super) fn builder(call: &Call, params: &WatchParams, from: Option<Revision>)
     watch
 }
 
+/// A response with nothing but the newest header and the id of its watch.
+pub(super) fn blank(call: &Call, watch_id: i64) -> pb::WatchResponse {
+    pb::WatchResponse { header: call.header_now(), watch_id, ..Default::default() }
+}
+
 /// The response that cancels a watch after a compaction or a permanent error.
 pub(super) async fn ended(call: &Call, watch_id: i64, failure: &Failure) -> pb::WatchResponse {
     let compact_revision = match failure.code {
         Code::Compacted => call.compacted().await.0 as i64,
         _ => 0,
     };
-    pb::WatchResponse {
-        header: call.header_now(),
-        watch_id,
-        canceled: true,
-        compact_revision,
-        cancel_reason: refused(failure).message().to_owned(),
-        ..Default::default()
-    }
+    let cancel_reason = refused(failure).message().to_owned();
+    pb::WatchResponse { canceled: true, compact_revision, cancel_reason, ..blank(call, watch_id) }
 }
 
 /// The state of a watch after a batch.

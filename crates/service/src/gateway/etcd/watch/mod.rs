@@ -28,7 +28,7 @@ use tonic::{Request, Response, Streaming};
 
 pub(super) use self::feed::Feed;
 
-use self::catch_up::{CatchUpWatch, builder, ended, keys};
+use self::catch_up::{CatchUpWatch, blank, builder, ended, keys};
 use self::feed::{Filter, WatchParams, WatchProgress};
 use self::outbox::{Outbox, Responses, StreamClosed};
 use super::{Call, Etcd, LEADER_METADATA};
@@ -199,14 +199,8 @@ impl Watches {
                     let _ = task.await;
                 }
                 drop(open);
-                let header = self.call.header_now();
-                self.send(pb::WatchResponse {
-                    header,
-                    watch_id,
-                    canceled: true,
-                    ..Default::default()
-                })
-                .await?;
+                let canceled = pb::WatchResponse { canceled: true, ..blank(&self.call, watch_id) };
+                self.send(canceled).await?;
                 self.send_progress().await
             }
             RequestUnion::ProgressRequest(pb::WatchProgressRequest {}) => {
@@ -237,15 +231,8 @@ impl Watches {
             self.open.iter().filter_map(|(id, open)| Some((*id, reason(open)?))).collect();
         self.open.retain(|id, _| !denied.contains_key(id));
         for (watch_id, cancel_reason) in denied {
-            let (header, canceled) = (self.call.header_now(), true);
-            self.send(pb::WatchResponse {
-                header,
-                watch_id,
-                canceled,
-                cancel_reason,
-                ..Default::default()
-            })
-            .await?;
+            let blank = blank(&self.call, watch_id);
+            self.send(pb::WatchResponse { canceled: true, cancel_reason, ..blank }).await?;
         }
         self.send_progress().await
     }
@@ -290,9 +277,7 @@ impl Watches {
             Ok(known) => known,
             Err(reason) => return self.refuse(ALL, reason).await,
         };
-        let header = self.call.header_now();
-        let created =
-            pb::WatchResponse { header, watch_id: id, created: true, ..Default::default() };
+        let created = pb::WatchResponse { created: true, ..blank(&self.call, id) };
         let mut open = self.opened(id, keys, &request);
         let from = (request.start_revision != 0)
             .then(|| Revision(u64::try_from(request.start_revision).unwrap_or(1)));
@@ -357,16 +342,8 @@ impl Watches {
     }
 
     async fn refuse(&self, watch_id: i64, cancel_reason: String) -> Result<(), StreamClosed> {
-        let header = self.call.header_now();
-        self.send(pb::WatchResponse {
-            header,
-            watch_id,
-            created: true,
-            canceled: true,
-            cancel_reason,
-            ..Default::default()
-        })
-        .await
+        let blank = blank(&self.call, watch_id);
+        self.send(pb::WatchResponse { created: true, canceled: true, cancel_reason, ..blank }).await
     }
 
     /// As in etcd, a watch on a compacted revision is created and then cancelled.
@@ -374,9 +351,7 @@ impl Watches {
         if failure.code != Code::Compacted {
             return self.refuse(watch_id, refused(failure).message().to_owned()).await;
         }
-        let header = self.call.header_now();
-        self.send(pb::WatchResponse { header, watch_id, created: true, ..Default::default() })
-            .await?;
+        self.send(pb::WatchResponse { created: true, ..blank(&self.call, watch_id) }).await?;
         self.send(ended(&self.call, watch_id, failure).await).await
     }
 }

@@ -103,32 +103,17 @@ impl Outbox {
         &self,
         message: Result<pb::WatchResponse, Status>,
     ) -> Result<(), StreamClosed> {
-        let mut message = Some(message);
+        let mut item = std::iter::once(Item::Response(message));
         loop {
             let capacity_freed = self.capacity_freed.notified();
             let mut capacity_freed = std::pin::pin!(capacity_freed);
             capacity_freed.as_mut().enable();
-            if self.try_send(&mut message)? {
-                return Ok(());
+            match self.try_put(&mut item) {
+                Ok(()) => return Ok(()),
+                Err(Refused::Closed) => return Err(StreamClosed),
+                Err(Refused::Full) => capacity_freed.await,
             }
-            capacity_freed.await;
         }
-    }
-
-    /// Takes and enqueues the response if there is space.
-    fn try_send(
-        &self,
-        message: &mut Option<Result<pb::WatchResponse, Status>>,
-    ) -> Result<bool, StreamClosed> {
-        let queue = lock(&self.queue);
-        if queue.is_closed {
-            return Err(StreamClosed);
-        }
-        if queue.bytes >= WAITING_BYTES_MAX {
-            return Ok(false);
-        }
-        Self::put(queue, message.take().map(Item::Response).into_iter());
-        Ok(true)
     }
 
     /// Enqueues a small response, ignoring the capacity.
@@ -145,6 +130,11 @@ impl Outbox {
         &self,
         pieces: &mut dyn Iterator<Item = QueuedEvent>,
     ) -> Result<(), Refused> {
+        self.try_put(pieces.map(Item::QueuedEvent))
+    }
+
+    /// Takes and enqueues all items if there is space.
+    fn try_put(&self, items: impl Iterator<Item = Item>) -> Result<(), Refused> {
         let queue = lock(&self.queue);
         if queue.is_closed {
             return Err(Refused::Closed);
@@ -152,7 +142,7 @@ impl Outbox {
         if queue.bytes >= WAITING_BYTES_MAX {
             return Err(Refused::Full);
         }
-        Self::put(queue, pieces.map(Item::QueuedEvent));
+        Self::put(queue, items);
         Ok(())
     }
 
