@@ -150,16 +150,13 @@ impl cluster_server::Cluster for Etcd {
         request: Request<pb::MemberListRequest>,
     ) -> RpcResult<pb::MemberListResponse> {
         let call = self.open(&request).await?;
-        if request.get_ref().linearizable {
+        let members = if request.get_ref().linearizable {
             let newest = call.client.newest_catalog().await.map_err(|f| refused(&f))?;
-            let members = members_in(&newest, call.store.shard, self.shared.scheme);
-            return Ok(Response::new(pb::MemberListResponse {
-                header: call.header_now(),
-                members,
-            }));
-        }
-        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
-        Ok(Response::new(pb::MemberListResponse { header, members }))
+            members_in(&newest, call.store.shard, self.shared.scheme)
+        } else {
+            call.members(self.shared.scheme)
+        };
+        Ok(Response::new(pb::MemberListResponse { header: call.header_now(), members }))
     }
 
     async fn member_promote(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use atoll_base::Revision;
 use atoll_client::Keys;
 use atoll_state_machine::{
-    DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, PutOp, Reply, TxnOp, TxnStep,
+    DeleteOp, Event, EventKind, KeyEnd, KeyValue, Op, Reply, TxnOp, TxnStep,
 };
 use atoll_transport::stub::v3electionpb::election_server;
 use atoll_wire::etcd::v3electionpb as pb;
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tonic::{Request, Response, Status};
 
 use super::lock_queues::prefix;
-use super::queue::{QueueEntry, created_at};
+use super::queue::{QueueEntry, created_at, set};
 use super::{Call, Etcd};
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
@@ -53,11 +53,6 @@ impl Call {
     }
 }
 
-fn set(key: Bytes, value: Bytes, lease: i64) -> TxnStep {
-    let lease = translate::lease(lease);
-    TxnStep::Put(PutOp { key, value, lease, ..PutOp::default() })
-}
-
 #[tonic::async_trait]
 impl election_server::Election for Etcd {
     type ObserveStream = Answers<pb::LeaderResponse>;
@@ -80,7 +75,7 @@ impl election_server::Election for Etcd {
         };
         if held != value {
             // The candidate was already queued, with another value.
-            call.as_leader(&leader, set(leader.key.clone(), value, lease_id)).await?;
+            call.as_leader(&leader, set(leader.key.clone(), value, Some(lease))).await?;
         }
         let revision = self.or_stopped(place.wait(&name)).await?;
         place.keep();
@@ -95,7 +90,7 @@ impl election_server::Election for Etcd {
         let call = self.open(&request).await?;
         let pb::ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader_key(leader)?;
-        let step = set(leader.key.clone(), value, leader.lease);
+        let step = set(leader.key.clone(), value, translate::lease(leader.lease));
         let revision = call.as_leader(&leader, step).await?;
         Ok(Response::new(pb::ProclaimResponse { header: call.header(revision) }))
     }
@@ -118,14 +113,13 @@ impl election_server::Election for Etcd {
         let call = self.open(&request).await?;
         let leader = leader_key(request.into_inner().leader)?;
         let delete = DeleteOp { key: leader.key.clone(), end: KeyEnd::Single, prev_kv: false };
-        match call.as_leader(&leader, TxnStep::Delete(delete)).await {
-            Ok(revision) => Ok(Response::new(pb::ResignResponse { header: call.header(revision) })),
+        let header = match call.as_leader(&leader, TxnStep::Delete(delete)).await {
+            Ok(revision) => call.header(revision),
             // Resigning without leading is a no-op.
-            Err(status) if status.message() == not_leader().message() => {
-                Ok(Response::new(pb::ResignResponse { header: call.header_now() }))
-            }
-            Err(status) => Err(status),
-        }
+            Err(status) if status.message() == not_leader().message() => call.header_now(),
+            Err(status) => return Err(status),
+        };
+        Ok(Response::new(pb::ResignResponse { header }))
     }
 }
 

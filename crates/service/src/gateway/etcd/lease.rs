@@ -135,24 +135,14 @@ impl lease_server::Lease for Etcd {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let keys = if keys { Include::Yes } else { Include::No };
         let asked = RequestBody::Lease { id: LeaseId(id as u64), keys };
-        let answer = match call.keyspace.ask(asked).await {
-            Ok(ResponseBody::Lease(status)) => pb::LeaseTimeToLiveResponse {
-                header: call.header_now(),
-                id,
-                ttl: seconds(status.left),
-                granted_ttl: seconds(status.ttl),
-                keys: status.keys,
-            },
+        let (ttl, granted_ttl, keys) = match call.keyspace.ask(asked).await {
+            Ok(ResponseBody::Lease(it)) => (seconds(it.left), seconds(it.ttl), it.keys),
             Ok(_) => return Err(unexpected("a lease")),
-            Err(failure) if failure.code == Code::NotFound => pb::LeaseTimeToLiveResponse {
-                header: call.header_now(),
-                id,
-                ttl: -1,
-                ..Default::default()
-            },
+            Err(failure) if failure.code == Code::NotFound => (-1, 0, Vec::new()),
             Err(failure) => return Err(refused(&failure)),
         };
-        Ok(Response::new(answer))
+        let header = call.header_now();
+        Ok(Response::new(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }))
     }
 
     async fn lease_leases(

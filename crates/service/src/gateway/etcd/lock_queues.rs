@@ -208,10 +208,7 @@ async fn apply_events(call: &Call, name: &Bytes, mut watch: Watch) -> Result<(),
 
 /// The first key of the queue for `name`.
 pub(super) fn prefix(name: &[u8]) -> Bytes {
-    let mut key = Vec::with_capacity(name.len() + 1);
-    key.extend_from_slice(name);
-    key.push(b'/');
-    Bytes::from(key)
+    [name, b"/"].concat().into()
 }
 
 #[cfg(test)]

@@ -32,9 +32,13 @@ pub(super) struct QueueEntry {
 }
 
 fn key_of(name: &[u8], lease: LeaseId) -> Bytes {
-    let mut key = Vec::from(prefix(name));
-    key.extend_from_slice(format!("{:x}", lease.0).as_bytes());
-    Bytes::from(key)
+    [&prefix(name), format!("{:x}", lease.0).as_bytes()].concat().into()
+}
+
+/// Reads all keys of a queue.
+fn query_of(name: &[u8]) -> RangeQuery {
+    let start = prefix(name);
+    RangeQuery::new(start.clone(), KeyEnd::of_prefix(&start))
 }
 
 /// Compares `key`'s create revision with `created`; 0 means that the key does not exist.
@@ -47,12 +51,14 @@ pub(super) fn created_at(key: &Bytes, created: Revision) -> Compare {
     }
 }
 
+pub(super) fn set(key: Bytes, value: Bytes, lease: Option<LeaseId>) -> TxnStep {
+    TxnStep::Put(PutOp { key, value, lease, ..PutOp::default() })
+}
+
 impl Call {
     /// The keys of a queue, in the order of their keys, at one revision.
     pub(super) async fn queue(&self, name: &[u8]) -> Result<(Revision, Vec<KeyValue>), Status> {
-        let start = prefix(name);
-        let end = KeyEnd::of_prefix(&start);
-        let mut query = RangeQuery::new(start, end);
+        let mut query = query_of(name);
         let mut all: Vec<KeyValue> = Vec::new();
         loop {
             let consistency = Consistency::Linearizable;
@@ -80,18 +86,11 @@ impl QueueEntry {
         value: Bytes,
     ) -> Result<(Self, Bytes), Status> {
         let key = key_of(name, lease);
-        let put = PutOp {
-            key: key.clone(),
-            value: value.clone(),
-            lease: Some(lease),
-            ..PutOp::default()
-        };
+        let put = set(key.clone(), value.clone(), Some(lease));
         let own = RangeQuery::new(key.clone(), KeyEnd::Single);
-        let (mut then, mut otherwise) = (vec![TxnStep::Put(put)], vec![TxnStep::Range(own)]);
+        let (mut then, mut otherwise) = (vec![put], vec![TxnStep::Range(own)]);
         if !call.lock_queues.is_followed(name) {
-            let start = prefix(name);
-            let end = KeyEnd::of_prefix(&start);
-            let all = RangeQuery { limit: Some(2), keys_only: true, ..RangeQuery::new(start, end) };
+            let all = RangeQuery { limit: Some(2), keys_only: true, ..query_of(name) };
             then.push(TxnStep::Range(all.clone()));
             otherwise.push(TxnStep::Range(all));
         }
