@@ -3,50 +3,24 @@
 //! A call counts until its response headers are ready; a session or scan until its stream ends.
 //! Idle connections, watches and health subscriptions do not count, since they never finish.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::watch;
 
-use tokio::sync::Notify;
-
-/// The number of calls in flight on one node.
+/// The calls in flight on one node: each holds a receiver of this channel.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct InFlight {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug, Default)]
-struct Shared {
-    count: AtomicUsize,
-    idle: Notify,
-}
+pub(crate) struct InFlight(watch::Sender<()>);
 
 /// One call or session that is in progress until this is dropped.
-#[derive(Debug)]
-pub(crate) struct InFlightGuard {
-    shared: Arc<Shared>,
-}
+pub(crate) type InFlightGuard = watch::Receiver<()>;
 
 impl InFlight {
     /// Counts a call until the guard is dropped.
     pub(crate) fn begin(&self) -> InFlightGuard {
-        self.shared.count.fetch_add(1, Ordering::SeqCst);
-        InFlightGuard { shared: self.shared.clone() }
+        self.0.subscribe()
     }
 
-    /// Waits until the count is zero. Supports one waiter at a time. Cancel safe: yes.
+    /// Waits until the count is zero. Cancel safe: yes.
     pub(crate) async fn is_over(&self) {
-        while self.shared.count.load(Ordering::SeqCst) > 0 {
-            self.shared.idle.notified().await;
-        }
-    }
-}
-
-impl Drop for InFlightGuard {
-    fn drop(&mut self) {
-        if self.shared.count.fetch_sub(1, Ordering::SeqCst) == 1 {
-            // `notify_one` stores a permit if no task is waiting yet.
-            self.shared.idle.notify_one();
-        }
+        self.0.closed().await;
     }
 }
 
