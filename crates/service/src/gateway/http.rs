@@ -20,8 +20,9 @@ use hyper_util::service::TowerToHyperService;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
+use super::accept::accept_all;
 use super::console::ApiError;
 use super::metrics::VERSION;
 use crate::driver::{NodeContext, Pool, RequestBudget};
@@ -60,42 +61,12 @@ pub(crate) async fn serve(
     connections_max: usize,
     stop: watch::Receiver<bool>,
 ) {
-    let places = Arc::new(Semaphore::new(connections_max));
-    let mut connections = tokio::task::JoinSet::new();
-    let stopped = crate::rpc::deadline::stopped(stop.clone());
-    tokio::pin!(stopped);
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = &mut stopped => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-        };
-        match accepted {
-            Ok((stream, _)) => {
-                let Ok(permit) = places.clone().try_acquire_owned() else {
-                    tracing::debug!(connections_max, "an http connection is refused");
-                    continue;
-                };
-                connections.spawn(begin(stream, tls.clone(), permit, router.clone(), stop.clone()));
-            }
-            Err(error) => {
-                // Out of file descriptors, or the client disconnected: both are transient.
-                tracing::warn!(%error, "an http connection could not be accepted");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        }
-    }
-    while connections.join_next().await.is_some() {}
+    let serve = |stream, _| begin(stream, tls.clone(), router.clone(), stop.clone());
+    accept_all(listener, "an http connection", connections_max, stop.clone(), drop, serve).await;
 }
 
 /// One connection, encrypted if there are certificates.
-async fn begin(
-    stream: TcpStream,
-    tls: Option<Tls>,
-    permit: OwnedSemaphorePermit,
-    router: Router,
-    stop: watch::Receiver<bool>,
-) {
+async fn begin(stream: TcpStream, tls: Option<Tls>, router: Router, stop: watch::Receiver<bool>) {
     let address = stream.peer_addr().ok();
     let router = |identity| router.layer(axum::Extension(HttpPeer { address, identity }));
     let tls = match tls {
@@ -105,12 +76,10 @@ async fn begin(
         {
             tls
         }
-        _ => return serve_connection(stream, permit, router(TlsIdentity::Plain), stop).await,
+        _ => return serve_connection(stream, router(TlsIdentity::Plain), stop).await,
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, tls.accept(stream, Callers::Http)).await {
-        Ok(Ok((stream, identity))) => {
-            serve_connection(stream, permit, router(identity), stop).await
-        }
+        Ok(Ok((stream, identity))) => serve_connection(stream, router(identity), stop).await,
         Ok(Err(error)) => tracing::debug!(%error, "an http connection was refused"),
         Err(_) => {}
     }
@@ -119,7 +88,6 @@ async fn begin(
 /// Serves a connection until it closes, reaches its maximum age, or the node stops.
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    _permit: OwnedSemaphorePermit,
     router: Router,
     stop: watch::Receiver<bool>,
 ) {

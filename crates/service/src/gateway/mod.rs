@@ -1,6 +1,7 @@
 //! The client-facing servers: gRPC, HTTP and NATS. They translate requests and hold no state of the
 //! store.
 
+mod accept;
 pub(crate) mod atoll;
 mod caught_up;
 mod certificates;

@@ -15,18 +15,16 @@ mod parser;
 
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::sync::watch;
 
 pub(super) use self::handshake::Handshake;
 pub(super) use self::info::advertised;
 
 use self::connection::Connection;
+use super::accept::accept_all;
 
 /// How long a client may take for TLS, and then for its login.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,35 +36,11 @@ pub(super) async fn serve(
     connections_max: usize,
     stop: watch::Receiver<bool>,
 ) {
-    let places = Arc::new(Semaphore::new(connections_max));
-    let handshake = Arc::new(handshake);
-    let numbers = AtomicU64::new(1);
-    let mut connections = JoinSet::new();
-    let mut stopped = std::pin::pin!(crate::rpc::deadline::stopped(stop.clone()));
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = &mut stopped => break,
-            Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-        };
-        let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // Out of file descriptors, or the client disconnected: both are transient.
-                tracing::warn!(%error, "a NATS connection could not be accepted");
-                tokio::time::sleep(Duration::from_millis(20)).await;
-                continue;
-            }
-        };
-        let Ok(place) = places.clone().try_acquire_owned() else {
-            tracing::debug!(connections_max, %address, "a NATS connection is refused");
-            refuse(stream);
-            continue;
-        };
-        let (handshake, number) = (handshake.clone(), numbers.fetch_add(1, Relaxed));
-        let stop = stop.clone();
-        connections.spawn(async move {
-            let _place = place;
+    let (handshake, mut number) = (Arc::new(handshake), 0);
+    let serve = |stream, address| {
+        number += 1;
+        let (handshake, stop) = (handshake.clone(), stop.clone());
+        async move {
             let started = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake.run(stream, number));
             let ended = match started.await.map_err(std::io::Error::from).flatten() {
                 Ok((stream, login, info)) => {
@@ -77,9 +51,9 @@ pub(super) async fn serve(
             if let Err(reason) = ended {
                 tracing::debug!(%address, %reason, "a NATS connection ended");
             }
-        });
-    }
-    while connections.join_next().await.is_some() {}
+        }
+    };
+    accept_all(listener, "a NATS connection", connections_max, stop.clone(), refuse, serve).await;
 }
 
 /// Sends the reason on a best-effort basis, without blocking.
