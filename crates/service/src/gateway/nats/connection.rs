@@ -90,17 +90,8 @@ impl Default for Options {
     }
 }
 
-/// A connection and its client's subscriptions.
+/// A connection: reads and executes its client's operations, and holds its subscriptions.
 pub(super) struct Connection {
-    stream: Arc<SharedStream>,
-    client: Arc<NatsClient>,
-    /// PINGs without a PONG.
-    pings: Arc<AtomicU32>,
-    reader: Reader,
-}
-
-/// Reads and executes the client's operations.
-struct Reader {
     budget: Arc<RequestBudget>,
     login: Login,
     protected: watch::Receiver<Arc<ProtectedSubjects>>,
@@ -120,6 +111,7 @@ struct Reader {
     info: Info,
     /// The client takes further INFO lines. Before its first PONG, they would fail its handshake.
     takes_info: bool,
+    /// PINGs without a PONG.
     pings: Arc<AtomicU32>,
 }
 
@@ -141,46 +133,45 @@ impl Connection {
             is_too_slow: Notify::new(),
             login: Mutex::new(login.clone()),
         });
-        let pings = Arc::new(AtomicU32::new(0));
-        let reader = Reader {
+        Self {
             budget: ctx.request_budget.clone(),
             login,
             protected: subjects.protected(),
             is_admitted: false,
-            stream: stream.clone(),
+            stream,
             connection: SubjectConnection::new(subjects.clone()),
             subjects,
             client: client.clone(),
-            subscriber: client.clone(),
+            subscriber: client,
             options: Options::default(),
             subscriptions: HashMap::new(),
             remaining: 0,
             has_new: false,
             info,
             takes_info: false,
-            pings: pings.clone(),
-        };
-        Self { stream, client, pings, reader }
+            pings: Arc::default(),
+        }
     }
 
     /// Serves the client until it leaves, breaks the protocol, or the node stops.
-    pub(super) async fn run(self, stop: watch::Receiver<bool>) -> Result<(), Ended> {
-        let Self { stream, client, pings, mut reader } = self;
+    pub(super) async fn run(mut self, stop: watch::Receiver<bool>) -> Result<(), Ended> {
+        let (stream, client, pings) =
+            (self.stream.clone(), self.client.clone(), self.pings.clone());
         let ended = tokio::select! {
-            ended = reader.run() => ended,
+            ended = self.read() => ended,
             error = client.outbox.carry() => Err(error.into()),
             () = client.is_too_slow.notified() => Err(Ended::TooSlow),
             () = ping(&client, &pings) => Err(Ended::Stale),
             () = crate::rpc::deadline::stopped(stop) => {
-                if reader.takes_info {
-                    let line = reader.info.last_line();
-                    reader.send(&line);
+                if self.takes_info {
+                    let line = self.info.last_line();
+                    self.send(&line);
                 }
                 Ok(())
             }
         };
         // Ends the subscriptions and flushes what the client published.
-        drop(reader);
+        drop(self);
         if let Err(reason) = &ended
             && reason.is_reported()
         {
@@ -196,24 +187,8 @@ impl Connection {
         }
         ended
     }
-}
 
-/// Pings the client, and returns when it stops responding.
-async fn ping(client: &NatsClient, pings: &AtomicU32) {
-    let mut interval = interval_at(tokio::time::Instant::now() + PING_INTERVAL, PING_INTERVAL);
-    loop {
-        interval.tick().await;
-        if pings.fetch_add(1, Relaxed) == PINGS_MAX {
-            return;
-        }
-        if client.outbox.append_always(|b| b.extend_from_slice(b"PING\r\n")) == Appended::First {
-            client.outbox.flush();
-        }
-    }
-}
-
-impl Reader {
-    async fn run(&mut self) -> Result<(), Ended> {
+    async fn read(&mut self) -> Result<(), Ended> {
         let mut buffer = BytesMut::new();
         let mut read_bytes = READ_BYTES_MIN;
         let mut user_changes = self.login.changes();
@@ -452,11 +427,25 @@ impl Reader {
     }
 }
 
+/// Pings the client, and returns when it stops responding.
+async fn ping(client: &NatsClient, pings: &AtomicU32) {
+    let mut interval = interval_at(tokio::time::Instant::now() + PING_INTERVAL, PING_INTERVAL);
+    loop {
+        interval.tick().await;
+        if pings.fetch_add(1, Relaxed) == PINGS_MAX {
+            return;
+        }
+        if client.outbox.append_always(|b| b.extend_from_slice(b"PING\r\n")) == Appended::First {
+            client.outbox.flush();
+        }
+    }
+}
+
 fn quoted(text: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(text).chars().take(TEXT_CHARS_MAX).collect::<String>())
 }
 
-impl Drop for Reader {
+impl Drop for Connection {
     fn drop(&mut self) {
         let ids: Vec<_> = self.subscriptions.values().map(|s| s.id()).collect();
         self.connection.unsubscribe(ids);
