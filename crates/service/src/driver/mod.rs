@@ -91,7 +91,7 @@ pub(crate) use identity::replace_file;
 pub(crate) use in_sync::write_in_sync;
 pub(crate) use metrics::observe;
 pub(crate) use node::{Node, StartError};
-pub(crate) use node_context::{Caller, NodeContext};
+pub(crate) use node_context::{Caller, NodeContext, WatchCredit};
 pub(crate) use request_budget::{Pool, RequestBudget, Reservation};
 pub(crate) use response_router::{Attached, Batch};
 pub(crate) use subjects::{SubjectConnection, Subjects, Subscriber, Subscription};

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
-use atoll_base::{Code, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
-use atoll_cluster::{CallerId, Catalog, ShardRequest, ShardResponse};
+use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
+use atoll_cluster::{CallerId, Catalog, RequestBody, ShardRequest, ShardResponse};
 use atoll_node::Input;
 use atoll_replica::PeerMessage;
 use atoll_state_machine::Event;
@@ -149,8 +150,12 @@ impl NodeContext {
     }
 
     /// Submits flow-control credits. Never rejected, since a watch has only a few credits.
-    pub(crate) fn credit(&self, credits: Vec<ShardRequest>) {
-        self.lanes.submit_always(credits);
+    pub(crate) fn credit(&self, credits: Vec<WatchCredit>) {
+        let request = |WatchCredit { origin, watch, shard }| {
+            let (epoch, body) = (Epoch::ZERO, RequestBody::WatchCredit { watch });
+            ShardRequest { origin, id: watch, shard, epoch, deadline: self.now(), body }
+        };
+        self.lanes.submit_always(credits.into_iter().map(request).collect());
     }
 
     /// Applies catalog events of the local replica.
@@ -194,6 +199,14 @@ impl NodeContext {
     }
 }
 
+/// Lets a watch send another batch of events.
+pub(crate) struct WatchCredit {
+    pub(crate) origin: CallerId,
+    /// The id of its call.
+    pub(crate) watch: u64,
+    pub(crate) shard: ShardId,
+}
+
 /// Receives messages from peers.
 pub(super) struct PeerInbox {
     pub(super) lanes: Arc<Lanes>,
@@ -235,18 +248,18 @@ impl Caller {
     pub(crate) async fn call(
         &mut self,
         shard: ShardId,
-        body: atoll_cluster::RequestBody,
-        timeout: std::time::Duration,
+        body: RequestBody,
+        timeout: Duration,
     ) -> ShardResponse {
-        self.call_at((shard, atoll_base::Epoch::ZERO), body, timeout).await
+        self.call_at((shard, Epoch::ZERO), body, timeout).await
     }
 
     /// As [`Self::call`], for a shard that must be at this epoch, unless that is zero.
     pub(crate) async fn call_at(
         &mut self,
-        (shard, epoch): (ShardId, atoll_base::Epoch),
-        body: atoll_cluster::RequestBody,
-        timeout: std::time::Duration,
+        (shard, epoch): (ShardId, Epoch),
+        body: RequestBody,
+        timeout: Duration,
     ) -> ShardResponse {
         let (origin, id) = (self.attached.origin, self.next);
         self.next += 1;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use atoll_base::{Epoch, Failure, ShardId, Time};
+use atoll_base::{Failure, ShardId, Time};
 use atoll_client::link::{Answers, InProcessNode};
 use atoll_cluster::{CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::driver::{Attached, NodeContext, observe};
+use crate::driver::{Attached, NodeContext, WatchCredit, observe};
 use crate::mutex::lock;
 
 pub(super) struct InProcessEndpoint {
@@ -32,11 +32,9 @@ impl InProcessNode for InProcessEndpoint {
         let (ctx, watches) = (self.ctx.clone(), self.watches.clone());
         let answers = ReceiverStream::new(answers).map(move |batch| {
             observe(&ctx.metrics.reply, batch.left_at.elapsed());
-            let credits = credits(&batch.answers, &watches, ctx.now());
+            let credits = batch.answers.iter().filter_map(|it| credit(it, &watches));
             // Delivered events return credits to their watches.
-            if !credits.is_empty() {
-                ctx.credit(credits);
-            }
+            ctx.credit(credits.collect());
             batch.answers
         });
         // Only the node holds a sender, so that the queue closes when it disconnects.
@@ -65,21 +63,8 @@ impl InProcessNode for InProcessEndpoint {
     }
 }
 
-fn credits(batch: &[ShardResponse], watches: &Mutex<Watches>, now: Time) -> Vec<ShardRequest> {
-    let mut credits = Vec::new();
-    for answer in batch {
-        if let Ok(ResponseBody::Watch(_) | ResponseBody::Observed(_)) = &answer.body
-            && let Some(shard) = lock(watches).get(&(answer.origin, answer.id))
-        {
-            credits.push(ShardRequest {
-                origin: answer.origin,
-                id: answer.id,
-                shard: *shard,
-                epoch: Epoch::ZERO,
-                deadline: now,
-                body: RequestBody::WatchCredit { watch: answer.id },
-            });
-        }
-    }
-    credits
+fn credit(answer: &ShardResponse, watches: &Mutex<Watches>) -> Option<WatchCredit> {
+    let Ok(ResponseBody::Watch(_) | ResponseBody::Observed(_)) = answer.body else { return None };
+    let (origin, watch) = (answer.origin, answer.id);
+    lock(watches).get(&(origin, watch)).map(|&shard| WatchCredit { origin, watch, shard })
 }

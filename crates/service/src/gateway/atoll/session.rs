@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use atoll_base::{Code, Epoch, Failure, Happened, ShardId};
+use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client::Client;
 use atoll_cluster::{
     CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse,
@@ -42,7 +42,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::deferred::Deferred;
 use super::Services;
 use super::old_clients::OldClients;
-use crate::driver::{Batch, NodeContext, Pool, Reservation, observe};
+use crate::driver::{Batch, NodeContext, Pool, Reservation, WatchCredit, observe};
 use crate::mutex::lock;
 use crate::rpc::access::grpc::login_of;
 use crate::rpc::access::{Login, SessionAccess, Verdict};
@@ -295,11 +295,12 @@ impl Session {
 
     /// Tracks watches as responses are sent. Sent events return credits, so a slow reader delays
     /// only its own watch. Returns whether the response completes a call in flight.
-    fn on_response(&self, answer: &ShardResponse, credits: &mut Vec<ShardRequest>) -> bool {
+    fn on_response(&self, answer: &ShardResponse, credits: &mut Vec<WatchCredit>) -> bool {
+        let credit = |shard| WatchCredit { origin: self.origin, watch: answer.id, shard };
         match &answer.body {
             Ok(ResponseBody::Watch(_)) => {
                 let watched = lock(&self.long).watches.get(&answer.id).copied();
-                credits.extend(watched.map(|w| self.credit(w.shard, answer.id)));
+                credits.extend(watched.map(|w| credit(w.shard)));
                 false
             }
             Ok(ResponseBody::WatchStarted { .. }) => {
@@ -312,7 +313,7 @@ impl Session {
             Ok(ResponseBody::Observed(_)) => {
                 let mut long = lock(&self.long);
                 let Some(watched) = long.watches.get_mut(&answer.id) else { return false };
-                credits.push(self.credit(watched.shard, answer.id));
+                credits.push(credit(watched.shard));
                 !std::mem::replace(&mut watched.is_established, true)
             }
             // Removed only now: the watch may send a final error before the cancel reaches it.
@@ -333,17 +334,6 @@ impl Session {
                 !waited && !long.watches.remove(&answer.id).is_some_and(|w| w.is_established)
             }
             Ok(_) => true,
-        }
-    }
-
-    fn credit(&self, shard: ShardId, watch: u64) -> ShardRequest {
-        ShardRequest {
-            origin: self.origin,
-            id: watch,
-            shard,
-            epoch: Epoch::ZERO,
-            deadline: self.ctx.now(),
-            body: RequestBody::WatchCredit { watch },
         }
     }
 
@@ -415,9 +405,7 @@ impl ServerFrames {
             answers.push(encode_answer(answer));
         }
         self.session.in_flight.fetch_sub(done, Ordering::SeqCst);
-        if !credits.is_empty() {
-            self.session.ctx.credit(credits);
-        }
+        self.session.ctx.credit(credits);
         ServerFrame { answers }
     }
 
