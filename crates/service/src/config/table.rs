@@ -163,30 +163,21 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some("127.0.0.1:7400"),
         "host:port, or :port for loopback",
         "Address to listen on for client traffic (gRPC, including the etcd API).",
-        |c, v| {
-            c.listen = value::address(v)?;
-            Ok(())
-        },
+        |c, v| value::address(v).map(|it| c.listen = it),
     ),
     setting(
         "peer_listen",
         Some("127.0.0.1:7401"),
         "host:port, or :port for loopback",
         "Address to listen on for peer traffic.",
-        |c, v| {
-            c.peer_listen = value::address(v)?;
-            Ok(())
-        },
+        |c, v| value::address(v).map(|it| c.peer_listen = it),
     ),
     setting(
         "http_listen",
         Some("127.0.0.1:7402"),
         "host:port, or :port for loopback",
         "Address to listen on for health checks, metrics and the web console.",
-        |c, v| {
-            c.http_listen = value::address(v)?;
-            Ok(())
-        },
+        |c, v| value::address(v).map(|it| c.http_listen = it),
     ),
     setting(
         "metrics_role",
@@ -227,10 +218,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "ID=HOST:CLIENT_PORT/PEER_PORT[/HTTP_PORT], separated by commas",
         "Initial cluster members and their advertised addresses; must be the same on every node. \
          If empty, starts a single-node cluster.",
-        |c, v| {
-            c.bootstrap = v.parse()?;
-            Ok(())
-        },
+        |c, v| v.parse().map(|it| c.bootstrap = it),
     ),
     setting(
         "join",
@@ -274,30 +262,21 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "a folder with tls.crt, tls.key and ca.crt",
         "Path to the TLS certificates (see `atoll certs create`). Enables TLS on all ports. The \
          files are reloaded every 10 s.",
-        |c, v| {
-            c.tls_dir = value::folder(v)?;
-            Ok(())
-        },
+        |c, v| value::folder(v).map(|it| c.tls_dir = it),
     ),
     setting(
         "peer_tls_dir",
         Some(""),
         "a folder like tls_dir",
         "Path to the TLS certificates for peer traffic. Defaults to tls_dir.",
-        |c, v| {
-            c.peer_tls_dir = value::folder(v)?;
-            Ok(())
-        },
+        |c, v| value::folder(v).map(|it| c.peer_tls_dir = it),
     ),
     setting(
         "tls_node_name",
         Some(atoll_transport::tls::NODE_NAME),
         "a DNS name",
         "Name that identifies node certificates. A certificate valid for it has full access.",
-        |c, v| {
-            c.tls_node_name = value::dns_name(v)?;
-            Ok(())
-        },
+        |c, v| value::dns_name(v).map(|it| c.tls_node_name = it),
     ),
     Setting {
         name: "insecure_listen",
@@ -306,40 +285,28 @@ pub(crate) const SETTINGS: &[Setting] = &[
         about: "Allow non-loopback addresses without TLS: any client that reaches the ports can \
                 read and write all data. With tls_dir, also accept plaintext connections.",
         kind: Kind::Switch,
-        set: |c, v| {
-            c.insecure_listen = value::switch(v)?;
-            Ok(())
-        },
+        set: |c, v| value::switch(v).map(|it| c.insecure_listen = it),
     },
     setting(
         "lanes",
         Some("0"),
         "0 to 256",
         "Number of lanes (threads that run shards). 0 means one per core.",
-        |c, v| {
-            c.lanes = value::number(v, 0, 256)? as u16;
-            Ok(())
-        },
+        |c, v| value::number(v, 0, 256).map(|n| c.lanes = n as u16),
     ),
     setting(
         "worker_threads",
         Some("0"),
         "0 to 1024",
         "Number of network threads. 0 means one per two cores.",
-        |c, v| {
-            c.worker_threads = value::number(v, 0, 1024)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 0, 1024).map(|n| c.worker_threads = n as usize),
     ),
     setting(
         "log_level",
         Some("info"),
         "error, warn, info, debug, trace, or a filter such as atoll_node=debug,info",
         "Log level or filter.",
-        |c, v| {
-            c.log_level = value::log_filter(v)?;
-            Ok(())
-        },
+        |c, v| value::log_filter(v).map(|it| c.log_level = it),
     ),
     setting("log_format", Some("text"), "text or json", "Log output format.", |c, v| {
         c.log_format = match v.trim().to_ascii_lowercase().as_str() {
@@ -354,30 +321,21 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some("10000"),
         "16 to 1000000",
         "Maximum number of client connections. Further ones are closed.",
-        |c, v| {
-            c.connections_max = value::number(v, 16, 1_000_000)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 16, 1_000_000).map(|n| c.connections_max = n as usize),
     ),
     setting(
         "http_connections_max",
         Some("1024"),
         "16 to 1000000",
         "Maximum number of HTTP connections. Further ones are closed.",
-        |c, v| {
-            c.http_connections_max = value::number(v, 16, 1_000_000)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 16, 1_000_000).map(|n| c.http_connections_max = n as usize),
     ),
     setting(
         "requests_in_flight_max",
         Some("16384"),
         "1 to 1000000",
         "Maximum concurrent requests per connection. Further ones are rejected as overloaded.",
-        |c, v| {
-            c.requests_in_flight_max = value::number(v, 1, 1_000_000)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 1, 1_000_000).map(|n| c.requests_in_flight_max = n as usize),
     ),
     setting(
         "request_memory_bytes",
@@ -385,40 +343,28 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "4MiB to 64GiB",
         "Maximum bytes of client requests in progress, over all ports. Further ones wait or are \
         rejected as overloaded.",
-        |c, v| {
-            c.request_memory_bytes = sized(v, 4 * MIB, 64 * GIB)? as usize;
-            Ok(())
-        },
+        |c, v| sized(v, 4 * MIB, 64 * GIB).map(|size| c.request_memory_bytes = size as usize),
     ),
     setting(
         "message_bytes_max",
         Some("16MiB"),
         "64KiB to 1GiB",
         "Maximum size of a client request or response.",
-        |c, v| {
-            c.message_bytes_max = sized(v, 64 * KIB, GIB)? as usize;
-            Ok(())
-        },
+        |c, v| sized(v, 64 * KIB, GIB).map(|size| c.message_bytes_max = size as usize),
     ),
     setting(
         "key_bytes_max",
         Some("16KiB"),
         "1B to 16KiB",
         "Maximum size of a key written through this node.",
-        |c, v| {
-            c.key_bytes_max = sized(v, 1, 16 * KIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, 1, 16 * KIB).map(|size| c.key_bytes_max = size),
     ),
     setting(
         "value_bytes_max",
         Some("8MiB"),
         "1B to 8MiB",
         "Maximum size of a value written through this node.",
-        |c, v| {
-            c.value_bytes_max = sized(v, 1, 8 * MIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, 1, 8 * MIB).map(|size| c.value_bytes_max = size),
     ),
     setting(
         "txn_ops_max",
@@ -426,10 +372,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "1 to 1024",
         "Maximum number of comparisons and operations in a transaction or batch, including nested \
          ones.",
-        |c, v| {
-            c.txn_ops_max = value::number(v, 1, 1024)?;
-            Ok(())
-        },
+        |c, v| value::number(v, 1, 1024).map(|n| c.txn_ops_max = n),
     ),
     setting(
         "election_timeout",
@@ -437,40 +380,28 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "50ms to 60s",
         "Time without a heartbeat before a follower starts an election; randomized up to twice \
          this value.",
-        |c, v| {
-            c.election_timeout = timed(v, MS(50), MS(60_000))?;
-            Ok(())
-        },
+        |c, v| timed(v, MS(50), MS(60_000)).map(|time| c.election_timeout = time),
     ),
     setting(
         "heartbeat_interval",
         Some("100ms"),
         "5ms to 10s, at most a third of election_timeout",
         "Time between leader heartbeats.",
-        |c, v| {
-            c.heartbeat_interval = timed(v, MS(5), MS(10_000))?;
-            Ok(())
-        },
+        |c, v| timed(v, MS(5), MS(10_000)).map(|time| c.heartbeat_interval = time),
     ),
     setting(
         "wal_segment_bytes",
         Some("64MiB"),
         "32MiB to 1GiB",
         "Size of a write-ahead log segment. A few segments are preallocated.",
-        |c, v| {
-            c.wal_segment_bytes = sized(v, 32 * MIB, GIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, 32 * MIB, GIB).map(|size| c.wal_segment_bytes = size),
     ),
     setting(
         "engine_cache_bytes",
         Some("256MiB"),
         "1MiB to 1TiB",
         "Total size of the storage engine's block, row and range caches.",
-        |c, v| {
-            c.engine_cache_bytes = sized(v, MIB, 1024 * GIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, MIB, 1024 * GIB).map(|size| c.engine_cache_bytes = size),
     ),
     setting(
         "engine_write_buffer_bytes",
@@ -478,20 +409,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "1MiB to 64GiB",
         "Memtable size that triggers a flush. Up to three times this much memory is used during \
          flushes.",
-        |c, v| {
-            c.engine_write_buffer_bytes = sized(v, MIB, 64 * GIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, MIB, 64 * GIB).map(|size| c.engine_write_buffer_bytes = size),
     ),
     setting(
         "persist_bytes",
         Some("64MiB"),
         "1MiB to 16GiB",
         "Bytes of applied changes after which the engine is persisted and the log compacted.",
-        |c, v| {
-            c.persist_bytes = sized(v, MIB, 16 * GIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, MIB, 16 * GIB).map(|size| c.persist_bytes = size),
     ),
     setting(
         "persist_interval",
@@ -521,10 +446,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "0 or more",
         "Number of log entries per shard retained after compaction for slow followers. A follower \
          further behind receives a snapshot.",
-        |c, v| {
-            c.log_keep_entries = value::number(v, 0, u64::MAX)?;
-            Ok(())
-        },
+        |c, v| value::number(v, 0, u64::MAX).map(|n| c.log_keep_entries = n),
     ),
     setting(
         "disk_reserve_bytes",
@@ -533,20 +455,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "Disk space reserved in the data folder. On a nearly full disk it is released to finish \
          pending writes, and new data is rejected until it can be reserved again. Reads and \
          deletes continue.",
-        |c, v| {
-            c.disk_reserve_bytes = sized(v, 0, 1024 * GIB)?;
-            Ok(())
-        },
+        |c, v| sized(v, 0, 1024 * GIB).map(|size| c.disk_reserve_bytes = size),
     ),
     setting(
         "history_revisions",
         Some("100000"),
         "1 or more",
         "Number of revisions retained per shard, unless its keyspace overrides it.",
-        |c, v| {
-            c.history_revisions = value::number(v, 1, u64::MAX)?;
-            Ok(())
-        },
+        |c, v| value::number(v, 1, u64::MAX).map(|n| c.history_revisions = n),
     ),
     setting(
         "etcd_keyspace",
@@ -564,20 +480,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some("1536KiB"),
         "64KiB to 8MiB",
         "Maximum size of an etcd write request.",
-        |c, v| {
-            c.etcd_request_bytes_max = sized(v, 64 * KIB, 8 * MIB)? as usize;
-            Ok(())
-        },
+        |c, v| sized(v, 64 * KIB, 8 * MIB).map(|size| c.etcd_request_bytes_max = size as usize),
     ),
     setting(
         "etcd_txn_ops_max",
         Some("128"),
         "1 to 1024",
         "Maximum number of comparisons, or operations per branch, in an etcd transaction.",
-        |c, v| {
-            c.etcd_txn_ops_max = value::number(v, 1, 1024)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 1, 1024).map(|n| c.etcd_txn_ops_max = n as usize),
     ),
     setting(
         "job_folders",
@@ -597,10 +507,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         Some("128MiB"),
         "16MiB to 16GiB",
         "Memory per job task for sorting, combining and merging.",
-        |c, v| {
-            c.job_memory = sized(v, 16 * MIB, 16 * GIB)? as usize;
-            Ok(())
-        },
+        |c, v| sized(v, 16 * MIB, 16 * GIB).map(|size| c.job_memory = size as usize),
     ),
     Setting {
         name: "job_programs",
@@ -608,20 +515,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         allowed: "true or false",
         about: "Allow jobs to run external commands as this node's operating system user.",
         kind: Kind::Switch,
-        set: |c, v| {
-            c.job_programs = value::switch(v)?;
-            Ok(())
-        },
+        set: |c, v| value::switch(v).map(|it| c.job_programs = it),
     },
     setting(
         "job_slots",
         Some("0"),
         "0 to 1024",
         "Maximum number of concurrent job tasks. 0 means one per core.",
-        |c, v| {
-            c.job_slots = value::number(v, 0, 1024)? as usize;
-            Ok(())
-        },
+        |c, v| value::number(v, 0, 1024).map(|n| c.job_slots = n as usize),
     ),
     setting(
         "job_variables",
@@ -644,9 +545,6 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "100ms to 10m",
         "Maximum time to wait for requests in flight on shutdown. Idle connections do not delay \
          it.",
-        |c, v| {
-            c.shutdown_timeout = timed(v, MS(100), MS(600_000))?;
-            Ok(())
-        },
+        |c, v| timed(v, MS(100), MS(600_000)).map(|time| c.shutdown_timeout = time),
     ),
 ];
