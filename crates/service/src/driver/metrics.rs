@@ -6,7 +6,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry, Unit};
 
 /// Counters and stage timings of a node.
 ///
@@ -58,84 +58,62 @@ pub(crate) struct Metrics {
     pub(crate) log_segments: Gauge<i64, AtomicI64>,
 }
 
-/// Times from 2 us to 4 s, doubling.
-fn times() -> Histogram {
-    Histogram::new((0..22).map(|i| 2e-6 * f64::from(1 << i)))
+/// Registers times from 2 us to 4 s, doubling.
+fn times(registry: &mut Registry, name: &str, help: &str) -> Histogram {
+    let histogram = Histogram::new((0..22).map(|i| 2e-6 * f64::from(1 << i)));
+    registry.register_with_unit(name, help, Unit::Seconds, histogram.clone());
+    histogram
 }
 
-/// Counts from 1 to 32768, doubling.
-fn counts() -> Histogram {
-    Histogram::new((0..16).map(|i| f64::from(1 << i)))
+/// Registers counts from 1 to 32768, doubling.
+fn counts(registry: &mut Registry, name: &str, help: &str) -> Histogram {
+    let histogram = Histogram::new((0..16).map(|i| f64::from(1 << i)));
+    registry.register(name, help, histogram.clone());
+    histogram
+}
+
+/// Registers a new counter or gauge.
+fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
 }
 
 impl Metrics {
     /// Creates the metrics and their registry.
     pub(crate) fn new() -> (Self, Registry) {
+        let mut registry = Registry::with_prefix("atoll");
+        let r = &mut registry;
         let this = Self {
-            queue: times(),
-            log_write: times(),
-            fsync: times(),
-            replicate: times(),
-            apply: times(),
-            reply: times(),
-            lane_turn: times(),
-            lane_output: times(),
-            log_wait: times(),
-            log_group: counts(),
-            log_bytes: Counter::default(),
-            engine_persist: times(),
-            turns: Counter::default(),
-            requests: Counter::default(),
-            requests_rejected: Counter::default(),
-            responses: Counter::default(),
-            peer_dropped: Counter::default(),
-            callers: Gauge::default(),
-            leader_replicas: Gauge::default(),
-            disk_free: Gauge::default(),
-            log_segments: Gauge::default(),
+            queue: times(r, "stage_queue", "Queueing time of a lane's oldest input"),
+            log_write: times(r, "stage_log_write", "Writing one group commit to the log's file"),
+            fsync: times(r, "stage_fsync", "Making one group commit durable"),
+            replicate: times(r, "stage_replicate", "From proposal to commit, per entry"),
+            apply: times(r, "stage_apply", "Applying a turn's committed entries"),
+            reply: times(r, "stage_reply", "Queueing time of a frame's oldest response"),
+            lane_turn: times(r, "lane_turn", "One turn of a lane: step, apply, serve"),
+            lane_output: times(r, "lane_output", "Processing a turn's outputs"),
+            log_wait: times(r, "log_wait", "Queueing time of a write before the log thread"),
+            engine_persist: times(r, "engine_persist", "Making the engine durable"),
+            log_group: counts(r, "log_group_writes", "Writes in one group commit"),
+            log_bytes: add(r, "log_bytes", "Bytes written to the log"),
+            turns: add(r, "turns", "Turns of all lanes"),
+            requests: add(r, "requests", "Requests accepted"),
+            requests_rejected: add(r, "requests_rejected", "Requests rejected on arrival"),
+            responses: add(r, "responses", "Responses sent"),
+            peer_dropped: add(r, "peer_dropped", "Peer messages dropped at a full lane queue"),
+            callers: add(r, "callers", "Open sessions and in-process callers"),
+            leader_replicas: add(r, "leader_replicas", "Shards led by this node"),
+            disk_free: add(r, "disk_free_bytes", "Free bytes of the disk"),
+            log_segments: add(r, "log_segments", "Log segments in use"),
         };
-        let mut r = Registry::with_prefix("atoll");
-        let seconds = [
-            ("stage_queue", "Queueing time of a lane's oldest input", &this.queue),
-            ("stage_log_write", "Writing one group commit to the log's file", &this.log_write),
-            ("stage_fsync", "Making one group commit durable", &this.fsync),
-            ("stage_replicate", "From proposal to commit, per entry", &this.replicate),
-            ("stage_apply", "Applying a turn's committed entries", &this.apply),
-            ("stage_reply", "Queueing time of a frame's oldest response", &this.reply),
-            ("lane_turn", "One turn of a lane: step, apply, serve", &this.lane_turn),
-            ("lane_output", "Processing a turn's outputs", &this.lane_output),
-            ("log_wait", "Queueing time of a write before the log thread", &this.log_wait),
-            ("engine_persist", "Making the engine durable", &this.engine_persist),
-        ];
-        for (name, help, metric) in seconds {
-            let unit = prometheus_client::registry::Unit::Seconds;
-            r.register_with_unit(name, help, unit, metric.clone());
-        }
-        r.register("log_group_writes", "Writes in one group commit", this.log_group.clone());
-        let counters = [
-            ("log_bytes", "Bytes written to the log", &this.log_bytes),
-            ("turns", "Turns of all lanes", &this.turns),
-            ("requests", "Requests accepted", &this.requests),
-            ("requests_rejected", "Requests rejected on arrival", &this.requests_rejected),
-            ("responses", "Responses sent", &this.responses),
-            // Deprecated names.
-            ("calls", "Requests accepted", &this.requests),
-            ("calls_refused", "Requests rejected on arrival", &this.requests_rejected),
-            ("answers", "Responses sent", &this.responses),
-            ("peer_dropped", "Peer messages dropped at a full lane queue", &this.peer_dropped),
-        ];
-        for (name, help, metric) in counters {
-            r.register(name, help, metric.clone());
-        }
-        for name in ["callers", "origins"] {
-            r.register(name, "Open sessions and in-process callers", this.callers.clone());
-        }
-        for name in ["leader_replicas", "leading"] {
-            r.register(name, "Shards led by this node", this.leader_replicas.clone());
-        }
-        r.register("disk_free_bytes", "Free bytes of the disk", this.disk_free.clone());
-        r.register("log_segments", "Log segments in use", this.log_segments.clone());
-        (this, r)
+        // Deprecated names.
+        r.register("calls", "Requests accepted", this.requests.clone());
+        r.register("calls_refused", "Requests rejected on arrival", this.requests_rejected.clone());
+        r.register("answers", "Responses sent", this.responses.clone());
+        r.register("origins", "Open sessions and in-process callers", this.callers.clone());
+        r.register("leading", "Shards led by this node", this.leader_replicas.clone());
+        (this, registry)
     }
 }
 
