@@ -56,9 +56,6 @@ impl Group {
     }
 }
 
-/// A group that was not written because the disk is full.
-struct Full(Group);
-
 impl Worker {
     pub(super) fn new(writer: LogWriter, ctx: Arc<NodeContext>) -> Self {
         Self { ctx, writer, is_full: false, wrote: false }
@@ -82,33 +79,22 @@ impl Worker {
         }
     }
 
-    /// Commits a group, retrying while the disk is full.
-    fn commit(&mut self, mut group: Group) {
-        while let Err(Full(unwritten)) = self.try_commit(group) {
-            group = unwritten;
+    /// Writes and syncs a group, then notifies lanes and peers. Retries while the disk is full. Any
+    /// other error aborts the process, since the disk's contents are then unknown.
+    fn commit(&mut self, group: Group) {
+        loop {
+            self.ctx.check_disk_space();
+            let began = Instant::now();
+            match self.writer.write(&group.batches) {
+                Ok(written) => return self.done(group, written, began.elapsed()),
+                Err(error @ LogError::DiskFull { .. }) => self.full(Some(&error)),
+                Err(error) => abort(&format!(
+                    "the log can't be written: {error}; what the disk holds is unknown, so this \
+                     node stops; start it again to recover from what was synced"
+                )),
+            }
             self.ctx.check_disk_space();
             std::thread::sleep(FULL_RETRY);
-        }
-    }
-
-    /// Writes and syncs a group, then notifies lanes and peers. Any error except a full disk aborts
-    /// the process, since the disk's contents are then unknown.
-    fn try_commit(&mut self, group: Group) -> Result<(), Full> {
-        self.ctx.check_disk_space();
-        let began = Instant::now();
-        match self.writer.write(&group.batches) {
-            Ok(written) => {
-                self.done(group, written, began.elapsed());
-                Ok(())
-            }
-            Err(error @ LogError::DiskFull { .. }) => {
-                self.full(Some(&error));
-                Err(Full(group))
-            }
-            Err(error) => abort(&format!(
-                "the log can't be written: {error}; what the disk holds is unknown, so this \
-                node stops; start it again to recover from what was synced"
-            )),
         }
     }
 
