@@ -263,7 +263,7 @@ fn certificates(config: &NodeConfig) -> Result<Option<Tls>, String> {
     Ok(Some(if config.insecure_listen { tls.or_plain() } else { tls }))
 }
 
-fn is_loopback(address: &str) -> bool {
+pub(crate) fn is_loopback(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_start_matches('[').trim_end_matches(']');
     host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())

@@ -13,7 +13,7 @@ mod value;
 
 pub(crate) use bootstrap::{Bootstrap, Member};
 pub use load::ConfigError;
-pub(crate) use load::{load, load_flags, matches_of};
+pub(crate) use load::{is_loopback, load, load_flags, matches_of};
 #[cfg(test)]
 pub(crate) use table::SETTINGS;
 pub(crate) use table::{LogFormat, NodeConfig};

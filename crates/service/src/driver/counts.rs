@@ -21,7 +21,7 @@ pub(crate) struct RaftCounts {
     lanes: Vec<LaneCounts>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct LaneCounts {
     is_requested: AtomicBool,
     reported: watch::Sender<Counters>,
@@ -29,11 +29,7 @@ struct LaneCounts {
 
 impl RaftCounts {
     pub(super) fn new(lanes: u16) -> Self {
-        let lane = |_| LaneCounts {
-            is_requested: AtomicBool::new(false),
-            reported: watch::Sender::new(Counters::default()),
-        };
-        Self { lanes: (0..lanes.max(1)).map(lane).collect() }
+        Self { lanes: (0..lanes.max(1)).map(|_| LaneCounts::default()).collect() }
     }
 
     /// Returns and clears the lane's request flag.
@@ -75,8 +71,7 @@ impl RaftCounts {
 }
 
 /// Name, help text and value of each counter.
-pub(crate) fn described(all: &Counters) -> [(&'static str, &'static str, u64); 21] {
-    let c = all;
+pub(crate) fn described(c: &Counters) -> [(&'static str, &'static str, u64); 21] {
     [
         ("raft_pre_campaigns", "Pre-vote rounds started", c.pre_campaigns),
         ("raft_campaigns", "Elections started", c.campaigns),

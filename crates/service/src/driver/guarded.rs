@@ -120,13 +120,11 @@ impl Guard {
     /// Returns `result`, or aborts if it shows that the engine cannot be trusted.
     fn watch<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
         match &result {
-            Err(EngineError::Damaged { .. }) if self.has_peers.load(Relaxed) => {
-                let error = result.err().map(|e| e.to_string()).unwrap_or_default();
-                self.end(PROVEN, &error, "it will be rebuilt from the other nodes");
+            Err(error @ EngineError::Damaged { .. }) if self.has_peers.load(Relaxed) => {
+                self.end(PROVEN, &error.to_string(), "it will be rebuilt from the other nodes");
             }
-            Err(EngineError::Poisoned { .. }) => {
-                let error = result.err().map(|e| e.to_string()).unwrap_or_default();
-                self.end("failed", &error, "the log has what the engine lacks");
+            Err(error @ EngineError::Poisoned { .. }) => {
+                self.end("failed", &error.to_string(), "the log has what the engine lacks");
             }
             _ => result,
         }

@@ -125,11 +125,8 @@ impl DataFolder {
 
     /// Durably marks the node as removed. Returns the error to report, which later starts also get.
     pub(crate) fn mark_removed(&self, node: NodeId) -> Result<FolderError, FolderError> {
-        let write = || {
-            File::create(self.path.join("REMOVED"))?.sync_all()?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().map_err(|source| self.failed("writing REMOVED", source))?;
+        let written = replace_file(&self.path, "REMOVED", b"");
+        written.map_err(|source| self.failed("writing REMOVED", source))?;
         Ok(FolderError::Removed { path: self.path.clone(), node })
     }
 
@@ -138,9 +135,7 @@ impl DataFolder {
         if let Some(found) = self.identity_of(new.node)? {
             return Ok(found);
         }
-        let identity = new;
-        self.write(identity).map_err(|source| self.failed("writing IDENTITY", source))?;
-        Ok(identity)
+        self.write(new).map(|()| new)
     }
 
     /// Raises the recorded format to at least `format`, and records the founding id.
@@ -150,14 +145,14 @@ impl DataFolder {
         founding: Founding,
     ) -> Result<(), FolderError> {
         match self.identity()? {
-            Some(known) if known.format < format || known.founding != founding => self
-                .write(Identity { format: format.max(known.format), founding, ..known })
-                .map_err(|source| self.failed("writing IDENTITY", source)),
+            Some(known) if known.format < format || known.founding != founding => {
+                self.write(Identity { format: format.max(known.format), founding, ..known })
+            }
             _ => Ok(()),
         }
     }
 
-    fn write(&self, identity: Identity) -> io::Result<()> {
+    fn write(&self, identity: Identity) -> Result<(), FolderError> {
         let origin = match identity.origin {
             Origin::Bootstrapped => "founded",
             Origin::Joined => "joined",
@@ -167,7 +162,8 @@ impl DataFolder {
              founding {:016x}\n",
             identity.format, identity.node, identity.cluster, identity.founding.0
         );
-        replace_file(&self.path, "IDENTITY", text.as_bytes())
+        let written = replace_file(&self.path, "IDENTITY", text.as_bytes());
+        written.map_err(|source| self.failed("writing IDENTITY", source))
     }
 
     fn parse(&self, text: &str) -> Result<Identity, FolderError> {

@@ -168,9 +168,20 @@ impl Node {
         &self.ctx
     }
 
-    /// Step 1 of stopping: transfers the leaderships that this node has.
+    /// Step 1 of stopping: transfers the leaderships that this node has. The timeout is short,
+    /// since followers elect a leader anyway.
     pub(crate) async fn transfer_leaderships(&self) {
-        transfer_leaderships(&self.ctx).await;
+        let ctx = &self.ctx;
+        let led = ctx.catalog.led_by(ctx.node);
+        let mut caller = Caller::new(ctx.clone());
+        let work = async {
+            for shard in led {
+                if let Some(to) = successor(ctx, shard) {
+                    let _ = caller.call(shard, RequestBody::Transfer(to), TRANSFER_TIMEOUT).await;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(TRANSFER_TIMEOUT, work).await;
     }
 
     /// Step 2 of stopping: rejects new requests.
@@ -348,13 +359,11 @@ pub(super) fn ctx(
         ..LinkSettings::default()
     };
     let subjects = Arc::<Subjects>::default();
-    let (peer_lanes, peer_metrics) = (lanes.clone(), metrics.clone());
-    let inbox = Arc::new(PeerInbox {
-        lanes: peer_lanes,
-        metrics: peer_metrics,
-        subjects: subjects.clone(),
-    });
+    let inbox =
+        PeerInbox { lanes: lanes.clone(), metrics: metrics.clone(), subjects: subjects.clone() };
     let runtime = tokio::runtime::Handle::current();
+    let links =
+        Links::new(identity, settings, Arc::new(inbox), runtime).with_tls(config.tls.clone());
     Arc::new(NodeContext {
         node: config.node_id,
         cluster,
@@ -362,9 +371,7 @@ pub(super) fn ctx(
         node_token: atoll_client::password::random_secret(),
         clock: Clock::new(),
         lanes,
-        links: Arc::new(
-            Links::new(identity, settings, inbox, runtime).with_tls(config.tls.clone()),
-        ),
+        links: Arc::new(links),
         // Each lane bounds its own writes in flight.
         log: Mailbox::new(usize::MAX),
         log_segment_bytes: config.wal_segment_bytes,
@@ -386,7 +393,7 @@ pub(super) fn ctx(
         replica_stats: Default::default(),
         subjects,
         pause: Pause::default(),
-        stream_stats: StreamStats::new(count),
+        stream_stats: StreamStats::default(),
         stopping: AtomicBool::new(false),
         bootstrap_check_pending: watch::Sender::new(false),
         damaged_file: Default::default(),
@@ -463,20 +470,6 @@ fn initial_members(config: &NodeConfig) -> Vec<BootstrapNode> {
         http_address: m.http.clone(),
     };
     config.bootstrap.members.iter().map(initial_member).collect()
-}
-
-/// Transfers this node's leaderships. The timeout is short, since followers elect a leader anyway.
-async fn transfer_leaderships(ctx: &Arc<NodeContext>) {
-    let led = ctx.catalog.led_by(ctx.node);
-    let mut caller = Caller::new(ctx.clone());
-    let work = async {
-        for shard in led {
-            if let Some(to) = successor(ctx, shard) {
-                let _ = caller.call(shard, RequestBody::Transfer(to), TRANSFER_TIMEOUT).await;
-            }
-        }
-    };
-    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, work).await;
 }
 
 /// Another voter of the shard.

@@ -1,6 +1,7 @@
 //! Metrics of the streams in shards that this node leads. Lanes report them with their Raft
 //! counters.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use atoll_base::LaneId;
@@ -18,21 +19,17 @@ use crate::mutex::lock;
 const STREAMS_MAX: usize = 1000;
 
 /// The last report of each lane.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct StreamStats {
-    lanes: Vec<Mutex<Vec<StreamReport>>>,
+    lanes: Mutex<BTreeMap<LaneId, Vec<StreamReport>>>,
 }
 
 type Labels = Vec<(&'static str, String)>;
 
 impl StreamStats {
-    pub(super) fn new(lanes: u16) -> Self {
-        Self { lanes: (0..lanes.max(1)).map(|_| Mutex::default()).collect() }
-    }
-
     /// Stores a lane's report.
     pub(super) fn report(&self, lane: LaneId, streams: Vec<StreamReport>) {
-        *lock(&self.lanes[usize::from(lane.0)]) = streams;
+        lock(&self.lanes).insert(lane, streams);
     }
 
     /// Writes the metrics. The catalog names the keyspaces.
@@ -41,9 +38,7 @@ impl StreamStats {
         encoder: &mut DescriptorEncoder<'_>,
         catalog: &CatalogView,
     ) -> Result<(), std::fmt::Error> {
-        let all: Vec<StreamReport> =
-            self.lanes.iter().flat_map(|lane| lock(lane).clone()).collect();
-        let all = &all[..all.len().min(STREAMS_MAX)];
+        let all = Vec::from_iter(lock(&self.lanes).values().flatten().take(STREAMS_MAX).cloned());
         if all.is_empty() {
             return Ok(());
         }

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use atoll_client::{
-    Client, Code, Descriptor, Failure, KeyRange, Keyspace, NodeId, Revision, Role, ShardId,
-    Snapshot, SnapshotPart,
+    Client, Code, Failure, KeyRange, Keyspace, NodeId, Revision, Role, ShardId, Snapshot,
+    SnapshotPart,
 };
 use atoll_cluster::catalog::Catalog;
 use atoll_cluster::job::{Fit, JobId, JobInput, JobRecord, Task, plan};
@@ -76,7 +76,7 @@ impl PreparedJob {
 
     fn checked(mut self, catalog: &Catalog, node: NodeId) -> Result<Self, String> {
         let system = catalog.shard(ShardId::SYSTEM).map(|shard| &shard.record.descriptor);
-        if system.and_then(|shard| role_in(shard, node)) == Some(Role::Witness) {
+        if system.and_then(|shard| shard.role_of(node)) == Some(Role::Witness) {
             return Err("it is a witness".to_owned());
         }
         if self.functions.runs_commands() && !self.limits.allows_programs {
@@ -195,11 +195,7 @@ impl PreparedJob {
 /// The shard in which a range starts, if `node` has its data.
 pub(super) fn local_shard(catalog: &Catalog, node: NodeId, range: &ShardRange) -> Option<ShardId> {
     let shard = catalog.shard_of(catalog.keyspace(&range.keyspace)?.record.id, &range.start)?;
-    (role_in(shard, node)? != Role::Witness).then_some(shard.shard)
-}
-
-fn role_in(shard: &Descriptor, node: NodeId) -> Option<Role> {
-    shard.members.iter().find(|member| member.node == node).map(|member| member.role)
+    (shard.role_of(node)? != Role::Witness).then_some(shard.shard)
 }
 
 async fn hold_history(client: &Client, splits: &[Split]) -> Result<Option<Snapshot>, Failure> {

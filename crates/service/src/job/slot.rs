@@ -101,7 +101,7 @@ impl Slot {
             let created = fs::create_dir_all(&path);
             created.map_err(|source| JobError::Io { operation: "create", path, source })?;
         }
-        let file = self.file(self.task, self.claim.attempt);
+        let file = attempt_file(&self.job, self.task, self.claim.attempt);
         let part = match self.task {
             Task::Map(number) => return self.map(number, &file),
             Task::Reduce(number) => self.reduce(number, &file)?,
@@ -154,7 +154,11 @@ impl Slot {
         let open = |location: ResultLocation| {
             let is_here = self.job.record.has_shared_folder() || location.node == self.claim.node;
             let remote = (!is_here).then(|| (results.clone(), self.runtime.clone()));
-            TaskResult { location, path: self.file(location.task, location.attempt), remote }
+            TaskResult {
+                location,
+                path: attempt_file(&self.job, location.task, location.attempt),
+                remote,
+            }
         };
         self.inputs.iter().copied().map(open).collect()
     }
@@ -183,11 +187,6 @@ impl Slot {
         let parts: Vec<PathBuf> = self.open_inputs().into_iter().map(|part| part.path).collect();
         let staging = Staging::at(&self.job.folder(), &output);
         staging.publish(&parts, &success(&self.job.marker(), &self.skipped))
-    }
-
-    /// The file of an attempt.
-    fn file(&self, task: Task, attempt: u64) -> PathBuf {
-        attempt_file(&self.job, task, attempt)
     }
 }
 

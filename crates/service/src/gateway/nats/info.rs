@@ -7,7 +7,7 @@ use atoll_base::NodeId;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, is_loopback};
 use crate::driver::NodeContext;
 
 /// The INFO of one connection.
@@ -72,10 +72,6 @@ pub(in crate::gateway) fn advertised(config: &NodeConfig, bound: SocketAddr) -> 
         }
         _ => String::new(),
     }
-}
-
-fn is_loopback(address: &str) -> bool {
-    host(address) == "localhost" || ip(host(address)).is_some_and(|ip| ip.is_loopback())
 }
 
 fn host(address: &str) -> &str {
