@@ -90,13 +90,14 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
             Some(Some(why)) => Some(why),
             Some(None) => {
                 wait_served(&nodes).await;
-                let console = Console::start(args, &nodes).await;
-                print_addresses(&nodes, console.address, folder, temporary.is_some());
+                let (stop_console, stopped) = watch::channel(false);
+                let console = start_console(args, &nodes, stopped).await;
+                print_addresses(&nodes, console, folder, temporary.is_some());
                 let failure = tokio::select! {
                     _ = signals.first() => None,
                     why = nodes.failure() => Some(why),
                 };
-                console.stop();
+                stop_console.send_replace(true);
                 failure
             }
         };
@@ -106,35 +107,20 @@ pub fn run(args: &DevArgs) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// The running console.
-struct Console {
-    address: Option<SocketAddr>,
-    stop: watch::Sender<bool>,
-}
-
-impl Console {
-    /// Serves the console on the port after the nodes' ports. If that port is in use, the cluster
-    /// runs without a console.
-    async fn start(args: &DevArgs, nodes: &Arc<Supervisor>) -> Self {
-        let (stop, stopped) = watch::channel(false);
-        let port = if args.port == 0 { Some(0) } else { args.port.checked_add(args.nodes * 3) };
-        let Some(port) = port else { return Self { address: None, stop } };
-        match TcpListener::bind(("127.0.0.1", port)).await {
-            Ok(listener) => {
-                let address = listener.local_addr().ok();
-                tokio::spawn(console::serve(nodes.clone(), listener, stopped));
-                Self { address, stop }
-            }
-            Err(error) => {
-                note!("no console: can't listen on 127.0.0.1:{port}: {error}");
-                Self { address: None, stop }
-            }
-        }
-    }
-
-    fn stop(&self) {
-        self.stop.send_replace(true);
-    }
+/// Serves the console on the port after the nodes' ports, and returns its address. If that port is
+/// in use, the cluster runs without a console.
+async fn start_console(
+    args: &DevArgs,
+    nodes: &Arc<Supervisor>,
+    stop: watch::Receiver<bool>,
+) -> Option<SocketAddr> {
+    let port = if args.port == 0 { 0 } else { args.port.checked_add(args.nodes * 3)? };
+    let bound = TcpListener::bind(("127.0.0.1", port)).await;
+    let warn = |error: &_| note!("no console: can't listen on 127.0.0.1:{port}: {error}");
+    let listener = bound.inspect_err(warn).ok()?;
+    let address = listener.local_addr().ok();
+    tokio::spawn(console::serve(nodes.clone(), listener, stop));
+    address
 }
 
 /// Default settings with smaller sizes, since several nodes share this host.

@@ -181,10 +181,7 @@ impl Supervisor {
         self.is_ending.store(true, Relaxed);
         let mut stopping = tokio::task::JoinSet::new();
         for node in &self.nodes {
-            let mut running = node.running.lock().await;
-            running.clear_faults();
-            running.end_watcher();
-            if let Some(instance) = running.instance.take() {
+            if let Some(instance) = node.running.lock().await.take_instance() {
                 stopping.spawn(instance.stop());
             }
         }
@@ -201,17 +198,18 @@ impl DevNode {
 
 impl Running {
     async fn stop_at_once(&mut self) {
-        self.clear_faults();
-        self.end_watcher();
-        if let Some(instance) = self.instance.take() {
+        if let Some(instance) = self.take_instance() {
             instance.stop_without_transfer().await;
         }
     }
 
-    fn end_watcher(&mut self) {
+    /// Takes the instance in order to stop it.
+    fn take_instance(&mut self) -> Option<Instance> {
+        self.clear_faults();
         if let Some(watcher) = self.watcher.take() {
             watcher.abort();
         }
+        self.instance.take()
     }
 
     /// Pauses, resumes, isolates or reconnects the node.
