@@ -141,14 +141,13 @@ impl BalanceArgs {
         });
         let policy = update.await?;
         let (is_on, target) = (policy.auto_split, policy.target_shards);
-        let text = format!("keyspace {name}: automatic splits and merges are {}", on_off(is_on));
-        match (self.connect.output, target) {
-            (Format::Json, _) => print_line(
-                json!({ "keyspace": name, "auto_split": is_on, "target_shards": target }),
-            ),
-            (Format::Table, 0) => print_line(text),
-            (Format::Table, _) => print_line(format!("{text}, target {target} shards")),
+        let mut text =
+            format!("keyspace {name}: automatic splits and merges are {}", on_off(is_on));
+        if target > 0 {
+            text += &format!(", target {target} shards");
         }
+        let object = json!({ "keyspace": name, "auto_split": is_on, "target_shards": target });
+        self.connect.output.print(object, text)
     }
 }
 
@@ -170,13 +169,8 @@ impl DrainArgs {
             drain.wait(self.wait.map_or(Duration::MAX, Duration::from_secs)).run().await?;
             (0, format!("is drained: atoll cluster remove {node} takes it out of the cluster"))
         };
-        match self.connect.output {
-            Format::Json => {
-                print_line(json!({ "node": node, "draining": !self.cancel, "replicas": replicas }))?
-            }
-            Format::Table => note!("node {node} {text}"),
-        }
-        Ok(())
+        let object = json!({ "node": node, "draining": !self.cancel, "replicas": replicas });
+        self.connect.output.print_or_note(object, format!("node {node} {text}"))
     }
 }
 

@@ -117,18 +117,14 @@ impl ClusterArgs {
             ClusterCommand::Operations { connect, cancel } => operations(connect, cancel).await?,
             ClusterCommand::Upgrade { connect } => {
                 let format = connect.client().await?.upgrade_cluster().await?;
-                match connect.output {
-                    Format::Json => print_line(json!({ "format": format.0 }))?,
-                    Format::Table => note!("the cluster has format {format}"),
-                }
+                let text = format!("the cluster has format {format}");
+                connect.output.print_or_note(json!({ "format": format.0 }), text)?;
             }
             ClusterCommand::TransferLeader { connect, shard, to } => {
                 let client = connect.client().await?;
                 client.transfer_leader(ShardId(shard), NodeId(to)).await?;
-                match connect.output {
-                    Format::Json => print_line(json!({ "shard": shard, "to": to }))?,
-                    Format::Table => note!("shard {shard} is led by node {to}"),
-                }
+                let text = format!("shard {shard} is led by node {to}");
+                connect.output.print_or_note(json!({ "shard": shard, "to": to }), text)?;
             }
             ClusterCommand::Add { change, learner, witness } => {
                 let joining = match (learner, witness) {

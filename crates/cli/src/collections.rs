@@ -10,7 +10,7 @@ use super::connect::DataArgs;
 use super::copies::{CopiesArgs, print_written};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer, note, print_line};
+use super::output::{Format, Printer};
 use super::text::TextArgs;
 
 /// Flags shared by `counter` and `set`.
@@ -108,7 +108,7 @@ impl CounterArgs {
         let object = |key: &Bytes, sum: i128| {
             let mut object = flags.object(&[("key", key)]);
             object["value"] = json!(sum.to_string());
-            object.to_string()
+            object
         };
         let command = async |keyspace: &Keyspace| match &self.command {
             Add { key, amount, .. } => {
@@ -117,16 +117,12 @@ impl CounterArgs {
             Get { key, .. } => {
                 let key = encoding.decode(key)?;
                 let sum = keyspace.counter(key.clone()).await?;
-                print_line(if format == Format::Json {
-                    object(&key, sum)
-                } else {
-                    sum.to_string()
-                })?;
+                format.print(object(&key, sum), sum)?;
                 Ok(Ended::Success)
             }
             List { range, .. } => {
                 let line = |key: &Bytes, sum: &i128| match format {
-                    Format::Json => object(key, *sum),
+                    Format::Json => object(key, *sum).to_string(),
                     Format::Table => format!("{}\t{sum}", encoding.show(key)),
                 };
                 print_all(keyspace.counters(range.keys(flags.text)?), line).await
@@ -157,10 +153,8 @@ impl SetArgs {
             Remove(ElementArgs { key, element, .. }) => {
                 let (key, element) = (encoding.decode(key)?, encoding.decode(element)?);
                 let removed = u8::from(keyspace.remove(key, element).await?);
-                match format {
-                    Format::Json => print_line(json!({ "removed": removed }))?,
-                    Format::Table => note!("{removed} removed"),
-                }
+                format
+                    .print_or_note(json!({ "removed": removed }), format!("{removed} removed"))?;
                 Ok(if removed > 0 { Ended::Success } else { Ended::NotFound })
             }
             Elements { key, .. } => {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, print_line};
+use super::output::Format;
 
 #[derive(Args, Clone)]
 pub(crate) struct CopiesArgs {
@@ -63,9 +63,7 @@ impl CopiesArgs {
 /// Prints how many replicas have a write.
 pub(crate) fn print_written(written: Written, format: Format) -> Result<Ended, Problem> {
     let Written { copies, replicas } = written;
-    match format {
-        Format::Json => print_line(json!({ "copies": copies, "replicas": replicas }))?,
-        Format::Table => note!("ok, {copies} of {replicas} copies"),
-    }
+    let text = format!("ok, {copies} of {replicas} copies");
+    format.print_or_note(json!({ "copies": copies, "replicas": replicas }), text)?;
     Ok(Ended::Success)
 }

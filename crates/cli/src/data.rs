@@ -363,10 +363,8 @@ impl DeleteArgs {
         }
         let deleted = keyspace.delete_in_batches(keys).await?;
         self.copies.save(&keyspace)?;
-        match self.data.format() {
-            Format::Json => print_line(json!({ "deleted": deleted }))?,
-            Format::Table => note!("{deleted} deleted"),
-        }
+        let text = format!("{deleted} deleted");
+        self.data.format().print_or_note(json!({ "deleted": deleted }), text)?;
         match (deleted, &self.key) {
             (0, Some(_)) => Ok(Ended::NotFound),
             _ => Ok(Ended::Success),
@@ -411,10 +409,7 @@ impl ScanArgs {
         scan.check_revision().await?;
         if self.count {
             let count = scan.count().await?;
-            match self.data.format() {
-                Format::Json => print_line(json!({ "count": count }))?,
-                Format::Table => print_line(count)?,
-            }
+            self.data.format().print(json!({ "count": count }), count)?;
             return Ok(Ended::Success);
         }
         match self.data.format() {

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::lock::print_acquired;
-use super::output::{Format, id_json, note, print_line};
+use super::output::id_json;
 use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
 use super::text::{Encoding, TextArgs};
 
@@ -96,17 +96,10 @@ impl ElectArgs {
 
     fn print(&self, leadership: Option<&Leadership>) -> Result<(), Problem> {
         let encoding = self.text.encoding();
-        match (self.data.format(), leadership) {
-            (Format::Json, leadership) => print_line(leadership_json(leadership, encoding)),
-            (Format::Table, Some(leadership)) => {
-                let value = encoding.show(&leadership.value);
-                print_line(format!("{value}  (token {})", leadership.token))
-            }
-            (Format::Table, None) => {
-                note!("no leader");
-                Ok(())
-            }
-        }
+        let (format, object) = (self.data.format(), leadership_json(leadership, encoding));
+        let Some(leadership) = leadership else { return format.print_or_note(object, "no leader") };
+        let value = encoding.show(&leadership.value);
+        format.print(object, format!("{value}  (token {})", leadership.token))
     }
 }
 

@@ -206,10 +206,8 @@ impl KeyspaceArgs {
                 }
                 dropped?;
                 note_roles(&client, &name).await;
-                match connect.output {
-                    Format::Json => print_line(json!({ "dropped": name }))?,
-                    Format::Table => note!("keyspace {name} dropped"),
-                }
+                let text = format!("keyspace {name} dropped");
+                connect.output.print_or_note(json!({ "dropped": name }), text)?;
             }
         }
         Ok(Ended::Success)

@@ -3,7 +3,7 @@
 use atoll_client::{Bytes, Include, LeaseId, Leases};
 use atoll_cluster::lease_walk::grants_in_all_shards;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
@@ -87,13 +87,6 @@ impl ShardArgs {
             None => keyspace.leases(),
         }
     }
-
-    fn print(&self, object: Value, text: impl std::fmt::Display) -> Result<(), Problem> {
-        match self.data.format() {
-            Format::Json => print_line(object),
-            Format::Table => print_line(text),
-        }
-    }
 }
 
 impl LeaseArgs {
@@ -103,7 +96,8 @@ impl LeaseArgs {
             LeaseCommand::Revoke { at, id } => {
                 let deleted = at.leases().await?.revoke(LeaseId(id)).await?;
                 let object = json!({ "lease": id_json(id), "deleted": deleted });
-                at.print(object, format!("lease {id} ended, {deleted} keys deleted"))?;
+                let text = format!("lease {id} ended, {deleted} keys deleted");
+                at.data.format().print(object, text)?;
                 Ok(Ended::Success)
             }
             LeaseCommand::KeepAlive { at, id, once } => match once {
@@ -150,7 +144,8 @@ async fn renew(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
         return Ok(Ended::NotFound);
     };
     let object = json!({ "lease": id_json(id), "ttl_ms": ttl.as_millis() as u64 });
-    at.print(object, format!("lease {id} lives for {} s from now", ttl.as_secs_f64()))?;
+    let text = format!("lease {id} lives for {} s from now", ttl.as_secs_f64());
+    at.data.format().print(object, text)?;
     Ok(Ended::Success)
 }
 
@@ -197,7 +192,7 @@ async fn show(
         "keys": keys,
     });
     let text = format!("{left} of {ttl} ms left, {} keys attached", status.attached);
-    at.print(object, text)?;
+    at.data.format().print(object, text)?;
     if at.data.format() == Format::Table {
         keys.iter().try_for_each(print_line)?;
     }

@@ -118,11 +118,7 @@ fn busy_json(busy: &Busy) -> Value {
 /// Prints the state of a lock or semaphore.
 pub(super) fn show(info: Option<LockInfo>, format: Format) -> Result<Ended, Problem> {
     let Some(info) = info else {
-        if format == Format::Json {
-            print_line(json!({ "held": 0, "waiting": 0, "holders": [] }))?;
-        } else {
-            note!("free");
-        }
+        format.print_or_note(json!({ "held": 0, "waiting": 0, "holders": [] }), "free")?;
         return Ok(Ended::Success);
     };
     if format == Format::Json {

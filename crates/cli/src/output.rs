@@ -1,5 +1,6 @@
 //! Command output as tables or JSON: data on standard output, messages on standard error.
 
+use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::sync::LazyLock;
 
@@ -24,6 +25,25 @@ pub(crate) enum Format {
     Table,
     /// JSON; lists are one object per line
     Json,
+}
+
+impl Format {
+    /// Prints a result as `object` or as `text`.
+    pub(crate) fn print(self, object: Value, text: impl Display) -> Result<(), Problem> {
+        match self {
+            Self::Json => print_line(object),
+            Self::Table => print_line(text),
+        }
+    }
+
+    /// As [`Self::print`], for a text that is no data and so goes to standard error.
+    pub(crate) fn print_or_note(self, object: Value, text: impl Display) -> Result<(), Problem> {
+        match self {
+            Self::Json => print_line(object)?,
+            Self::Table => note!("{text}"),
+        }
+        Ok(())
+    }
 }
 
 /// Text of others for standard output: on a terminal, control characters are escaped.
@@ -114,7 +134,7 @@ impl Printer {
         Self { out: BufWriter::new(io::stdout().lock()) }
     }
 
-    pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Problem> {
+    pub(crate) fn line(&mut self, text: impl Display) -> Result<(), Problem> {
         writeln!(self.out, "{text}").map_err(|e| Problem::output(&e))
     }
 
@@ -128,7 +148,7 @@ impl Printer {
 }
 
 /// Prints one line.
-pub(crate) fn print_line(text: impl std::fmt::Display) -> Result<(), Problem> {
+pub(crate) fn print_line(text: impl Display) -> Result<(), Problem> {
     let mut printer = Printer::new();
     printer.line(text)?;
     printer.flush()

@@ -6,7 +6,6 @@ use clap::Args;
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer};
 use super::subscribe::message_json;
 use super::text::TextArgs;
 
@@ -81,12 +80,8 @@ impl RequestArgs {
         let request = client.request(self.message.subject, payload);
         let request = headers.into_iter().fold(request, |r, (name, value)| r.header(name, value));
         let response = request.await?;
-        let mut printer = Printer::new();
-        match self.connect.output {
-            Format::Json => printer.line(message_json(&response, encoding))?,
-            Format::Table => printer.line(encoding.show(&response.payload))?,
-        }
-        printer.flush()?;
+        let object = message_json(&response, encoding);
+        self.connect.output.print(object, encoding.show(&response.payload))?;
         Ok(Ended::Success)
     }
 }

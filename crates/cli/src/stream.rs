@@ -175,10 +175,8 @@ impl StreamArgs {
             StreamCommand::Update(args) => args.run().await,
             StreamCommand::Redrive { at, limit } => {
                 let count = at.stream().await?.redrive(limit).await?;
-                match at.data.format() {
-                    Format::Json => print_line(json!({ "redriven": count }))?,
-                    Format::Table => print_line(format!("{count} dead letters moved back"))?,
-                }
+                let text = format!("{count} dead letters moved back");
+                at.data.format().print(json!({ "redriven": count }), text)?;
                 Ok(Ended::Success)
             }
             StreamCommand::SetSubjects { at, subjects, none: _ } => {
@@ -239,10 +237,8 @@ impl CreateArgs {
             max_messages: self.max_messages,
         };
         self.at.stream().await?.create_with_subjects(options, &self.subjects).await?;
-        match self.at.data.format() {
-            Format::Json => print_line(json!({ "created": self.at.shown() }))?,
-            Format::Table => print_line(format!("created stream {}", self.at.shown()))?,
-        }
+        let text = format!("created stream {}", self.at.shown());
+        self.at.data.format().print(json!({ "created": self.at.shown() }), text)?;
         Ok(Ended::Success)
     }
 }
@@ -257,10 +253,8 @@ impl UpdateArgs {
             return Err(Problem::usage("give --max-age, --max-bytes or --max-messages"));
         }
         self.at.stream().await?.update(update).await?;
-        match self.at.data.format() {
-            Format::Json => print_line(json!({ "updated": self.at.shown() }))?,
-            Format::Table => print_line(format!("updated stream {}", self.at.shown()))?,
-        }
+        let text = format!("updated stream {}", self.at.shown());
+        self.at.data.format().print(json!({ "updated": self.at.shown() }), text)?;
         Ok(Ended::Success)
     }
 }
@@ -316,11 +310,8 @@ impl PublishArgs {
         };
         let Appended { offset, duplicate } =
             stream.publish(NewMessage { body, ..template }).await?;
-        match self.at.data.format() {
-            Format::Json => print_line(json!({ "offset": offset, "duplicate": duplicate }))?,
-            Format::Table if duplicate => print_line(format!("offset {offset}, published before"))?,
-            Format::Table => print_line(format!("offset {offset}"))?,
-        }
+        let text = format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
+        self.at.data.format().print(json!({ "offset": offset, "duplicate": duplicate }), text)?;
         Ok(Ended::Success)
     }
 }
@@ -362,10 +353,7 @@ async fn publish_lines(
             break;
         }
     }
-    match format {
-        Format::Json => print_line(json!({ "published": count }))?,
-        Format::Table => print_line(format!("{count} messages published"))?,
-    }
+    format.print(json!({ "published": count }), format!("{count} messages published"))?;
     Ok(Ended::Success)
 }
 

@@ -183,12 +183,8 @@ impl TxnArgs {
             TxnOutcome::Aborted => ("aborted; it had no effect", Ended::NotFound),
         };
         let applied = outcome != TxnOutcome::Aborted;
-        match self.data.format() {
-            Format::Json => {
-                print_line(json!({ "applied": applied, "succeeded": ended == Ended::Success }))?
-            }
-            Format::Table => print_line(text)?,
-        }
+        let object = json!({ "applied": applied, "succeeded": ended == Ended::Success });
+        self.data.format().print(object, text)?;
         Ok(ended)
     }
 

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, note, print_line};
+use super::output::{Format, note};
 use super::password;
 
 /// `atoll auth`.
@@ -73,10 +73,7 @@ impl AuthArgs {
             }
             AuthCommand::Status(connect) => {
                 let mode = connect.client().await?.auth_mode().await?.name();
-                match connect.output {
-                    Format::Table => print_line(mode)?,
-                    Format::Json => print_line(json!({ "mode": mode }))?,
-                }
+                connect.output.print(json!({ "mode": mode }), mode)?;
                 return Ok(Ended::Success);
             }
         };
@@ -129,10 +126,8 @@ fn report(done: &str, response: &AuthResponse, format: Format) -> Result<Ended, 
     let AuthResponse { applied, pending, .. } = response;
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<_>>();
     let all = applied.len() + pending.len();
-    match format {
-        Format::Table => print_line(format!("{done} on {} of {all} nodes", applied.len()))?,
-        Format::Json => print_line(json!({ "applied": ids(applied), "pending": ids(pending) }))?,
-    }
+    let text = format!("{done} on {} of {all} nodes", applied.len());
+    format.print(json!({ "applied": ids(applied), "pending": ids(pending) }), text)?;
     for node in pending {
         note!(
             "warning: node {node} did not confirm; it has the previous rights until it catches up"

@@ -43,7 +43,7 @@ use self::store::{Sent, Stored, store};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::{Format, note, print_line};
+use super::output::note;
 use super::supervised_command::interrupted;
 use super::text::TextArgs;
 
@@ -186,10 +186,10 @@ impl ImportArgs {
         if let Err(failure) = import.keyspace.client().spread(import.keyspace.name()).await {
             tracing::debug!(%failure, "the balancer spreads the keyspace later");
         }
-        match self.data.format() {
-            Format::Json => print_line(json!({ "records": records, "seconds": seconds }))?,
-            Format::Table => note!("{records} records imported in {seconds:.1} s"),
-        }
+        let text = format!("{records} records imported in {seconds:.1} s");
+        self.data
+            .format()
+            .print_or_note(json!({ "records": records, "seconds": seconds }), text)?;
         if import.expired > 0 {
             note!("{} of them had expired and were left out", import.expired);
         }

@@ -119,10 +119,8 @@ impl CancelArgs {
     pub(super) async fn run(self) -> Result<Ended, Problem> {
         let was_running = self.connect.client().await?.jobs().get(JobId(self.job)).cancel().await?;
         let state = if was_running { "is cancelled" } else { "was finished before" };
-        match self.connect.output {
-            Format::Json => print_line(json!({ "job": self.job, "cancelled": was_running }))?,
-            Format::Table => print_line(format_args!("job {} {state}", self.job))?,
-        }
+        let object = json!({ "job": self.job, "cancelled": was_running });
+        self.connect.output.print(object, format_args!("job {} {state}", self.job))?;
         Ok(Ended::Success)
     }
 }
