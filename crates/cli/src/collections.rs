@@ -4,13 +4,13 @@ use std::ffi::OsString;
 
 use atoll_client::{Bytes, Keys, Keyspace};
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::connect::DataArgs;
 use super::copies::{CopiesArgs, print_written};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer};
+use super::output::{Format, print_lines};
 use super::text::TextArgs;
 
 /// Flags shared by `counter` and `set`.
@@ -106,7 +106,7 @@ impl CounterArgs {
         let (encoding, format) = (flags.text.encoding(), flags.data.format());
         // Text, since many programs round JSON numbers of more than 53 bits.
         let object = |key: &Bytes, sum: i128| {
-            let mut object = flags.object(&[("key", key)]);
+            let mut object = encoding.object(&[("key", key)]);
             object["value"] = json!(sum.to_string());
             object
         };
@@ -141,7 +141,7 @@ impl SetArgs {
         | List { flags, .. }) = &self.command;
         let (encoding, format) = (flags.text.encoding(), flags.data.format());
         let line = |key: &Bytes, element: &Bytes| match (format, &self.command) {
-            (Format::Json, _) => flags.object(&[("key", key), ("element", element)]).to_string(),
+            (Format::Json, _) => encoding.object(&[("key", key), ("element", element)]).to_string(),
             (_, List { .. }) => format!("{}\t{}", encoding.show(key), encoding.show(element)),
             _ => encoding.show(element),
         };
@@ -166,24 +166,12 @@ impl SetArgs {
     }
 }
 
-impl Flags {
-    fn object(&self, fields: &[(&str, &Bytes)]) -> Value {
-        let mut object = Map::new();
-        for (name, bytes) in fields {
-            self.text.encoding().put_json(&mut object, name, bytes);
-        }
-        Value::Object(object)
-    }
-}
-
 async fn print_all<T>(
     mut listing: atoll_client::Listing<T>,
     line: impl Fn(&Bytes, &T) -> String,
 ) -> Result<Ended, Problem> {
-    let mut printer = Printer::new();
     while let Some(page) = listing.next_page().await? {
-        page.iter().try_for_each(|(key, item)| printer.line(line(key, item)))?;
-        printer.flush()?;
+        print_lines(page.iter().map(|(key, item)| line(key, item)))?;
     }
     Ok(Ended::Success)
 }

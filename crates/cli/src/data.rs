@@ -21,7 +21,7 @@ use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
 use super::guard::GuardArgs;
 use super::output::{
-    Format, LongTable, Printer, cell, kv_json, note, print_line, stdout_is_terminal,
+    Format, LongTable, Printer, cell, kv_json, note, print_line, print_lines, stdout_is_terminal,
 };
 use super::text::{Encoding, TextArgs};
 
@@ -255,18 +255,10 @@ impl GetArgs {
             note!("not found");
             return Ok(Ended::NotFound);
         }
-        let mut printer = Printer::new();
-        for value in &found.values {
-            match self.data.format() {
-                Format::Table => printer.line(encoding.show(value))?,
-                Format::Json => {
-                    let mut object = serde_json::Map::new();
-                    encoding.put_json(&mut object, "value", value);
-                    printer.line(serde_json::Value::Object(object))?;
-                }
-            }
-        }
-        printer.flush()?;
+        print_lines(found.values.iter().map(|value| match self.data.format() {
+            Format::Table => encoding.show(value),
+            Format::Json => encoding.object(&[("value", value)]).to_string(),
+        }))?;
         Ok(Ended::Success)
     }
 }
@@ -439,13 +431,10 @@ impl ScanArgs {
     }
 
     async fn print_json(&self, mut scan: Scan) -> Result<(), Problem> {
-        let mut printer = Printer::new();
+        let encoding = self.text.encoding();
         while let Some(page) = scan.next_page().await? {
-            for kv in &page.kvs {
-                let object = kv_json(kv, self.text.encoding());
-                printer.line(with_expiry(object, scan.expires_at(&kv.key)))?;
-            }
-            printer.flush()?;
+            let object = |kv| with_expiry(kv_json(kv, encoding), scan.expires_at(&kv.key));
+            print_lines(page.kvs.iter().map(object))?;
         }
         Ok(())
     }

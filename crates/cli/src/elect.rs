@@ -2,7 +2,7 @@
 
 use atoll_client::{Election, Leadership};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
@@ -105,9 +105,8 @@ impl ElectArgs {
 
 fn leadership_json(leadership: Option<&Leadership>, encoding: Encoding) -> Value {
     let Some(leadership) = leadership else { return json!({ "leader": null }) };
-    let mut object = Map::new();
+    let mut object =
+        json!({ "token": leadership.token.0, "session": id_json(leadership.session.0) });
     encoding.put_json(&mut object, "value", &leadership.value);
-    object.insert("token".to_owned(), json!(leadership.token.0));
-    object.insert("session".to_owned(), id_json(leadership.session.0));
     json!({ "leader": object })
 }

@@ -7,7 +7,7 @@ use atoll_client::{
 use atoll_cluster::balance::SPREAD_KEYS_MIN;
 use atoll_cluster::plan::{SHARDS_MAX, can_split};
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::auth::keyspace::{note_roles, revoke_all};
 use super::confirm::{confirm, has_terminal};
@@ -321,20 +321,17 @@ fn print(info: &KeyspaceInfo, client: &Client, format: Format) -> Result<(), Pro
 
 fn info_json(info: &KeyspaceInfo, client: &Client) -> Value {
     let shard = |(i, d): (usize, &atoll_client::Descriptor)| {
-        let mut object = Map::new();
-        object.insert("id".to_owned(), json!(d.shard.0));
-        object.insert("epoch".to_owned(), json!(d.epoch.0));
+        let mut object = json!({ "id": d.shard.0, "epoch": d.epoch.0, "nodes": members(info, i) });
         Encoding::Plain.put_json(&mut object, "start", &d.start);
         if let Some(end) = &d.end {
             Encoding::Plain.put_json(&mut object, "end", end);
         }
-        object.insert("nodes".to_owned(), json!(members(info, i)));
         if let Some(record) = client.in_sync(d.shard) {
-            object.insert("primary".to_owned(), json!(record.primary.map(|node| node.0)));
-            object.insert("in_sync".to_owned(), record.nodes.iter().map(|node| node.0).collect());
-            object.insert("min_in_sync".to_owned(), json!(record.min_in_sync));
+            object["primary"] = json!(record.primary.map(|node| node.0));
+            object["in_sync"] = record.nodes.iter().map(|node| node.0).collect();
+            object["min_in_sync"] = json!(record.min_in_sync);
         }
-        Value::Object(object)
+        object
     };
     let shards: Vec<Value> = info.shards.iter().enumerate().map(shard).collect();
     let k = &info.keyspace;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::output::{Format, Printer, id_json, note, print_line};
+use super::output::{Format, id_json, note, print_line, print_lines};
 use super::supervised_command::{interrupted, seconds};
 use super::text::{Encoding, TextArgs};
 
@@ -162,14 +162,10 @@ async fn keep(at: &ShardArgs, id: u64) -> Result<Ended, Problem> {
 }
 
 async fn list(at: &ShardArgs) -> Result<Ended, Problem> {
-    let mut printer = Printer::new();
-    for id in at.leases().await?.list().await? {
-        match at.data.format() {
-            Format::Json => printer.line(json!({ "lease": id_json(id.0) }))?,
-            Format::Table => printer.line(id.0)?,
-        }
-    }
-    printer.flush()?;
+    print_lines(at.leases().await?.list().await?.iter().map(|id| match at.data.format() {
+        Format::Json => json!({ "lease": id_json(id.0) }).to_string(),
+        Format::Table => id.0.to_string(),
+    }))?;
     Ok(Ended::Success)
 }
 

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use atoll_client::{Message, Stream};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use super::connect::DataArgs;
 use super::exit::Problem;
@@ -50,11 +50,9 @@ pub(super) fn print(
             other => printer.line(other.show(&message.body)),
         };
     }
-    let mut object = Map::new();
-    object.insert("offset".to_owned(), json!(message.offset));
-    object.insert("appended_at_ms".to_owned(), json!(message.appended_at.0));
+    let mut object = json!({ "offset": message.offset, "appended_at_ms": message.appended_at.0 });
     if message.delay_ms > 0 {
-        object.insert("delay_ms".to_owned(), json!(message.delay_ms));
+        object["delay_ms"] = json!(message.delay_ms);
     }
     encoding.put_json(&mut object, "body", &message.body);
     for (name, value) in [("subject", &message.subject), ("key", &message.key)] {
@@ -62,12 +60,8 @@ pub(super) fn print(
             encoding.put_json(&mut object, name, value);
         }
     }
-    if !message.headers.is_empty() {
-        let mut headers = Map::new();
-        for (name, value) in &message.headers {
-            encoding.put_json(&mut headers, &String::from_utf8_lossy(name), value);
-        }
-        object.insert("headers".to_owned(), Value::Object(headers));
+    for (name, value) in &message.headers {
+        encoding.put_json(&mut object["headers"], &String::from_utf8_lossy(name), value);
     }
-    printer.line(Value::Object(object))
+    printer.line(object)
 }

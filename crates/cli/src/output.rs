@@ -10,7 +10,7 @@ pub use atoll_text::print::{write_note, write_shown};
 pub use atoll_text::{note, show};
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::exit::Problem;
 use super::text::Encoding;
@@ -149,23 +149,26 @@ impl Printer {
 
 /// Prints one line.
 pub(crate) fn print_line(text: impl Display) -> Result<(), Problem> {
+    print_lines([text])
+}
+
+/// Prints lines through one buffer.
+pub(crate) fn print_lines(lines: impl IntoIterator<Item: Display>) -> Result<(), Problem> {
     let mut printer = Printer::new();
-    printer.line(text)?;
+    lines.into_iter().try_for_each(|line| printer.line(line))?;
     printer.flush()
 }
 
 /// A key and its value as JSON.
 pub(crate) fn kv_json(kv: &KeyValue, encoding: Encoding) -> Value {
-    let mut object = Map::new();
-    encoding.put_json(&mut object, "key", &kv.key);
-    encoding.put_json(&mut object, "value", &kv.value);
-    object.insert("version".to_owned(), json!(kv.version));
-    object.insert("create_revision".to_owned(), json!(kv.create_revision.0));
-    object.insert("mod_revision".to_owned(), json!(kv.mod_revision.0));
+    let mut object = encoding.object(&[("key", &kv.key), ("value", &kv.value)]);
+    object["version"] = json!(kv.version);
+    object["create_revision"] = json!(kv.create_revision.0);
+    object["mod_revision"] = json!(kv.mod_revision.0);
     if let Some(lease) = kv.lease {
-        object.insert("lease".to_owned(), id_json(lease.0));
+        object["lease"] = id_json(lease.0);
     }
-    Value::Object(object)
+    object
 }
 
 /// A lease or session id as a JSON string: ids have up to 63 bits, and many parsers round numbers

@@ -9,7 +9,7 @@ use atoll_client::{
     StreamUpdate,
 };
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
@@ -18,7 +18,7 @@ use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
 use super::input_lines::LineArgs;
 use super::message::{StreamName, print};
-use super::output::{Format, Printer, note, print_line, table};
+use super::output::{Format, Printer, note, print_line, print_lines, table};
 use super::text::{Encoding, TextArgs};
 use atoll_text::quantity;
 
@@ -193,18 +193,10 @@ impl StreamArgs {
             }
             StreamCommand::List { data, text } => {
                 let names = data.keyspace().await?.streams().await?;
-                let mut printer = Printer::new();
-                for name in names {
-                    match data.format() {
-                        Format::Table => printer.line(text.encoding().show(&name))?,
-                        Format::Json => {
-                            let mut object = Map::new();
-                            text.encoding().put_json(&mut object, "stream", &name);
-                            printer.line(Value::Object(object))?;
-                        }
-                    }
-                }
-                printer.flush()?;
+                print_lines(names.iter().map(|name| match data.format() {
+                    Format::Table => text.encoding().show(name),
+                    Format::Json => text.encoding().object(&[("stream", name)]).to_string(),
+                }))?;
                 Ok(Ended::Success)
             }
             StreamCommand::Delete { at, consumer } => {
@@ -414,25 +406,22 @@ impl ReadArgs {
 fn info_json(status: &StreamStatus, subjects: &[String], encoding: Encoding) -> Value {
     let info = &status.info;
     let consumer = |consumer: &atoll_client::ConsumerInfo| {
-        let mut object = Map::new();
+        let mut object = json!({
+            "cursor": consumer.cursor,
+            "waiting": consumer.waiting,
+            "held": consumer.held,
+            "paused": consumer.paused,
+            "delayed": consumer.delayed,
+            "spent": consumer.spent,
+            "lost": consumer.lost,
+            "failures": consumer.failures,
+            "workers": consumer.workers,
+            "tries": consumer.tries,
+            "hold_ms": consumer.hold_ms,
+            "by_key": consumer.by_key,
+        });
         encoding.put_json(&mut object, "name", &consumer.name);
-        for (name, value) in [
-            ("cursor", consumer.cursor),
-            ("waiting", consumer.waiting),
-            ("held", consumer.held),
-            ("paused", consumer.paused),
-            ("delayed", consumer.delayed),
-            ("spent", consumer.spent),
-            ("lost", consumer.lost),
-            ("failures", consumer.failures),
-            ("workers", consumer.workers),
-            ("tries", consumer.tries),
-            ("hold_ms", consumer.hold_ms),
-        ] {
-            object.insert(name.to_owned(), json!(value));
-        }
-        object.insert("by_key".to_owned(), json!(consumer.by_key));
-        Value::Object(object)
+        object
     };
     json!({
         "work": info.options.retention == Retention::Work,

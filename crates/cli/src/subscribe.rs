@@ -2,7 +2,7 @@
 
 use atoll_client::{Received, SubjectMessage};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
@@ -75,14 +75,13 @@ fn encoding_safe(text: String) -> String {
 
 /// A message as one JSON object.
 pub(super) fn message_json(message: &SubjectMessage, encoding: Encoding) -> Value {
-    let mut object = Map::new();
-    object.insert("subject".to_owned(), json!(message.subject));
+    let mut object = json!({ "subject": message.subject });
     if !message.reply.is_empty() {
-        object.insert("reply".to_owned(), json!(message.reply));
+        object["reply"] = json!(message.reply);
     }
     if !message.headers.is_empty() {
-        object.insert("headers".to_owned(), json!(message.headers));
+        object["headers"] = json!(message.headers);
     }
     encoding.put_json(&mut object, "message", &message.payload);
-    Value::Object(object)
+    object
 }

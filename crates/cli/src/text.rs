@@ -7,7 +7,7 @@ use atoll_client::Bytes;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::exit::Problem;
 
@@ -73,12 +73,19 @@ impl Encoding {
 
     /// Inserts bytes into a JSON object as `name`, or as `name_hex` or `name_base64` if encoded.
     /// Invalid UTF-8 is always encoded.
-    pub(crate) fn put_json(self, object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    pub(crate) fn put_json(self, object: &mut Value, name: &str, bytes: &[u8]) {
         match (self, std::str::from_utf8(bytes)) {
-            (Self::Plain, Ok(text)) => object.insert(name.to_owned(), Value::from(text)),
-            (Self::Hex, _) => object.insert(format!("{name}_hex"), Value::from(self.show(bytes))),
-            _ => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
-        };
+            (Self::Plain, Ok(text)) => object[name] = text.into(),
+            (Self::Hex, _) => object[format!("{name}_hex")] = self.show(bytes).into(),
+            _ => object[format!("{name}_base64")] = STANDARD.encode(bytes).into(),
+        }
+    }
+
+    /// Creates a JSON object with these fields, named as by [`Self::put_json`].
+    pub(crate) fn object(self, fields: &[(&str, &[u8])]) -> Value {
+        let mut object = json!({});
+        fields.iter().for_each(|(name, bytes)| self.put_json(&mut object, name, bytes));
+        object
     }
 }
 
@@ -96,7 +103,7 @@ mod tests {
         for (text, bytes) in [("", vec![]), ("Zg==", b"f".to_vec()), ("Zm9v", b"foo".to_vec())] {
             assert_eq!(Encoding::Base64.decode(text).unwrap(), bytes);
         }
-        let mut object = Map::new();
+        let mut object = json!({});
         Encoding::Plain.put_json(&mut object, "key", &all);
         Encoding::Plain.put_json(&mut object, "value", b"text");
         assert_eq!(object["key_base64"], Encoding::Base64.show(&all));

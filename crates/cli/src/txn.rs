@@ -330,7 +330,7 @@ fn done_json(done: &TxnResponse) -> Value {
         TxnResult::Delete { deleted, .. } => json!({ "delete": { "deleted": deleted } }),
         TxnResult::Range(page) => {
             let kvs: Vec<Value> = page.kvs.iter().map(|kv| kv_json(kv, Encoding::Plain)).collect();
-            let mut get = serde_json::Map::from_iter([("kvs".to_owned(), kvs.into())]);
+            let mut get = json!({ "kvs": kvs });
             page.more.iter().for_each(|next| Encoding::Plain.put_json(&mut get, "next", next));
             json!({ "get": get })
         }

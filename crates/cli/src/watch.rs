@@ -8,7 +8,7 @@ use atoll_client::{
     Event, EventKind, Failure, Keys, Revision, Watch, WatchPosition, WatchResponse,
 };
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::data::RangeArgs;
@@ -127,8 +127,8 @@ impl WatchArgs {
         match self.data.format() {
             Format::Json => {
                 let mut object = event_json(shard, event, encoding);
-                object.insert("position".to_owned(), json!(position.to_string()));
-                Value::Object(object).to_string()
+                object["position"] = json!(position.to_string());
+                object.to_string()
             }
             Format::Table => {
                 let key = encoding.show(&event.key);
@@ -160,16 +160,13 @@ fn stopped(failure: Failure, position: &WatchPosition) -> Problem {
     Problem::Failure(failure).with(&format!("; the watch stopped at --since {position}"))
 }
 
-fn event_json(shard: u64, event: &Event, encoding: Encoding) -> Map<String, Value> {
-    let mut object = Map::new();
-    object.insert("shard".to_owned(), json!(shard));
-    object.insert("revision".to_owned(), json!(event.revision.0));
+fn event_json(shard: u64, event: &Event, encoding: Encoding) -> Value {
     let kind = if matches!(event.kind, EventKind::Delete) { "delete" } else { "put" };
-    object.insert("kind".to_owned(), json!(kind));
+    let mut object = json!({ "shard": shard, "revision": event.revision.0, "kind": kind });
     encoding.put_json(&mut object, "key", &event.key);
     if let EventKind::Put(new) = &event.kind {
         encoding.put_json(&mut object, "value", &new.value);
-        object.insert("version".to_owned(), json!(new.version));
+        object["version"] = json!(new.version);
     }
     if let Some(before) = &event.previous {
         encoding.put_json(&mut object, "previous", &before.value);

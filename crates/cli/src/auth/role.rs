@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use atoll_client::{Action, AuthChange, Bytes, ClusterFormat, KeyEnd, Permission, ROOT};
 use atoll_cluster::subjects::Pattern;
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{apply, report};
 use crate::connect::{ConnectArgs, DataArgs};
@@ -224,16 +224,13 @@ async fn list(connect: &ConnectArgs, encoding: Encoding) -> Result<(), Problem> 
 
 fn to_json(permission: &Permission, encoding: Encoding) -> Value {
     let Permission { keyspace, start, end, action } = permission;
-    let mut object = Map::new();
-    object.insert("action".into(), action.name().into());
     if let Some(pattern) = permission.subjects() {
-        object.insert("subjects".into(), pattern.into());
-        return object.into();
+        return json!({ "action": action.name(), "subjects": pattern });
     }
-    object.insert("keyspace".into(), keyspace.as_str().into());
+    let mut object = json!({ "action": action.name(), "keyspace": keyspace });
     encoding.put_json(&mut object, if *end == KeyEnd::Single { "key" } else { "from" }, start);
     if let KeyEnd::Until(end) = end {
         encoding.put_json(&mut object, "to", end);
     }
-    object.into()
+    object
 }

@@ -11,7 +11,6 @@ use atoll_cluster::leaderless::only_leaderless;
 use atoll_text::record::{FileFormat, Kind, write_row};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::{Map, Value};
 
 use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
@@ -223,13 +222,12 @@ impl Sink {
     fn write(&mut self, (key, value, kind): &Record) -> io::Result<()> {
         let encoding = self.encoding;
         if self.format == FileFormat::Jsonl {
-            let mut object = Map::new();
-            encoding.put_json(&mut object, "key", key);
-            encoding.put_json(&mut object, "value", value);
+            let mut object = encoding.object(&[("key", key), ("value", value)]);
             let fields = Kind::FIELDS.into_iter().zip(attributes(*kind));
-            let fields = fields.filter(|(_, text)| !text.is_empty());
-            object.extend(fields.map(|(name, text)| (name.to_owned(), Value::String(text))));
-            return writeln!(self.target, "{}", Value::Object(object));
+            for (name, text) in fields.filter(|(_, text)| !text.is_empty()) {
+                object[name] = text.into();
+            }
+            return writeln!(self.target, "{object}");
         }
         if encoding != Encoding::Plain {
             let (key, value) = (encoding.show(key), encoding.show(value));
