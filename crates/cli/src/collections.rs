@@ -6,23 +6,10 @@ use atoll_client::{Bytes, Keys, Keyspace};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::connect::DataArgs;
-use super::copies::{CopiesArgs, print_written};
+use super::copies::{KvArgs, print_written};
 use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, print_lines};
-use super::text::TextArgs;
-
-/// Flags shared by `counter` and `set`.
-#[derive(Args)]
-struct Flags {
-    #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    text: TextArgs,
-    #[command(flatten)]
-    copies: CopiesArgs,
-}
 
 /// `atoll counter`.
 #[derive(Args)]
@@ -36,7 +23,7 @@ enum CounterCommand {
     /// Add to a counter
     Add {
         #[command(flatten)]
-        flags: Flags,
+        kv: KvArgs,
         /// Counter name
         key: OsString,
         /// Amount to add; may be negative
@@ -46,14 +33,14 @@ enum CounterCommand {
     /// Read a counter
     Get {
         #[command(flatten)]
-        flags: Flags,
+        kv: KvArgs,
         /// Counter name
         key: OsString,
     },
     /// List non-zero counters
     List {
         #[command(flatten)]
-        flags: Flags,
+        kv: KvArgs,
         #[command(flatten)]
         range: RangeArgs,
     },
@@ -75,14 +62,14 @@ enum SetCommand {
     /// Print the elements of a set
     Elements {
         #[command(flatten)]
-        flags: Flags,
+        kv: KvArgs,
         /// Set name
         key: OsString,
     },
     /// List sets, one line per element
     List {
         #[command(flatten)]
-        flags: Flags,
+        kv: KvArgs,
         #[command(flatten)]
         range: RangeArgs,
     },
@@ -91,7 +78,7 @@ enum SetCommand {
 #[derive(Args)]
 struct ElementArgs {
     #[command(flatten)]
-    flags: Flags,
+    kv: KvArgs,
     /// Set name
     key: OsString,
     /// Element to insert or remove
@@ -102,8 +89,8 @@ struct ElementArgs {
 impl CounterArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         use CounterCommand::{Add, Get, List};
-        let (Add { flags, .. } | Get { flags, .. } | List { flags, .. }) = &self.command;
-        let (encoding, format) = (flags.text.encoding(), flags.data.format());
+        let (Add { kv, .. } | Get { kv, .. } | List { kv, .. }) = &self.command;
+        let (encoding, format) = (kv.text.encoding(), kv.format());
         // Text, since many programs round JSON numbers of more than 53 bits.
         let object = |key: &Bytes, sum: i128| {
             let mut object = encoding.object(&[("key", key)]);
@@ -125,21 +112,21 @@ impl CounterArgs {
                     Format::Json => object(key, *sum).to_string(),
                     Format::Table => format!("{}\t{sum}", encoding.show(key)),
                 };
-                print_all(keyspace.counters(range.keys(flags.text)?), line).await
+                print_all(keyspace.counters(range.keys(kv.text)?), line).await
             }
         };
-        flags.copies.run(&flags.data, command).await
+        kv.run(command).await
     }
 }
 
 impl SetArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         use SetCommand::{Elements, Insert, List, Remove};
-        let (Insert(ElementArgs { flags, .. })
-        | Remove(ElementArgs { flags, .. })
-        | Elements { flags, .. }
-        | List { flags, .. }) = &self.command;
-        let (encoding, format) = (flags.text.encoding(), flags.data.format());
+        let (Insert(ElementArgs { kv, .. })
+        | Remove(ElementArgs { kv, .. })
+        | Elements { kv, .. }
+        | List { kv, .. }) = &self.command;
+        let (encoding, format) = (kv.text.encoding(), kv.format());
         let line = |key: &Bytes, element: &Bytes| match (format, &self.command) {
             (Format::Json, _) => encoding.object(&[("key", key), ("element", element)]).to_string(),
             (_, List { .. }) => format!("{}\t{}", encoding.show(key), encoding.show(element)),
@@ -160,9 +147,9 @@ impl SetArgs {
             Elements { key, .. } => {
                 print_all(keyspace.sets(Keys::one(encoding.decode(key)?)), line).await
             }
-            List { range, .. } => print_all(keyspace.sets(range.keys(flags.text)?), line).await,
+            List { range, .. } => print_all(keyspace.sets(range.keys(kv.text)?), line).await,
         };
-        flags.copies.run(&flags.data, command).await
+        kv.run(command).await
     }
 }
 

@@ -10,9 +10,15 @@ use serde_json::json;
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::Format;
+use super::text::TextArgs;
 
+/// The flags of commands that work on keys of any kind of keyspace.
 #[derive(Args, Clone)]
-pub(crate) struct CopiesArgs {
+pub(crate) struct KvArgs {
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    pub(crate) text: TextArgs,
     /// Replicas that must respond in a leaderless keyspace: one, quorum or all [default: one]
     #[arg(long)]
     copies: Option<Copies>,
@@ -21,22 +27,25 @@ pub(crate) struct CopiesArgs {
     session: Option<PathBuf>,
 }
 
-impl CopiesArgs {
+impl KvArgs {
+    pub(crate) fn format(&self) -> Format {
+        self.data.format()
+    }
+
     /// Runs a command on the keyspace with these options, then stores the session.
     pub(crate) async fn run(
         &self,
-        data: &DataArgs,
         command: impl AsyncFnOnce(&Keyspace) -> Result<Ended, Problem>,
     ) -> Result<Ended, Problem> {
-        let keyspace = self.keyspace(data).await?;
+        let keyspace = self.keyspace().await?;
         let ended = command(&keyspace).await;
         self.save(&keyspace)?;
         ended
     }
 
     /// The keyspace with these options.
-    pub(crate) async fn keyspace(&self, data: &DataArgs) -> Result<Keyspace, Problem> {
-        let mut keyspace = data.keyspace().await?;
+    pub(crate) async fn keyspace(&self) -> Result<Keyspace, Problem> {
+        let mut keyspace = self.data.keyspace().await?;
         if let Some(copies) = self.copies {
             keyspace = keyspace.copies(copies);
         }

@@ -15,8 +15,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::confirm::{confirm, has_terminal};
-use super::connect::DataArgs;
-use super::copies::{CopiesArgs, print_written};
+use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
 use super::guard::GuardArgs;
@@ -29,11 +28,7 @@ use super::text::{Encoding, TextArgs};
 #[derive(Args)]
 pub struct PutArgs {
     #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    text: TextArgs,
-    #[command(flatten)]
-    copies: CopiesArgs,
+    kv: KvArgs,
     #[command(flatten)]
     guards: GuardArgs,
     /// Attach the key to this lease; the key is deleted when the lease ends
@@ -65,25 +60,25 @@ pub struct PutArgs {
 
 impl PutArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let encoding = self.text.encoding();
+        let encoding = self.kv.text.encoding();
         let (key, value) = (encoding.decode(&self.key)?, self.value()?);
         let lease = self.lease.map(LeaseId);
         let op = PutOp { key, value, lease, prev_kv: self.previous, ..PutOp::default() };
-        let keyspace = self.guards.over(self.copies.keyspace(&self.data).await?).await?;
+        let keyspace = self.guards.over(self.kv.keyspace().await?).await?;
         let is_plain = lease.is_none() && !self.previous && !self.guards.is_given();
         if is_plain && keyspace.protocol().await? == Protocol::Leaderless {
             let written = match self.ttl {
                 Some(ttl) => put_copies_with_ttl(&keyspace, op, ttl).await?,
                 None => keyspace.put_copies(op.key, op.value).await?,
             };
-            self.copies.save(&keyspace)?;
-            return print_written(written, self.data.format());
+            self.kv.save(&keyspace)?;
+            return print_written(written, self.kv.format());
         }
         let put = match self.ttl {
             Some(ttl) => keyspace.put_op_with_ttl(op, ttl).await?,
             None => keyspace.put_with(op).await?,
         };
-        match self.data.format() {
+        match self.kv.format() {
             Format::Json => {
                 let previous = put.previous.map(|kv| kv_json(&kv, encoding));
                 let (shard, revision) = (put.shard.0, put.revision.0);
@@ -99,7 +94,7 @@ impl PutArgs {
 
     fn value(&self) -> Result<Bytes, Problem> {
         if let Some(text) = &self.value {
-            return self.text.encoding().decode(text);
+            return self.kv.text.encoding().decode(text);
         }
         let mut bytes = Vec::new();
         match &self.file {
@@ -175,11 +170,7 @@ fn age_ms(staleness: Duration) -> Option<u64> {
 #[derive(Args)]
 pub struct GetArgs {
     #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    text: TextArgs,
-    #[command(flatten)]
-    copies: CopiesArgs,
+    kv: KvArgs,
     #[command(flatten)]
     fresh: FreshnessArgs,
     /// Key to read
@@ -198,8 +189,8 @@ pub struct GetArgs {
 
 impl GetArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        let encoding = self.text.encoding();
-        if self.raw && self.data.format() == Format::Json {
+        let encoding = self.kv.text.encoding();
+        if self.raw && self.kv.format() == Format::Json {
             return Err(Problem::usage("--raw cannot be used with --output json"));
         }
         let at = self.fresh.at.map(Revision);
@@ -208,12 +199,12 @@ impl GetArgs {
         if self.versions {
             return self.print_versions(key).await;
         }
-        let keyspace = self.copies.keyspace(&self.data).await?;
-        let (read, expires_at) = match self.ttl || self.data.format() == Format::Json {
+        let keyspace = self.kv.keyspace().await?;
+        let (read, expires_at) = match self.ttl || self.kv.format() == Format::Json {
             true => keyspace.get_with_expiry(key, options).await?,
             false => (keyspace.get_with(key, options).await?, None),
         };
-        self.copies.save(&keyspace)?;
+        self.kv.save(&keyspace)?;
         let Some(kv) = read.kv else {
             note!("not found");
             return Ok(Ended::NotFound);
@@ -226,7 +217,7 @@ impl GetArgs {
         }
         let mut printer = Printer::new();
         let is_raw = self.raw || encoding == Encoding::Plain && !stdout_is_terminal();
-        match (is_raw && self.data.format() == Format::Table, self.data.format()) {
+        match (is_raw && self.kv.format() == Format::Table, self.kv.format()) {
             (_, Format::Table) if self.ttl => match expires_at {
                 Some(time) => printer.line(expiry::left(time).as_millis().div_ceil(1000))?,
                 None => printer.line("none")?,
@@ -247,15 +238,15 @@ impl GetArgs {
     }
 
     async fn print_versions(&self, key: Bytes) -> Result<Ended, Problem> {
-        let encoding = self.text.encoding();
-        let keyspace = self.copies.keyspace(&self.data).await?;
+        let encoding = self.kv.text.encoding();
+        let keyspace = self.kv.keyspace().await?;
         let found = keyspace.versions(key).await?;
-        self.copies.save(&keyspace)?;
+        self.kv.save(&keyspace)?;
         if found.values.is_empty() {
             note!("not found");
             return Ok(Ended::NotFound);
         }
-        print_lines(found.values.iter().map(|value| match self.data.format() {
+        print_lines(found.values.iter().map(|value| match self.kv.format() {
             Format::Table => encoding.show(value),
             Format::Json => encoding.object(&[("value", value)]).to_string(),
         }))?;
@@ -316,11 +307,7 @@ impl RangeArgs {
 #[derive(Args)]
 pub struct DeleteArgs {
     #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    text: TextArgs,
-    #[command(flatten)]
-    copies: CopiesArgs,
+    kv: KvArgs,
     #[command(flatten)]
     range: RangeArgs,
     #[command(flatten)]
@@ -340,23 +327,23 @@ impl DeleteArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         self.range.check_for_delete()?;
         let keys = match &self.key {
-            Some(key) => Keys::one(self.text.encoding().decode(key)?),
+            Some(key) => Keys::one(self.kv.text.encoding().decode(key)?),
             None if self.all => Keys::all(),
-            None if self.range.is_given() => self.range.keys(self.text)?,
+            None if self.range.is_given() => self.range.keys(self.kv.text)?,
             None => {
                 return Err(Problem::usage(
                     "delete needs a key, --prefix, --from or --to, or --all",
                 ));
             }
         };
-        let keyspace = self.guards.over(self.copies.keyspace(&self.data).await?).await?;
+        let keyspace = self.guards.over(self.kv.keyspace().await?).await?;
         if self.all && !self.yes && has_terminal() {
             confirm(&format!("Delete every key of keyspace {}", keyspace.name()))?;
         }
         let deleted = keyspace.delete_in_batches(keys).await?;
-        self.copies.save(&keyspace)?;
+        self.kv.save(&keyspace)?;
         let text = format!("{deleted} deleted");
-        self.data.format().print_or_note(json!({ "deleted": deleted }), text)?;
+        self.kv.format().print_or_note(json!({ "deleted": deleted }), text)?;
         match (deleted, &self.key) {
             (0, Some(_)) => Ok(Ended::NotFound),
             _ => Ok(Ended::Success),
@@ -368,11 +355,7 @@ impl DeleteArgs {
 #[derive(Args)]
 pub struct ScanArgs {
     #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    text: TextArgs,
-    #[command(flatten)]
-    copies: CopiesArgs,
+    kv: KvArgs,
     #[command(flatten)]
     fresh: FreshnessArgs,
     #[command(flatten)]
@@ -393,18 +376,18 @@ pub struct ScanArgs {
 
 impl ScanArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
-        self.copies.run(&self.data, async |keyspace| self.print(keyspace).await).await
+        self.kv.run(async |keyspace| self.print(keyspace).await).await
     }
 
     async fn print(&self, keyspace: &Keyspace) -> Result<Ended, Problem> {
-        let scan = self.scan(keyspace.scan(self.range.keys(self.text)?))?;
+        let scan = self.scan(keyspace.scan(self.range.keys(self.kv.text)?))?;
         scan.check_revision().await?;
         if self.count {
             let count = scan.count().await?;
-            self.data.format().print(json!({ "count": count }), count)?;
+            self.kv.format().print(json!({ "count": count }), count)?;
             return Ok(Ended::Success);
         }
-        match self.data.format() {
+        match self.kv.format() {
             Format::Json => self.print_json(scan.with_stored_expiry()).await?,
             Format::Table => self.print_table(scan).await?,
         }
@@ -431,7 +414,7 @@ impl ScanArgs {
     }
 
     async fn print_json(&self, mut scan: Scan) -> Result<(), Problem> {
-        let encoding = self.text.encoding();
+        let encoding = self.kv.text.encoding();
         while let Some(page) = scan.next_page().await? {
             let object = |kv| with_expiry(kv_json(kv, encoding), scan.expires_at(&kv.key));
             print_lines(page.kvs.iter().map(object))?;
@@ -440,7 +423,7 @@ impl ScanArgs {
     }
 
     async fn print_table(&self, mut scan: Scan) -> Result<(), Problem> {
-        let encoding = self.text.encoding();
+        let encoding = self.kv.text.encoding();
         let (mut count, mut shortened) = (0_u64, 0);
         let mut rows = LongTable::new(["key", "value", "version", "revision"]);
         let mut next = scan.next().await;
