@@ -6,9 +6,8 @@ use serde_json::{Value, json};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::lock::print_acquired;
 use super::output::id_json;
-use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
+use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds, unless_interrupted};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll elect`.
@@ -59,16 +58,8 @@ impl ElectArgs {
             election = election.wait(seconds("--wait", wait)?);
         }
         let value = self.text.encoding().decode(value)?;
-        let leader = tokio::select! {
-            leader = election.campaign(value) => leader,
-            () = interrupted() => {
-                client.close().await;
-                return Err(Problem::Local("interrupted while campaigning".to_owned()));
-            }
-        };
-        let leader = leader?;
-        print_acquired(&self.name, leader.holding().token().0, self.data.format());
-        let ended = self.supervised.run(leader.into_holding(), &self.data).await;
+        let leader = unless_interrupted(&client, "campaigning", election.campaign(value)).await?;
+        let ended = self.supervised.run(&self.name, leader.into_holding(), &self.data).await;
         client.close().await;
         ended
     }

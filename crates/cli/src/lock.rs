@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line};
-use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
+use super::supervised_command::{SupervisedCommandArgs, seconds, unless_interrupted};
 use super::text::TextArgs;
 
 /// `atoll lock`.
@@ -60,38 +60,16 @@ impl LockArgs {
                 false => lock.acquire().await.map(TryAcquireResult::Held),
             }
         };
-        let attempt = tokio::select! {
-            attempt = acquire => attempt,
-            () = interrupted() => {
-                client.close().await;
-                return Err(Problem::Local("interrupted while waiting for the lock".to_owned()));
-            }
-        };
-        let ended = match attempt? {
-            TryAcquireResult::Held(held) => {
-                print_acquired(&self.name, held.token().0, self.data.format());
-                self.supervised.run(held, &self.data).await
-            }
+        let ended = match unless_interrupted(&client, "waiting for the lock", acquire).await? {
+            TryAcquireResult::Held(held) => self.supervised.run(&self.name, held, &self.data).await,
             TryAcquireResult::Busy(busy) => {
-                note!(
-                    "lock {} is taken: {} holding, {} waiting",
-                    self.name,
-                    busy.held,
-                    busy.waiting
-                );
+                let (held, waiting) = (busy.held, busy.waiting);
+                note!("lock {} is taken: {held} holding, {waiting} waiting", self.name);
                 Ok(Ended::ConditionsFailed)
             }
         };
         client.close().await;
         ended
-    }
-}
-
-/// Reports the grant on standard error, because standard output belongs to the child process.
-pub(super) fn print_acquired(name: &str, token: u64, format: Format) {
-    match format {
-        Format::Json => note!("{}", json!({ "held": name, "token": token })),
-        Format::Table => note!("holding {name} with token {token}"),
     }
 }
 

@@ -5,9 +5,9 @@ use clap::Args;
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
-use super::lock::{print_acquired, show};
+use super::lock::show;
 use super::output::note;
-use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds};
+use super::supervised_command::{SupervisedCommandArgs, seconds, unless_interrupted};
 use super::text::TextArgs;
 
 /// `atoll semaphore`.
@@ -70,18 +70,8 @@ impl SemaphoreArgs {
                 false => semaphore.acquire(self.permits).await.map(TryAcquireResult::Held),
             }
         };
-        let attempt = tokio::select! {
-            attempt = acquire => attempt,
-            () = interrupted() => {
-                client.close().await;
-                return Err(Problem::Local("interrupted while waiting for permits".to_owned()));
-            }
-        };
-        let ended = match attempt? {
-            TryAcquireResult::Held(held) => {
-                print_acquired(&self.name, held.token().0, self.data.format());
-                self.supervised.run(held, &self.data).await
-            }
+        let ended = match unless_interrupted(&client, "waiting for permits", acquire).await? {
+            TryAcquireResult::Held(held) => self.supervised.run(&self.name, held, &self.data).await,
             TryAcquireResult::Busy(busy) => {
                 let (held, waiting) = (busy.held, busy.waiting);
                 note!("semaphore {}: {held} holding, {waiting} waiting", self.name);

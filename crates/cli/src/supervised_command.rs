@@ -13,16 +13,17 @@ use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use atoll_client::{Bytes, HeldLock, LeaseState, Mode};
+use atoll_client::{Bytes, Client, Failure, HeldLock, LeaseState, Mode};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{broadcast, oneshot};
 
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::{GUARD, with_guard};
-use super::output::note;
+use super::output::{Format, note};
 
 /// The child process and its supervision flags.
 #[derive(Args, Clone, Debug)]
@@ -49,8 +50,20 @@ impl SupervisedCommandArgs {
         seconds("--ttl", self.ttl)
     }
 
-    /// Runs the command, or waits for a signal if there is none, then releases the lock.
-    pub(crate) async fn run(&self, held: HeldLock, data: &DataArgs) -> Result<Ended, Problem> {
+    /// Reports the grant of `name`, runs the command or waits for a signal if there is none, then
+    /// releases the lock.
+    pub(crate) async fn run(
+        &self,
+        name: &str,
+        held: HeldLock,
+        data: &DataArgs,
+    ) -> Result<Ended, Problem> {
+        // On standard error, because standard output belongs to the child process.
+        let token = held.token().0;
+        match data.format() {
+            Format::Json => note!("{}", json!({ "held": name, "token": token })),
+            Format::Table => note!("holding {name} with token {token}"),
+        }
         let grace = seconds("--grace", self.grace)?;
         let ended = match self.command.split_first() {
             Some((program, args)) => {
@@ -107,6 +120,21 @@ fn set_environment(command: &mut Command, held: &HeldLock, data: &DataArgs) {
     };
     if held.mode() == Mode::Exclusive {
         command.env(GUARD, with_guard(held.name(), token, &data.keyspace));
+    }
+}
+
+/// Awaits `acquire`. On a signal, closes the client, which gives up its place in the queue.
+pub(crate) async fn unless_interrupted<T>(
+    client: &Client,
+    waiting: &str,
+    acquire: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Problem> {
+    tokio::select! {
+        acquired = acquire => Ok(acquired?),
+        () = interrupted() => {
+            client.close().await;
+            Err(Problem::Local(format!("interrupted while {waiting}")))
+        }
     }
 }
 
