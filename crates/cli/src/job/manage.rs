@@ -6,60 +6,28 @@ use clap::Args;
 use serde_json::json;
 
 use crate::connect::ConnectArgs;
-use crate::exit::{Ended, Problem};
+use crate::exit::Problem;
 use crate::output::{Format, Printer, note, print_line, printable, table};
 
-/// List jobs
+/// Selects a job.
 #[derive(Args)]
-pub(super) struct ListArgs {
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
-
-/// Show the status of a job
-#[derive(Args)]
-pub(super) struct StatusArgs {
+pub(super) struct JobRef {
     #[command(flatten)]
     connect: ConnectArgs,
     /// Job id
     job: u64,
 }
 
-/// Print the standard error output of a job's tasks
-#[derive(Args)]
-pub(super) struct LogsArgs {
-    #[command(flatten)]
-    connect: ConnectArgs,
-    /// Job id
-    job: u64,
-    /// Task, for example m3 or r0 [default: all tasks]
-    #[arg(value_parser = parse_task)]
-    task: Option<Task>,
-}
-
-/// Cancel a job
-#[derive(Args)]
-pub(super) struct CancelArgs {
-    #[command(flatten)]
-    connect: ConnectArgs,
-    /// Job id
-    job: u64,
-}
-
-fn parse_task(text: &str) -> Result<Task, String> {
+pub(super) fn parse_task(text: &str) -> Result<Task, String> {
     text.parse().map_err(|()| "expected a task such as m3 or r0".to_owned())
 }
 
-impl ListArgs {
-    pub(super) async fn run(self) -> Result<Ended, Problem> {
-        let jobs = self.connect.client().await?.jobs().list().await?;
-        show(&jobs, self.connect.output)?;
-        Ok(Ended::Success)
-    }
+pub(super) async fn list(connect: ConnectArgs) -> Result<(), Problem> {
+    show(&connect.client().await?.jobs().list().await?, connect.output)
 }
 
-impl StatusArgs {
-    pub(super) async fn run(self) -> Result<Ended, Problem> {
+impl JobRef {
+    pub(super) async fn status(self) -> Result<(), Problem> {
         let id = JobId(self.job);
         let job = self.connect.client().await?.jobs().get(id).state().await?;
         if self.connect.output == Format::Table {
@@ -73,16 +41,13 @@ impl StatusArgs {
                 note!("{}", job.record.error);
             }
         }
-        show(&[(id, job)], self.connect.output)?;
-        Ok(Ended::Success)
+        show(&[(id, job)], self.connect.output)
     }
-}
 
-impl LogsArgs {
-    pub(super) async fn run(self) -> Result<Ended, Problem> {
+    pub(super) async fn logs(self, only: Option<Task>) -> Result<(), Problem> {
         let job = self.connect.client().await?.jobs().get(JobId(self.job)).state().await?;
         let mut printer = Printer::new();
-        let is_selected = |task: Task| self.task.is_none_or(|selected| selected == task);
+        let is_selected = |task: Task| only.is_none_or(|selected| selected == task);
         if self.connect.output == Format::Json {
             let fails = job.fails.iter().map(|((task, _), it)| {
                 (task, json!({ "node": it.node.0, "error": it.error, "log": it.log }))
@@ -94,7 +59,7 @@ impl LogsArgs {
                 object["task"] = task.to_string().into();
                 printer.line(object)?;
             }
-            return printer.flush().map(|()| Ended::Success);
+            return printer.flush();
         }
         for ((task, number), fail) in job.fails.iter().filter(|((task, _), _)| is_selected(*task)) {
             let (node, error) = (fail.node, printable(&fail.error));
@@ -110,18 +75,14 @@ impl LogsArgs {
                 printer.bytes(printable(&done.log).as_bytes())?;
             }
         }
-        printer.flush()?;
-        Ok(Ended::Success)
+        printer.flush()
     }
-}
 
-impl CancelArgs {
-    pub(super) async fn run(self) -> Result<Ended, Problem> {
+    pub(super) async fn cancel(self) -> Result<(), Problem> {
         let was_running = self.connect.client().await?.jobs().get(JobId(self.job)).cancel().await?;
         let state = if was_running { "is cancelled" } else { "was finished before" };
         let object = json!({ "job": self.job, "cancelled": was_running });
-        self.connect.output.print(object, format_args!("job {} {state}", self.job))?;
-        Ok(Ended::Success)
+        self.connect.output.print(object, format_args!("job {} {state}", self.job))
     }
 }
 
