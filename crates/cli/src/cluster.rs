@@ -51,10 +51,7 @@ enum ClusterCommand {
         cancel: Option<u64>,
     },
     /// Finalize an upgrade once all nodes run the new version; this cannot be undone
-    Upgrade {
-        #[command(flatten)]
-        connect: ConnectArgs,
-    },
+    Upgrade(ConnectArgs),
     /// Transfer a shard's leadership to another voter and make it the preferred leader
     TransferLeader {
         #[command(flatten)]
@@ -115,7 +112,7 @@ impl ClusterArgs {
             ClusterCommand::Drain(args) => args.run().await?,
             ClusterCommand::Moves(args) => args.run().await?,
             ClusterCommand::Operations { connect, cancel } => operations(connect, cancel).await?,
-            ClusterCommand::Upgrade { connect } => {
+            ClusterCommand::Upgrade(connect) => {
                 let format = connect.client().await?.upgrade_cluster().await?;
                 let text = format!("the cluster has format {format}");
                 connect.output.print_or_note(json!({ "format": format.0 }), text)?;

@@ -28,10 +28,7 @@ enum KeyspaceCommand {
     /// Create a keyspace
     Create(CreateArgs),
     /// List keyspaces
-    List {
-        #[command(flatten)]
-        connect: ConnectArgs,
-    },
+    List(ConnectArgs),
     /// Show a keyspace and its shards
     Describe {
         #[command(flatten)]
@@ -144,7 +141,7 @@ impl KeyspaceArgs {
         match self.command {
             KeyspaceCommand::Create(args) => args.run().await?,
             KeyspaceCommand::Recover(args) => args.run().await?,
-            KeyspaceCommand::List { connect } => {
+            KeyspaceCommand::List(connect) => {
                 let client = connect.client().await?;
                 let all = client.keyspaces().await?;
                 match connect.output {

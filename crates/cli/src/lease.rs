@@ -48,10 +48,7 @@ enum LeaseCommand {
         once: bool,
     },
     /// List leases
-    List {
-        #[command(flatten)]
-        at: ShardArgs,
-    },
+    List(ShardArgs),
     /// Show a lease's remaining time
     Show {
         #[command(flatten)]
@@ -104,7 +101,7 @@ impl LeaseArgs {
                 true => renew(&at, id).await,
                 false => keep(&at, id).await,
             },
-            LeaseCommand::List { at } => list(&at).await,
+            LeaseCommand::List(at) => list(&at).await,
             LeaseCommand::Show { at, text, id, keys } => {
                 let keys = if keys { Include::Yes } else { Include::No };
                 show(&at, text.encoding(), LeaseId(id), keys).await

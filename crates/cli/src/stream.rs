@@ -61,10 +61,7 @@ enum StreamCommand {
         limit: Option<u64>,
     },
     /// Show the size of a stream and the status of its consumers
-    Info {
-        #[command(flatten)]
-        at: StreamName,
-    },
+    Info(StreamName),
     /// List streams
     List {
         #[command(flatten)]
@@ -171,25 +168,23 @@ struct ReadArgs {
 impl StreamArgs {
     pub(crate) async fn run(self) -> Result<Ended, Problem> {
         match self.command {
-            StreamCommand::Create(args) => args.run().await,
-            StreamCommand::Update(args) => args.run().await,
+            StreamCommand::Create(args) => args.run().await?,
+            StreamCommand::Update(args) => args.run().await?,
             StreamCommand::Redrive { at, limit } => {
                 let count = at.stream().await?.redrive(limit).await?;
                 let text = format!("{count} dead letters moved back");
                 at.data.format().print(json!({ "redriven": count }), text)?;
-                Ok(Ended::Success)
             }
             StreamCommand::SetSubjects { at, subjects, none: _ } => {
                 at.stream().await?.set_subjects(&subjects).await?;
-                Ok(Ended::Success)
             }
-            StreamCommand::Publish(args) => args.run().await,
-            StreamCommand::Read(args) => args.run().await,
-            StreamCommand::Consume(args) => args.run().await,
-            StreamCommand::Info { at } => {
+            StreamCommand::Publish(args) => args.run().await?,
+            StreamCommand::Read(args) => args.run().await?,
+            StreamCommand::Consume(args) => return args.run().await,
+            StreamCommand::Info(at) => {
                 let stream = at.stream().await?;
                 let info = stream.status().await?;
-                show(&at.shown(), &info, &stream.subjects(), at.text.encoding(), at.data.format())
+                show(&at.shown(), &info, &stream.subjects(), at.text.encoding(), at.data.format())?;
             }
             StreamCommand::List { data, text } => {
                 let names = data.keyspace().await?.streams().await?;
@@ -197,7 +192,6 @@ impl StreamArgs {
                     Format::Table => text.encoding().show(name),
                     Format::Json => text.encoding().object(&[("stream", name)]).to_string(),
                 }))?;
-                Ok(Ended::Success)
             }
             StreamCommand::Delete { at, consumer } => {
                 let stream = at.stream().await?;
@@ -207,9 +201,9 @@ impl StreamArgs {
                     }
                     None => stream.delete().await?,
                 }
-                Ok(Ended::Success)
             }
         }
+        Ok(Ended::Success)
     }
 }
 
@@ -218,7 +212,7 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl CreateArgs {
-    async fn run(self) -> Result<Ended, Problem> {
+    async fn run(self) -> Result<(), Problem> {
         if self.max_messages == Some(0) || self.max_age == Some(Duration::ZERO) {
             return Err(Problem::usage("--max-messages and --max-age must be greater than 0"));
         }
@@ -230,13 +224,12 @@ impl CreateArgs {
         };
         self.at.stream().await?.create_with_subjects(options, &self.subjects).await?;
         let text = format!("created stream {}", self.at.shown());
-        self.at.data.format().print(json!({ "created": self.at.shown() }), text)?;
-        Ok(Ended::Success)
+        self.at.data.format().print(json!({ "created": self.at.shown() }), text)
     }
 }
 
 impl UpdateArgs {
-    async fn run(self) -> Result<Ended, Problem> {
+    async fn run(self) -> Result<(), Problem> {
         let mut update = StreamUpdate::default();
         update.max_age_ms = self.max_age;
         update.max_bytes = self.max_bytes;
@@ -246,8 +239,7 @@ impl UpdateArgs {
         }
         self.at.stream().await?.update(update).await?;
         let text = format!("updated stream {}", self.at.shown());
-        self.at.data.format().print(json!({ "updated": self.at.shown() }), text)?;
-        Ok(Ended::Success)
+        self.at.data.format().print(json!({ "updated": self.at.shown() }), text)
     }
 }
 
@@ -269,7 +261,7 @@ fn limit_or_none(text: &str, parsed: Result<u64, String>) -> Result<u64, String>
 }
 
 impl PublishArgs {
-    async fn run(self) -> Result<Ended, Problem> {
+    async fn run(self) -> Result<(), Problem> {
         if self.id.as_ref().is_some_and(|id| id.is_empty()) {
             return Err(Problem::usage("--id is empty, so a retry would not be detected"));
         }
@@ -303,8 +295,7 @@ impl PublishArgs {
         let Appended { offset, duplicate } =
             stream.publish(NewMessage { body, ..template }).await?;
         let text = format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
-        self.at.data.format().print(json!({ "offset": offset, "duplicate": duplicate }), text)?;
-        Ok(Ended::Success)
+        self.at.data.format().print(json!({ "offset": offset, "duplicate": duplicate }), text)
     }
 }
 
@@ -314,7 +305,7 @@ async fn publish_lines(
     template: &NewMessage,
     options: &LineArgs,
     format: Format,
-) -> Result<Ended, Problem> {
+) -> Result<(), Problem> {
     const LINES: usize = 500;
     const BYTES: u64 = 1 << 19;
     let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0_u64);
@@ -345,8 +336,7 @@ async fn publish_lines(
             break;
         }
     }
-    format.print(json!({ "published": count }), format!("{count} messages published"))?;
-    Ok(Ended::Success)
+    format.print(json!({ "published": count }), format!("{count} messages published"))
 }
 
 fn header(text: &str) -> Result<Header, Problem> {
@@ -364,7 +354,7 @@ fn rfc3339(text: &str) -> Result<SystemTime, String> {
 }
 
 impl ReadArgs {
-    async fn run(self) -> Result<Ended, Problem> {
+    async fn run(self) -> Result<(), Problem> {
         let mut read = self.at.stream().await?.read();
         if let Some(offset) = self.from {
             read = read.from(offset);
@@ -399,7 +389,7 @@ impl ReadArgs {
             }
             printer.flush()?;
         }
-        Ok(Ended::Success)
+        Ok(())
     }
 }
 
@@ -444,10 +434,9 @@ fn show(
     subjects: &[String],
     encoding: Encoding,
     format: Format,
-) -> Result<Ended, Problem> {
+) -> Result<(), Problem> {
     if format == Format::Json {
-        print_line(info_json(status, subjects, encoding))?;
-        return Ok(Ended::Success);
+        return print_line(info_json(status, subjects, encoding));
     }
     let (info, count) = (&status.info, status.messages);
     let kind = match info.options.retention {
@@ -470,7 +459,7 @@ fn show(
         print_line(format!("subjects: {}", subjects.join(", ")))?;
     }
     if info.consumers.is_empty() {
-        return Ok(Ended::Success);
+        return Ok(());
     }
     let mut rows = table([
         "consumer", "workers", "waiting", "held", "delayed", "paused", "spent", "failures", "lost",
@@ -489,6 +478,5 @@ fn show(
         let name = std::iter::once(encoding.show(&consumer.name));
         rows.add_row(name.chain(numbers.into_iter().map(|n| n.to_string())));
     }
-    print_line(rows)?;
-    Ok(Ended::Success)
+    print_line(rows)
 }
