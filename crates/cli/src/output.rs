@@ -10,6 +10,7 @@ pub use atoll_text::print::{write_note, write_shown};
 pub use atoll_text::{note, show};
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
+use indicatif::ProgressStyle;
 use serde_json::{Value, json};
 
 use super::exit::Problem;
@@ -49,6 +50,11 @@ impl Format {
 /// Text of others for standard output: on a terminal, control characters are escaped.
 pub(crate) fn printable(text: &str) -> String {
     if stdout_is_terminal() { inert(text) } else { text.to_owned() }
+}
+
+/// The style of a progress bar.
+pub(crate) fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is constant")
 }
 
 /// Creates a table with the common style.

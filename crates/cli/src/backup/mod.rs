@@ -9,12 +9,12 @@ use atoll_client::backup::{
 };
 use atoll_client::{Client, Keys};
 use clap::{Args, Subcommand};
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::left_out::note_locks;
-use super::output::{Format, note};
+use super::output::{Format, note, style};
 
 /// `atoll backup`.
 #[derive(Args)]
@@ -164,10 +164,6 @@ impl BackupArgs {
         }
         Ok(Ended::Success)
     }
-}
-
-fn style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).expect("the template is constant")
 }
 
 /// Prints what was saved or restored.

@@ -10,7 +10,7 @@ use atoll_client::{Client, Copies, Keys, Scan};
 use atoll_cluster::leaderless::only_leaderless;
 use atoll_text::record::{FileFormat, Kind, write_row};
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use self::source::{Record, Source, WithTimes, is_text};
 use self::target::Target;
@@ -19,7 +19,7 @@ use super::data::RangeArgs;
 use super::exit::{Ended, Problem};
 use super::expiry;
 use super::left_out::{note_locks, note_streams};
-use super::output::{Format, note};
+use super::output::{Format, note, style};
 use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
 
@@ -200,10 +200,7 @@ impl ExportArgs {
 
 impl Sink {
     async fn write_all(&mut self, source: &mut Source) -> Result<(), Problem> {
-        let bar = ProgressBar::new_spinner();
-        if let Ok(style) = ProgressStyle::with_template("{spinner} {pos} keys  {per_sec}") {
-            bar.set_style(style);
-        }
+        let bar = ProgressBar::new_spinner().with_style(style("{spinner} {pos} keys  {per_sec}"));
         if self.format != FileFormat::Jsonl {
             let header = self.write_row([b"key", b"value"], Kind::FIELDS.map(str::to_owned));
             header.map_err(|e| self.target.failed(&e))?;

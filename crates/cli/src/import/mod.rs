@@ -32,7 +32,7 @@ use atoll_client::{Bytes, Failure, Keyspace};
 use atoll_text::Charset;
 use atoll_text::record::{Fields, FileFormat, Pair, Position, Quotes, RecordReader, Spaces};
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -43,7 +43,7 @@ use self::store::{Sent, Stored, store};
 use super::connect::DataArgs;
 use super::exit::{Ended, Problem};
 use super::guard::GuardArgs;
-use super::output::note;
+use super::output::{note, style};
 use super::supervised_command::interrupted;
 use super::text::TextArgs;
 
@@ -276,20 +276,14 @@ fn progress_bar(length: u64, done: u64) -> ProgressBar {
     let bar = ProgressBar::new(length).with_position(done);
     let template =
         "{bar:30} {percent:>3}%  {bytes}/{total_bytes}  {bytes_per_sec}  {eta} left  {msg}";
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
+    bar.set_style(style(template));
     bar.reset_eta();
     bar
 }
 
 /// Progress display for input of unknown length.
 fn spinner() -> ProgressBar {
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {bytes}  {bytes_per_sec}  {msg}") {
-        bar.set_style(style);
-    }
-    bar
+    ProgressBar::new_spinner().with_style(style("{spinner} {bytes}  {bytes_per_sec}  {msg}"))
 }
 
 impl Import {

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use atoll_job::{LocalOptions, Progress, run_local};
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use crate::exit::{Ended, Problem};
 
 use super::work::{Summary, WorkArgs, problem};
+use crate::output::style;
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -85,9 +86,8 @@ fn memory(text: &str) -> Result<usize, String> {
 
 /// Shows the bytes read until the job ends.
 fn show(progress: &Progress, is_ended: &mpsc::Receiver<()>) {
-    let bar = ProgressBar::new_spinner();
-    let style = ProgressStyle::with_template("{spinner} {bytes} read, {bytes_per_sec}");
-    bar.set_style(style.expect("the template is constant"));
+    let bar =
+        ProgressBar::new_spinner().with_style(style("{spinner} {bytes} read, {bytes_per_sec}"));
     while is_ended.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         bar.set_position(progress.bytes());
     }

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use atoll_client::{JobHandle, JobState, Options, Task};
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use crate::connect::EndpointArgs;
 use crate::exit::{Ended, Problem};
-use crate::output::{Printer, note, print_line};
+use crate::output::{Printer, note, print_line, style};
 
 use super::work::{Summary, WorkArgs};
 
@@ -60,9 +60,7 @@ impl RunArgs {
 
 /// Shows the progress of a job until it is finished.
 async fn follow(handle: &JobHandle) -> Result<JobState, Problem> {
-    let bar = ProgressBar::new(0);
-    let style = ProgressStyle::with_template("{bar:30} {msg}  {elapsed}");
-    bar.set_style(style.expect("the template is constant"));
+    let bar = ProgressBar::new(0).with_style(style("{bar:30} {msg}  {elapsed}"));
     let mut feed = handle.feed();
     let mut last_printed = String::new();
     loop {
