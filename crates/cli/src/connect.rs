@@ -146,12 +146,7 @@ impl EndpointArgs {
             builder = builder.login(&user, password_of(&user, password_file)?);
         }
         let options = match self.timeout {
-            Some(seconds) => {
-                let timeout = Duration::try_from_secs_f64(seconds).map_err(|error| {
-                    Problem::usage(format!("invalid --timeout {seconds}: {error}"))
-                })?;
-                Options { timeout, ..options }
-            }
+            Some(timeout) => Options { timeout: seconds("--timeout", timeout)?, ..options },
             None => {
                 builder = builder.silence_max(DISCOVERY_TIMEOUT);
                 Options { timeout: TIMEOUT, connect_timeout: CONNECT_TIMEOUT, ..options }
@@ -159,6 +154,12 @@ impl EndpointArgs {
         };
         builder.options(options).connect().await.map_err(explain)
     }
+}
+
+/// A flag's seconds as a duration.
+pub(crate) fn seconds(flag: &str, value: f64) -> Result<Duration, Problem> {
+    Duration::try_from_secs_f64(value)
+        .map_err(|error| Problem::usage(format!("invalid {flag} {value}: {error}")))
 }
 
 /// Rejects etcdctl's `NAME:PASSWORD` form without echoing the password.

@@ -18,10 +18,11 @@ use rustix::process::Signal;
 use tokio::sync::{Semaphore, broadcast, watch};
 use tokio::task::{JoinError, JoinSet};
 
+use super::connect::seconds;
 use super::exit::{Ended, Problem};
 use super::message::{StreamName, print};
 use super::output::{Printer, note};
-use super::supervised_command::{Held, SupervisedCommand, seconds, signals};
+use super::supervised_command::{Held, SupervisedCommand, signals};
 use atoll_text::quantity;
 
 /// The grace period of a command that another one waits for. With ordering by key, that may be in

@@ -15,6 +15,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::confirm::{confirm, has_terminal};
+use super::connect::seconds;
 use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
@@ -149,15 +150,11 @@ struct FreshnessArgs {
 
 impl FreshnessArgs {
     fn consistency(self) -> Result<Consistency, Problem> {
-        let Some(age) = self.max_age else {
-            return Ok(match self.stale {
-                true => Consistency::Stale { max: None },
-                false => Consistency::Linearizable,
-            });
-        };
-        let max = Duration::try_from_secs_f64(age)
-            .map_err(|error| Problem::usage(format!("invalid --max-age {age}: {error}")))?;
-        Ok(Consistency::Stale { max: Some(max) })
+        Ok(match self.max_age {
+            Some(age) => Consistency::Stale { max: Some(seconds("--max-age", age)?) },
+            None if self.stale => Consistency::Stale { max: None },
+            None => Consistency::Linearizable,
+        })
     }
 }
 

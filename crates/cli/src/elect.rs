@@ -4,10 +4,10 @@ use atoll_client::{Election, Leadership};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, seconds};
 use super::exit::{Ended, Problem};
 use super::output::id_json;
-use super::supervised_command::{SupervisedCommandArgs, interrupted, seconds, unless_interrupted};
+use super::supervised_command::{SupervisedCommandArgs, interrupted, unless_interrupted};
 use super::text::{Encoding, TextArgs};
 
 /// `atoll elect`.

@@ -5,10 +5,10 @@ use atoll_cluster::lease_walk::grants_in_all_shards;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, seconds};
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line, print_lines};
-use super::supervised_command::{interrupted, seconds};
+use super::supervised_command::interrupted;
 use super::text::{Encoding, TextArgs};
 
 /// `atoll lease`.

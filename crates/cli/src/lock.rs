@@ -4,10 +4,10 @@ use atoll_client::{Busy, LockInfo, Mode, TryAcquireResult};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, seconds};
 use super::exit::{Ended, Problem};
 use super::output::{Format, id_json, note, print_line};
-use super::supervised_command::{SupervisedCommandArgs, seconds, unless_interrupted};
+use super::supervised_command::{SupervisedCommandArgs, unless_interrupted};
 use super::text::TextArgs;
 
 /// `atoll lock`.

@@ -3,11 +3,11 @@
 use atoll_client::TryAcquireResult;
 use clap::Args;
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, seconds};
 use super::exit::{Ended, Problem};
 use super::lock::show;
 use super::output::note;
-use super::supervised_command::{SupervisedCommandArgs, seconds, unless_interrupted};
+use super::supervised_command::{SupervisedCommandArgs, unless_interrupted};
 use super::text::TextArgs;
 
 /// `atoll semaphore`.

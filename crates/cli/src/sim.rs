@@ -3,6 +3,7 @@
 //! Standard output is deterministic: one line per run in seed order, then a summary. Rates and
 //! progress depend on the host and go to standard error.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -278,13 +279,13 @@ fn summarize<'a>(outcomes: impl Iterator<Item = &'a Outcome> + Clone) {
     }
 }
 
-fn or_none(items: &[&str]) -> String {
+fn or_none(items: &[impl Borrow<str>]) -> String {
     if items.is_empty() { "none".to_owned() } else { items.join(", ") }
 }
 
 fn list(counts: &BTreeMap<&str, u64>) -> String {
     let items: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    if items.is_empty() { "none".to_owned() } else { items.join(", ") }
+    or_none(&items)
 }
 
 fn report_speed<'a>(outcomes: impl Iterator<Item = &'a Outcome>, took: Duration) {

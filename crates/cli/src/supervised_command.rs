@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{broadcast, oneshot};
 
-use super::connect::DataArgs;
+use super::connect::{DataArgs, seconds};
 use super::exit::{Ended, Problem};
 use super::guard::{GUARD, with_guard};
 use super::output::{Format, note};
@@ -37,12 +37,6 @@ pub(crate) struct SupervisedCommandArgs {
     /// Command to run [default: hold until interrupted]
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
-}
-
-/// A flag's seconds as a duration.
-pub(crate) fn seconds(flag: &str, value: f64) -> Result<Duration, Problem> {
-    Duration::try_from_secs_f64(value)
-        .map_err(|error| Problem::usage(format!("invalid {flag} {value}: {error}")))
 }
 
 impl SupervisedCommandArgs {

@@ -19,6 +19,7 @@
 
 use atoll_client::{
     Bytes, Compare, CompareTarget, KeyEnd, Keys, Keyspace, NewMessage, Relation, Revision, Txn,
+    when,
 };
 
 use super::exit::Problem;
@@ -53,8 +54,8 @@ Double-quote words that contain spaces; escapes: \\\", \\\\, \\n, \\t and \\xNN;
 Exit code: 0 if the conditions held, 3 if the else branch ran, 5 if the outcome is unknown.
 With --outcome, 1 if the transaction was aborted.";
 
-/// A section of a transaction.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The sections of a transaction, in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Compare,
     Then,
@@ -78,10 +79,7 @@ pub(super) fn build(text: &str, home: &Keyspace) -> Result<Txn, Problem> {
             _ => None,
         };
         if let Some(next) = heading {
-            let place =
-                |part| [Part::Compare, Part::Then, Part::Else].iter().position(|p| *p == part);
-            let is_later = part.is_none_or(|part| place(part) < place(next));
-            if !is_later {
+            if part.is_some_and(|part| part >= next) {
                 return Err(refuse("the order is compare, then, else, each once".to_owned()));
             }
             if next == Part::Else {
@@ -114,15 +112,9 @@ fn show(word: &[u8]) -> String {
 }
 
 fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
-    let about = |key: &Bytes, relation, target| Compare {
-        key: key.clone(),
-        end: KeyEnd::Single,
-        target,
-        relation,
-    };
     match (&kind[..], rest) {
-        (b"exists", [key]) => Ok(about(key, Relation::Greater, CompareTarget::Version(0))),
-        (b"missing", [key]) => Ok(about(key, Relation::Equal, CompareTarget::Version(0))),
+        (b"exists", [key]) => Ok(when::exists(key.clone())),
+        (b"missing", [key]) => Ok(when::missing(key.clone())),
         (b"value" | b"version" | b"create_revision" | b"mod_revision", [key, sign, than]) => {
             let relation = match &sign[..] {
                 b"=" | b"==" => Relation::Equal,
@@ -142,7 +134,7 @@ fn condition(kind: &Bytes, rest: &[Bytes]) -> Result<Compare, String> {
                 b"create_revision" => CompareTarget::Create(Revision(number()?)),
                 _ => CompareTarget::Mod(Revision(number()?)),
             };
-            Ok(about(key, relation, target))
+            Ok(Compare { key: key.clone(), end: KeyEnd::Single, target, relation })
         }
         _ => Err(format!(
             "expected exists KEY, missing KEY, or value, version, create_revision or mod_revision \

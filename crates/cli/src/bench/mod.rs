@@ -74,6 +74,7 @@ fn client_count() -> clap::builder::RangedI64ValueParser<u32> {
 }
 
 /// Latencies and errors of one client.
+#[derive(Default)]
 struct Stats {
     times: Histogram,
     errors: u64,
@@ -130,7 +131,7 @@ impl BenchArgs {
             _ = tokio::signal::ctrl_c() => {}
         }
         stop.store(true, Ordering::Relaxed);
-        let mut all = Stats { times: Histogram::default(), errors: 0, first_error: None };
+        let mut all = Stats::default();
         while let Some(stats) = clients.join_next().await {
             let stats = stats.map_err(|e| Problem::local("a client's task", &e))?;
             all.times.merge(&stats.times);
@@ -262,7 +263,7 @@ struct Load {
 
 impl Load {
     async fn run(mut self, stop: Arc<AtomicBool>) -> Stats {
-        let mut stats = Stats { times: Histogram::default(), errors: 0, first_error: None };
+        let mut stats = Stats::default();
         while !stop.load(Ordering::Relaxed) {
             let before = Instant::now();
             match self.call().await {
