@@ -127,38 +127,41 @@ enum Peer {
     Etcd,
 }
 
-fn main() -> Result<()> {
+// One thread, to leave the CPU to the servers.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
     let cli = Cli::parse();
     match &cli.task {
-        Task::Atoll { binary } => measure(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan),
-        Task::AtollEtcd { binary } => {
-            measure(&mut atoll::AtollEtcd::new(binary.as_deref())?, &cli.plan)
+        Task::Atoll { binary } => {
+            measure(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan).await
         }
-        Task::Etcd { binary } => measure(&mut etcd::Etcd::new(binary)?, &cli.plan),
+        Task::AtollEtcd { binary } => {
+            measure(&mut atoll::AtollEtcd::new(binary.as_deref())?, &cli.plan).await
+        }
+        Task::Etcd { binary } => measure(&mut etcd::Etcd::new(binary)?, &cli.plan).await,
         Task::Transactions { binary, peer } => {
-            rows::run(transactions::measure(binary.as_deref(), peer, &cli.plan))
+            rows::run(transactions::measure(binary.as_deref(), peer, &cli.plan)).await
         }
         Task::Messages { binary, peer } => {
-            rows::run(messages::measure(binary.as_deref(), peer, &cli.plan))
+            rows::run(messages::measure(binary.as_deref(), peer, &cli.plan)).await
         }
         Task::Recovery { target: Peer::Atoll } => {
             let binary = std::env::var_os("ATOLL_BIN").map(PathBuf::from);
-            recover(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan)
+            recover(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan).await
         }
         Task::Recovery { target: Peer::Etcd } => {
             let binary = std::env::var_os("ETCD_BIN").unwrap_or_else(|| "etcd".into());
-            recover(&mut etcd::Etcd::new(Path::new(&binary))?, &cli.plan)
+            recover(&mut etcd::Etcd::new(Path::new(&binary))?, &cli.plan).await
         }
         Task::Versus { peers, binary } => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let reports = runtime.block_on(versus::measure(peers, binary.as_deref(), &cli.plan))?;
+            let reports = versus::measure(peers, binary.as_deref(), &cli.plan).await?;
             println!("{}", versus::table(&reports));
             if let Some(path) = &cli.plan.json {
                 std::fs::write(path, serde_json::to_string_pretty(&reports)?)?;
             }
             Ok(())
         }
-        Task::Security(args) => args.run(),
+        Task::Security(args) => args.run().await,
         Task::Compare { base, other } => {
             println!("{}", read(base)?.comparison(&read(other)?));
             Ok(())
@@ -166,10 +169,8 @@ fn main() -> Result<()> {
     }
 }
 
-fn measure(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
-    // One thread, to leave the CPU to the servers.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let report = runtime.block_on(plan::measure(target, &plan.cells(), plan))?;
+async fn measure(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
+    let report = plan::measure(target, &plan.cells(), plan).await?;
     println!("{}", report.table());
     let json = serde_json::to_string_pretty(&report)?;
     match &plan.json {
@@ -179,10 +180,8 @@ fn measure(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
     Ok(())
 }
 
-fn recover(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let report = runtime.block_on(recovery::measure(target, plan))?;
-    println!("{report}");
+async fn recover(target: &mut impl Target, plan: &PlanArgs) -> Result<()> {
+    println!("{}", recovery::measure(target, plan).await?);
     Ok(())
 }
 

@@ -14,10 +14,9 @@ use crate::process::Server;
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prints the heading and runs the measurement on one thread.
-pub(crate) fn run(measurement: impl Future<Output = Result<()>>) -> Result<()> {
+pub(crate) async fn run(measurement: impl Future<Output = Result<()>>) -> Result<()> {
     println!("{:13}{:40}per second   p50 us   p99 us  server CPU us", "system", "load");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    LocalSet::new().block_on(&runtime, measurement)
+    LocalSet::new().run_until(measurement).await
 }
 
 /// What one call of a client did.

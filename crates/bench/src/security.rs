@@ -27,9 +27,8 @@ pub(crate) struct SecurityArgs {
 }
 
 impl SecurityArgs {
-    pub(crate) fn run(&self) -> Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(self.connections())?;
+    pub(crate) async fn run(&self) -> Result<()> {
+        self.connections().await?;
         println!("check of a get: {:?} with 1 permission, {:?} with 1000", check(1), check(1000));
         Ok(())
     }
