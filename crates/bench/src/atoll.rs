@@ -14,9 +14,8 @@ use tokio::sync::oneshot;
 
 use crate::etcd;
 use crate::process::{self, Server};
-use crate::target::{self, Route, Swap, Target};
+use crate::target::{self, Route, SERVERS, Swap, Target};
 
-const NODES: usize = 3;
 /// Ports of a node: clients, peers, HTTP.
 const PORTS: usize = 3;
 /// The keyspace that every cluster has.
@@ -48,7 +47,7 @@ impl Atoll {
             )
         })?;
         let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        let all = process::free_ports(NODES * PORTS)?;
+        let all = process::free_ports(SERVERS * PORTS)?;
         let (ports, _) = all.as_chunks();
         Ok(Self {
             binary,
@@ -66,6 +65,14 @@ impl Atoll {
     /// A client of the whole cluster.
     pub(crate) async fn library(&self) -> Result<atoll_client::Client> {
         Ok(atoll_client::Client::connect(addresses(&self.client_ports())).await?)
+    }
+}
+
+impl Target for Atoll {
+    type Client = Client;
+
+    fn name(&self) -> String {
+        self.version.clone()
     }
 
     fn command(&self, node: usize, folder: &Path) -> Command {
@@ -86,35 +93,14 @@ impl Atoll {
             .arg("--log=warn");
         command
     }
-}
 
-impl Target for Atoll {
-    type Client = Client;
-
-    fn name(&self) -> String {
-        self.version.clone()
-    }
-
-    async fn start(&mut self, folder: &Path) -> Result<()> {
-        let commands = (0..NODES).map(|node| self.command(node, folder)).collect();
-        let ports = &self.ports;
-        self.servers = target::start_all(commands, folder, async || {
-            for [client, ..] in ports {
-                target::probe(connect(&[*client]).await?).await?;
-            }
-            Ok(())
-        })
-        .await?;
-        Ok(())
-    }
-
-    async fn stop(&mut self) -> Result<()> {
-        process::stop_all(std::mem::take(&mut self.servers)).await
+    async fn probe(&self, node: usize) -> Result<()> {
+        let [port, ..] = self.ports[node];
+        target::probe(connect(&[port]).await?).await
     }
 
     async fn leader(&self) -> Result<usize> {
-        let ports = self.client_ports();
-        let client = atoll_client::Client::connect(addresses(&ports)).await?;
+        let client = self.library().await?;
         let keyspace = client.describe_keyspace(KEYSPACE).await?;
         let shard = keyspace.shards.first().context("the keyspace has no shard")?.shard;
         let status = client.cluster_status().await?;
@@ -125,21 +111,12 @@ impl Target for Atoll {
         leads.context("no node leads")
     }
 
-    fn kill(&mut self, server: usize) -> Result<()> {
-        self.servers[server].kill()
-    }
-
-    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
-        let log = target::log_file(folder, server);
-        self.servers[server] = Server::start(&mut self.command(server, folder), &log)?;
-        let [port, ..] = self.ports[server];
-        let revived = std::slice::from_mut(&mut self.servers[server]);
-        target::wait_until_ready(revived, async || target::probe(connect(&[port]).await?).await)
-            .await
-    }
-
     fn servers(&self) -> &[Server] {
         &self.servers
+    }
+
+    fn servers_mut(&mut self) -> &mut Vec<Server> {
+        &mut self.servers
     }
 
     /// The library sends requests to leaders directly and ignores the route.
@@ -170,36 +147,24 @@ impl Target for AtollEtcd {
         format!("{} (etcd's API)", self.0.version)
     }
 
-    async fn start(&mut self, folder: &Path) -> Result<()> {
-        self.0.start(folder).await?;
-        let ports = self.0.client_ports();
-        target::wait_until_ready(&mut self.0.servers, async || {
-            for port in &ports {
-                target::probe(etcd::Client::connect(*port).await?).await?;
-            }
-            Ok(())
-        })
-        .await
+    fn command(&self, node: usize, folder: &Path) -> Command {
+        self.0.command(node, folder)
     }
 
-    async fn stop(&mut self) -> Result<()> {
-        self.0.stop().await
+    async fn probe(&self, node: usize) -> Result<()> {
+        target::probe(etcd::Client::connect(self.0.client_ports()[node]).await?).await
     }
 
     async fn leader(&self) -> Result<usize> {
         etcd::leader(&self.0.client_ports()).await
     }
 
-    fn kill(&mut self, server: usize) -> Result<()> {
-        self.0.kill(server)
-    }
-
-    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
-        self.0.restart(server, folder).await
-    }
-
     fn servers(&self) -> &[Server] {
         self.0.servers()
+    }
+
+    fn servers_mut(&mut self) -> &mut Vec<Server> {
+        self.0.servers_mut()
     }
 
     async fn connect(&self, count: usize, route: Route) -> Result<Vec<etcd::Client>> {

@@ -12,9 +12,8 @@ use tokio::sync::oneshot;
 
 use crate::grpc::{Call, Connection, Responses};
 use crate::process::{self, Server};
-use crate::target::{self, Route, Swap, Target};
+use crate::target::{self, Route, SERVERS, Swap, Target};
 
-const MEMBERS: usize = 3;
 /// A contender's lease; longer than any cell is measured.
 const LEASE_TTL_S: i64 = 600;
 
@@ -36,8 +35,8 @@ impl Etcd {
         })?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let version = text.lines().next().and_then(|line| line.split(": ").nth(1));
-        let mut ports = process::free_ports(2 * MEMBERS)?;
-        let peer_ports = ports.split_off(MEMBERS);
+        let mut ports = process::free_ports(2 * SERVERS)?;
+        let peer_ports = ports.split_off(SERVERS);
         Ok(Self {
             binary: binary.to_owned(),
             version: version.unwrap_or("of unknown version").to_owned(),
@@ -50,24 +49,6 @@ impl Etcd {
     /// The client port of the member that leads.
     pub(crate) async fn leader_port(&self) -> Result<u16> {
         Ok(self.client_ports[leader(&self.client_ports).await?])
-    }
-
-    fn command(&self, member: usize, folder: &Path) -> Command {
-        let client = url(self.client_ports[member]);
-        let peer = url(self.peer_ports[member]);
-        let all: Vec<_> =
-            self.peer_ports.iter().enumerate().map(|(m, p)| format!("m{m}={}", url(*p))).collect();
-        let mut command = Command::new(&self.binary);
-        command
-            .arg(format!("--name=m{member}"))
-            .arg(format!("--data-dir={}", folder.join(format!("m{member}")).display()))
-            .arg(format!("--listen-client-urls={client}"))
-            .arg(format!("--advertise-client-urls={client}"))
-            .arg(format!("--listen-peer-urls={peer}"))
-            .arg(format!("--initial-advertise-peer-urls={peer}"))
-            .arg(format!("--initial-cluster={}", all.join(",")))
-            .args(["--initial-cluster-state=new", "--logger=zap", "--log-level=error"]);
-        command
     }
 }
 
@@ -94,47 +75,38 @@ impl Target for Etcd {
         format!("etcd {}", self.version)
     }
 
-    async fn start(&mut self, folder: &Path) -> Result<()> {
-        let commands = (0..MEMBERS).map(|member| self.command(member, folder)).collect();
-        let ports = &self.client_ports;
-        self.servers = target::start_all(commands, folder, async || {
-            leader(ports).await?;
-            for port in ports {
-                target::probe(Client::connect(*port).await?).await?;
-            }
-            Ok(())
-        })
-        .await?;
-        Ok(())
+    fn command(&self, member: usize, folder: &Path) -> Command {
+        let client = url(self.client_ports[member]);
+        let peer = url(self.peer_ports[member]);
+        let all: Vec<_> =
+            self.peer_ports.iter().enumerate().map(|(m, p)| format!("m{m}={}", url(*p))).collect();
+        let mut command = Command::new(&self.binary);
+        command
+            .arg(format!("--name=m{member}"))
+            .arg(format!("--data-dir={}", folder.join(format!("m{member}")).display()))
+            .arg(format!("--listen-client-urls={client}"))
+            .arg(format!("--advertise-client-urls={client}"))
+            .arg(format!("--listen-peer-urls={peer}"))
+            .arg(format!("--initial-advertise-peer-urls={peer}"))
+            .arg(format!("--initial-cluster={}", all.join(",")))
+            .args(["--initial-cluster-state=new", "--logger=zap", "--log-level=error"]);
+        command
     }
 
-    async fn stop(&mut self) -> Result<()> {
-        process::stop_all(std::mem::take(&mut self.servers)).await
+    async fn probe(&self, member: usize) -> Result<()> {
+        target::probe(Client::connect(self.client_ports[member]).await?).await
     }
 
     async fn leader(&self) -> Result<usize> {
         leader(&self.client_ports).await
     }
 
-    fn kill(&mut self, server: usize) -> Result<()> {
-        self.servers[server].kill()
-    }
-
-    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
-        let log = target::log_file(folder, server);
-        self.servers[server] = Server::start(&mut self.command(server, folder), &log)?;
-        let port = self.client_ports[server];
-        let revived = std::slice::from_mut(&mut self.servers[server]);
-        target::wait_until_ready(revived, async || {
-            let mut client = Client::connect(port).await?;
-            target::Client::get(&mut client, Bytes::from_static(b"probe")).await?;
-            Ok(())
-        })
-        .await
-    }
-
     fn servers(&self) -> &[Server] {
         &self.servers
+    }
+
+    fn servers_mut(&mut self) -> &mut Vec<Server> {
+        &mut self.servers
     }
 
     async fn connect(&self, count: usize, route: Route) -> Result<Vec<Client>> {

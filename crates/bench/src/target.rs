@@ -1,7 +1,6 @@
 //! The interface of a system under test: three servers that can be started and stopped, and
 //! clients.
 
-use std::future::Future;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,8 +10,10 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::process::Server;
+use crate::process::{self, Server};
 
+/// Servers of a cluster.
+pub(crate) const SERVERS: usize = 3;
 /// How long servers may take to become ready.
 const START_MAX: Duration = Duration::from_secs(60);
 /// The poll interval for starting servers.
@@ -38,83 +39,103 @@ pub(crate) trait Target {
     /// Name and version, for the report.
     fn name(&self) -> String;
 
+    /// The command that runs a server on data below `folder`.
+    fn command(&self, server: usize, folder: &Path) -> Command;
+
+    /// Checks that a server serves a linearizable read.
+    async fn probe(&self, server: usize) -> Result<()>;
+
     /// Starts the servers on data below `folder` and waits until they answer; also after a
     /// [`stop`](Self::stop), on the same data.
-    fn start(&mut self, folder: &Path) -> impl Future<Output = Result<()>>;
+    async fn start(&mut self, folder: &Path) -> Result<()> {
+        let commands = (0..SERVERS).map(|server| self.command(server, folder)).collect();
+        let probe = async || {
+            for server in 0..SERVERS {
+                self.probe(server).await?;
+            }
+            Ok(())
+        };
+        *self.servers_mut() = start_all(commands, folder, probe).await?;
+        Ok(())
+    }
 
     /// Stops the servers gracefully.
-    fn stop(&mut self) -> impl Future<Output = Result<()>>;
+    async fn stop(&mut self) -> Result<()> {
+        process::stop_all(std::mem::take(self.servers_mut())).await
+    }
 
     /// Which server leads.
-    fn leader(&self) -> impl Future<Output = Result<usize>>;
+    async fn leader(&self) -> Result<usize>;
 
     /// Ends a server as `kill -9` does.
-    fn kill(&mut self, server: usize) -> Result<()>;
+    fn kill(&mut self, server: usize) -> Result<()> {
+        self.servers_mut()[server].kill()
+    }
 
     /// Restarts a killed server and waits until it serves requests.
-    fn restart(&mut self, server: usize, folder: &Path) -> impl Future<Output = Result<()>>;
+    async fn restart(&mut self, server: usize, folder: &Path) -> Result<()> {
+        let mut revived =
+            Server::start(&mut self.command(server, folder), &log_file(folder, server))?;
+        wait_until_ready(std::slice::from_mut(&mut revived), async || self.probe(server).await)
+            .await?;
+        self.servers_mut()[server] = revived;
+        Ok(())
+    }
 
     /// The running servers, for their resource use.
     fn servers(&self) -> &[Server];
 
+    fn servers_mut(&mut self) -> &mut Vec<Server>;
+
     /// Opens connections: one client for each, to be cloned as often as is wanted.
-    fn connect(
-        &self,
-        count: usize,
-        route: Route,
-    ) -> impl Future<Output = Result<Vec<Self::Client>>>;
+    async fn connect(&self, count: usize, route: Route) -> Result<Vec<Self::Client>>;
 }
 
 /// One connection. Clones share it.
 pub(crate) trait Client: Clone + 'static {
     /// Writes a key; returns when that is durable on a majority.
-    fn put(&mut self, key: Bytes, value: Bytes) -> impl Future<Output = Result<()>>;
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()>;
 
     /// Writes several keys at once, for filling.
-    fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> impl Future<Output = Result<()>>;
+    async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<()>;
 
     /// Reads a key, linearizable; whether it was there.
-    fn get(&mut self, key: Bytes) -> impl Future<Output = Result<bool>>;
+    async fn get(&mut self, key: Bytes) -> Result<bool>;
 
     /// Reads a range of keys, linearizable; how many it held.
-    fn range(&mut self, keys: Range<Bytes>) -> impl Future<Output = Result<usize>>;
+    async fn range(&mut self, keys: Range<Bytes>) -> Result<usize>;
 
     /// Reads the first `count` keys from `from` on, as a listing without an end, linearizable; how
     /// many came.
-    fn page(&mut self, from: Bytes, count: u64) -> impl Future<Output = Result<usize>>;
+    async fn page(&mut self, from: Bytes, count: u64) -> Result<usize>;
 
     /// Writes a key if `expected` is the revision of its last change; 0 for a key that never was.
-    fn cas(
-        &mut self,
-        key: Bytes,
-        expected: u64,
-        value: Bytes,
-    ) -> impl Future<Output = Result<Swap>>;
+    async fn cas(&mut self, key: Bytes, expected: u64, value: Bytes) -> Result<Swap>;
 
     /// A lock that is held.
     type Held;
 
     /// A client that takes locks for itself, on the same connection.
-    fn contender(&mut self) -> impl Future<Output = Result<Self>>;
+    async fn contender(&mut self) -> Result<Self>;
 
     /// Acquires a lock.
-    fn lock(&mut self, name: &'static str) -> impl Future<Output = Result<Self::Held>>;
+    async fn lock(&mut self, name: &'static str) -> Result<Self::Held>;
 
     /// Releases a lock.
-    fn unlock(&mut self, held: Self::Held) -> impl Future<Output = Result<()>>;
+    async fn unlock(&mut self, held: Self::Held) -> Result<()>;
 
     /// Releases a contender's locks and cancels its waits.
-    fn leave(&mut self) -> impl Future<Output = Result<()>>;
+    async fn leave(&mut self) -> Result<()>;
 
     /// Watches a key `count` times on one stream until dropped. Signals `created` when all watches
     /// are created, and calls `seen` with the value of every event.
-    fn watch(
+    async fn watch(
         &mut self,
         key: Bytes,
         count: usize,
         created: oneshot::Sender<()>,
         seen: impl FnMut(&[u8]),
-    ) -> impl Future<Output = Result<()>>;
+    ) -> Result<()>;
 }
 
 /// The result of a compare-and-swap.
@@ -151,15 +172,12 @@ pub(crate) async fn start_all(
 }
 
 /// Where a server's output goes.
-pub(crate) fn log_file(folder: &Path, server: usize) -> PathBuf {
+fn log_file(folder: &Path, server: usize) -> PathBuf {
     folder.join(format!("server-{server}.log"))
 }
 
 /// Polls until the probe succeeds; fails when a server exits or on timeout.
-pub(crate) async fn wait_until_ready(
-    servers: &mut [Server],
-    ask: impl AsyncFn() -> Result<()>,
-) -> Result<()> {
+async fn wait_until_ready(servers: &mut [Server], ask: impl AsyncFn() -> Result<()>) -> Result<()> {
     let deadline = Instant::now() + START_MAX;
     loop {
         for server in &mut *servers {
