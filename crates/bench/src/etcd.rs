@@ -6,6 +6,7 @@ use std::process::Command;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail, ensure};
+use atoll_wire::etcd::etcdserverpb::request_op::Request;
 use atoll_wire::etcd::{etcdserverpb as proto, v3lockpb};
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -187,13 +188,8 @@ impl target::Client for Client {
     }
 
     async fn put_all(&mut self, pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
-        let op = |pair| proto::RequestOp {
-            request: Some(proto::request_op::Request::RequestPut(put_request(pair))),
-        };
-        let request = proto::TxnRequest {
-            success: pairs.into_iter().map(op).collect(),
-            ..Default::default()
-        };
+        let success = pairs.into_iter().map(put_op).collect();
+        let request = proto::TxnRequest { success, ..Default::default() };
         let done: proto::TxnResponse = self.connection.unary(&self.calls.txn, &request).await?;
         ensure!(done.succeeded, "a transaction without conditions did not succeed");
         Ok(())
@@ -221,21 +217,8 @@ impl target::Client for Client {
     }
 
     async fn cas(&mut self, key: Bytes, expected: u64, value: Bytes) -> Result<Swap> {
-        use proto::request_op::Request;
-        let op = |request| vec![proto::RequestOp { request: Some(request) }];
-        let compare = proto::Compare {
-            result: proto::compare::CompareResult::Equal as i32,
-            target: proto::compare::CompareTarget::Mod as i32,
-            key: key.clone(),
-            target_union: Some(proto::compare::TargetUnion::ModRevision(i64::try_from(expected)?)),
-            ..Default::default()
-        };
-        let read = proto::RangeRequest { key: key.clone(), ..Default::default() };
-        let request = proto::TxnRequest {
-            compare: vec![compare],
-            success: op(Request::RequestPut(put_request((key, value)))),
-            failure: op(Request::RequestRange(read)),
-        };
+        let mut request = proto::TxnRequest::default();
+        add_swap(&mut request, key, i64::try_from(expected)?, value);
         let answer: proto::TxnResponse = self.connection.unary(&self.calls.txn, &request).await?;
         let revision = match answer.responses.into_iter().next().and_then(|op| op.response) {
             Some(proto::response_op::Response::ResponseRange(read)) => {
@@ -319,6 +302,24 @@ async fn follow(
 
 fn put_request((key, value): (Bytes, Bytes)) -> proto::PutRequest {
     proto::PutRequest { key, value, ..Default::default() }
+}
+
+fn put_op(pair: (Bytes, Bytes)) -> proto::RequestOp {
+    proto::RequestOp { request: Some(Request::RequestPut(put_request(pair))) }
+}
+
+/// Makes a transaction write a key if that has not changed since `revision`, and else read it.
+pub(crate) fn add_swap(txn: &mut proto::TxnRequest, key: Bytes, revision: i64, value: Bytes) {
+    txn.compare.push(proto::Compare {
+        result: proto::compare::CompareResult::Equal as i32,
+        target: proto::compare::CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(proto::compare::TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    });
+    txn.success.push(put_op((key.clone(), value)));
+    let get = proto::RangeRequest { key, ..Default::default() };
+    txn.failure.push(proto::RequestOp { request: Some(Request::RequestRange(get)) });
 }
 
 fn url(port: u16) -> String {

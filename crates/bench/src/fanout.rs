@@ -83,7 +83,7 @@ pub(crate) async fn run<C: Client>(
         complete: Notify::new(),
     };
     let rounds = (0..WRITERS).map(|_| round()).collect();
-    let board = Rc::new(Board { rounds, seen: RefCell::new(Samples::new()), window });
+    let board = Rc::new(Board { rounds, seen: RefCell::default(), window });
     let local = LocalSet::new();
     local.run_until(watch_and_write(connections, watchers, streams, &board)).await?;
     drop(local);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_base::Rng;
+use clap::ValueEnum as _;
 use tokio::task::LocalSet;
 
 use crate::fanout;
@@ -50,16 +51,7 @@ pub(crate) enum Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Range => "range",
-            Self::Page => "page",
-            Self::Cas => "cas",
-            Self::Lock => "lock",
-            Self::Watch => "watch",
-            Self::WatchShared => "watch-shared",
-        })
+        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
     }
 }
 
@@ -98,7 +90,7 @@ pub(crate) async fn run<C: Client>(
         let ends = (window.to + RESPONSE_TIMEOUT).into();
         tasks.push(local.spawn_local(tokio::time::timeout_at(ends, one.run())));
     }
-    let mut seen = Samples::new();
+    let mut seen = Samples::default();
     local.await;
     for task in tasks {
         seen.add(task.await?.context("a call was never answered")?);
@@ -126,7 +118,7 @@ struct CasKeys {
 
 impl<C: Client> Loop<C> {
     async fn run(mut self) -> Samples {
-        let mut seen = Samples::new();
+        let mut seen = Samples::default();
         if self.operation == Operation::Lock {
             self.contend(&mut seen).await;
             return seen;

@@ -127,9 +127,7 @@ impl Report {
             "CPU ratio",
         ]);
         for cell in &self.cells {
-            let is_same =
-                |o: &&CellReport| (o.operation, o.clients) == (cell.operation, cell.clients);
-            let Some(theirs) = other.cells.iter().find(is_same) else { continue };
+            let Some(theirs) = other.cell(cell.operation, cell.clients) else { continue };
             let mut row = vec![cell.operation.to_string(), cell.clients.to_string()];
             for cell in [cell, theirs] {
                 row.push(format!("{:.0}", cell.per_second));
@@ -146,6 +144,11 @@ impl Report {
             self.warnings(),
             other.warnings()
         )
+    }
+
+    /// The cell of an operation at a number of clients, if it was measured.
+    pub(crate) fn cell(&self, operation: Operation, clients: usize) -> Option<&CellReport> {
+        self.cells.iter().find(|cell| (cell.operation, cell.clients) == (operation, clients))
     }
 
     fn head(&self) -> String {

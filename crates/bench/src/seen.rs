@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use atoll_base::Histogram;
 
 /// Latencies and errors of one or more clients.
+#[derive(Default)]
 pub(crate) struct Samples {
     /// Latencies of operations that succeeded within the window.
     pub(crate) latencies: Histogram,
@@ -15,11 +16,6 @@ pub(crate) struct Samples {
 }
 
 impl Samples {
-    /// No samples.
-    pub(crate) fn new() -> Self {
-        Self { latencies: Histogram::default(), errors: 0, first_error: None }
-    }
-
     /// Adds another client's samples.
     pub(crate) fn add(&mut self, other: Self) {
         self.latencies.merge(&other.latencies);

@@ -13,7 +13,7 @@ use tokio::task::spawn_local;
 
 use crate::arguments::PlanArgs;
 use crate::atoll::Atoll;
-use crate::etcd::Etcd;
+use crate::etcd::{Etcd, add_swap};
 use crate::grpc::{Call, Connection};
 use crate::rows::{Did, Rows};
 use crate::target::Target;
@@ -159,24 +159,10 @@ async fn stm(port: u16, rows: Rows<'_>) -> Result<()> {
 }
 
 fn stm_commit(changes: &[(Bytes, i64)], read: &[proto::RangeResponse]) -> proto::TxnRequest {
-    use proto::request_op::Request;
     let mut txn = proto::TxnRequest::default();
     for ((key, amount), found) in changes.iter().zip(read) {
         let old = found.kvs.first().cloned().unwrap_or_default();
-        txn.compare.push(proto::Compare {
-            target: proto::compare::CompareTarget::Mod as i32,
-            key: key.clone(),
-            target_union: Some(proto::compare::TargetUnion::ModRevision(old.mod_revision)),
-            ..Default::default()
-        });
-        let put = proto::PutRequest {
-            key: key.clone(),
-            value: plus(&old.value, *amount),
-            ..Default::default()
-        };
-        let get = proto::RangeRequest { key: key.clone(), ..Default::default() };
-        txn.success.push(proto::RequestOp { request: Some(Request::RequestPut(put)) });
-        txn.failure.push(proto::RequestOp { request: Some(Request::RequestRange(get)) });
+        add_swap(&mut txn, key.clone(), old.mod_revision, plus(&old.value, *amount));
     }
     txn
 }

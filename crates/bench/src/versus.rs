@@ -11,7 +11,7 @@ use crate::atoll::{Atoll, AtollEtcd};
 use crate::etcd::Etcd;
 use crate::load::Operation;
 use crate::plan;
-use crate::report::{CellReport, Report};
+use crate::report::Report;
 
 /// What is measured, with how many clients.
 const CELLS: [(Operation, usize); 7] = [
@@ -58,16 +58,10 @@ pub(crate) fn table(reports: &[Report]) -> String {
     for column in table.column_iter_mut().skip(3) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    let of = |report: &Report, operation, clients| -> Option<usize> {
-        let is_it = |cell: &CellReport| (cell.operation, cell.clients) == (operation, clients);
-        report.cells.iter().position(is_it)
-    };
     for (operation, clients) in CELLS {
-        let first = reports.first().and_then(|r| Some(&r.cells[of(r, operation, clients)?]));
+        let first = reports.first().and_then(|r| r.cell(operation, clients));
         for report in reports {
-            let Some(cell) = of(report, operation, clients).map(|at| &report.cells[at]) else {
-                continue;
-            };
+            let Some(cell) = report.cell(operation, clients) else { continue };
             let times = |ours: f64, theirs: Option<f64>| match theirs {
                 Some(theirs) if theirs > 0.0 && ours > 0.0 => format!("{:.2}", ours / theirs),
                 _ => String::new(),
