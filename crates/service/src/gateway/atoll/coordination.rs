@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Happened};
 use atoll_client::{Bytes, Client, Include, Keyspace, LeaseId, LockOp};
 use atoll_cluster::KeepAliveResponse;
-use atoll_state_machine::{CommandId, Op, Reply};
+use atoll_state_machine::{Op, Reply};
 use atoll_transport::call::{
     command_id, decode_acquire, decode_cancel, decode_keep_alive, decode_lease_grant,
     decode_lease_revoke, decode_proclaim, decode_release, decode_set_semaphore, encode_kept_alive,
@@ -38,10 +38,11 @@ fn key_of(key: Bytes) -> Bytes {
 /// Executes a command on a lock. The response is empty unless it reports a token or a holder.
 async fn lock(
     keyspace: &Keyspace,
-    id: Option<CommandId>,
+    id: Option<pb::CommandId>,
     op: LockOp,
 ) -> Result<Option<pb::AcquireResponse>, Status> {
-    match execute(keyspace, op.lock().cloned().unwrap_or_default(), id, Op::Lock(op)).await? {
+    let key = op.lock().cloned().unwrap_or_default();
+    match execute(keyspace, key, id.map(command_id), Op::Lock(op)).await? {
         Body::Acquire(acquired) => Ok(Some(acquired)),
         Body::LockDone(_) => Ok(None),
         _ => Err(mismatch()),
@@ -79,8 +80,7 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> RpcResult<pb::LeaseGrantResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let (id, key) = (wire.id.take().map(command_id), std::mem::take(&mut wire.key));
         if key.is_empty() {
             let lease = (wire.lease != 0).then_some(LeaseId(wire.lease));
@@ -99,8 +99,7 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> RpcResult<pb::LeaseRevokeResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let (id, key) = (wire.id.take().map(command_id), key_of(std::mem::take(&mut wire.key)));
         let op = decode_lease_revoke(&wire).map_err(refused)?;
         match execute(&keyspace, key, id, Op::Lease(op)).await? {
@@ -122,8 +121,7 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::LeaseShowRequest>,
     ) -> RpcResult<pb::LeaseShowResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         if wire.outside.is_some() {
             let text = "request refused: the field outside is for the sessions of nodes";
             return Err(invalid(text));
@@ -137,8 +135,7 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::LeaseListRequest>,
     ) -> RpcResult<pb::LeaseListResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let limit = match wire.limit {
             0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -180,10 +177,8 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::ReleaseRequest>,
     ) -> RpcResult<pb::ReleaseResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
-        let id = wire.id.take().map(command_id);
-        lock(&keyspace, id, decode_release(wire).map_err(refused)?).await?;
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_release(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::ReleaseResponse {}))
     }
 
@@ -191,10 +186,9 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::CancelAcquireRequest>,
     ) -> RpcResult<pb::CancelAcquireResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
-        let id = wire.id.take().map(command_id);
-        let acquired = lock(&keyspace, id, decode_cancel(wire).map_err(refused)?).await?;
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        let acquired =
+            lock(&keyspace, wire.id.take(), decode_cancel(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::CancelAcquireResponse { token: acquired.map_or(0, |a| a.token) }))
     }
 
@@ -208,10 +202,8 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::SetSemaphoreRequest>,
     ) -> RpcResult<pb::SetSemaphoreResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
-        let id = wire.id.take().map(command_id);
-        lock(&keyspace, id, decode_set_semaphore(wire)).await?;
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_set_semaphore(wire)).await?;
         Ok(Response::new(pb::SetSemaphoreResponse {}))
     }
 
@@ -219,10 +211,8 @@ impl coordination_server::Coordination for Services {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> RpcResult<pb::ProclaimResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
-        let id = wire.id.take().map(command_id);
-        lock(&keyspace, id, decode_proclaim(wire).map_err(refused)?).await?;
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
+        lock(&keyspace, wire.id.take(), decode_proclaim(wire).map_err(refused)?).await?;
         Ok(Response::new(pb::ProclaimResponse {}))
     }
 

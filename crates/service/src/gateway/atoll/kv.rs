@@ -58,6 +58,11 @@ impl Services {
         scan.check_revision().await.map_err(refused)?;
         Ok(scan)
     }
+
+    /// Returns the message of a request, and the keyspace that its field `name` selects.
+    pub(super) fn unpack<T>(&self, request: Request<T>, name: fn(&T) -> &str) -> (Keyspace, T) {
+        (keyspace_of(&self.client, &request, name(request.get_ref())), request.into_inner())
+    }
 }
 
 /// Opens a request's keyspace with the caller's timeout.
@@ -243,8 +248,7 @@ impl kv_server::Kv for Services {
     type WatchStream = Answers<pb::WatchResponse>;
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut put = request.into_inner();
+        let (keyspace, mut put) = self.unpack(request, |it| &it.keyspace);
         let keyspace = guarded(keyspace, std::mem::take(&mut put.guards)).await?;
         let id = put.id.take().map(command_id);
         let (key, op) = (put.key.clone(), decode_put_op(put).map_err(refused)?);
@@ -255,8 +259,7 @@ impl kv_server::Kv for Services {
     }
 
     async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let get = request.into_inner();
+        let (keyspace, get) = self.unpack(request, |it| &it.keyspace);
         let as_range = pb::RangeRequest {
             consistency: get.consistency,
             max_staleness_ms: get.max_staleness_ms,
@@ -278,8 +281,7 @@ impl kv_server::Kv for Services {
     }
 
     async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let keyspace = guarded(keyspace, std::mem::take(&mut wire.guards)).await?;
         let id = wire.id.take().map(command_id);
         let op = decode_delete(wire);
@@ -293,8 +295,7 @@ impl kv_server::Kv for Services {
     }
 
     async fn range(&self, request: Request<pb::RangeRequest>) -> RpcResult<pb::RangeResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let (count_only, is_descending) = (wire.count_only, wire.descending);
         let mut scan = match count_only || wire.count_total {
             true => self.whole_scan(&keyspace, &wire).await?,
@@ -316,8 +317,7 @@ impl kv_server::Kv for Services {
             let count = self.range(request).await?.into_inner();
             return Ok(Response::new(Box::pin(tokio_stream::once(Ok(count)))));
         }
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let is_descending = wire.descending;
         let mut scan = self.whole_scan(&keyspace, &wire).await?;
         let first = match wire.count_total {
@@ -361,8 +361,7 @@ impl kv_server::Kv for Services {
         &self,
         request: Request<pb::LeaderlessRequest>,
     ) -> RpcResult<pb::LeaderlessResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let mut wire = request.into_inner();
+        let (keyspace, mut wire) = self.unpack(request, |it| &it.keyspace);
         let token = SessionToken::decode(std::mem::take(&mut wire.token)).map_err(refused)?;
         let request = decode_leaderless(wire).map_err(refused)?;
         let keyspace = keyspace.copies(request.copies).resume_session(token);

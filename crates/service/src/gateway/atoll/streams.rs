@@ -44,8 +44,7 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamCreateRequest>,
     ) -> RpcResult<pb::StreamCreateResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let options = decode_stream_options(wire.options);
         let stream = keyspace.stream(wire.stream);
         stream.create_with_subjects(options, &wire.subjects).await.map_err(refused)?;
@@ -66,8 +65,7 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamRedriveRequest>,
     ) -> RpcResult<pb::StreamRedriveResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let limit = (wire.limit > 0).then_some(wire.limit);
         let messages = keyspace.stream(wire.stream).redrive(limit).await.map_err(refused)?;
         Ok(Response::new(pb::StreamRedriveResponse { messages }))
@@ -86,8 +84,7 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamPublishRequest>,
     ) -> RpcResult<pb::StreamPublishResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let messages = decode_new_messages(wire.messages);
         let appended = keyspace.stream(wire.stream).publish_all(messages).await;
         Ok(Response::new(encode_published(appended.map_err(refused)?)))
@@ -135,8 +132,7 @@ impl streams_server::Streams for Services {
         &self,
         request: Request<pb::StreamDeleteConsumerRequest>,
     ) -> RpcResult<pb::StreamDeleteConsumerResponse> {
-        let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
-        let wire = request.into_inner();
+        let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let stream = keyspace.stream(wire.stream);
         stream.delete_consumer(wire.consumer).await.map_err(refused)?;
         Ok(Response::new(pb::StreamDeleteConsumerResponse {}))
