@@ -212,7 +212,7 @@ impl auth_server::Auth for Etcd {
 
 impl Etcd {
     async fn users(&self) -> Result<Arc<Auth>, Status> {
-        self.shared.client.auth().await.map_err(refused)
+        self.client.auth().await.map_err(refused)
     }
 
     async fn change<T>(
@@ -221,13 +221,13 @@ impl Etcd {
         change: AuthChange,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         login_of(request)?.audit_change("/etcdserverpb.Auth", &format!("{change:?}"));
-        self.shared.client.change_auth(&change).await.map_err(refused)?;
+        self.client.change_auth(&change).await.map_err(refused)?;
         Ok(self.auth_header())
     }
 
     /// Opens no store: a login must not create a keyspace.
     fn auth_header(&self) -> Option<pb::ResponseHeader> {
-        let (cluster_id, member_id) = (self.shared.ctx.cluster, self.shared.ctx.node.0);
+        let (cluster_id, member_id) = (self.ctx.cluster, self.ctx.node.0);
         let empty = pb::ResponseHeader { cluster_id, member_id, revision: 1, raft_term: 1 };
         Some(self.default_store().map_or(empty, |store| store.header(store.newest())))
     }
@@ -236,7 +236,7 @@ impl Etcd {
     pub(super) fn keyspace_name<T>(&self, request: &Request<T>) -> String {
         match request.metadata().get(crate::rpc::etcd::translate::KEYSPACE_METADATA) {
             Some(name) => name.to_str().unwrap_or_default().to_owned(),
-            None => self.shared.keyspace.clone(),
+            None => self.keyspace.clone(),
         }
     }
 }

@@ -102,10 +102,10 @@ impl cluster_server::Cluster for Etcd {
             return Err(refusal::peer_urls_exist());
         }
         let joining = if is_learner { Role::Learner } else { Role::Voter };
-        let change = self.shared.client.change_members(node).shard(call.store.shard);
+        let change = self.client.change_members(node).shard(call.store.shard);
         change.wait(CHANGE_WAIT).add(joining).await.map_err(|f| refused(&f))?;
         call.role_once(node.0, |role| role.is_some()).await;
-        let members = call.members(self.shared.scheme);
+        let members = call.members(self.scheme);
         let member = members.iter().find(|m| m.id == node.0).cloned();
         let header = call.header_now();
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
@@ -120,10 +120,10 @@ impl cluster_server::Cluster for Etcd {
         if call.role_once(id, |role| role.is_some()).await.is_none() {
             return Err(refusal::member_not_found());
         }
-        let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
+        let change = self.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).remove().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role.is_none()).await;
-        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
+        let (header, members) = (call.header_now(), call.members(self.scheme));
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -141,7 +141,7 @@ impl cluster_server::Cluster for Etcd {
                         addresses";
             return Err(Status::failed_precondition(text));
         }
-        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
+        let (header, members) = (call.header_now(), call.members(self.scheme));
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -152,9 +152,9 @@ impl cluster_server::Cluster for Etcd {
         let call = self.open(&request).await?;
         let members = if request.get_ref().linearizable {
             let newest = call.client.newest_catalog().await.map_err(|f| refused(&f))?;
-            members_in(&newest, call.store.shard, self.shared.scheme)
+            members_in(&newest, call.store.shard, self.scheme)
         } else {
-            call.members(self.shared.scheme)
+            call.members(self.scheme)
         };
         Ok(Response::new(pb::MemberListResponse { header: call.header_now(), members }))
     }
@@ -170,10 +170,10 @@ impl cluster_server::Cluster for Etcd {
             Some(Role::Learner) => {}
             Some(_) => return Err(refusal::not_learner()),
         }
-        let change = self.shared.client.change_members(NodeId(id)).shard(call.store.shard);
+        let change = self.client.change_members(NodeId(id)).shard(call.store.shard);
         change.wait(CHANGE_WAIT).promote().await.map_err(|f| refused(&f))?;
         call.role_once(id, |role| role != Some(Role::Learner)).await;
-        let (header, members) = (call.header_now(), call.members(self.shared.scheme));
+        let (header, members) = (call.header_now(), call.members(self.scheme));
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

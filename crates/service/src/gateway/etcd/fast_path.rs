@@ -1,5 +1,7 @@
 //! The fast paths of the most frequent calls: those of `etcdserverpb.KV` and of locks.
 
+use std::sync::Arc;
+
 use atoll_transport::stub::etcdserverpb::kv_server::Kv;
 use atoll_transport::stub::v3lockpb::lock_server::Lock;
 
@@ -9,7 +11,7 @@ use crate::rpc::fast_path::FastMethod;
 use crate::rpc::service::FastPaths;
 
 impl Etcd {
-    pub(in crate::gateway) fn fast_paths(&self) -> FastPaths {
+    pub(in crate::gateway) fn fast_paths(self: &Arc<Self>) -> FastPaths {
         macro_rules! method {
             ($path:expr, $name:ident) => {
                 FastMethod::new($path, self.clone(), |etcd, request| async move {
@@ -25,7 +27,7 @@ impl Etcd {
             method!("/v3lockpb.Lock/Lock", lock).waiting(),
             method!("/v3lockpb.Lock/Unlock", unlock),
         ];
-        let (etcd, count) = (self.clone(), std::sync::Arc::default());
+        let (etcd, count) = (self.clone(), Arc::default());
         let batch = move |service: &_| Box::new(Reads::new(&etcd, service, &count)) as _;
         FastPaths { methods, batch: Box::new(batch) }
     }

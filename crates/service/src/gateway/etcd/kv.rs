@@ -45,7 +45,7 @@ impl kv_server::Kv for Etcd {
 
     async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
         check::put(request.get_ref())?;
-        self.shared.limits.size(request.get_ref())?;
+        self.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
         match call.apply(Op::Put(translate::put(request.into_inner()))).await? {
             Reply::Put { revision, previous } => Ok(Response::new(pb::PutResponse {
@@ -61,7 +61,7 @@ impl kv_server::Kv for Etcd {
         request: Request<pb::DeleteRangeRequest>,
     ) -> RpcResult<pb::DeleteRangeResponse> {
         check::delete(request.get_ref())?;
-        self.shared.limits.size(request.get_ref())?;
+        self.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
         match call.apply(Op::Delete(translate::delete(request.into_inner()))).await? {
             Reply::Delete { revision, deleted, previous } => {
@@ -76,8 +76,8 @@ impl kv_server::Kv for Etcd {
     }
 
     async fn txn(&self, request: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
-        check::txn(request.get_ref(), self.shared.limits.txn_ops_max)?;
-        self.shared.limits.size(request.get_ref())?;
+        check::txn(request.get_ref(), self.limits.txn_ops_max)?;
+        self.limits.size(request.get_ref())?;
         let call = self.open(&request).await?;
         let wire = request.into_inner();
         if wire.compare.is_empty() && wire.success.is_empty() && wire.failure.is_empty() {

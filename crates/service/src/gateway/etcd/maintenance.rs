@@ -102,11 +102,11 @@ impl maintenance_server::Maintenance for Etcd {
             let text = "etcdserver: alarms are raised and cleared by the nodes themselves";
             return Err(Status::unimplemented(text));
         }
-        let own = self.shared.ctx.node.0;
+        let own = self.ctx.node.0;
         let is_asked = (asked.member_id == 0 || asked.member_id == own)
             && matches!(asked.alarm(), pb::AlarmType::None | pb::AlarmType::Nospace);
         let alarm = pb::AlarmType::Nospace as i32;
-        let alarms = match is_asked && self.shared.ctx.disk_full.is_full() {
+        let alarms = match is_asked && self.ctx.disk_full.is_full() {
             true => vec![pb::AlarmMember { member_id: own, alarm }],
             false => Vec::new(),
         };
@@ -116,7 +116,7 @@ impl maintenance_server::Maintenance for Etcd {
     async fn status(&self, request: Request<pb::StatusRequest>) -> RpcResult<pb::StatusResponse> {
         let call = self.open(&request).await?;
         let status = call.status().await?;
-        let ctx = &self.shared.ctx;
+        let ctx = &self.ctx;
         let db_size = i64::try_from(ctx.engine.disk_bytes().unwrap_or(0)).unwrap_or(i64::MAX);
         let own = call.replicas().into_iter().find(|r| r.node == ctx.node);
         let mut errors = Vec::new();
@@ -174,7 +174,7 @@ impl maintenance_server::Maintenance for Etcd {
     ) -> RpcResult<Self::SnapshotStream> {
         let call = self.open(&request).await?;
         let (sender, answers) = mpsc::channel(STREAM_QUEUE);
-        let folder = self.shared.data.clone();
+        let folder = self.data.clone();
         tokio::spawn(async move {
             if let Err(status) = call.send_snapshot(folder, sender.clone()).await {
                 let _ = sender.send(Err(status)).await;
@@ -189,14 +189,14 @@ impl maintenance_server::Maintenance for Etcd {
     ) -> RpcResult<pb::MoveLeaderResponse> {
         let call = self.open(&request).await?;
         let target = NodeId(request.get_ref().target_id);
-        if call.status().await?.leader != Some(self.shared.ctx.node) {
+        if call.status().await?.leader != Some(self.ctx.node) {
             return Err(refusal::not_leader());
         }
         match call.replicas().iter().find(|r| r.node == target).map(|r| r.role) {
             Some(Role::Voter) => {}
             _ => return Err(refusal::bad_transferee()),
         }
-        let moved = self.shared.client.transfer_leader(call.store.shard, target).await;
+        let moved = self.client.transfer_leader(call.store.shard, target).await;
         match moved {
             Err(failure) if failure.code == Code::PreconditionFailed => {
                 Err(refusal::bad_transferee())

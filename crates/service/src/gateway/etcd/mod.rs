@@ -78,12 +78,7 @@ const OVERHEAD_BYTES: usize = 512 << 10;
 const ALL_HISTORY: u64 = 1 << 62;
 
 /// Implements all of etcd's services.
-#[derive(Clone)]
 pub(super) struct Etcd {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     ctx: Arc<NodeContext>,
     client: Client,
     keyspace: String,
@@ -114,12 +109,12 @@ impl Etcd {
         ctx: Arc<NodeContext>,
         client: Client,
         stop: signal::Receiver<bool>,
-    ) -> Self {
+    ) -> Arc<Self> {
         let limits = check::Limits {
             txn_ops_max: config.etcd_txn_ops_max,
             request_bytes_max: config.etcd_request_bytes_max,
         };
-        let shared = Shared {
+        Arc::new(Self {
             ctx,
             client,
             keyspace: config.etcd_keyspace.clone(),
@@ -128,24 +123,22 @@ impl Etcd {
             scheme: if config.tls.is_some() { "https" } else { "http" },
             stop,
             stores: Mutex::default(),
-        };
-        Self { shared: Arc::new(shared) }
+        })
     }
 
     /// Adds etcd's services to those of a server.
-    pub(super) fn add_to(&self, routes: &mut RoutesBuilder) {
-        let bytes_max = self.shared.limits.request_bytes_max + OVERHEAD_BYTES;
+    pub(super) fn add_to(self: &Arc<Self>, routes: &mut RoutesBuilder) {
+        let bytes_max = self.limits.request_bytes_max + OVERHEAD_BYTES;
+        let kv = stub::kv_server::KvServer::from_arc(self.clone());
         routes
-            .add_service(
-                stub::kv_server::KvServer::new(self.clone()).max_decoding_message_size(bytes_max),
-            )
-            .add_service(stub::lease_server::LeaseServer::new(self.clone()))
-            .add_service(stub::watch_server::WatchServer::new(self.clone()))
-            .add_service(stub::cluster_server::ClusterServer::new(self.clone()))
-            .add_service(stub::maintenance_server::MaintenanceServer::new(self.clone()))
-            .add_service(stub::auth_server::AuthServer::new(self.clone()))
-            .add_service(LockServer::new(self.clone()))
-            .add_service(ElectionServer::new(self.clone()));
+            .add_service(kv.max_decoding_message_size(bytes_max))
+            .add_service(stub::lease_server::LeaseServer::from_arc(self.clone()))
+            .add_service(stub::watch_server::WatchServer::from_arc(self.clone()))
+            .add_service(stub::cluster_server::ClusterServer::from_arc(self.clone()))
+            .add_service(stub::maintenance_server::MaintenanceServer::from_arc(self.clone()))
+            .add_service(stub::auth_server::AuthServer::from_arc(self.clone()))
+            .add_service(LockServer::from_arc(self.clone()))
+            .add_service(ElectionServer::from_arc(self.clone()));
     }
 
     /// Awaits an unbounded wait, but fails when the node stops.
@@ -155,26 +148,26 @@ impl Etcd {
     ) -> Result<T, Status> {
         tokio::select! {
             done = waited_for => done,
-            () = crate::rpc::deadline::stopped(self.shared.stop.clone()) => Err(refusal::stopped()),
+            () = crate::rpc::deadline::stopped(self.stop.clone()) => Err(refusal::stopped()),
         }
     }
 
     /// The default store, if it is open.
     fn default_store(&self) -> Option<Arc<EtcdStore>> {
-        lock(&self.shared.stores).get(&self.shared.keyspace).map(|known| known.store.clone())
+        lock(&self.stores).get(&self.keyspace).map(|known| known.store.clone())
     }
 
     /// The store that a request is for.
     async fn open<T>(&self, request: &Request<T>) -> Result<Call, Status> {
         let metadata = request.metadata();
         let name = match metadata.get(KEYSPACE_METADATA) {
-            None => &self.shared.keyspace,
+            None => &self.keyspace,
             Some(name) => name.to_str().map_err(|_| {
                 Status::invalid_argument(format!("{KEYSPACE_METADATA} is not a keyspace name"))
             })?,
         };
         let timeout = request_timeout(request).map_or(TIMEOUT, |t| t.min(TIMEOUT));
-        let known = lock(&self.shared.stores).get(name).cloned();
+        let known = lock(&self.stores).get(name).cloned();
         let wants_leader = metadata.get(LEADER_METADATA).is_some_and(|v| v == "true");
         let call = match known {
             Some(known) if !known.store.is_dropped() => known,
@@ -189,9 +182,9 @@ impl Etcd {
 
     /// Opens a keyspace as a store. Creates the default one if it does not exist.
     async fn find(&self, name: &str) -> Result<Call, Failure> {
-        let client = &self.shared.client;
+        let client = &self.client;
         let info = match client.describe_keyspace(name).await {
-            Err(failure) if failure.code == Code::NotFound && name == self.shared.keyspace => {
+            Err(failure) if failure.code == Code::NotFound && name == self.keyspace => {
                 let mut spec = KeyspaceSpec::new(name);
                 spec.shards = Some(1);
                 spec.options =
@@ -218,13 +211,13 @@ impl Etcd {
         let consistency = Consistency::Linearizable;
         let any_key = RequestBody::Get { key: Bytes::from_static(&[0]), at: None, consistency };
         client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
-        let store = Arc::new(EtcdStore::new(self.shared.ctx.clone(), shard.shard));
+        let store = Arc::new(EtcdStore::new(self.ctx.clone(), shard.shard));
         finds_leader(&store).await;
         let (feed, lock_queues) = (Arc::default(), Arc::default());
         let (client, keyspace) = (client.clone(), client.keyspace(name));
         let known = Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT };
-        lock(&self.shared.stores).retain(|_, known| !known.store.is_dropped());
-        let known = lock(&self.shared.stores).entry(name.to_owned()).or_insert(known).clone();
+        lock(&self.stores).retain(|_, known| !known.store.is_dropped());
+        let known = lock(&self.stores).entry(name.to_owned()).or_insert(known).clone();
         etcd_store::follow(&known.store);
         Ok(known)
     }

@@ -41,7 +41,7 @@ const READS_MAX: usize = 4096;
 
 /// The reads of one connection.
 pub(super) struct Reads {
-    etcd: Etcd,
+    etcd: Arc<Etcd>,
     remote: Arc<Remote>,
     /// The default store, once it is open.
     store: Option<Arc<EtcdStore>>,
@@ -112,7 +112,7 @@ impl<T> Slots<T> {
 }
 
 impl Reads {
-    pub(super) fn new(etcd: &Etcd, service: &Service, count: &Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(etcd: &Arc<Etcd>, service: &Service, count: &Arc<AtomicUsize>) -> Self {
         Self {
             etcd: etcd.clone(),
             remote: service.remote.clone(),

@@ -67,7 +67,7 @@ impl watch_server::Watch for Etcd {
             advanced: call.feed.advanced(),
             call: Arc::new(call),
             outbox,
-            bytes_max: self.shared.limits.request_bytes_max,
+            bytes_max: self.limits.request_bytes_max,
             open: BTreeMap::new(),
             next_id: 0,
             sweep_at: 0,
