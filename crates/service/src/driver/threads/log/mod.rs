@@ -6,19 +6,167 @@
 
 #[cfg(test)]
 mod tests;
-mod worker;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use atoll_storage::LogWriter;
+use atoll_base::{Code, Failure, LaneId, LogWriteId, NodeId};
+use atoll_node::Input;
+use atoll_replica::PeerMessage;
+use atoll_storage::{LogBatch, LogError, LogRecord, LogWriter, WrittenAt, WrittenEntry};
+use atoll_transport::fatal::{AbortOnPanic, abort};
 
 use super::running::Running;
+use crate::driver::disk_full::Observer;
+use crate::driver::mailbox::Taken;
+use crate::driver::metrics::observe;
 use crate::driver::node_context::NodeContext;
-use worker::Worker;
+use crate::driver::work::LogJob;
+
+/// Idle time before log maintenance runs.
+const MAINTAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// Retry interval while the disk is full.
+const FULL_RETRY: Duration = Duration::from_millis(200);
 
 /// Starts the thread, which runs until the queue is closed and empty.
 pub(crate) fn start(writer: LogWriter, ctx: Arc<NodeContext>) -> std::io::Result<Running> {
     let name = format!("log-{}", ctx.node);
-    let mut worker = Worker::new(writer, ctx);
+    let mut worker = Worker { ctx, writer, is_full: false, wrote: false };
     Running::start(name, move || worker.run())
+}
+
+/// Owns the log and consumes its queue.
+struct Worker {
+    ctx: Arc<NodeContext>,
+    writer: LogWriter,
+    is_full: bool,
+    /// Something was written since the last maintenance.
+    wrote: bool,
+}
+
+/// Writes that become durable together.
+#[derive(Default)]
+struct Group {
+    lanes: Vec<LaneId>,
+    batches: Vec<LogBatch>,
+    tickets: Vec<LogWriteId>,
+    after: BTreeMap<NodeId, Vec<PeerMessage>>,
+}
+
+impl Group {
+    /// Drains `jobs` into one group.
+    fn of(jobs: &mut Vec<LogJob>) -> Self {
+        let mut group = Self::default();
+        for job in jobs.drain(..) {
+            group.lanes.push(job.lane);
+            group.tickets.push(job.write.ticket);
+            group.batches.push(job.write.batch);
+            for (to, mut messages) in job.write.after {
+                group.after.entry(to).or_default().append(&mut messages);
+            }
+        }
+        group
+    }
+}
+
+impl Worker {
+    /// Works until the queue is closed and empty.
+    fn run(&mut self) {
+        let _guard = AbortOnPanic("the log thread");
+        let ctx = self.ctx.clone();
+        let mut jobs = Vec::new();
+        loop {
+            match ctx.log.take(&mut jobs, self.wrote.then_some(MAINTAIN_AFTER)) {
+                Taken::Items(waited) => {
+                    observe(&ctx.metrics.log_wait, waited);
+                    self.commit(Group::of(&mut jobs));
+                }
+                Taken::TimedOut | Taken::Nudged if self.wrote => self.maintain(),
+                Taken::TimedOut | Taken::Nudged => {}
+                Taken::Closed => return,
+            }
+        }
+    }
+
+    /// Writes and syncs a group, then notifies lanes and peers. Retries while the disk is full. Any
+    /// other error aborts the process, since the disk's contents are then unknown.
+    fn commit(&mut self, group: Group) {
+        loop {
+            self.ctx.check_disk_space();
+            let began = Instant::now();
+            match self.writer.write(&group.batches) {
+                Ok(written) => return self.done(group, written, began.elapsed()),
+                Err(error @ LogError::DiskFull { .. }) => self.full(Some(&error)),
+                Err(error) => abort(&format!(
+                    "the log can't be written: {error}; what the disk holds is unknown, so this \
+                     node stops; start it again to recover from what was synced"
+                )),
+            }
+            self.ctx.check_disk_space();
+            std::thread::sleep(FULL_RETRY);
+        }
+    }
+
+    fn done(&mut self, mut group: Group, written: WrittenAt, took: Duration) {
+        let metrics = &self.ctx.metrics;
+        observe(&metrics.log_write, took.saturating_sub(written.sync_time));
+        observe(&metrics.fsync, written.sync_time);
+        metrics.log_bytes.inc_by(written.bytes);
+        metrics.log_segments.set(self.writer.segment_count() as i64);
+        metrics.log_group.observe(group.lanes.len() as f64);
+        self.wrote = true;
+        self.full(None);
+        for (to, messages) in std::mem::take(&mut group.after) {
+            self.ctx.links.send(to, messages);
+        }
+        self.notify_lanes(group, written.entries);
+        let pins = self.writer.take_pins();
+        if !pins.is_empty() {
+            self.ctx.lanes.broadcast(|| Input::LogPinned(pins.clone()));
+        }
+    }
+
+    /// Notifies the lanes if the disk-full state changed.
+    fn full(&mut self, error: Option<&LogError>) {
+        if self.is_full == error.is_some() {
+            return;
+        }
+        self.is_full = error.is_some();
+        if let Some(error) = error {
+            tracing::error!(%error, "the disk is full: rejecting new data until space is freed");
+        } else {
+            tracing::info!("disk space recovered");
+        }
+        let failure = error.map(|e| Failure::new(Code::DiskFull, e.to_string()));
+        self.ctx.disk_full.set(Observer::Log, failure, &self.ctx.lanes);
+    }
+
+    /// Reports each completed write to its lane, with the locations of its entries.
+    fn notify_lanes(&self, group: Group, entries: Vec<WrittenEntry>) {
+        let mut entries = entries.into_iter();
+        for ((lane, ticket), batch) in group.lanes.into_iter().zip(group.tickets).zip(group.batches)
+        {
+            let count = batch.records.iter().filter(|r| is_entry(r)).count();
+            let entries = entries.by_ref().take(count).collect();
+            self.ctx.lanes.mailbox(lane).push(Input::Written { ticket, entries });
+        }
+    }
+
+    /// Runs idle-time work, such as preallocating segments.
+    fn maintain(&mut self) {
+        self.wrote = false;
+        match self.writer.maintain() {
+            Ok(()) => {}
+            Err(error @ LogError::DiskFull { .. }) => {
+                tracing::warn!(%error, "no disk space to preallocate a log segment");
+            }
+            Err(error) => abort(&format!("the log can't be maintained: {error}")),
+        }
+    }
+}
+
+fn is_entry(record: &LogRecord) -> bool {
+    matches!(record, LogRecord::Entry { .. })
 }
