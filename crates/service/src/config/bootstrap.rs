@@ -3,7 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use atoll_base::NodeId;
+use atoll_base::{ClusterFormat, Incarnation, NodeId};
+use atoll_client::{Bytes, NodeRecord};
+use atoll_cluster::catalog::Founding;
 
 use super::value;
 
@@ -21,6 +23,21 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Bootstrap {
     pub(crate) members: Vec<Member>,
+}
+
+impl Member {
+    /// Its record in the catalog, once it runs this build for the first time.
+    pub(crate) fn record(&self, founding: Founding) -> NodeRecord {
+        let record = NodeRecord {
+            id: self.node,
+            incarnation: Incarnation(1),
+            client_address: self.client.clone(),
+            peer_address: self.peer.clone(),
+            http_address: self.http.clone(),
+            unknown: Bytes::new(),
+        };
+        record.with_format(ClusterFormat::NEWEST).with_founding(founding)
+    }
 }
 
 impl Bootstrap {

@@ -18,8 +18,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Code, Failure, Incarnation, NodeId, ShardId};
-use atoll_client::{Bytes, Client, NodeRecord};
+use atoll_base::{Code, Failure, Incarnation, NodeId, ShardId};
+use atoll_client::{Client, NodeRecord};
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, RequestBody, ResponseBody};
 use atoll_transport::Tls;
@@ -168,17 +168,8 @@ fn check_record(
     if known.incarnation > Incarnation::ZERO {
         return Err(LostData::Lost { node, cluster, join: join() });
     }
-    let own = config.bootstrap.member(node);
-    let record = |member: &Member| NodeRecord {
-        id: node,
-        incarnation: Incarnation(1),
-        client_address: member.client.clone(),
-        peer_address: member.peer.clone(),
-        http_address: member.http.clone(),
-        unknown: Bytes::new(),
-    };
     let founding = catalog.founding().unwrap_or_default();
-    Ok(own.map(|member| record(member).with_format(ClusterFormat::NEWEST).with_founding(founding)))
+    Ok(config.bootstrap.member(node).map(|own| own.record(founding)))
 }
 
 /// The handler for probes: this node is empty during its own check, or while its log of shard 1 has

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_base::{ClusterFormat, Failure, Incarnation, NodeId, ShardId};
-use atoll_client::{Bytes, Client, NodeRecord, when};
+use atoll_base::{ClusterFormat, Failure, Incarnation, ShardId};
+use atoll_client::{Client, NodeRecord, when};
 use atoll_cluster::catalog::{Founding, Record, RecordKey};
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_state_machine::{Command, Op, PutOp, Reply, TxnOp, TxnStep};
@@ -40,7 +40,7 @@ pub(crate) async fn announce(
 async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, client: &Client) {
     let Some(member) = config.bootstrap.member(config.node_id) else { return };
     if config.is_joining() {
-        return join(config.node_id, member, nats, ctx, client).await;
+        return join(member, nats, ctx, client).await;
     }
     let mut readiness = ctx.catalog.readiness();
     if readiness.wait_for(|r| r.is_bootstrapped).await.is_err() {
@@ -73,18 +73,8 @@ async fn register(config: &NodeConfig, nats: &str, ctx: &Arc<NodeContext>, clien
 }
 
 /// Writes a joining node's record, or updates it after a restart with other addresses.
-async fn join(id: NodeId, member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
-    let record = NodeRecord {
-        id,
-        incarnation: Incarnation(1),
-        client_address: member.client.clone(),
-        peer_address: member.peer.clone(),
-        http_address: member.http.clone(),
-        unknown: Bytes::new(),
-    }
-    .with_format(ClusterFormat::NEWEST)
-    .with_founding(ctx.founding())
-    .with_nats_address(nats);
+async fn join(member: &Member, nats: &str, ctx: &NodeContext, client: &Client) {
+    let record = member.record(ctx.founding()).with_nats_address(nats);
     while !ctx.is_stopping() {
         match client.put_node(&record).await {
             Ok(()) => {
