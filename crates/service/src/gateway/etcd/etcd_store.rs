@@ -5,8 +5,8 @@
 //! nodes, and the leader's lane stays free for writes. If the local replica fails, reads go to the
 //! leader for a while.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -36,7 +36,6 @@ pub(super) struct EtcdStore {
     term: AtomicU64,
     /// The node that leads the shard; 0 for none known.
     leader: AtomicU64,
-    is_followed: AtomicBool,
     /// Until then, on the node's clock, reads go to the leader.
     use_leader_until: AtomicU64,
 }
@@ -45,8 +44,7 @@ impl EtcdStore {
     pub(super) fn new(ctx: Arc<NodeContext>, shard: ShardId) -> Self {
         let number = AtomicU64::default;
         let (newest, term, leader) = (AtomicU64::new(1), number(), number());
-        let (is_followed, use_leader_until) = (AtomicBool::new(false), number());
-        Self { ctx, shard, newest, term, leader, is_followed, use_leader_until }
+        Self { ctx, shard, newest, term, leader, use_leader_until: number() }
     }
 
     /// Whether its keyspace was dropped, or replaced by a restore.
@@ -135,9 +133,6 @@ pub(super) fn as_follower_read(body: &RequestBody) -> Option<RequestBody> {
 
 /// Keeps term and leader up to date for as long as the store is known.
 pub(super) fn follow(store: &Arc<EtcdStore>) {
-    if store.is_followed.swap(true, Relaxed) {
-        return;
-    }
     let store: Weak<EtcdStore> = Arc::downgrade(store);
     tokio::spawn(async move {
         loop {

@@ -213,13 +213,15 @@ impl Etcd {
         client.keyspace(name).with_timeout(TIMEOUT).ask(any_key).await?;
         let store = Arc::new(EtcdStore::new(self.ctx.clone(), shard.shard));
         finds_leader(&store).await;
-        let (feed, lock_queues) = (Arc::default(), Arc::default());
-        let (client, keyspace) = (client.clone(), client.keyspace(name));
-        let known = Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT };
-        lock(&self.stores).retain(|_, known| !known.store.is_dropped());
-        let known = lock(&self.stores).entry(name.to_owned()).or_insert(known).clone();
-        etcd_store::follow(&known.store);
-        Ok(known)
+        let mut stores = lock(&self.stores);
+        stores.retain(|_, known| !known.store.is_dropped());
+        let known = stores.entry(name.to_owned()).or_insert_with(|| {
+            etcd_store::follow(&store);
+            let (feed, lock_queues) = (Arc::default(), Arc::default());
+            let (client, keyspace) = (client.clone(), client.keyspace(name));
+            Call { store, feed, lock_queues, client, keyspace, timeout: TIMEOUT }
+        });
+        Ok(known.clone())
     }
 }
 
