@@ -19,7 +19,7 @@ use crate::rpc::response::RpcResult;
 use crate::rpc::streaming::{self, Answers};
 
 /// Maximum TTL in seconds.
-const TTL_MAX: i64 = 9_000_000_000;
+pub(super) const TTL_MAX: i64 = 9_000_000_000;
 /// A grant that fails after this long has outlasted several elections.
 const GRANT_RETRIED_FOR: Duration = Duration::from_secs(5);
 const LEASES_PER_PAGE: usize = 10_000;

@@ -206,10 +206,7 @@ impl Plan {
         let (key, consistency) = (self.query.start.clone(), self.consistency);
         match call.ask(RequestBody::Get { key, at: None, consistency }).await? {
             ResponseBody::Get { kv, revision, .. } => Ok((revision, kv.into())),
-            other => {
-                let text = format!("unexpected response to a get: {other:?}");
-                Err(Failure::new(Code::Internal, text))
-            }
+            other => Err(unexpected("a get", &other)),
         }
     }
 
@@ -265,11 +262,12 @@ async fn ask(
 ) -> Result<(Revision, RangePage), Failure> {
     match call.ask(RequestBody::Range { query, consistency }).await? {
         ResponseBody::Range { page, newest, .. } => Ok((newest, page)),
-        other => {
-            let text = format!("unexpected response to a range: {other:?}");
-            Err(Failure::new(Code::Internal, text))
-        }
+        other => Err(unexpected("a range", &other)),
     }
+}
+
+fn unexpected(asked: &str, response: &ResponseBody) -> Failure {
+    Failure::new(Code::Internal, format!("unexpected response to {asked}: {response:?}"))
 }
 
 #[cfg(test)]

@@ -21,14 +21,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
 use super::bbolt::BoltWriter;
+use super::lease::TTL_MAX;
 use super::maintenance::everything;
 use super::{Call, VERSION};
 use crate::rpc::etcd::refusal::refused;
 use crate::rpc::etcd::translate;
 
 const CHUNK_BYTES: u64 = 256 << 10;
-/// In seconds.
-const ETCD_TTL_MAX: u64 = 9_000_000_000;
 /// Buckets that etcd expects, and fills when it restores or starts.
 const EMPTY_BUCKETS: [&str; 7] =
     ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed"];
@@ -96,7 +95,7 @@ fn attach_expiring(kvs: &mut [KeyValue], times: Expiries, leases: &mut BTreeMap<
         let Some((_, time)) = times.next_if(|(key, _)| *key == kv.key) else { continue };
         let second = time.0.div_ceil(1000);
         let left = (UNIX_EPOCH + Duration::from_secs(second)).duration_since(now);
-        let ttl_seconds = left.unwrap_or_default().as_secs().clamp(1, ETCD_TTL_MAX);
+        let ttl_seconds = left.unwrap_or_default().as_secs().clamp(1, TTL_MAX as u64);
         let id = (Rng::new(second).next_u64() >> 1).max(1);
         leases.insert(id, StoredLease { id, ttl_seconds });
         kv.lease = Some(LeaseId(id));
