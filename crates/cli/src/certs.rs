@@ -164,12 +164,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         if certificate_path.exists() || key_path.exists() {
-            let read = |path: &Path| {
-                atoll_text::read_file(path).map_err(|error| {
-                    let what = format!("reading {}", path.display());
-                    Problem::local(&what, &error)
-                })
-            };
+            let read = |path| atoll_text::read_file(path).map_err(Problem::file("reading", path));
             let (certificate, key) = (read(&certificate_path)?, read(&key_path)?);
             let key = KeyPair::from_pem(&key).map_err(|error| {
                 Problem::local(format!("reading {}", key_path.display()), &error)
@@ -232,5 +227,5 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Problem> {
         file.sync_all()?;
         fs::rename(&new, path)
     };
-    written().map_err(|error| Problem::local(format!("writing {}", path.display()), &error))
+    written().map_err(Problem::file("writing", path))
 }

@@ -98,7 +98,7 @@ impl ContextArgs {
             }
         };
         let path = path().ok_or_else(|| Problem::usage("set HOME or ATOLL_CONTEXTS_FILE"))?;
-        file.write(&path).map_err(|e| Problem::local(format!("writing {}", path.display()), &e))?;
+        file.write(&path).map_err(Problem::file("writing", &path))?;
         print_line(done).map(|()| Ended::Success)
     }
 }

@@ -52,7 +52,7 @@ impl KvArgs {
         let Some(path) = &self.session else { return Ok(keyspace) };
         let bytes = match std::fs::read(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(|e| Problem::local(format!("read of {}", path.display()), &e))?,
+            read => read.map_err(Problem::file("read of", path))?,
         };
         let token = SessionToken::decode(bytes.into())
             .map_err(|e| Problem::usage(format!("--session {}: {}", path.display(), e.message)))?;
@@ -65,7 +65,7 @@ impl KvArgs {
         let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
         std::fs::write(&temporary, keyspace.session_token().encode())
             .and_then(|()| std::fs::rename(&temporary, path))
-            .map_err(|error| Problem::local(format!("write of {}", path.display()), &error))
+            .map_err(Problem::file("write of", path))
     }
 }
 

@@ -1,7 +1,6 @@
 //! `put`, `get`, `delete`, `scan`.
 
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use super::copies::{KvArgs, print_written};
 use super::exit::{Ended, Problem};
 use super::expiry::{self, with_expiry};
 use super::guard::GuardArgs;
+use super::input_lines::read_stdin;
 use super::output::{
     Format, LongTable, Printer, cell, kv_json, note, print_line, print_lines, stdout_is_terminal,
 };
@@ -97,19 +97,12 @@ impl PutArgs {
         if let Some(text) = &self.value {
             return self.kv.text.encoding().decode(text);
         }
-        let mut bytes = Vec::new();
         match &self.file {
             Some(path) => {
-                bytes = std::fs::read(path)
-                    .map_err(|e| Problem::local(format!("read of {}", path.display()), &e))?;
+                std::fs::read(path).map(Bytes::from).map_err(Problem::file("read of", path))
             }
-            None => {
-                std::io::stdin()
-                    .read_to_end(&mut bytes)
-                    .map_err(|e| Problem::local("read of standard input", &e))?;
-            }
+            None => read_stdin(),
         }
-        Ok(Bytes::from(bytes))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 
 use atoll_client::backup::BackupError;
@@ -54,6 +55,11 @@ pub(crate) enum Problem {
 impl Problem {
     pub(crate) fn local(what: impl fmt::Display, error: &dyn std::error::Error) -> Self {
         Self::Local(format!("{what} failed: {error}"))
+    }
+
+    /// Converts the error of `what`, such as "read of", for a file.
+    pub(crate) fn file(what: &str, path: &Path) -> impl Fn(io::Error) -> Self {
+        move |error| Self::local(format!("{what} {}", path.display()), &error)
     }
 
     /// Converts an error from writing to standard output.

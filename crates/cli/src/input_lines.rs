@@ -1,5 +1,8 @@
-//! The lines of standard input, for `stream publish --lines`.
+//! Standard input: by lines for `stream publish --lines`, or as a whole.
 
+use std::io::Read as _;
+
+use atoll_client::Bytes;
 use atoll_text::{Charset, Lines};
 use clap::Args;
 
@@ -50,4 +53,13 @@ impl InputLines {
     pub(super) fn has_line_ready(&self) -> bool {
         self.lines.has_line_ready()
     }
+}
+
+/// Reads all of standard input, as raw bytes.
+pub(super) fn read_stdin() -> Result<Bytes, Problem> {
+    let mut all = Vec::new();
+    std::io::stdin()
+        .read_to_end(&mut all)
+        .map_err(|e| Problem::local("read of standard input", &e))?;
+    Ok(all.into())
 }

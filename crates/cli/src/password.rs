@@ -13,7 +13,7 @@ use super::exit::Problem;
 pub(crate) fn read(path: &Path) -> Result<Secret, Problem> {
     let text = std::fs::File::open(path)
         .and_then(|file| atoll_text::read_to_string(file.take(4 * BYTES_MAX as u64)))
-        .map_err(|error| Problem::local(format!("reading {}", path.display()), &error))?;
+        .map_err(Problem::file("reading", path))?;
     Ok(Secret::new(text.lines().next().unwrap_or_default()))
 }
 

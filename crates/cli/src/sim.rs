@@ -164,8 +164,7 @@ impl SimArgs {
         options.shell_bug = self.bug;
         if let Some(path) = &self.script {
             let shown = path.display();
-            let text = atoll_text::read_file(path)
-                .map_err(|error| Problem::local(format!("reading {shown}"), &error))?;
+            let text = atoll_text::read_file(path).map_err(Problem::file("reading", path))?;
             let script =
                 Script::read(&text).map_err(|error| Problem::usage(format!("{shown}, {error}")))?;
             options.script = Some(Arc::new(script));

@@ -1,7 +1,6 @@
 //! `stream`: manages, writes and reads durable streams. `stream consume` is in `consume.rs`.
 
 use std::ffi::OsString;
-use std::io::Read as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_client::{
@@ -16,7 +15,7 @@ use time::format_description::well_known::Rfc3339;
 use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
-use super::input_lines::LineArgs;
+use super::input_lines::{LineArgs, read_stdin};
 use super::message::{StreamName, print};
 use super::output::{Format, Printer, note, print_line, print_lines, table};
 use super::text::{Encoding, TextArgs};
@@ -285,12 +284,7 @@ impl PublishArgs {
         }
         let body = match &self.body {
             Some(body) => encoding.decode(body)?,
-            None => {
-                let mut all = Vec::new();
-                let read = std::io::stdin().read_to_end(&mut all);
-                read.map_err(|e| Problem::local("read of standard input", &e))?;
-                Bytes::from(all)
-            }
+            None => read_stdin()?,
         };
         let Appended { offset, duplicate } =
             stream.publish(NewMessage { body, ..template }).await?;

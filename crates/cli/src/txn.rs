@@ -192,8 +192,9 @@ impl TxnArgs {
         match (&self.transaction, &self.file) {
             (Some(text), _) => atoll_text::read_to_string(text.as_bytes())
                 .map_err(|e| Problem::local("read of the transaction", &e)),
-            (None, Some(path)) => atoll_text::read_file(path)
-                .map_err(|e| Problem::local(format!("read of {}", path.display()), &e)),
+            (None, Some(path)) => {
+                atoll_text::read_file(path).map_err(Problem::file("read of", path))
+            }
             (None, None) => atoll_text::read_to_string(std::io::stdin())
                 .map_err(|e| Problem::local("read of standard input", &e)),
         }

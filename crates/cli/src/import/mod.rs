@@ -213,8 +213,7 @@ impl ImportArgs {
         if self.is_standard_input() {
             return Ok((RecordReader::of_stream(std::io::stdin(), format, fields)?, spinner()));
         }
-        let file = std::fs::File::open(&self.file)
-            .map_err(|e| Problem::local(format!("read of {}", self.file.display()), &e))?;
+        let file = std::fs::File::open(&self.file).map_err(Problem::file("read of", &self.file))?;
         let reader = RecordReader::open(file, format, fields, position_of(from))?;
         let bar = match std::fs::metadata(&self.file) {
             Ok(found) if found.is_file() => progress_bar(found.len(), from.done),

@@ -99,8 +99,7 @@ impl ProgressFile {
         let mut path = input.as_os_str().to_owned();
         path.push(".atoll-import");
         let path = PathBuf::from(path);
-        let (input_bytes, input_sample) = sample(input)
-            .map_err(|e| Problem::local(format!("read of {}", input.display()), &e))?;
+        let (input_bytes, input_sample) = sample(input).map_err(Problem::file("read of", input))?;
         let (settings, progress) = (settings.to_owned(), Progress::default());
         let new = Contents {
             version: VERSION,
@@ -177,7 +176,7 @@ impl ProgressFile {
         self.contents.progress = progress;
         let Some(path) = &self.path else { return Ok(()) };
         let saved = self.write(path);
-        saved.map_err(|e| Problem::local(format!("write of {}", path.display()), &e))
+        saved.map_err(Problem::file("write of", path))
     }
 
     fn write(&self, path: &Path) -> std::io::Result<()> {
