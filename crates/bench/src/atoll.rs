@@ -131,14 +131,7 @@ impl Target for Atoll {
 }
 
 /// The same servers, driven through etcd's API.
-pub(crate) struct AtollEtcd(Atoll);
-
-impl AtollEtcd {
-    /// As [`Atoll::new`].
-    pub(crate) fn new(binary: Option<&Path>) -> Result<Self> {
-        Ok(Self(Atoll::new(binary)?))
-    }
-}
+pub(crate) struct AtollEtcd(pub(crate) Atoll);
 
 impl Target for AtollEtcd {
     type Client = etcd::Client;

@@ -181,10 +181,7 @@ impl Responses {
 
     /// Reads until `length` bytes are buffered; false when the stream ends first.
     async fn hold(&mut self, length: usize) -> Result<bool> {
-        if self.held.len() >= length {
-            return Ok(true);
-        }
-        if self.held.is_empty() {
+        if self.held.is_empty() && length > 0 {
             let Some(piece) = self.piece().await? else { return Ok(false) };
             self.held = piece;
         }

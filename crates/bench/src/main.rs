@@ -136,7 +136,7 @@ async fn main() -> Result<()> {
             measure(&mut atoll::Atoll::new(binary.as_deref())?, &cli.plan).await
         }
         Task::AtollEtcd { binary } => {
-            measure(&mut atoll::AtollEtcd::new(binary.as_deref())?, &cli.plan).await
+            measure(&mut atoll::AtollEtcd(atoll::Atoll::new(binary.as_deref())?), &cli.plan).await
         }
         Task::Etcd { binary } => measure(&mut etcd::Etcd::new(binary)?, &cli.plan).await,
         Task::Transactions { binary, peer } => {

@@ -34,7 +34,7 @@ pub(crate) async fn measure(
     for peer in peers {
         reports.push(plan::measure(&mut Etcd::new(peer)?, &CELLS, args).await?);
     }
-    reports.push(plan::measure(&mut AtollEtcd::new(atoll)?, &CELLS, args).await?);
+    reports.push(plan::measure(&mut AtollEtcd(Atoll::new(atoll)?), &CELLS, args).await?);
     reports.push(plan::measure(&mut Atoll::new(atoll)?, &CELLS, args).await?);
     Ok(reports)
 }
