@@ -35,6 +35,8 @@ pub(crate) struct SubjectConnection {
     protected: Arc<ProtectedSubjects>,
     outgoing: Outgoing,
     published: u64,
+    /// Subscriptions were added that peers may not know yet.
+    has_new: bool,
 }
 
 /// A direct-mapped cache of the matches of recent subjects.
@@ -84,6 +86,7 @@ impl SubjectConnection {
             protected: Arc::default(),
             outgoing: Outgoing::default(),
             published: 0,
+            has_new: false,
         }
     }
 
@@ -102,8 +105,17 @@ impl SubjectConnection {
     ) -> Arc<Subscription> {
         let interest = Interest { pattern: pattern.clone(), queue: queue.map(Into::into) };
         let make = |id| Arc::new(Subscription::new(id, subscriber, name, interest));
+        self.has_new = true;
         let due = &mut self.outgoing.peers_due;
         self.subjects.subscribe(pattern, queue, make, due)
+    }
+
+    /// Waits until all peers know this connection's subscriptions (SUBJECT-5).
+    pub(crate) async fn confirm_subscriptions(&mut self) {
+        if std::mem::take(&mut self.has_new) {
+            self.end_batch().await;
+            self.subjects.confirmed().await;
+        }
     }
 
     /// Ends subscriptions; those that have ended already are skipped.

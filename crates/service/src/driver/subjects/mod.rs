@@ -173,14 +173,10 @@ impl Subjects {
         }
     }
 
-    /// The argument for [`Self::confirmed`] that covers all current subscriptions.
-    pub(crate) fn last_change(&self) -> u64 {
-        self.read().changes()
-    }
-
-    /// Waits until every reachable peer has confirmed the subscriptions up to `change`, for at most
-    /// a second. Cancel safe: yes.
-    pub(crate) async fn confirmed(&self, change: u64) {
+    /// Waits until every reachable peer has confirmed all current subscriptions, for at most a
+    /// second. Cancel safe: yes.
+    async fn confirmed(&self) {
+        let change = self.read().changes();
         let all = async {
             loop {
                 let notified = self.confirmed.notified();

@@ -55,7 +55,6 @@ impl subjects_server::Subjects for Services {
             connection: SubjectConnection::new(self.ctx.subjects.clone()),
             subscriber: subscriber.clone(),
             subscriptions: std::collections::BTreeMap::new(),
-            has_new: false,
             reads_denied: request.metadata().contains_key(READS_DENIED),
         };
         let reader = tokio::spawn(reader.run(request.into_inner(), self.stop.clone()));
@@ -210,8 +209,6 @@ struct Reader {
     connection: SubjectConnection,
     subscriber: Arc<GrpcSubscriber>,
     subscriptions: std::collections::BTreeMap<u64, Arc<Subscription>>,
-    /// Subscriptions were added that peers may not know yet.
-    has_new: bool,
     reads_denied: bool,
 }
 
@@ -278,9 +275,7 @@ impl Reader {
             }
             Frame::Flush(request::Flush { flush }) => {
                 self.connection.end_batch().await;
-                if std::mem::take(&mut self.has_new) {
-                    self.ctx.subjects.confirmed(self.ctx.subjects.last_change()).await;
-                }
+                self.connection.confirm_subscriptions().await;
                 self.subscriber.answer(Answer::Flushed(response::Flushed { flush }))
             }
         }
@@ -359,7 +354,6 @@ impl Reader {
         let subscription =
             self.connection.subscribe(pattern, queue, subscriber, &number.to_string());
         self.subscriptions.insert(number, subscription);
-        self.has_new = true;
         Ok(())
     }
 }

@@ -25,7 +25,7 @@ use super::info::Info;
 use super::parser::{Operation, ProtocolError, line, parse};
 use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{
-    NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
+    NodeContext, Pool, RequestBudget, SubjectConnection, Subscriber, Subscription,
 };
 use crate::mutex::lock;
 use crate::rpc::access::Login;
@@ -98,7 +98,6 @@ pub(super) struct Connection {
     /// The login was checked.
     is_admitted: bool,
     stream: Arc<SharedStream>,
-    subjects: Arc<Subjects>,
     connection: SubjectConnection,
     client: Arc<NatsClient>,
     subscriber: Arc<dyn Subscriber>,
@@ -106,8 +105,6 @@ pub(super) struct Connection {
     subscriptions: HashMap<Box<str>, Arc<Subscription>>,
     /// The number of subscriptions after the last `remove_ended`.
     remaining: usize,
-    /// Subscriptions were added that peers may not know yet.
-    has_new: bool,
     info: Info,
     /// The client takes further INFO lines. Before its first PONG, they would fail its handshake.
     takes_info: bool,
@@ -139,14 +136,12 @@ impl Connection {
             protected: subjects.protected(),
             is_admitted: false,
             stream,
-            connection: SubjectConnection::new(subjects.clone()),
-            subjects,
+            connection: SubjectConnection::new(subjects),
             client: client.clone(),
             subscriber: client,
             options: Options::default(),
             subscriptions: HashMap::new(),
             remaining: 0,
-            has_new: false,
             info,
             takes_info: false,
             pings: Arc::default(),
@@ -394,7 +389,6 @@ impl Connection {
         let subscriber = self.subscriber.clone();
         let subscription = self.connection.subscribe(pattern, queue, subscriber, name);
         self.subscriptions.insert(name.into(), subscription);
-        self.has_new = true;
         self.done();
     }
 
@@ -418,10 +412,7 @@ impl Connection {
 
     /// Sends PONG once all peers know this client's subscriptions (SUBJECT-5).
     async fn pong(&mut self) {
-        if std::mem::take(&mut self.has_new) {
-            self.connection.end_batch().await;
-            self.subjects.confirmed(self.subjects.last_change()).await;
-        }
+        self.connection.confirm_subscriptions().await;
         self.send("PONG\r\n");
         self.takes_info = self.options.protocol >= 1;
     }
