@@ -1,6 +1,6 @@
 //! The node's clocks.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use atoll_base::{Time, Timestamp};
 
@@ -18,11 +18,6 @@ impl Clock {
     /// Nanoseconds since the node started.
     pub(crate) fn now(&self) -> Time {
         Time::ZERO.after(self.start.elapsed())
-    }
-
-    /// How long from now until `at`; zero when it has passed.
-    pub(crate) fn until(&self, at: Time) -> Duration {
-        at.since(self.now())
     }
 
     /// Wall-clock time; zero if the clock is before 1970.

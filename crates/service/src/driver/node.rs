@@ -246,23 +246,18 @@ async fn identity(config: &NodeConfig, folder: &DataFolder) -> Result<Identified
         }
         return Ok(Identified { identity, is_verified: true });
     }
+    let format = ClusterFormat::V1;
     if config.is_joining() {
         if !RecordsFile::new(folder.path()).read().is_ok_and(|kept| kept == Default::default()) {
             return Err(StartError::LostIdentity { path: folder.path().display().to_string() });
         }
         let (cluster, founding) = cluster_to_join(config).await?;
-        let identity = folder.claim(Identity {
-            node,
-            cluster,
-            founding,
-            origin: Origin::Joined,
-            format: ClusterFormat::V1,
-        })?;
-        return Ok(Identified { identity, is_verified: true });
+        let new = Identity { node, cluster, founding, origin: Origin::Joined, format };
+        return Ok(Identified { identity: folder.claim(new)?, is_verified: true });
     }
     let cluster = config.bootstrap.cluster_id(&config.cluster_name);
     let (founding, origin) = (Founding::PENDING, Origin::Bootstrapped);
-    let new = Identity { node, cluster, founding, origin, format: ClusterFormat::V1 };
+    let new = Identity { node, cluster, founding, origin, format };
     if config.bootstrap.members.len() > 1 {
         return Ok(Identified { identity: new, is_verified: false });
     }

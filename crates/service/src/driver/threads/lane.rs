@@ -24,7 +24,7 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
     let _guard = AbortOnPanic("a lane");
     let (inputs, output) = (&mut Vec::new(), &mut Output::default());
     loop {
-        let timeout = lane.next_deadline().map(|at| ctx.clock.until(at));
+        let timeout = lane.next_deadline().map(|at| at.since(ctx.now()));
         let taken = ctx.lanes.mailbox(id).take(inputs, timeout);
         ctx.pause.wait();
         if ctx.raft_counts.is_requested(id) {
