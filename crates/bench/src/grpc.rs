@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
+use tonic::codegen::http::{HeaderMap, Request, header};
 use tonic::{Code, Status};
 
 /// The connect timeout, and the idle timeout of a connection. A timer per call would add a few
@@ -62,14 +62,10 @@ pub(crate) struct Call {
 impl Call {
     /// Builds the headers; `path` is `/package.Service/Method`.
     pub(crate) fn new(port: u16, path: &'static str) -> Result<Self> {
-        let uri: Uri = format!("http://127.0.0.1:{port}{path}").parse()?;
-        let mut head = Request::new(());
-        *head.method_mut() = Method::POST;
-        *head.uri_mut() = uri;
-        let grpc = HeaderValue::from_static("application/grpc");
-        head.headers_mut().insert(header::CONTENT_TYPE, grpc);
-        head.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
-        Ok(Self { head })
+        let head = Request::post(format!("http://127.0.0.1:{port}{path}"))
+            .header(header::CONTENT_TYPE, "application/grpc")
+            .header(header::TE, "trailers");
+        Ok(Self { head: head.body(())? })
     }
 }
 
