@@ -13,7 +13,7 @@ use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::etcd::etcdserverpb::AuthStatusRequest;
 use atoll_wire::v1::ChangePasswordRequest;
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::password::random_secret;
@@ -149,19 +149,15 @@ impl Client {
     }
 
     async fn await_auth(&self, revision: Revision) -> AuthResponse {
-        let mut polls = JoinSet::new();
-        for node in self.known_nodes() {
-            let client = self.clone();
-            polls.spawn(async move {
-                let mode = client.auth_mode_at(&node.client_address, revision);
-                (node.id, matches!(timeout(APPLY_TIMEOUT, mode).await, Ok(Ok(_))))
-            });
-        }
-        let mut nodes = polls.join_all().await;
-        nodes.sort_unstable();
-        let mut response = AuthResponse::default();
-        for (node, has_applied) in nodes {
-            if has_applied { &mut response.applied } else { &mut response.pending }.push(node);
+        let (nodes, mut response) = (self.known_nodes(), AuthResponse::default());
+        let modes = nodes.iter().map(|node| self.auth_mode_at(&node.client_address, revision));
+        for (node, mode) in
+            nodes.iter().zip(join_all(modes.map(|it| timeout(APPLY_TIMEOUT, it))).await)
+        {
+            match mode {
+                Ok(Ok(_)) => response.applied.push(node.id),
+                _ => response.pending.push(node.id),
+            }
         }
         response
     }

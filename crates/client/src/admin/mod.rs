@@ -17,12 +17,12 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
 use atoll_cluster::catalog::{Catalog, KeyspaceRecord, NodeRecord};
 use atoll_cluster::plan::{Change, KeyspaceSpec};
-use atoll_cluster::{Descriptor, ReplicaStatus, RequestBody, ResponseBody};
-use tokio::task::JoinSet;
+use atoll_cluster::{Descriptor, ReplicaStatus};
+use futures_util::StreamExt;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::rpc::call::unexpected;
 use crate::rpc::link::NodeInfo;
 
 /// How long the shards of a new keyspace may take to elect their leaders.
@@ -119,13 +119,8 @@ impl Client {
     async fn await_leaders(&self, created: &KeyspaceInfo) {
         let keyspace = self.keyspace(&created.keyspace.name);
         let deadline = self.default_deadline().min(Instant::now() + ELECTION_TIMEOUT);
-        let mut requests = JoinSet::new();
-        for shard in created.shards.clone() {
-            let keyspace = keyspace.clone();
-            requests.spawn(async move { keyspace.shard_revision(&shard, deadline).await });
-        }
         // Errors are ignored: the keyspace exists, and later requests wait for a leader.
-        while requests.join_next().await.is_some() {}
+        join_all(created.shards.iter().map(|shard| keyspace.shard_revision(shard, deadline))).await;
     }
 
     /// Drops a keyspace and all its data.
@@ -194,29 +189,17 @@ impl Client {
         let map = self.inner().map.load_full();
         let catalog = &map.catalog;
         let cluster_id = catalog.cluster().map_or(0, |c| c.cluster_id);
-        let mut requests = JoinSet::new();
-        for node in catalog.nodes() {
-            let (client, node) = (self.clone(), node.clone());
-            let shards = shards_of(catalog, node.id);
-            requests.spawn(async move {
-                let links = client.inner().links.clone();
-                let facts = links.facts(&node.client_address);
-                let facts = tokio::time::timeout(STATUS_TIMEOUT, facts);
-                let (replicas, facts) = tokio::join!(client.node_status(node.id, shards), facts);
-                let facts = facts.unwrap_or_else(|_| {
-                    let text =
-                        format!("node {} did not respond within {STATUS_TIMEOUT:?}", node.id);
-                    Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
-                });
-                NodeStatus { node, replicas, facts }
+        let statuses = catalog.nodes().map(|node| async move {
+            let facts = self.inner().links.facts(&node.client_address);
+            let facts = tokio::time::timeout(STATUS_TIMEOUT, facts);
+            let (replicas, facts) = tokio::join!(self.replicas_of(node.id), facts);
+            let facts = facts.unwrap_or_else(|_| {
+                let text = format!("node {} did not respond within {STATUS_TIMEOUT:?}", node.id);
+                Err(Failure::new(Code::DeadlineExceeded, text).with_happened(Happened::No))
             });
-        }
-        let mut nodes: Vec<NodeStatus> = Vec::new();
-        while let Some(status) = requests.join_next().await {
-            nodes.push(status.map_err(|panic| Failure::new(Code::Internal, panic.to_string()))?);
-        }
-        nodes.sort_by_key(|n| n.node.id);
-        Ok(ClusterStatus { cluster_id, nodes })
+            NodeStatus { node: node.clone(), replicas, facts }
+        });
+        Ok(ClusterStatus { cluster_id, nodes: join_all(statuses).await })
     }
 
     /// Returns the status of one node's replicas, ordered by shard.
@@ -226,28 +209,13 @@ impl Client {
     pub async fn replicas_of(&self, node: NodeId) -> Result<Vec<ReplicaStatus>, Failure> {
         self.ready().await?;
         let shards = shards_of(&self.inner().map.load().catalog, node);
-        self.node_status(node, shards).await
-    }
 
-    async fn node_status(
-        &self,
-        node: NodeId,
-        shards: Vec<ShardId>,
-    ) -> Result<Vec<ReplicaStatus>, Failure> {
         let window = STATUSES_IN_FLIGHT.min(self.inner().options.in_flight_max / 2).max(1);
-        let (mut shards, mut requests, mut replicas) =
-            (shards.into_iter(), JoinSet::new(), Vec::new());
-        loop {
-            for shard in shards.by_ref().take(window - requests.len()) {
-                let client = self.clone();
-                requests.spawn(async move {
-                    client.ask_node(node, shard, RequestBody::Status, STATUS_TIMEOUT).await
-                });
-            }
-            let Some(response) = requests.join_next().await else { break };
-            match response.map_err(|panic| Failure::new(Code::Internal, panic.to_string()))? {
-                Ok(ResponseBody::Status(status)) => replicas.push(status),
-                Ok(other) => return Err(unexpected("a status request", &other)),
+        let requests = futures_util::stream::iter(shards).map(|it| self.replica_status(it, node));
+        let (mut responses, mut replicas) = (requests.buffer_unordered(window), Vec::new());
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(status) => replicas.push(status),
                 // The node is up, but the replica is not created yet or already removed.
                 Err(f) if matches!(f.code, Code::NotLeader | Code::NotFound) => {}
                 Err(failure) => return Err(failure),

@@ -8,7 +8,7 @@ use atoll_cluster::Catalog;
 use atoll_cluster::operation::{
     self, Goal, Operation, OperationPlanner, Query, Request, Response, Step, Submission,
 };
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -68,14 +68,9 @@ impl Client {
     /// ```
     pub async fn operations(&self) -> Result<Vec<OperationInfo>, Failure> {
         self.inner().newest_map(self.default_deadline()).await?;
-        let (map, mut tasks) = (self.inner().map.load_full(), JoinSet::new());
-        for it in map.catalog.balance().operations().cloned() {
-            let (client, map) = (self.clone(), map.clone());
-            tasks.spawn(async move { client.describe_operation(it, &map.catalog).await });
-        }
-        let mut all = tasks.join_all().await;
-        all.sort_by_key(|it| it.id);
-        Ok(all)
+        let map = self.inner().map.load_full();
+        let all = map.catalog.balance().operations().cloned();
+        Ok(join_all(all.map(|it| self.describe_operation(it, &map.catalog))).await)
     }
 
     /// Ends an operation. Shards that it has finished stay as they are. A replica that it is adding
@@ -207,21 +202,15 @@ impl Client {
     }
 
     async fn answer(&self, planner: &mut OperationPlanner, requests: Vec<Request>, runner: Runner) {
-        for chunk in requests.chunks(REQUESTS_IN_FLIGHT) {
-            let mut tasks = JoinSet::new();
-            for &request in chunk {
-                // Only the runner deletes replicas.
-                if runner == Runner::Cluster && matches!(request, (.., Query::Retire(..))) {
-                    planner.on_response(
-                        request,
-                        Err(Failure::new(Code::Indeterminate, "not confirmed yet")),
-                    );
-                    continue;
-                }
-                let client = self.clone();
-                tasks.spawn(async move { (request, client.send_query(request).await) });
+        let send = |request: Request| async move {
+            // Only the runner deletes replicas.
+            if runner == Runner::Cluster && matches!(request, (.., Query::Retire(..))) {
+                return (request, Err(Failure::new(Code::Indeterminate, "not confirmed yet")));
             }
-            for (request, response) in tasks.join_all().await {
+            (request, self.send_query(request).await)
+        };
+        for chunk in requests.chunks(REQUESTS_IN_FLIGHT) {
+            for (request, response) in join_all(chunk.iter().copied().map(send)).await {
                 planner.on_response(request, response);
             }
         }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, Reply, TxnOp, TxnStep, Write};
+use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, TxnOp, TxnStep, Write};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::Protocol;
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
@@ -106,29 +106,13 @@ impl Batch {
         let changes = self.steps.len() as u64;
         let parts = self.parts(deadline).await?;
         let count = parts.len() as u64;
-        let mut running = JoinSet::new();
-        for (_, then) in parts {
-            running.spawn(commit_part(self.keyspace.clone(), then, deadline));
-        }
-        let (mut has_no_effect, mut failed) = (true, None);
-        while let Some(part) = running.join_next().await {
-            has_no_effect &= matches!(&part, Ok(Err(failure)) if failure.happened == Happened::No);
-            match part {
-                Ok(Ok(applied)) => {
-                    debug_assert!(
-                        matches!(applied.reply, Reply::Txn { .. }),
-                        "{:?}",
-                        applied.reply
-                    );
-                }
-                Ok(Err(failure)) => failed = failed.or(Some(failure)),
-                Err(panic) => {
-                    let text = format!("a part of the batch failed: {panic}");
-                    failed = failed.or(Some(Failure::new(Code::Internal, text)));
-                }
-            }
-        }
-        match failed {
+        let results = join_all(
+            parts.into_iter().map(|(_, then)| commit_part(&self.keyspace, then, deadline)),
+        )
+        .await;
+        let has_no_effect =
+            results.iter().all(|part| part.as_ref().is_err_and(|it| it.happened == Happened::No));
+        match results.into_iter().find_map(Result::err) {
             None => Ok(BatchResponse { changes, parts: count }),
             Some(failure) if has_no_effect || count == 1 => Err(failure),
             Some(failure) => Err(failure.with_happened(Happened::Maybe)),
@@ -160,10 +144,10 @@ impl Batch {
 
 /// Commits one part, and divides it if its shard was split in the meantime.
 fn commit_part(
-    keyspace: Keyspace,
+    keyspace: &Keyspace,
     then: Vec<TxnStep>,
     deadline: Instant,
-) -> BoxFuture<'static, Result<Applied, Failure>> {
+) -> BoxFuture<'_, Result<Applied, Failure>> {
     Box::pin(async move {
         let key = |step: &TxnStep| match step {
             TxnStep::Put(put) => put.key.clone(),
@@ -183,7 +167,7 @@ fn commit_part(
         let shards = keyspace.shards(&keys, deadline).await?;
         let Some(cut) = shards.get(1).map(|shard| &shard.start) else { return Err(failure) };
         let (left, right): (Vec<_>, Vec<_>) = then.into_iter().partition(|step| key(step) < *cut);
-        commit_part(keyspace.clone(), left, deadline).await?;
+        commit_part(keyspace, left, deadline).await?;
         let right = commit_part(keyspace, right, deadline).await;
         right.map_err(|failure| failure.with_happened(Happened::Maybe))
     })

@@ -7,7 +7,7 @@ use atoll_api::{Expiries, KeyEnd, KeyValue, RangeQuery};
 use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::{Consistency, Include, RequestBody};
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures_util::future::try_join_all;
 
 use super::keyspace::{GetResponse, Keyspace, ReadOptions};
 use crate::rpc::call::{Where, unexpected};
@@ -101,12 +101,8 @@ impl ExpiryTimes {
             leased.iter().filter(|(id, _)| !self.leases.contains_key(id)).cloned().collect();
         while !unknown.is_empty() {
             let some = std::iter::from_fn(|| unknown.pop_first()).take(REQUESTS_AT_ONCE);
-            let requests: JoinSet<_> =
-                some.map(|((_, id), key)| end_of(keyspace.clone(), key, id)).collect();
-            for result in requests.join_all().await {
-                let (id, end) = result?;
-                self.leases.insert((shard, id), end);
-            }
+            let ends = try_join_all(some.map(|((_, id), key)| end_of(keyspace, key, id))).await?;
+            self.leases.extend(ends.into_iter().map(|(id, end)| ((shard, id), end)));
         }
         self.keys.extend(leased.into_iter().map(|(id, key)| (key, self.leases[&id])));
         Ok(())
@@ -114,7 +110,7 @@ impl ExpiryTimes {
 }
 
 async fn end_of(
-    keyspace: Keyspace,
+    keyspace: &Keyspace,
     key: Bytes,
     id: LeaseId,
 ) -> Result<(LeaseId, SystemTime), Failure> {

@@ -10,7 +10,8 @@ use atoll_cluster::call::Call;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use bytes::Bytes;
-use tokio::task::{JoinHandle, JoinSet};
+use futures_util::future::join_all;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::keyspace::{Keyspace, ReadOptions};
@@ -131,12 +132,8 @@ impl Client {
     /// `NotFound` for an unknown keyspace.
     pub async fn delay_writes(&self, keyspaces: &[String], time: Duration) -> Result<(), Failure> {
         let deadline = self.default_deadline();
-        let mut requests = JoinSet::new();
-        for (_, shard) in self.shards_of(&keyspaces.iter().cloned().collect(), deadline).await? {
-            let (inner, body) = (Arc::clone(self.inner()), RequestBody::DelayWrites { time });
-            requests.spawn(async move { send(&inner, shard.shard, body, deadline).await });
-        }
-        while requests.join_next().await.is_some() {}
+        let shards = self.shards_of(&keyspaces.iter().cloned().collect(), deadline).await?;
+        delay(Arc::clone(self.inner()), &shards, time, deadline).await;
         Ok(())
     }
 
@@ -170,27 +167,21 @@ async fn take(
     shards: &[(String, Descriptor)],
     deadline: Instant,
 ) -> Result<Vec<Revision>, Failure> {
-    let range =
-        |shard: &Descriptor| KeyRange { start: shard.start.clone(), end: shard.end.clone() };
-    let ranges = shards.iter().map(|(_, shard)| range(shard)).collect();
+    let ranges = shards.iter().map(|(_, shard)| shard.range()).collect();
     let (mut rounds, mut requests) = SnapshotRounds::begin(ranges);
     loop {
-        let mut tasks = JoinSet::new();
-        for (at, body) in requests {
-            let (inner, shard) = (Arc::clone(inner), shards[at].1.shard);
-            tasks.spawn(async move { (at, send(&inner, shard, body, deadline).await) });
-        }
+        let calls = requests.into_iter().map(|(at, body)| async move {
+            (at, send(inner, shards[at].1.shard, body, deadline).await)
+        });
         let mut progress = Progress::Waiting;
-        while let Some(response) = tasks.join_next().await {
-            let (at, response) = response.expect("a request neither panics nor is aborted");
+        for (at, response) in join_all(calls).await {
             progress = rounds.on_answer(at, response);
         }
         match progress {
             Progress::Ask(next) => requests = next,
             Progress::Taken(revisions) => {
                 if rounds.has_delayed() {
-                    let shards: Vec<ShardId> = shards.iter().map(|(_, s)| s.shard).collect();
-                    tokio::spawn(end_delay(Arc::clone(inner), shards, deadline));
+                    tokio::spawn(delay(Arc::clone(inner), shards, Duration::ZERO, deadline));
                 }
                 return Ok(revisions);
             }
@@ -214,14 +205,18 @@ async fn send(
     Ok(inner.run(&mut call, Where::Shard(shard), deadline, |_| body.clone()).await?.1)
 }
 
-/// Ends the write delay early. If a request is lost, the delay expires.
-async fn end_delay(inner: Arc<Inner>, shards: Vec<ShardId>, deadline: Instant) {
-    let mut tasks = JoinSet::new();
-    for shard in shards {
-        let (inner, body) = (Arc::clone(&inner), RequestBody::DelayWrites { time: Duration::ZERO });
-        tasks.spawn(async move { send(&inner, shard, body, deadline).await });
+/// Sets the write delay; zero ends it early. If a request is lost, the delay expires.
+fn delay(
+    inner: Arc<Inner>,
+    shards: &[(String, Descriptor)],
+    time: Duration,
+    deadline: Instant,
+) -> impl Future<Output = ()> + use<> {
+    let shards: Vec<ShardId> = shards.iter().map(|(_, it)| it.shard).collect();
+    async move {
+        let delay = |shard| send(&inner, shard, RequestBody::DelayWrites { time }, deadline);
+        join_all(shards.into_iter().map(delay)).await;
     }
-    while tasks.join_next().await.is_some() {}
 }
 
 /// Periodically renews the history pins on the shards that currently hold the parts.
@@ -231,27 +226,21 @@ async fn renew(inner: Arc<Inner>, parts: Vec<(KeyspaceId, SnapshotPart)>) {
         ticks.tick().await;
         let deadline = Instant::now() + RENEW_EVERY;
         // Concurrently, so that an unavailable shard does not delay the others.
-        let mut requests = JoinSet::new();
+        let (inner, mut requests) = (&inner, Vec::new());
         for (_, part) in &parts {
-            let (start, end) = (&part.range.start, part.range.end.as_ref());
-            let found = inner.map.load().find_range(&part.keyspace, start, end.map(|e| &e[..]));
+            let KeyRange { start, end } = &part.range;
+            let found = inner.map.load().find_range(&part.keyspace, start, end.as_deref());
             for shard in found.unwrap_or_default() {
-                let keys = match end {
-                    Some(end) => Keys::between(start.clone(), end.clone()),
-                    None => Keys::from(start.clone()),
-                };
-                let keys = keys.clip(&shard.start, shard.end.as_ref());
-                let range = KeyRange { start: keys.start().clone(), end: keys.end().cloned() };
+                let Some(range) = part.range.intersection(&shard.range()) else { continue };
                 let body = keep_history(&range, part.revision);
-                let inner = Arc::clone(&inner);
-                requests.spawn(async move {
-                    if let Err(failure) = send(&inner, shard.shard, body, deadline).await {
+                requests.push(async move {
+                    if let Err(failure) = send(inner, shard.shard, body, deadline).await {
                         tracing::warn!(shard = %shard.shard, %failure, "history pin failed");
                     }
                 });
             }
         }
-        while requests.join_next().await.is_some() {}
+        join_all(requests).await;
     }
 }
 

@@ -10,7 +10,7 @@ use atoll_base::ordkey::successor;
 use atoll_base::{Direction, Failure, Revision, ShardId};
 use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
@@ -160,20 +160,14 @@ impl Scan {
         shards: &[Descriptor],
         deadline: Instant,
     ) -> Result<(Vec<RangePage>, Expiries), Failure> {
-        let mut requests = JoinSet::new();
-        for shard in shards {
-            let keyspace = self.keyspace().clone();
-            let dest = Where::Shard(shard.shard);
+        let requests = shards.iter().map(|shard| {
             let body = self.request(query.clone(), self.consistency);
-            requests.spawn(async move { keyspace.send(dest, body, deadline).await });
-        }
+            self.keyspace().send(Where::Shard(shard.shard), body, deadline)
+        });
         let (mut pages, mut all_times) = (Vec::with_capacity(shards.len()), Expiries::new());
-        while let Some(page) = requests.join_next().await {
-            let page = page.map_err(|panic| {
-                Failure::new(atoll_base::Code::Internal, format!("a page failed: {panic}"))
-            })?;
+        for (_, response) in try_join_all(requests).await? {
             let (page, times, _) =
-                page?.1.into_page().map_err(|other| unexpected("a range", &other))?;
+                response.into_page().map_err(|other| unexpected("a range", &other))?;
             pages.push(page);
             all_times.extend(times);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use atoll_api::LeaseOp;
 use atoll_base::{Code, Failure, ShardId};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -82,15 +83,9 @@ impl LeaseKeeper {
     /// Revokes all sessions, which releases their locks and cancels their requests.
     pub(crate) async fn close(&self, inner: &Arc<Inner>) {
         let sessions = std::mem::take(&mut self.lock().sessions);
-        let mut ending = JoinSet::new();
-        for lock_session in sessions.into_values() {
-            let is_alive = lock_session.tracked_lease.lease_state() != LeaseState::Lost;
-            lock_session.tracked_lease.lose();
-            if is_alive {
-                ending.spawn(revoke(Arc::clone(inner), Arc::clone(&lock_session.tracked_lease)));
-            }
-        }
-        while ending.join_next().await.is_some() {}
+        let leases = sessions.into_values().map(|session| Arc::clone(&session.tracked_lease));
+        let alive = leases.filter(|lease| lease.lease_state() != LeaseState::Lost);
+        join_all(alive.inspect(|lease| lease.lose()).map(|it| revoke(Arc::clone(inner), it))).await;
     }
 
     /// Runs until it is aborted.

@@ -9,8 +9,8 @@ use atoll_base::{ClusterFormat, Code, Failure};
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::{IdPool, moved};
 use atoll_cluster::txn::{Coordinator, Outcome, Part, Request, Step};
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::ticket::with_ticket;
@@ -56,7 +56,7 @@ impl Inner {
 
     /// Carries out the coordinator's steps until it reports an outcome or ends.
     pub(crate) async fn coordinate(
-        self: &Arc<Self>,
+        &self,
         coordinator: &mut Coordinator,
         deadline: Instant,
     ) -> Option<Outcome> {
@@ -78,23 +78,18 @@ impl Inner {
 
     /// Runs the calls concurrently, the first one in this task.
     async fn exchange(
-        self: &Arc<Self>,
+        &self,
         coordinator: &mut Coordinator,
         requests: Vec<Request>,
         deadline: Instant,
     ) {
-        let mut calls =
-            requests.into_iter().map(|Request { number, to, body, mut call, .. }| {
-                let inner = Arc::clone(self);
-                async move {
-                    let result =
-                        inner.run(&mut call, Where::Part(&to), deadline, |_| body.clone()).await;
-                    (number, result.map(|(_, response)| response))
-                }
+        let calls =
+            requests.into_iter().map(|Request { number, to, body, mut call, .. }| async move {
+                let result =
+                    self.run(&mut call, Where::Part(&to), deadline, |_| body.clone()).await;
+                (number, result.map(|(_, response)| response))
             });
-        let (first, others) = (calls.next(), calls.collect::<JoinSet<_>>());
-        let Some(first) = first else { return };
-        for (number, result) in std::iter::once(first.await).chain(others.join_all().await) {
+        for (number, result) in join_all(calls).await {
             coordinator.on_response(number, result);
         }
     }
@@ -127,16 +122,10 @@ impl Client {
         if !is_current || map.catalog.format() < ClusterFormat::V2 {
             return;
         }
-        let mut requests = JoinSet::new();
-        for name in keyspaces {
-            for shard in map.find_range(name, b"", None).unwrap_or_default() {
-                let (inner, dest) = (Arc::clone(self.inner()), Where::Shard(shard.shard));
-                requests.spawn(async move {
-                    inner.read(dest, RequestBody::AwaitResolved, deadline).await
-                });
-            }
-        }
-        while requests.join_next().await.is_some() {}
+        let shards =
+            keyspaces.iter().flat_map(|it| map.find_range(it, b"", None).unwrap_or_default());
+        let resolved = |shard| self.inner().read(shard, RequestBody::AwaitResolved, deadline);
+        join_all(shards.map(|it| resolved(Where::Shard(it.shard)))).await;
     }
 
     /// Finishes a transaction that its coordinator abandoned. Nodes call this for the transactions

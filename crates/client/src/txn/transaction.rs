@@ -14,7 +14,7 @@ use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Outcome, Plan, RangeRead};
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::ticket::without_effect;
@@ -173,14 +173,13 @@ impl Client {
         shards: Vec<(PartKey, Vec<Compare>)>,
         deadline: Instant,
     ) -> Result<bool, Failure> {
-        let mut running = JoinSet::new();
-        for (part, compares) in shards {
-            let (inner, mut call) = (Arc::clone(self.inner()), Call::read().ending_if_moved());
-            let body = RequestBody::Check { compares };
-            running.spawn(async move { inner.read_in_one(&part, body, &mut call, deadline).await });
-        }
-        while let Some(response) = running.join_next().await {
-            match response.expect("a check neither panics nor is aborted")? {
+        let checks = shards.into_iter().map(|(part, compares)| async move {
+            let (body, mut call) =
+                (RequestBody::Check { compares }, Call::read().ending_if_moved());
+            self.inner().read_in_one(&part, body, &mut call, deadline).await
+        });
+        for response in try_join_all(checks).await? {
+            match response {
                 Some(ResponseBody::Checked(true)) => {}
                 Some(ResponseBody::Checked(false)) | None => return Ok(false),
                 Some(other) => return Err(unexpected("a check", &other)),

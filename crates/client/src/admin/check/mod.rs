@@ -12,6 +12,7 @@ use atoll_api::{PutOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
 use atoll_cluster::{RequestBody, ResponseBody};
+use futures_util::future::join_all;
 
 use crate::client::Client;
 use crate::rpc::call::unexpected;
@@ -157,15 +158,13 @@ impl ClusterCheck {
         nodes: impl IntoIterator<Item = NodeId>,
         step: ScrubRequest,
     ) -> Result<Vec<(NodeId, Result<ScrubResponse, Failure>)>, Failure> {
-        let mut calls = tokio::task::JoinSet::new();
-        for node in nodes {
-            let (client, body) = (self.client.clone(), RequestBody::Scrub(step.clone()));
-            calls.spawn(async move {
-                let call = client.inner().call_node(shard, node, body, client.default_deadline());
-                (node, call.await.and_then(scrub_response))
-            });
-        }
-        let (responses, mut most) = (calls.join_all().await, 0);
+        let (client, body) = (&self.client, &RequestBody::Scrub(step));
+        let calls = nodes.into_iter().map(|node| async move {
+            let call =
+                client.inner().call_node(shard, node, body.clone(), client.default_deadline());
+            (node, call.await.and_then(scrub_response))
+        });
+        let (responses, mut most) = (join_all(calls).await, 0);
         for (_, response) in &responses {
             match response {
                 Ok(ScrubResponse::Pending(bytes)) => {

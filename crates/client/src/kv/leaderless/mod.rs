@@ -14,7 +14,7 @@ use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
 };
-use tokio::task::JoinSet;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 pub use collections::Listing;
@@ -72,19 +72,13 @@ impl Keyspace {
             }
         }
         let parts = shards.values().map(|parts| parts.len() as u64).sum();
-        let mut running = JoinSet::new();
-        for (shard, parts) in shards {
-            let keyspace = self.clone();
-            running.spawn(async move {
-                for (_, part) in parts {
-                    keyspace
-                        .request(Where::Shard(shard), LeaderlessOp::Write(part), deadline)
-                        .await?;
-                }
-                Ok::<(), Failure>(())
-            });
-        }
-        match running.join_all().await.into_iter().find_map(Result::err) {
+        let sending = shards.into_iter().map(|(shard, parts)| async move {
+            for (_, part) in parts {
+                self.request(Where::Shard(shard), LeaderlessOp::Write(part), deadline).await?;
+            }
+            Ok::<(), Failure>(())
+        });
+        match join_all(sending).await.into_iter().find_map(Result::err) {
             None => Ok(BatchResponse { changes, parts }),
             Some(failure) if parts == 1 || failure.code == Code::Unsupported => Err(failure),
             Some(failure) => Err(failure.with_happened(Happened::Maybe)),
