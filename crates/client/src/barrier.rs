@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 use crate::kv::watch::Watch;
 use crate::locks::Lease;
+use crate::rpc::call::unexpected;
 use crate::rpc::keys::Keys;
 use crate::txn::when;
 
@@ -137,10 +138,7 @@ impl Barrier {
             }
             let count = match arrived.results.last() {
                 Some(TxnResult::Range(page)) => page.count,
-                other => {
-                    let text = format!("unexpected response to a barrier arrival: {other:?}");
-                    return Err(Failure::new(Code::Internal, text));
-                }
+                other => return Err(unexpected("a barrier arrival", &other)),
             };
             if count >= self.parties {
                 // If the condition fails, another party has already completed this generation.

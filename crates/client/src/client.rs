@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::auth::Secret;
+use atoll_cluster::call::is_unreachable;
 use atoll_cluster::{RequestBody, ResponseBody};
 use atoll_transport::Tls;
 use tokio::sync::watch;
@@ -16,7 +17,7 @@ use tonic::transport::Channel;
 use crate::locks::LeaseKeeper;
 use crate::rpc::address::{self, HasTls};
 use crate::rpc::call::{Inner, Where};
-use crate::rpc::catalog_watcher::{CatalogWatcher, is_unreachable};
+use crate::rpc::catalog_watcher::CatalogWatcher;
 use crate::rpc::link::{BoxFuture, Connector, Credentials, Link, NodeInfo, RemoteLinks};
 use crate::rpc::map::{NodeSessions, Outcome};
 use crate::rpc::options::Options;

@@ -254,6 +254,15 @@ pub struct WatchSpec {
     pub values: Include,
 }
 
+impl WatchSpec {
+    /// A watch of all puts, with their values, and of all deletes.
+    #[must_use]
+    pub fn new(start: Bytes, end: KeyEnd, from: Option<Revision>) -> Self {
+        let (yes, no) = (Include::Yes, Include::No);
+        Self { start, end, from, puts: yes, deletes: yes, previous: no, progress: no, values: yes }
+    }
+}
+
 /// Whether a response includes an optional part.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Include {

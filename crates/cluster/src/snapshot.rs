@@ -12,8 +12,9 @@
 use std::time::Duration;
 
 use atoll_api::KeyRange;
-use atoll_base::{Code, Failure, Revision, injected_bug};
+use atoll_base::{Failure, Revision, injected_bug};
 
+use crate::call::unexpected;
 use crate::request::{RequestBody, ResponseBody};
 
 /// Rounds before writes are delayed.
@@ -80,10 +81,7 @@ impl SnapshotRounds {
         match answer {
             Ok(ResponseBody::Revision(revision)) => self.revisions[part] = revision,
             Ok(ResponseBody::HistoryKept { .. } | ResponseBody::WritesDelayed) => {}
-            Ok(other) => {
-                let text = format!("unexpected response to a snapshot request: {other:?}");
-                self.failure = Some(Failure::new(Code::Internal, text));
-            }
+            Ok(other) => self.failure = Some(unexpected("a snapshot request", &other)),
             // The shard delayed writes recently; the next round may succeed without a delay.
             Err(_) if self.phase == Phase::Delaying => {}
             Err(failure) => self.failure = Some(failure),

@@ -13,7 +13,7 @@ use atoll_base::{
 use atoll_cluster::auth::AuthChange;
 use atoll_cluster::catalog::RecordKey;
 use atoll_cluster::plan::Change;
-use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Consistency, RequestBody};
 use atoll_transport::call::encode_change;
 use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
@@ -206,7 +206,8 @@ impl Client {
     }
 
     async fn wait_for_catalog(&self, revision: Revision, deadline: Instant) {
-        wait_for_revision(self.inner(), self.inner().outcome.clone(), revision, deadline).await;
+        // A timeout is harmless: a later request refreshes the map if needed.
+        let _ = timeout_at(deadline, wait_for_revision(self.inner(), revision)).await;
     }
 }
 
@@ -215,6 +216,6 @@ fn committed(reply: Reply) -> Result<Option<Committed>, Failure> {
         Reply::Txn { succeeded, revision, results } => {
             Ok(succeeded.then_some(Committed { revision, records: results.len(), has_more: false }))
         }
-        other => Err(unexpected("a transaction", &ResponseBody::Command(other))),
+        other => Err(unexpected("a transaction", &other)),
     }
 }

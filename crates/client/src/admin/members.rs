@@ -10,6 +10,7 @@ use atoll_cluster::{Descriptor, RequestBody, ResponseBody};
 
 use crate::client::Client;
 use crate::rpc::call::{RETRY_LATER, unexpected};
+use crate::rpc::catalog_watcher::wait_for_revision;
 
 /// A progress report of a membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,17 +77,8 @@ impl Client {
 
     /// Waits until this client knows a catalog newer than `revision`. Cancel safe: yes.
     pub async fn newer_catalog(&self, revision: Revision) -> Catalog {
-        let mut outcome = self.inner().outcome.clone();
-        loop {
-            let catalog = self.inner().map.load();
-            if catalog.catalog.revision() > revision {
-                return catalog.catalog.clone();
-            }
-            drop(catalog);
-            if outcome.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
+        wait_for_revision(self.inner(), revision.next()).await;
+        self.catalog()
     }
 
     /// Transfers a shard's leadership to a voter and makes it the preferred leader.

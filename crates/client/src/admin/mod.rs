@@ -149,8 +149,7 @@ impl Client {
     /// When the catalog cannot be read.
     pub async fn keyspaces(&self) -> Result<Vec<KeyspaceInfo>, Failure> {
         self.inner().newest_map(self.default_deadline()).await?;
-        let map = self.inner().map.load();
-        Ok(map.catalog.keyspaces().map(|k| info(&map.catalog, k)).collect())
+        Ok(self.known_keyspaces())
     }
 
     /// Lists the keyspaces in the cached catalog, ordered by name. Sends no request.
@@ -173,10 +172,7 @@ impl Client {
     pub async fn describe_keyspace(&self, name: &str) -> Result<KeyspaceInfo, Failure> {
         self.inner().newest_map(self.default_deadline()).await?;
         let map = self.inner().map.load();
-        let known = map.catalog.keyspace(name).ok_or_else(|| {
-            Failure::new(Code::NotFound, format!("keyspace {name} does not exist"))
-        })?;
-        Ok(info(&map.catalog, &known.record))
+        Ok(info(&map.catalog, &map.catalog.require_keyspace(name)?.record))
     }
 
     /// Requests the status of every node. Nodes that do not respond within two seconds are listed

@@ -119,16 +119,9 @@ impl RangeWatch {
     }
 
     fn connect(&self, route: &Route, from: Option<Revision>) -> Result<WatchStream, Failure> {
-        let body = RequestBody::Watch(WatchSpec {
-            start: self.keys.start().clone(),
-            end: self.keys.key_end(),
-            from,
-            puts: Include::Yes,
-            deletes: Include::Yes,
-            previous: Include::No,
-            progress: Include::Yes,
-            values: Include::No,
-        });
+        let all = WatchSpec::new(self.keys.start().clone(), self.keys.key_end(), from);
+        let body =
+            RequestBody::Watch(WatchSpec { progress: Include::Yes, values: Include::No, ..all });
         self.shared.keyspace.inner().watch(route, body, Instant::now() + ATTEMPT_TIMEOUT)
     }
 

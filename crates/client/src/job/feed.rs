@@ -61,17 +61,9 @@ impl JobsFeed {
     /// As a scan, and `Internal` for a record that cannot be read.
     pub async fn changed(&mut self) -> Result<(), Failure> {
         let Some(watch) = &mut self.watch else { return self.read().await };
-        let Some(changes) = watch.next().await else {
-            self.watch = None;
-            return Err(Failure::new(Code::Internal, "the watch of jobs ended"));
-        };
-        let changes = match changes {
-            Ok(changes) => changes,
-            Err(failure) => {
-                self.watch = None;
-                return Err(failure);
-            }
-        };
+        let ended = || Err(Failure::new(Code::Internal, "the watch of jobs ended"));
+        let changes =
+            watch.next().await.unwrap_or_else(ended).inspect_err(|_| self.watch = None)?;
         let now = self.now();
         for event in &changes.events {
             self.jobs.apply(event, now).map_err(undecodable)?;

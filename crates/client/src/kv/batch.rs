@@ -50,15 +50,11 @@ impl Keyspace {
     /// Starts a [`Batch`] of writes to any keys. It is not atomic as a whole.
     #[must_use]
     pub fn batch(&self) -> Batch {
-        Batch::new(self.clone())
+        Batch { keyspace: self.clone(), steps: BTreeMap::new() }
     }
 }
 
 impl Batch {
-    fn new(keyspace: Keyspace) -> Self {
-        Self { keyspace, steps: BTreeMap::new() }
-    }
-
     /// Adds a put.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {

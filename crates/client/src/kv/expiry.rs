@@ -6,14 +6,14 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_api::{Expiry, LeaseOp, LeaseReply, Op, PutOp, Reply};
+use atoll_api::{Expiry, Op, PutOp};
 use atoll_base::{Code, Failure, Happened, LeaseId, Timestamp};
-use atoll_cluster::ResponseBody;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::keyspace::{Keyspace, PutResponse};
-use crate::rpc::call::{Where, unexpected};
+use crate::rpc::call::Where;
+use crate::rpc::clock::millis;
 use crate::rpc::map::SharedLease;
 
 /// A lease is shared for a twentieth of the TTL, and at most this long.
@@ -140,14 +140,8 @@ impl Keyspace {
             return Ok(lease.id);
         }
         let window = (ttl / 20).min(WINDOW_MAX);
-        let ttl_ms = millis(ttl.saturating_add(window));
-        let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
-        let id = match self.lease_command(&op.key, grant).await? {
-            LeaseReply::Granted { id, .. } => id,
-            other => {
-                return Err(unexpected("a grant", &ResponseBody::Command(Reply::Lease(other))));
-            }
-        };
+        let times = (ttl.saturating_add(window), Duration::ZERO);
+        let (id, _) = self.grant_at(&home, None, times, deadline).await?;
         let mut shared = route.state.ttl_leases.lock();
         shared.retain(|_, lease| now < lease.window_end);
         if shared.len() < SHARED_MAX {
@@ -158,8 +152,4 @@ impl Keyspace {
         }
         Ok(id)
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -85,23 +85,18 @@ impl Client {
     /// Returns a handle to a keyspace. Sends no request: a missing keyspace fails on first use.
     #[must_use]
     pub fn keyspace(&self, name: &str) -> Keyspace {
-        Keyspace::new(self.clone(), name)
-    }
-}
-
-impl Keyspace {
-    pub(crate) fn new(client: Client, name: &str) -> Self {
-        let leaderless = LeaderlessOptions::default();
-        Self {
-            client,
+        Keyspace {
+            client: self.clone(),
             name: Arc::from(name),
             timeout: None,
             guards: Arc::new([]),
             user: None,
-            leaderless,
+            leaderless: LeaderlessOptions::default(),
         }
     }
+}
 
+impl Keyspace {
     /// The keyspace name.
     #[must_use]
     pub fn name(&self) -> &str {
@@ -199,7 +194,7 @@ impl Keyspace {
         let Applied { shard, reply } = self.command(&key, op).await?;
         match reply {
             Reply::Put { revision, previous } => Ok(PutResponse { shard, revision, previous }),
-            other => Err(unexpected("a put", &ResponseBody::Command(other))),
+            other => Err(unexpected("a put", &other)),
         }
     }
 
@@ -371,7 +366,7 @@ impl Keyspace {
                     done.push((shard.shard, compacted));
                 }
                 Ok(other) => {
-                    return Err(unexpected("a compaction", &ResponseBody::Command(other.reply)));
+                    return Err(unexpected("a compaction", &other.reply));
                 }
                 // The history is already compacted past this revision.
                 Err(failure) if failure.code == Code::Compacted => {
@@ -471,6 +466,6 @@ fn deleted(applied: Applied) -> Result<DeleteResponse, Failure> {
         Reply::Delete { revision, deleted, previous } => {
             Ok(DeleteResponse { count: deleted, previous, revisions: vec![(shard, revision)] })
         }
-        other => Err(unexpected("a delete", &ResponseBody::Command(other))),
+        other => Err(unexpected("a delete", &other)),
     }
 }

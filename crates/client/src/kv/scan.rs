@@ -5,10 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use atoll_api::{Expiries, KeyValue, RangePage, RangeQuery};
-use atoll_base::ordkey::successor;
 use atoll_base::{Code, Direction, Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::{Consistency, Descriptor, RequestBody};
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::expiry_times::ExpiryTimes;
@@ -44,7 +42,7 @@ pub struct Scan {
     left: Option<u64>,
     page_keys: u64,
     page_bytes: Option<u64>,
-    values: Values,
+    keys_only: bool,
     pub(crate) consistency: Consistency,
     at: Option<Revision>,
     /// The range and revision of the most recently read shard, as of its first page.
@@ -61,12 +59,6 @@ struct Section {
     shard: ShardId,
     keys: Keys,
     at: Option<Revision>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Values {
-    Read,
-    Omit,
 }
 
 /// One page of a scan.
@@ -86,20 +78,14 @@ impl Keyspace {
     /// Reads a range of keys in key order, page by page.
     #[must_use]
     pub fn scan(&self, keys: Keys) -> Scan {
-        Scan::new(self.clone(), keys)
-    }
-}
-
-impl Scan {
-    fn new(keyspace: Keyspace, keys: Keys) -> Self {
-        Self {
-            keyspace,
+        Scan {
+            keyspace: self.clone(),
             rest: Some(keys).filter(|k| !k.is_empty()),
             direction: Direction::Forward,
             left: None,
             page_keys: PAGE_KEYS,
             page_bytes: None,
-            values: Values::Read,
+            keys_only: false,
             consistency: Consistency::Linearizable,
             at: None,
             pinned: None,
@@ -108,7 +94,9 @@ impl Scan {
             expiry: None,
         }
     }
+}
 
+impl Scan {
     /// Returns keys in descending order.
     #[must_use]
     pub fn descending(mut self) -> Self {
@@ -169,7 +157,7 @@ impl Scan {
     /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
-        self.values = Values::Omit;
+        self.keys_only = true;
         self
     }
 
@@ -315,11 +303,7 @@ impl Scan {
 
     /// The size limit of the next page; `None` if the scan's limit is reached.
     fn page_limit(&self) -> Option<u64> {
-        match self.left {
-            Some(0) => None,
-            Some(left) => Some(left.min(self.page_keys)),
-            None => Some(self.page_keys),
-        }
+        Some(self.left.unwrap_or(u64::MAX).min(self.page_keys)).filter(|limit| *limit > 0)
     }
 
     /// The query and shards for a hash-partitioned keyspace; `None` for other keyspaces.
@@ -354,10 +338,7 @@ impl Scan {
             Direction::Backward => shards.pop(),
         };
         let Some(Descriptor { shard, start, end, keyspace, .. }) = shard else { return Ok(None) };
-        let mut keys = match end {
-            Some(end) => Keys::between(start, end),
-            None => Keys::from(start),
-        };
+        let mut keys = Keys::new(start, end);
         let mut at = self.at;
         // Keys keep their revisions through splits and merges, so the rest of what was one shard is
         // read at the same one.
@@ -397,7 +378,7 @@ impl Scan {
             direction: self.direction,
             at: section.at,
             bytes_max: self.page_bytes,
-            keys_only: self.values == Values::Omit,
+            keys_only: self.keys_only,
             ..RangeQuery::new(part.start().clone(), part.key_end())
         }
     }
@@ -437,16 +418,11 @@ impl Scan {
             self.pinned = Some((section.keyspace, section.keys.clone(), page.revision));
         }
         let keys = &section.keys;
-        let unread = |start: &Bytes, end: Option<&Bytes>| match end {
-            Some(end) => Keys::between(start.clone(), end.clone()),
-            None => Keys::from(start.clone()),
+        let other_sections = match self.direction {
+            Direction::Forward => keys.end().map(|end| Keys::new(end.clone(), rest.end().cloned())),
+            Direction::Backward => Some(Keys::between(rest.start().clone(), keys.start().clone())),
         };
-        let rest = match (self.direction, &page.more) {
-            (Direction::Forward, Some(next)) => Some(unread(next, rest.end())),
-            (Direction::Forward, None) => keys.end().map(|end| unread(end, rest.end())),
-            (Direction::Backward, Some(last)) => Some(unread(rest.start(), Some(&successor(last)))),
-            (Direction::Backward, None) => Some(unread(rest.start(), Some(keys.start()))),
-        };
+        let rest = remaining_after(rest, self.direction, page.more.clone()).or(other_sections);
         self.rest = rest.filter(|keys| !keys.is_empty());
     }
 }

@@ -96,11 +96,16 @@ impl Client {
         if names.is_empty() {
             return Err(Failure::new(Code::InvalidArgument, "a snapshot needs a keyspace"));
         }
+        let part = |((keyspace, it), revision): ((String, Descriptor), Revision)| {
+            (it.keyspace, SnapshotPart { keyspace, shard: it.shard, range: it.range(), revision })
+        };
         let mut backoff = Backoff::new();
         loop {
             let shards = self.shards_of(&names, deadline).await?;
             let failure = match take(self.inner(), &shards, deadline).await {
-                Ok(revisions) => return Ok(self.hold(shards, revisions)),
+                Ok(revisions) => {
+                    return Ok(self.hold(shards.into_iter().zip(revisions).map(part).collect()));
+                }
                 Err(failure) => failure,
             };
             if failure.code != Code::StaleEpoch {
@@ -121,8 +126,7 @@ impl Client {
         for part in saved {
             parts.push((self.inner().keyspace_id(&part.keyspace, deadline).await?, part));
         }
-        let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
-        Ok(Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) })
+        Ok(self.hold(parts))
     }
 
     /// Asks the leaders of these keyspaces to delay new writes, for 200 ms at most; zero ends the
@@ -150,12 +154,7 @@ impl Client {
         Ok(all)
     }
 
-    fn hold(&self, shards: Vec<(String, Descriptor)>, revisions: Vec<Revision>) -> Snapshot {
-        let part = |((keyspace, shard), revision): ((String, Descriptor), Revision)| {
-            let range = KeyRange { start: shard.start, end: shard.end };
-            (shard.keyspace, SnapshotPart { keyspace, shard: shard.shard, range, revision })
-        };
-        let parts: Vec<_> = shards.into_iter().zip(revisions).map(part).collect();
+    fn hold(&self, parts: Vec<(KeyspaceId, SnapshotPart)>) -> Snapshot {
         let renewing = tokio::spawn(renew(Arc::clone(self.inner()), parts.clone()));
         Snapshot { client: self.clone(), held: Arc::new(HistoryPin { parts, renewing }) }
     }
@@ -284,19 +283,13 @@ impl Snapshot {
     }
 }
 
-impl Scan {
-    /// Makes the scan read at the snapshot's revisions.
-    fn of_snapshot(mut self, keyspace: KeyspaceId, held: Arc<HistoryPin>) -> Self {
-        self.snapshot = Some((keyspace, held));
-        self
-    }
-}
-
 impl SnapshotKeyspace {
     /// Reads a range of keys in key order, as [`Keyspace::scan`] does.
     #[must_use]
     pub fn scan(&self, keys: Keys) -> Scan {
-        self.keyspace.scan(keys).of_snapshot(self.id, Arc::clone(&self.held))
+        let mut scan = self.keyspace.scan(keys);
+        scan.snapshot = Some((self.id, Arc::clone(&self.held)));
+        scan
     }
 
     /// Reads a key.

@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
-use super::leaderless::{Written, mismatch};
+use super::leaderless::Written;
 use super::scan::{Page, Scan};
 use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
@@ -73,7 +73,7 @@ impl Keyspace {
                 let values = found.into_iter().map(|Version { value, .. }| value).collect();
                 Ok(Versions { values, context: Context { versions } })
             }
-            other => Err(mismatch(&other)),
+            other => Err(unexpected("a leaderless request", &other)),
         }
     }
 
@@ -206,9 +206,8 @@ pub(crate) fn remaining_after(
     more: Option<Bytes>,
 ) -> Option<Keys> {
     let more = more?;
-    Some(match (direction, rest.end()) {
-        (Direction::Forward, Some(end)) => Keys::between(more, end.clone()),
-        (Direction::Forward, None) => Keys::from(more),
-        (Direction::Backward, _) => Keys::between(rest.start().clone(), successor(&more)),
+    Some(match direction {
+        Direction::Forward => Keys::new(more, rest.end().cloned()),
+        Direction::Backward => Keys::between(rest.start().clone(), successor(&more)),
     })
 }

@@ -117,25 +117,12 @@ impl Keyspace {
     /// Prepares a watch on a range of keys.
     #[must_use]
     pub fn watch(&self, keys: Keys) -> WatchBuilder {
-        WatchBuilder::new(self.clone(), keys)
+        let spec = WatchSpec::new(keys.start().clone(), keys.key_end(), None);
+        WatchBuilder { keyspace: self.clone(), keys, from: From::Now, spec }
     }
 }
 
 impl WatchBuilder {
-    fn new(keyspace: Keyspace, keys: Keys) -> Self {
-        let spec = WatchSpec {
-            start: keys.start().clone(),
-            end: keys.key_end(),
-            from: None,
-            puts: Include::Yes,
-            deletes: Include::Yes,
-            previous: Include::No,
-            progress: Include::No,
-            values: Include::Yes,
-        };
-        Self { keyspace, keys, from: From::Now, spec }
-    }
-
     /// Starts at this revision, which must not be compacted. Revisions are per shard; for several
     /// shards, use [`WatchBuilder::from_each`].
     #[must_use]

@@ -13,6 +13,8 @@ use super::locks_and_leases::WAIT_MAX;
 use super::tracked_lease::LeaseState;
 use super::tracked_session::LockSession;
 use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::unexpected;
+use crate::rpc::clock::millis;
 
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(15);
@@ -30,12 +32,6 @@ pub(crate) struct AcquireSpec {
     pub(crate) value: Bytes,
     pub(crate) ttl: Duration,
     pub(crate) lock_delay: Duration,
-}
-
-/// The result of a lock request.
-pub(crate) enum Outcome {
-    Granted { lock_session: Arc<LockSession>, token: Token },
-    Busy(Busy),
 }
 
 impl AcquireSpec {
@@ -58,7 +54,7 @@ impl AcquireSpec {
 
     /// Waits until the lock is granted or the wait limit passes. If the session expires meanwhile,
     /// queues again at the back with a new session.
-    pub(crate) async fn acquire(&self) -> Result<Outcome, Failure> {
+    pub(crate) async fn acquire(&self) -> Result<Result<(Arc<LockSession>, Token), Busy>, Failure> {
         let deadline = self.wait.map(|wait| Instant::now() + wait.min(WAIT_MAX));
         loop {
             let soon = self.keyspace.deadline();
@@ -77,15 +73,12 @@ impl AcquireSpec {
             let failure = match self.send(claim, timeout).await {
                 Ok(LockReply::Acquired { token }) => {
                     if lock_session.tracked_lease.lease_state() != LeaseState::Lost {
-                        return Ok(Outcome::Granted { lock_session, token });
+                        return Ok(Ok((lock_session, token)));
                     }
                     self.session_ended(lock_session.session())
                 }
-                Ok(LockReply::Busy(busy)) => return Ok(Outcome::Busy(busy)),
-                Ok(other) => {
-                    let text = format!("unexpected response to a lock request: {other:?}");
-                    return Err(Failure::new(Code::Internal, text));
-                }
+                Ok(LockReply::Busy(busy)) => return Ok(Err(busy)),
+                Ok(other) => return Err(unexpected("a lock request", &other)),
                 Err(failure) => failure,
             };
             // Another user has attached a key to the idle session, which then can't be renewed.
@@ -134,7 +127,7 @@ impl AcquireSpec {
     ) -> Result<LockReply, Failure> {
         let wait = match timeout {
             _ if self.is_try() => Wait::No,
-            Some(left) => Wait::For(u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)),
+            Some(left) => Wait::For(millis(left).max(1)),
             None => Wait::Forever,
         };
         let op =

@@ -3,19 +3,18 @@
 use std::time::Duration;
 
 use atoll_api::{Leadership, LockOp, Mode};
-use atoll_base::{Code, Failure};
+use atoll_base::Failure;
 use atoll_cluster::RequestBody;
 use atoll_cluster::call::Call;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::acquire::AcquireSpec;
-use super::held_lock::{HeldLock, TryAcquireResult};
-use super::lock::busy_failure;
+use super::held_lock::HeldLock;
 use super::locks_and_leases::WAIT_MAX;
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::call::Where;
+use crate::rpc::call::{Where, unexpected};
 use crate::rpc::map::Route;
 use crate::rpc::node_connection::{WatchItem, WatchStream};
 
@@ -76,10 +75,7 @@ impl Election {
     /// As [`Lock::acquire`](crate::Lock::acquire).
     pub async fn campaign(&self, value: impl Into<Candidacy>) -> Result<Leader, Failure> {
         let spec = AcquireSpec { value: value.into(), ..self.spec.clone() };
-        match HeldLock::acquire(&spec).await? {
-            TryAcquireResult::Held(holding) => Ok(Leader { holding }),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&spec.name, &busy)),
-        }
+        Ok(Leader { holding: HeldLock::acquire(&spec).await? })
     }
 
     /// Returns the current leader.
@@ -177,10 +173,7 @@ impl Observation {
                 }
                 WatchItem::Lagging => None,
                 WatchItem::Ended(failure) => Some(failure),
-                other => {
-                    let text = format!("unexpected item in an election watch: {other:?}");
-                    Some(Failure::new(Code::Internal, text))
-                }
+                other => Some(unexpected("an election watch", &other)),
             };
             let route = route.clone();
             self.stream = None;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{Busy, Guard, Mode, Token};
-use atoll_base::{Failure, LeaseId};
+use atoll_base::{Code, Failure, Happened, LeaseId};
 use bytes::Bytes;
 
-use super::acquire::{AcquireSpec, Outcome, release};
+use super::acquire::{AcquireSpec, release};
 use super::tracked_lease::LeaseState;
 use super::tracked_session::LockSession;
 use crate::kv::keyspace::Keyspace;
@@ -37,9 +37,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 #[must_use = "it is released when it is dropped"]
 pub struct HeldLock {
     keyspace: Keyspace,
-    name: Bytes,
     mode: Mode,
-    token: Token,
     guard: Guard,
     lock_session: Arc<LockSession>,
     is_released: bool,
@@ -57,38 +55,47 @@ pub enum TryAcquireResult {
 
 impl std::fmt::Debug for HeldLock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let name = self.name.escape_ascii().to_string();
+        let name = self.guard.lock.escape_ascii().to_string();
         f.debug_struct("HeldLock")
             .field("name", &name)
-            .field("token", &self.token)
+            .field("token", &self.guard.token)
             .field("lease_state", &self.lease_state())
             .finish_non_exhaustive()
     }
 }
 
 impl HeldLock {
-    pub(crate) async fn acquire(spec: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
+    pub(crate) async fn try_acquire(spec: &AcquireSpec) -> Result<TryAcquireResult, Failure> {
         let id = spec.keyspace.id().await?;
         let (lock_session, token) = match spec.acquire().await? {
-            Outcome::Granted { lock_session, token } => (lock_session, token),
-            Outcome::Busy(busy) => return Ok(TryAcquireResult::Busy(busy)),
+            Ok(granted) => granted,
+            Err(busy) => return Ok(TryAcquireResult::Busy(busy)),
         };
         let guard = Guard { keyspace: id, lock: spec.name.clone(), token };
         Ok(TryAcquireResult::Held(Self {
             keyspace: spec.keyspace.clone(),
-            name: spec.name.clone(),
             mode: spec.mode,
-            token,
             guard,
             lock_session,
             is_released: false,
         }))
     }
 
+    /// Fails if the lock is still busy when the wait ends.
+    pub(crate) async fn acquire(spec: &AcquireSpec) -> Result<Self, Failure> {
+        let Busy { held, waiting, .. } = match Self::try_acquire(spec).await? {
+            TryAcquireResult::Held(held) => return Ok(held),
+            TryAcquireResult::Busy(busy) => busy,
+        };
+        let name = spec.name.escape_ascii();
+        let text = format!("lock {name} has {held} holders and {waiting} waiters");
+        Err(Failure::new(Code::PreconditionFailed, text).with_happened(Happened::No))
+    }
+
     /// The lock's name.
     #[must_use]
     pub fn name(&self) -> &Bytes {
-        &self.name
+        &self.guard.lock
     }
 
     /// The mode in which the lock is held.
@@ -100,7 +107,7 @@ impl HeldLock {
     /// The fencing token, which is higher than that of every earlier holder.
     #[must_use]
     pub fn token(&self) -> Token {
-        self.token
+        self.guard.token
     }
 
     /// The id of the session that holds the lock.
@@ -149,7 +156,7 @@ impl HeldLock {
     /// If the outcome is unknown, the lock is released at the latest when the session ends.
     pub async fn release(mut self) -> Result<(), Failure> {
         self.is_released = true;
-        release(&self.keyspace, &self.name, self.session(), self.token).await
+        release(&self.keyspace, &self.guard.lock, self.session(), self.guard.token).await
     }
 
     pub(crate) fn keyspace(&self) -> &Keyspace {
@@ -164,7 +171,7 @@ impl Drop for HeldLock {
         }
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let keyspace = self.keyspace.clone().with_timeout(RELEASE_TIMEOUT);
-        let (name, session, token) = (self.name.clone(), self.session(), self.token);
+        let (name, session, token) = (self.guard.lock.clone(), self.session(), self.guard.token);
         runtime.spawn(async move {
             if let Err(failure) = release(&keyspace, &name, session, token).await {
                 tracing::debug!(%session, %failure, "a dropped lock was not released");

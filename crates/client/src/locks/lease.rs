@@ -12,6 +12,7 @@ use super::lease_keeper::{FIRST_KEY, spawn_revoke};
 use super::lock_session::track;
 use super::tracked_lease::{LeaseState, Moment, TrackedLease};
 use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::unexpected;
 
 /// Page size when listing leases.
 const PAGE: usize = 1000;
@@ -84,15 +85,8 @@ impl Leases {
         if !self.is_for_one_shard {
             return self.keyspace.grant_lease(None, id, (ttl, Duration::ZERO)).await;
         }
-        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        let op = LeaseOp::Grant { id, ttl_ms, lock_delay_ms: 0 };
-        match self.keyspace.lease_command(&self.key, op).await? {
-            LeaseReply::Granted { id, ttl_ms } => Ok((id, Duration::from_millis(ttl_ms))),
-            other => {
-                let text = format!("unexpected response to a lease grant: {other:?}");
-                Err(Failure::new(atoll_base::Code::Internal, text))
-            }
-        }
+        let home = self.keyspace.part_key(&self.key).await?;
+        self.keyspace.grant_at(&home, id, (ttl, Duration::ZERO), self.keyspace.deadline()).await
     }
 
     /// Renews a lease once. Returns its TTL, or `None` if it has expired or was revoked.
@@ -129,10 +123,7 @@ impl Leases {
     pub async fn revoke(&self, id: LeaseId) -> Result<u64, Failure> {
         match self.keyspace.lease_command(&self.key, LeaseOp::Revoke { id }).await? {
             LeaseReply::Ended { deleted, .. } => Ok(deleted),
-            other => {
-                let text = format!("unexpected response to a lease revoke: {other:?}");
-                Err(Failure::new(atoll_base::Code::Internal, text))
-            }
+            other => Err(unexpected("a lease revoke", &other)),
         }
     }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 use atoll_api::{CommandId, KeyRange, LeaseOp, LeaseReply, PartKey, Reply};
 use atoll_base::{Code, Failure, Happened, LeaseId};
 use atoll_cluster::lease_walk::grants_in_all_shards;
-use atoll_cluster::{Include, RequestBody, ResponseBody};
+use atoll_cluster::{Include, RequestBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::lease_keeper::FIRST_KEY;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Inner, Where, unexpected};
+use crate::rpc::clock::millis;
 
 /// How often a grant starts over because shards merged.
 const RESTARTS_MAX: u32 = 8;
@@ -44,8 +45,7 @@ impl Keyspace {
         id: Option<LeaseId>,
         (ttl, lock_delay): (Duration, Duration),
     ) -> Result<(LeaseId, Duration), Failure> {
-        let [ttl_ms, lock_delay_ms] =
-            [ttl, lock_delay].map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let (ttl_ms, lock_delay_ms) = (millis(ttl), millis(lock_delay));
         let (deadline, home) = (self.deadline(), self.part_key(&FIRST_KEY).await?);
         let has_copies = grants_in_all_shards(&self.inner().map.load().catalog, home.keyspace);
         let grant =
@@ -168,7 +168,7 @@ impl Grant<'_> {
                 let text = "the request's id belongs to an earlier request of another kind";
                 return Err(Failure::new(Code::InvalidArgument, text));
             }
-            other => return Err(unexpected("a lease grant", &ResponseBody::Command(other))),
+            other => return Err(unexpected("a lease grant", &other)),
         };
         Ok((id, Duration::from_millis(ttl_ms), end))
     }

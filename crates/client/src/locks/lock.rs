@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_api::{Busy, LockInfo, Mode};
-use atoll_base::{Code, Failure, Happened};
+use atoll_api::{LockInfo, Mode};
+use atoll_base::Failure;
 use bytes::Bytes;
 
 use super::acquire::AcquireSpec;
@@ -76,10 +76,7 @@ impl Lock {
     /// `DeadlineExceeded` after [`Lock::wait`], `NotFound` if the keyspace does not exist, and
     /// errors from the shard.
     pub async fn acquire(&self) -> Result<HeldLock, Failure> {
-        match HeldLock::acquire(&self.spec).await? {
-            TryAcquireResult::Held(holding) => Ok(holding),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&self.spec.name, &busy)),
-        }
+        HeldLock::acquire(&self.spec).await
     }
 
     /// Acquires the lock if it is available, and otherwise returns its holders.
@@ -99,7 +96,8 @@ impl Lock {
     /// # }
     /// ```
     pub async fn try_acquire(&self) -> Result<TryAcquireResult, Failure> {
-        HeldLock::acquire(&AcquireSpec { wait: Some(Duration::ZERO), ..self.spec.clone() }).await
+        HeldLock::try_acquire(&AcquireSpec { wait: Some(Duration::ZERO), ..self.spec.clone() })
+            .await
     }
 
     /// Returns the holders and waiters; `None` if there are none.
@@ -109,12 +107,4 @@ impl Lock {
     pub async fn info(&self) -> Result<Option<LockInfo>, Failure> {
         self.spec.keyspace.lock_info(&self.spec.name).await
     }
-}
-
-/// The error for a `Busy` reply, which only a request that does not wait can get.
-pub(super) fn busy_failure(name: &Bytes, busy: &Busy) -> Failure {
-    let (held, waiting) = (busy.held, busy.waiting);
-    let name = name.escape_ascii();
-    let text = format!("lock {name} has {held} holders and {waiting} waiters");
-    Failure::new(Code::PreconditionFailed, text).with_happened(Happened::No)
 }

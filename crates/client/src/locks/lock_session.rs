@@ -4,16 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::Duration;
 
-use atoll_api::{LeaseOp, LeaseReply, Op, PartKey, Reply};
+use atoll_api::PartKey;
 use atoll_base::{Code, Failure, Happened, LeaseId};
-use atoll_cluster::ResponseBody;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::tracked_lease::{Moment, TrackedLease};
 use super::tracked_session::{LockSession, SessionKey};
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::call::{Where, unexpected};
+use crate::rpc::call::Where;
 
 /// Returns the client's session for the shard of `key`, and creates one if none is alive.
 pub(crate) async fn lock_session(
@@ -35,7 +34,9 @@ pub(crate) async fn lock_session(
     if let Some(found) = lease_keeper.lock_session(&session_key) {
         return Ok(found);
     }
-    let tracked_lease = grant(keyspace, home.clone(), None, (ttl, lock_delay), deadline).await?;
+    let sent = Moment::now();
+    let granted = keyspace.grant_at(&home, None, (ttl, lock_delay), deadline).await?;
+    let tracked_lease = track(keyspace, home.clone(), granted, sent, deadline).await?;
     if keyspace.inner().locate(Where::Owner(&home), deadline).await?.shard != shard {
         // A split or merge meanwhile: the lease may not be in `shard`. It holds nothing and
         // expires.
@@ -46,25 +47,6 @@ pub(crate) async fn lock_session(
         Arc::new(LockSession { tracked_lease: Arc::new(tracked_lease), requests, idle_rounds });
     lease_keeper.begin(session_key, Arc::clone(&lock_session));
     Ok(lock_session)
-}
-
-/// Grants a lease of a shard.
-async fn grant(
-    keyspace: &Keyspace,
-    home: PartKey,
-    id: Option<LeaseId>,
-    (ttl, lock_delay): (Duration, Duration),
-    deadline: Instant,
-) -> Result<TrackedLease, Failure> {
-    let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
-    let op = LeaseOp::Grant { id, ttl_ms: millis(ttl), lock_delay_ms: millis(lock_delay) };
-    let sent = Moment::now();
-    let applied = keyspace.inner().command(Where::Owner(&home), Op::Lease(op), deadline).await?;
-    let (id, ttl) = match applied.reply {
-        Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => (id, Duration::from_millis(ttl_ms)),
-        other => return Err(unexpected("the grant of a lease", &ResponseBody::Command(other))),
-    };
-    track(keyspace, home, (id, ttl), sent, deadline).await
 }
 
 /// Starts to track a lease whose grant was sent at `sent`.

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
+use crate::rpc::clock::millis;
 
 /// An effectively infinite wait that does not overflow an `Instant`.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -31,6 +32,23 @@ impl Keyspace {
         Ok(PartKey { keyspace: self.id().await?, key: key.clone() })
     }
 
+    /// Grants a lease in the shard of `home` alone. Returns its id and TTL.
+    pub(crate) async fn grant_at(
+        &self,
+        home: &PartKey,
+        id: Option<LeaseId>,
+        (ttl, lock_delay): (Duration, Duration),
+        deadline: Instant,
+    ) -> Result<(LeaseId, Duration), Failure> {
+        let op = LeaseOp::Grant { id, ttl_ms: millis(ttl), lock_delay_ms: millis(lock_delay) };
+        match self.inner().lease_command_at(home, (None, op), deadline).await? {
+            Reply::Lease(LeaseReply::Granted { id, ttl_ms }) => {
+                Ok((id, Duration::from_millis(ttl_ms)))
+            }
+            other => Err(unexpected("a lease grant", &other)),
+        }
+    }
+
     /// Grants or revokes a lease in the shard that holds `key`.
     ///
     /// # Errors
@@ -40,7 +58,7 @@ impl Keyspace {
         let home = self.part_key(key).await?;
         match self.inner().lease_command(&home, (None, op), self.deadline()).await? {
             Reply::Lease(reply) => Ok(reply),
-            other => Err(unexpected("a command on a lease", &ResponseBody::Command(other))),
+            other => Err(unexpected("a command on a lease", &other)),
         }
     }
 
@@ -92,7 +110,11 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn lock_info(&self, lock: &Bytes) -> Result<Option<LockInfo>, Failure> {
-        match self.read_at_key(lock, RequestBody::Lock { lock: lock.clone() }).await? {
+        let (dest, body) = (
+            Where::Key { keyspace: &self.name, key: lock },
+            RequestBody::Lock { lock: lock.clone() },
+        );
+        match self.inner().read(dest, body, self.deadline()).await?.1 {
             ResponseBody::Lock(info) => Ok(info),
             other => Err(unexpected("a lock info request", &other)),
         }
@@ -112,7 +134,7 @@ impl Keyspace {
         let applied = self.inner().command(dest, Op::Lock(op), self.deadline()).await?;
         match applied.reply {
             Reply::Lock(reply) => Ok(reply),
-            other => Err(unexpected("a command on a lock", &ResponseBody::Command(other))),
+            other => Err(unexpected("a command on a lock", &other)),
         }
     }
 
@@ -140,8 +162,8 @@ impl Keyspace {
         let command = || {
             let mut op = op.clone();
             if let Wait::For(_) = op.wait {
-                let left = wait_ends.saturating_duration_since(Instant::now()).as_millis();
-                op.wait = Wait::For(u64::try_from(left).unwrap_or(u64::MAX).max(1));
+                op.wait =
+                    Wait::For(millis(wait_ends.saturating_duration_since(Instant::now())).max(1));
             }
             Command::anonymous(Op::Lock(LockOp::Acquire(op)))
         };
@@ -150,10 +172,5 @@ impl Keyspace {
             ResponseBody::Command(Reply::Lock(reply)) => Ok(reply),
             other => Err(unexpected("a request for a lock", &other)),
         }
-    }
-
-    async fn read_at_key(&self, key: &Bytes, body: RequestBody) -> Result<ResponseBody, Failure> {
-        let dest = Where::Key { keyspace: &self.name, key };
-        Ok(self.inner().read(dest, body, self.deadline()).await?.1)
     }
 }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use super::acquire::AcquireSpec;
 use super::held_lock::{HeldLock, TryAcquireResult};
-use super::lock::busy_failure;
 use crate::client::Client;
 use crate::kv::keyspace::Keyspace;
 
@@ -79,10 +78,7 @@ impl Semaphore {
     /// [`Lock::acquire`](crate::Lock::acquire).
     pub async fn acquire(&self, permits: u64) -> Result<HeldLock, Failure> {
         let spec = AcquireSpec { mode: Mode::Permits(permits), ..self.spec.clone() };
-        match HeldLock::acquire(&spec).await? {
-            TryAcquireResult::Held(holding) => Ok(holding),
-            TryAcquireResult::Busy(busy) => Err(busy_failure(&spec.name, &busy)),
-        }
+        HeldLock::acquire(&spec).await
     }
 
     /// Acquires permits if enough are free and the queue is empty; otherwise returns the holders.
@@ -91,7 +87,7 @@ impl Semaphore {
     /// As [`Semaphore::acquire`].
     pub async fn try_acquire(&self, permits: u64) -> Result<TryAcquireResult, Failure> {
         let (mode, wait) = (Mode::Permits(permits), Some(Duration::ZERO));
-        HeldLock::acquire(&AcquireSpec { mode, wait, ..self.spec.clone() }).await
+        HeldLock::try_acquire(&AcquireSpec { mode, wait, ..self.spec.clone() }).await
     }
 
     /// Returns the limit, holders and waiters; `None` if no limit is set.

@@ -257,14 +257,13 @@ impl Inner {
         name: &str,
         deadline: Instant,
     ) -> Result<KeyspaceId, Failure> {
-        let id = |inner: &Self| inner.map.load().catalog.keyspace(name).map(|it| it.record.id);
-        if let Some(id) = id(self) {
+        let id = || self.map.load().catalog.require_keyspace(name).map(|it| it.record.id);
+        if let Ok(id) = id() {
             return Ok(id);
         }
         let any = Bytes::from_static(&[0]);
         self.locate(Where::Key { keyspace: name, key: &any }, deadline).await?;
-        id(self)
-            .ok_or_else(|| Failure::new(Code::NotFound, format!("keyspace {name} does not exist")))
+        id()
     }
 
     fn look_up(&self, dest: Where<'_>) -> Result<Route, Failure> {

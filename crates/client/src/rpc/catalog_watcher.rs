@@ -15,10 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{KeyEnd, RangeQuery};
-use atoll_base::{Code, Epoch, Failure, Happened, Revision, Rng, ShardId};
-use atoll_cluster::{
-    Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec,
-};
+use atoll_base::{Code, Epoch, Failure, Revision, Rng, ShardId};
+use atoll_cluster::call::is_unreachable;
+use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody, WatchEvents, WatchSpec};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -218,16 +217,7 @@ impl CatalogWatcher {
 
     fn start_watch(&self, node: &NodeSessions) -> Option<WatchStream> {
         let from = self.inner.map.load().catalog.revision().next();
-        let spec = WatchSpec {
-            start: Bytes::new(),
-            end: KeyEnd::ToEnd,
-            from: Some(from),
-            puts: Include::Yes,
-            deletes: Include::Yes,
-            previous: Include::No,
-            progress: Include::No,
-            values: Include::Yes,
-        };
+        let spec = WatchSpec::new(Bytes::new(), KeyEnd::ToEnd, Some(from));
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let body = RequestBody::Watch(spec);
         node.session()
@@ -251,26 +241,10 @@ impl CatalogWatcher {
     }
 }
 
-/// Whether the failure means that the node could not be reached.
-pub(crate) fn is_unreachable(failure: &Failure) -> bool {
-    let was_never_sent = failure.happened == Happened::No;
-    failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
-}
-
 /// Waits until the map includes `revision` of shard 1.
-pub(crate) async fn wait_for_revision(
-    inner: &Inner,
-    mut outcome: watch::Receiver<Outcome>,
-    revision: Revision,
-    deadline: Instant,
-) {
-    let reached = async {
-        while inner.map.load().catalog.revision() < revision {
-            if outcome.changed().await.is_err() {
-                return;
-            }
-        }
-    };
-    // A timeout is harmless: a later request refreshes the map if needed.
-    let _ = tokio::time::timeout_at(deadline, reached).await;
+pub(crate) async fn wait_for_revision(inner: &Inner, revision: Revision) {
+    let is_reached = |_: &_| inner.map.load().catalog.revision() >= revision;
+    if inner.outcome.clone().wait_for(is_reached).await.is_err() {
+        std::future::pending().await
+    }
 }

@@ -24,3 +24,8 @@ pub(crate) fn suspended() -> Duration {
     let gap = total.saturating_sub(first_instant.elapsed());
     Duration::from_millis(u64::try_from(gap.as_millis()).unwrap_or(u64::MAX))
 }
+
+/// Whole milliseconds, or `u64::MAX` if there are more.
+pub(crate) fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -46,6 +46,12 @@ impl Keys {
         Self { start: start.into(), end: None }
     }
 
+    /// The keys from `start`, up to `end` if there is one.
+    #[must_use]
+    pub fn new(start: Bytes, end: Option<Bytes>) -> Self {
+        Self { start, end }
+    }
+
     /// The inclusive start.
     #[must_use]
     pub fn start(&self) -> &Bytes {

@@ -183,9 +183,7 @@ impl ShardMap {
 
     /// The shard that a key of the named keyspace belongs to.
     pub(crate) fn find(&self, keyspace: &str, key: &[u8]) -> Result<&Descriptor, Failure> {
-        let Some(known) = self.catalog.keyspace(keyspace) else {
-            return Err(no_keyspace(keyspace));
-        };
+        let known = self.catalog.require_keyspace(keyspace)?;
         self.find_in(known.record.id, key)
     }
 
@@ -193,7 +191,7 @@ impl ShardMap {
     pub(crate) fn find_in(&self, id: KeyspaceId, key: &[u8]) -> Result<&Descriptor, Failure> {
         self.catalog.shard_of(id, key).ok_or_else(|| {
             let Some(keyspace) = self.catalog.keyspace_name(id) else {
-                return no_keyspace(&id.to_string());
+                return Failure::new(Code::NotFound, format!("keyspace {id} does not exist"));
             };
             let key = key.escape_ascii();
             let text =
@@ -218,9 +216,7 @@ impl ShardMap {
         start: &[u8],
         end: Option<&[u8]>,
     ) -> Result<Vec<Descriptor>, Failure> {
-        let Some(known) = self.catalog.keyspace(keyspace) else {
-            return Err(no_keyspace(keyspace));
-        };
+        let known = self.catalog.require_keyspace(keyspace)?;
         let found = self.catalog.shards_in(known.record.id, start, end).cloned();
         let whole = |mut shard: Descriptor| {
             if shard.protocol.is_hashed() {
@@ -309,8 +305,4 @@ impl Outcome {
 
 fn no_shard(shard: ShardId) -> Failure {
     Failure::new(Code::NotFound, format!("shard {shard} does not exist"))
-}
-
-fn no_keyspace(name: &str) -> Failure {
-    Failure::new(Code::NotFound, format!("keyspace {name} does not exist"))
 }

@@ -147,10 +147,11 @@ impl NodeConnection {
 
     /// Starts a watch or an election observation. The first item reports its start or an error.
     pub(crate) fn watch(&self, request: CallSpec) -> Result<WatchStream, Failure> {
-        let (feed, buffer) = watch::pair(self.shared.limits.watch_bytes_max);
+        let feed = Arc::new(watch::WatchFeed::new(self.shared.limits.watch_bytes_max));
         let shard = request.shard;
-        let id = self.shared.enqueue(request, Slot::Watch { feed, shard })?;
-        Ok(WatchStream::new(buffer, WatchHandle { shared: Arc::clone(&self.shared), id, shard }))
+        let id = self.shared.enqueue(request, Slot::Watch { feed: Arc::clone(&feed), shard })?;
+        let _handle = WatchHandle { shared: Arc::clone(&self.shared), id, shard };
+        Ok(WatchStream { feed, _handle })
     }
 
     async fn admit(&self, request: &CallSpec) -> Result<SemaphorePermit<'_>, Failure> {
@@ -276,7 +277,7 @@ impl Shared {
                 None => {}
                 Some(Slot::Watch { feed, shard }) => {
                     let shard = *shard;
-                    if feed.push(body).is_full() {
+                    if feed.push(body) {
                         state.slots.remove(id);
                         state.cancel_watch(id, shard);
                         cancelled = true;

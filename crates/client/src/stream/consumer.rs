@@ -21,6 +21,8 @@ use tokio::time::Instant;
 
 use super::Stream;
 use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
+use crate::rpc::call::unexpected;
+use crate::rpc::clock::millis;
 
 /// The default limit of unacknowledged messages per worker.
 const PREFETCH: u64 = 16;
@@ -140,10 +142,7 @@ impl ConsumerBuilder {
                 Ok(StreamReply::Joined { .. }) => {
                     return Ok(Arc::new(Membership { session, worker }));
                 }
-                Ok(other) => {
-                    let text = format!("unexpected response to a join: {other:?}");
-                    return Err(Failure::new(Code::Internal, text));
-                }
+                Ok(other) => return Err(unexpected("a join", &other)),
                 Err(failure) if failure.message.starts_with(LEASE_NOT_FOUND) => {
                     session.mark_lost();
                 }
@@ -235,10 +234,7 @@ impl Poller {
                         }
                     }
                 }
-                Ok(other) => {
-                    let text = format!("unexpected response to a delivery poll: {other:?}");
-                    return Some(Failure::new(Code::Internal, text));
-                }
+                Ok(other) => return Some(unexpected("a delivery poll", &other)),
                 Err(failure) if failure.code == Code::DeadlineExceeded => {}
                 Err(failure) => return Some(failure),
             }
@@ -435,7 +431,6 @@ impl Delivery {
     }
 
     fn nak_op(&self, pause: Option<Duration>) -> StreamOp {
-        let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         StreamOp::Nak { delivery: self.id.clone(), pause_ms: pause.map(millis) }
     }
 }

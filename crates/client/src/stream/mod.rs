@@ -196,10 +196,7 @@ impl Stream {
         let op = StreamOp::Publish { stream: self.name.clone(), messages };
         match self.command(op).await? {
             StreamReply::Published(all) if all.len() == count => Ok(all),
-            other => {
-                let text = format!("unexpected response to {count} messages: {other:?}");
-                Err(Failure::new(Code::Internal, text))
-            }
+            other => Err(unexpected(&format!("{count} messages"), &other)),
         }
     }
 
@@ -218,7 +215,7 @@ impl Stream {
     pub async fn status(&self) -> Result<StreamStatus, Failure> {
         match self.query(StreamQuery::Info { stream: self.name.clone() }).await? {
             StreamQueryResponse::Info(status) => Ok(status),
-            other => Err(unexpected("a stream query", &ResponseBody::Stream(other))),
+            other => Err(unexpected("a stream query", &other)),
         }
     }
 
@@ -233,7 +230,7 @@ impl Stream {
         let deadline = self.keyspace.deadline();
         match self.keyspace.inner().command(dest, Op::Stream(op), deadline).await?.reply {
             Reply::Stream(reply) => Ok(reply),
-            other => Err(unexpected("a command on a stream", &ResponseBody::Command(other))),
+            other => Err(unexpected("a command on a stream", &other)),
         }
     }
 

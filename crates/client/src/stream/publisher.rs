@@ -45,18 +45,10 @@ async fn publish_queue(stream: Stream, name: Name) {
             return;
         }
         let (messages, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        match stream.publish_all(messages).await {
-            Ok(all) => {
-                for (sender, appended) in senders.into_iter().zip(all) {
-                    // The caller may have been cancelled.
-                    let _ = sender.send(Ok(appended));
-                }
-            }
-            Err(failure) => {
-                for sender in senders {
-                    let _ = sender.send(Err(failure.clone()));
-                }
-            }
+        let result = stream.publish_all(messages).await;
+        for (at, sender) in senders.into_iter().enumerate() {
+            // The caller may have been cancelled.
+            let _ = sender.send(result.as_ref().map(|all| all[at]).map_err(Clone::clone));
         }
     }
 }

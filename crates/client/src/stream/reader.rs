@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{Message, MessagePage};
 use atoll_base::{Code, Failure};
-use atoll_cluster::{MessagesQuery, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
+use atoll_cluster::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};
 use tokio::time::Instant;
 
 use super::Stream;
 use crate::rpc::call::unexpected;
+use crate::rpc::clock::millis;
 
 /// Messages in one page, at most.
 const PAGE: u64 = 1000;
@@ -57,15 +58,14 @@ impl ReadBuilder {
 
     /// Starts at the first message that is not older than `age`.
     pub fn since(mut self, age: Duration) -> Self {
-        let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-        self.reader.query.from = ReadFrom::Age(ms);
+        self.reader.query.from = ReadFrom::Age(millis(age));
         self
     }
 
     /// Starts at the first message appended at or after `time`, by the leaders' clocks.
     pub fn since_time(mut self, time: SystemTime) -> Self {
-        let ms = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        self.reader.query.from = ReadFrom::Time(u64::try_from(ms).unwrap_or(u64::MAX));
+        self.reader.query.from =
+            ReadFrom::Time(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
         self
     }
 
@@ -169,7 +169,7 @@ impl MessageReader {
             }
             // Nothing arrived.
             Ok(StreamQueryResponse::Deliveries(none)) if none.is_empty() => Ok(None),
-            Ok(other) => Err(unexpected("a read of a stream", &ResponseBody::Stream(other))),
+            Ok(other) => Err(unexpected("a read of a stream", &other)),
             Err(failure) if failure.code == Code::DeadlineExceeded && self.query.waits => Ok(None),
             Err(failure) => Err(failure),
         }

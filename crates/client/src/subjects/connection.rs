@@ -35,14 +35,14 @@ type Waiting<T> = oneshot::Sender<Result<T, Failure>>;
 
 /// Publish-subscribe of one client. Nothing is connected before the first call.
 pub(crate) struct SubjectConnection {
-    inner: Arc<Inner>,
-    /// Nodes to connect to first.
-    addresses: Vec<String>,
     shared: Arc<Shared>,
     task: OnceLock<JoinHandle<()>>,
 }
 
 struct Shared {
+    inner: Arc<Inner>,
+    /// Nodes to connect to first.
+    addresses: Vec<String>,
     /// Prefix of this client's reply subjects.
     inbox: String,
     state: Mutex<State>,
@@ -86,27 +86,18 @@ impl SubjectConnection {
     pub(crate) fn new(inner: Arc<Inner>, addresses: Vec<String>) -> Self {
         let random = RandomState::new().build_hasher().finish();
         let shared = Shared {
+            inner,
+            addresses,
             inbox: format!("_INBOX.{random:016x}"),
             state: Mutex::new(State { last_number: INBOX, ..State::default() }),
             link: watch::Sender::new(LinkState::Down(None)),
         };
-        Self { inner, addresses, shared: Arc::new(shared), task: OnceLock::new() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.shared.lock()
+        Self { shared: Arc::new(shared), task: OnceLock::new() }
     }
 
     /// Sends a frame once there is a connection.
     async fn send(&self, frame: Frame, deadline: Instant) -> Result<(), Failure> {
-        self.task.get_or_init(|| {
-            let task = ConnectionTask {
-                inner: self.inner.clone(),
-                addresses: self.addresses.clone(),
-                shared: self.shared.clone(),
-            };
-            tokio::spawn(task.run())
-        });
+        self.task.get_or_init(|| tokio::spawn(Arc::clone(&self.shared).run()));
         let mut link = self.shared.link.subscribe();
         let mut request = pb::SubjectsRequest { frame: Some(frame) };
         let sent = async {
@@ -164,7 +155,7 @@ impl SubjectConnection {
 
     /// Registers a request. Returns its reply subject and whether the inbox is already subscribed.
     fn begin_request(&self, waiting: Waiting<SubjectMessage>) -> (String, bool) {
-        let mut state = self.lock();
+        let mut state = self.shared.lock();
         state.last_number += 1;
         let reply = format!("{}.{}", self.shared.inbox, state.last_number);
         state.requests.insert(reply.clone(), waiting);
@@ -172,7 +163,7 @@ impl SubjectConnection {
     }
 
     fn begin_flush(&self, waiting: Waiting<()>) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.shared.lock();
         state.last_number += 1;
         let flush = state.last_number;
         state.flushes.insert(flush, waiting);
@@ -181,7 +172,7 @@ impl SubjectConnection {
 
     /// Registers a subscription locally; `subscribe` sends it.
     pub(super) fn add(&self, pattern: String, queue: String, mailbox: Arc<Mailbox>) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.shared.lock();
         state.last_number += 1;
         let number = state.last_number;
         state.subscriptions.insert(number, Subscribed { pattern, queue, mailbox });
@@ -189,7 +180,7 @@ impl SubjectConnection {
     }
 
     pub(super) async fn subscribe(&self, number: u64, deadline: Instant) -> Result<(), Failure> {
-        let request = self.lock().subscriptions.get(&number).map(|s| s.request(number));
+        let request = self.shared.lock().subscriptions.get(&number).map(|s| s.request(number));
         let Some(request) = request else { return Ok(()) };
         loop {
             // The node ignores the duplicate if a reconnect has already resubscribed.
@@ -202,11 +193,11 @@ impl SubjectConnection {
     }
 
     pub(super) fn take_denial(&self) -> Option<Failure> {
-        self.lock().denial.take()
+        self.shared.lock().denial.take()
     }
 
     pub(super) fn remove(&self, subscription: u64) {
-        self.lock().subscriptions.remove(&subscription);
+        self.shared.lock().subscriptions.remove(&subscription);
         let frame = Frame::Unsubscribe(request::Unsubscribe { subscription });
         if let LinkState::Up(frames) = &*self.shared.link.borrow() {
             // If the queue is full, the node keeps sending and the client drops the messages.
@@ -227,7 +218,7 @@ impl SubjectConnection {
             }
         };
         let result = result.await;
-        self.lock().flushes.remove(&flush);
+        self.shared.lock().flushes.remove(&flush);
         result
     }
 }
@@ -341,15 +332,9 @@ fn decode(message: response::Message) -> (u64, SubjectMessage) {
     (subscription, SubjectMessage { subject, reply, headers, payload })
 }
 
-/// Keeps a connection to some node.
-struct ConnectionTask {
-    inner: Arc<Inner>,
-    addresses: Vec<String>,
-    shared: Arc<Shared>,
-}
-
-impl ConnectionTask {
-    async fn run(self) {
+/// The task of the connection.
+impl Shared {
+    async fn run(self: Arc<Self>) {
         loop {
             for address in self.nodes() {
                 let failure = match self.connect(&address).await {
@@ -357,7 +342,7 @@ impl ConnectionTask {
                     Err(failure) => failure,
                 };
                 tracing::debug!(address, %failure, "no connection for publish-subscribe");
-                self.shared.disconnected(failure);
+                self.disconnected(failure);
             }
             sleep(PAUSE).await;
         }
@@ -384,20 +369,18 @@ impl ConnectionTask {
             Ok((frames, opened.into_inner()))
         });
         let (frames, responses) = call.await?;
-        for request in self.shared.subscriptions() {
+        for request in self.subscriptions() {
             let frame = Some(Frame::Subscribe(request));
             frames.send(pb::SubjectsRequest { frame }).await.map_err(|_| broken())?;
         }
-        self.shared.link.send_replace(LinkState::Up(frames));
+        self.link.send_replace(LinkState::Up(frames));
         Ok(responses)
     }
 
     async fn receive_all(&self, mut responses: Streaming<pb::SubjectsResponse>) -> Failure {
         loop {
             match responses.message().await {
-                Ok(Some(received)) => {
-                    received.frame.into_iter().for_each(|a| self.shared.on_frame(a))
-                }
+                Ok(Some(received)) => received.frame.into_iter().for_each(|a| self.on_frame(a)),
                 Ok(None) => return broken(),
                 // The next connection logs in again.
                 Err(status) if status.code() == tonic::Code::Unauthenticated => return broken(),

@@ -80,7 +80,16 @@ impl Keyspace {
     /// Starts a transaction, with this keyspace selected.
     #[must_use]
     pub fn txn(&self) -> Txn {
-        Txn::new(self.clone())
+        Txn {
+            keyspaces: vec![Arc::clone(&self.name)],
+            home: self.clone(),
+            current: 0,
+            branch: Branch::Then,
+            compares: Vec::new(),
+            then: Vec::new(),
+            otherwise: Vec::new(),
+            acknowledged: Vec::new(),
+        }
     }
 
     /// Commits a prebuilt transaction.
@@ -97,19 +106,6 @@ impl Keyspace {
 }
 
 impl Txn {
-    fn new(home: Keyspace) -> Self {
-        Self {
-            keyspaces: vec![Arc::clone(&home.name)],
-            home,
-            current: 0,
-            branch: Branch::Then,
-            compares: Vec::new(),
-            then: Vec::new(),
-            otherwise: Vec::new(),
-            acknowledged: Vec::new(),
-        }
-    }
-
     /// Selects the keyspace for the following conditions and steps.
     #[must_use]
     pub fn keyspace(mut self, name: &str) -> Self {

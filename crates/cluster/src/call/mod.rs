@@ -24,7 +24,7 @@ pub use ids::{CommandIds, IdPool};
 
 use crate::descriptor::Protocol;
 use crate::leaderless::LeaderlessOp;
-use crate::request::{RequestBody, ResponseBody};
+use crate::request::RequestBody;
 use crate::retry::{Attempts, Decision, Repeatable, RetryBudget, RetryPolicy, Target};
 
 /// How long one attempt waits in a lock's queue before it is resent, in case the leader changed
@@ -335,6 +335,13 @@ pub fn moved() -> Failure {
 
 /// The error for a response of the wrong type.
 #[must_use]
-pub fn unexpected(request: &str, response: &ResponseBody) -> Failure {
+pub fn unexpected(request: &str, response: &dyn std::fmt::Debug) -> Failure {
     Failure::new(Code::Internal, format!("unexpected response to {request}: {response:?}"))
+}
+
+/// Whether the failure means that the node could not be reached.
+#[must_use]
+pub fn is_unreachable(failure: &Failure) -> bool {
+    let was_never_sent = failure.happened == Happened::No;
+    failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
 }

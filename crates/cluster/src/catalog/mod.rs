@@ -314,8 +314,11 @@ impl Catalog {
         self.keyspaces.get(name)
     }
 
-    /// The same, or `NotFound`.
-    pub(crate) fn require_keyspace(&self, name: &str) -> Result<&At<KeyspaceRecord>, Failure> {
+    /// The keyspace with this name.
+    ///
+    /// # Errors
+    /// `NotFound`.
+    pub fn require_keyspace(&self, name: &str) -> Result<&At<KeyspaceRecord>, Failure> {
         let missing = || Failure::new(Code::NotFound, format!("keyspace {name} does not exist"));
         self.keyspace(name).ok_or_else(missing)
     }

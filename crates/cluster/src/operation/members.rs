@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use atoll_api::TxnOp;
-use atoll_base::{ClusterFormat, Code, Epoch, Failure, Happened, LogIndex, NodeId, Role, ShardId};
+use atoll_base::{ClusterFormat, Code, Epoch, Failure, LogIndex, NodeId, Role, ShardId};
 
 use super::pass::{CONNECT_TIMEOUT, Pass, Planned, Query, Stop, check_not_draining, wait};
 use crate::balance::{Reports, replacement};
+use crate::call::is_unreachable;
 use crate::catalog::balance::{Move, MoveReason, NodeMode, Pin};
 use crate::catalog::operation::{Goal, MemberGoal, Stage};
 use crate::descriptor::{Descriptor, Protocol};
@@ -253,9 +254,4 @@ impl Pass<'_> {
         let back = Move { from: Some(node), to, reason: MoveReason::Rollback };
         Ok((to.is_some() || !is_needed).then_some(back))
     }
-}
-
-fn is_unreachable(failure: &Failure) -> bool {
-    let was_never_sent = failure.happened == Happened::No;
-    failure.code == Code::Unreachable || failure.code == Code::DeadlineExceeded && was_never_sent
 }

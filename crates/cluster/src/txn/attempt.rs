@@ -5,6 +5,7 @@ use atoll_base::{Code, Failure, Happened, Revision, ShardId, injected_bug};
 
 use super::merge::merge;
 use super::{Message, Part, Settlement};
+use crate::call::unexpected;
 
 /// How an attempt ended for its caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -212,8 +213,4 @@ impl Attempt {
         let (succeeded, results) = (false, Vec::new());
         self.outcome = Some(Outcome::Done { shard, revision, succeeded, results });
     }
-}
-
-fn unexpected(what: &str, reply: &IntentReply) -> Failure {
-    Failure::new(Code::Internal, format!("{what} got the reply {reply:?}"))
 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::KeyRange;
 use atoll_base::{Code, Failure, KeyspaceId, NodeId, Role};
+use atoll_cluster::call::is_unreachable;
 use atoll_cluster::scrub::{CheckOutcome, ScrubPosition, ScrubRequest, ScrubResponse, right_hash};
 use atoll_cluster::{Descriptor, Protocol, RequestBody};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{ClusterCheck, PAUSE, REPAIR_TIMEOUT, scrub_response};
-use crate::rpc::catalog_watcher::is_unreachable;
 
 /// The replicas of a shard at one position.
 #[derive(Default)]

@@ -95,10 +95,7 @@ impl SavedRange {
     /// Its keys after `last`.
     pub fn keys_after(&self, last: Option<&Bytes>) -> Keys {
         let start = last.map_or(self.start.0.clone(), |key| atoll_base::ordkey::successor(key));
-        match &self.end {
-            Some(end) => Keys::between(start, end.0.clone()),
-            None => Keys::from(start),
-        }
+        Keys::new(start, self.end.clone().map(|end| end.0))
     }
 }
 

@@ -8,9 +8,9 @@ use atoll_base::{Failure, ShardId};
 use atoll_cluster::{LeaderlessOp, LeaderlessResult};
 use bytes::Bytes;
 
-use super::{Written, mismatch};
+use super::Written;
 use crate::kv::keyspace::Keyspace;
-use crate::rpc::call::Where;
+use crate::rpc::call::{Where, unexpected};
 use crate::rpc::keys::Keys;
 
 /// Counters, or elements of sets, page by page: one shard after the other, each in key order.
@@ -90,7 +90,7 @@ impl Keyspace {
     pub fn counters(&self, keys: Keys) -> Listing<i128> {
         let page = |result| match result {
             LeaderlessResult::Counters(page) => Ok(page),
-            other => Err(mismatch(&other)),
+            other => Err(unexpected("a leaderless request", &other)),
         };
         let (keyspace, op) = (self.clone(), LeaderlessOp::Counters);
         Listing { keyspace, keys, shards: None, cursor: Bytes::new(), op, page }
@@ -101,7 +101,7 @@ impl Keyspace {
     pub fn sets(&self, keys: Keys) -> Listing<Bytes> {
         let page = |result| match result {
             LeaderlessResult::Elements(page) => Ok(page),
-            other => Err(mismatch(&other)),
+            other => Err(unexpected("a leaderless request", &other)),
         };
         let (keyspace, op) = (self.clone(), LeaderlessOp::Elements);
         Listing { keyspace, keys, shards: None, cursor: Bytes::new(), op, page }

@@ -108,7 +108,7 @@ impl Keyspace {
             LeaderlessResult::Written { replaced, copies, replicas } => {
                 Ok((Written { copies, replicas }, replaced > 0))
             }
-            other => Err(mismatch(&other)),
+            other => Err(unexpected("a leaderless request", &other)),
         }
     }
 
@@ -170,11 +170,6 @@ impl Keyspace {
             (_, other) => Err(unexpected("a leaderless request", &other)),
         }
     }
-}
-
-/// The error for a result of the wrong type.
-pub(crate) fn mismatch(result: &LeaderlessResult) -> Failure {
-    Failure::new(Code::Internal, format!("unexpected result of a leaderless request: {result:?}"))
 }
 
 impl Keyspace {

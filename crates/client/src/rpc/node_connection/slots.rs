@@ -1,6 +1,7 @@
 //! The pending calls of a connection, in a slab. A call id has the slot index in its lower 32 bits
 //! and the slot's generation in the upper 32.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_base::{Failure, Happened, ShardId};
@@ -37,7 +38,7 @@ pub(super) enum Slot {
         tx: oneshot::Sender<Notice>,
     },
     /// A stream of responses, ended by a failure.
-    Watch { feed: WatchFeed, shard: ShardId },
+    Watch { feed: Arc<WatchFeed>, shard: ShardId },
 }
 
 impl Slot {
@@ -46,7 +47,7 @@ impl Slot {
         match self {
             // The caller may be gone.
             Self::Call { tx, .. } => drop(tx.send(Notice::Response(response))),
-            Self::Watch { feed, .. } => drop(feed.push(response)),
+            Self::Watch { feed, .. } => _ = feed.push(response),
         }
     }
 

@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::Leadership;
-use atoll_base::{Code, Failure, Revision};
+use atoll_base::{Failure, Revision};
 use atoll_cluster::{ResponseBody, WatchEvents};
 use tokio::sync::Notify;
 
 use super::WatchHandle;
+use crate::rpc::call::unexpected;
 
 /// Fixed cost per batch, which also bounds empty progress notifications.
 const BATCH_COST: u64 = 64;
@@ -34,21 +35,9 @@ pub(crate) enum WatchItem {
     Ended(Failure),
 }
 
-/// Whether the buffer accepts more items.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fill {
-    Open,
-    Full,
-}
-
-impl Fill {
-    pub(super) fn is_full(self) -> bool {
-        self == Self::Full
-    }
-}
-
+/// The connection fills it, and a [`WatchStream`] empties it.
 #[derive(Debug)]
-struct Shared {
+pub(super) struct WatchFeed {
     buffer: Mutex<Buffer>,
     arrived: Notify,
     bytes_max: u64,
@@ -60,40 +49,19 @@ struct Buffer {
     bytes: u64,
 }
 
-impl Shared {
+impl WatchFeed {
+    /// A buffer of at most `bytes_max` bytes of events.
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { buffer: Mutex::default(), arrived: Notify::new(), bytes_max: bytes_max as u64 }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Buffer> {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// The connection's end.
-#[derive(Debug)]
-pub(super) struct WatchFeed {
-    shared: Arc<Shared>,
-}
-
-/// The consumer's end. Dropping it ends the watch at the node.
-pub(crate) struct WatchStream {
-    shared: Arc<Shared>,
-    _handle: WatchHandle,
-}
-
-/// Both ends of a buffer of at most `bytes_max` bytes of events.
-pub(super) fn pair(bytes_max: usize) -> (WatchFeed, WatchBuffer) {
-    let bytes_max = bytes_max as u64;
-    let shared = Arc::new(Shared { buffer: Mutex::default(), arrived: Notify::new(), bytes_max });
-    (WatchFeed { shared: Arc::clone(&shared) }, WatchBuffer { shared })
-}
-
-/// The consumer's end before the watch has a call id.
-pub(super) struct WatchBuffer {
-    shared: Arc<Shared>,
-}
-
-impl WatchFeed {
-    /// Buffers a response. Must not be called again after it returned `Full`.
-    pub(super) fn push(&self, response: Result<ResponseBody, Failure>) -> Fill {
-        let mut buffer = self.shared.lock();
+    /// Buffers a response. Returns true if the buffer is full; it must then get no more.
+    pub(super) fn push(&self, response: Result<ResponseBody, Failure>) -> bool {
+        let mut buffer = self.lock();
         let (item, cost) = match response {
             Ok(ResponseBody::WatchStarted { from }) => (WatchItem::Started(from), 0),
             Ok(ResponseBody::Watch(batch)) => {
@@ -106,28 +74,27 @@ impl WatchFeed {
                 (WatchItem::Observed(leadership), value as u64 + BATCH_COST)
             }
             Ok(ResponseBody::WatchCompacted { compacted }) => (WatchItem::Compacted(compacted), 0),
-            Ok(other) => {
-                let text = format!("unexpected response to a watch: {other:?}");
-                (WatchItem::Ended(Failure::new(Code::Internal, text)), 0)
-            }
+            Ok(other) => (WatchItem::Ended(unexpected("a watch", &other)), 0),
             Err(failure) => (WatchItem::Ended(failure), 0),
         };
         // An empty buffer accepts even a batch that exceeds the limit.
-        let full = buffer.bytes > 0 && buffer.bytes + cost > self.shared.bytes_max;
+        let full = buffer.bytes > 0 && buffer.bytes + cost > self.bytes_max;
         let (item, cost) = if full { (WatchItem::Lagging, 0) } else { (item, cost) };
         buffer.bytes += cost;
         buffer.items.push_back((item, cost));
         drop(buffer);
-        self.shared.arrived.notify_one();
-        if full { Fill::Full } else { Fill::Open }
+        self.arrived.notify_one();
+        full
     }
 }
 
-impl WatchStream {
-    pub(super) fn new(buffer: WatchBuffer, handle: WatchHandle) -> Self {
-        Self { shared: buffer.shared, _handle: handle }
-    }
+/// The consumer's end. Dropping it ends the watch at the node.
+pub(crate) struct WatchStream {
+    pub(super) feed: Arc<WatchFeed>,
+    pub(super) _handle: WatchHandle,
+}
 
+impl WatchStream {
     /// The next item. [`WatchItem::Lagging`] and [`WatchItem::Ended`] are final.
     ///
     /// Cancel safe: yes.
@@ -136,12 +103,12 @@ impl WatchStream {
             if let Some(item) = self.take() {
                 return item;
             }
-            self.shared.arrived.notified().await;
+            self.feed.arrived.notified().await;
         }
     }
 
     fn take(&self) -> Option<WatchItem> {
-        let mut buffer = self.shared.lock();
+        let mut buffer = self.feed.lock();
         let (item, cost) = buffer.items.pop_front()?;
         buffer.bytes -= cost;
         Some(item)
