@@ -237,6 +237,18 @@ pub enum TxnStep {
     Txn(TxnOp),
 }
 
+impl TxnStep {
+    /// A put without a lease.
+    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        Self::Put(PutOp { key: key.into(), value: value.into(), ..PutOp::default() })
+    }
+
+    /// A delete that returns no previous values.
+    pub fn delete(key: impl Into<Bytes>, end: KeyEnd) -> Self {
+        Self::Delete(DeleteOp { key: key.into(), end, prev_kv: false })
+    }
+}
+
 /// One condition: compares a field of a key with `target`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Compare {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::{DeleteOp, KeyEnd, Op, PutOp, TxnOp, TxnStep, Write};
+use atoll_api::{KeyEnd, Op, TxnOp, TxnStep, Write};
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::Protocol;
@@ -132,7 +132,10 @@ impl Batch {
             }
             bytes += cost;
             let (_, steps) = parts.last_mut().expect("one was pushed if there was none");
-            steps.push(step(key, value.as_ref()));
+            steps.push(match value {
+                Some(value) => TxnStep::put(key.clone(), value.clone()),
+                None => TxnStep::delete(key.clone(), KeyEnd::Single),
+            });
         }
         Ok(parts)
     }
@@ -167,12 +170,4 @@ fn commit_part(
         let right = commit_part(keyspace, right, deadline).await;
         right.map_err(|failure| failure.with_happened(Happened::Maybe))
     })
-}
-
-fn step(key: &Bytes, value: Option<&Bytes>) -> TxnStep {
-    let key = key.clone();
-    match value {
-        Some(value) => TxnStep::Put(PutOp { key, value: value.clone(), ..PutOp::default() }),
-        None => TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false }),
-    }
 }

@@ -8,9 +8,7 @@ pub(crate) mod transaction;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use atoll_api::{
-    Compare, DeleteOp, KeyEnd, NewMessage, PutOp, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep,
-};
+use atoll_api::{Compare, KeyEnd, NewMessage, RangeQuery, StreamStep, TxnOp, TxnResult, TxnStep};
 use atoll_base::{Failure, KeyspaceId, Revision, ShardId};
 use atoll_cluster::txn::{Outcome, Plan};
 use bytes::Bytes;
@@ -144,15 +142,14 @@ impl Txn {
     /// Adds a put. A transaction may set each key only once.
     #[must_use]
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        let (key, value) = (key.into(), value.into());
-        self.step(TxnStep::Put(PutOp { key, value, ..PutOp::default() }))
+        self.step(TxnStep::put(key, value))
     }
 
     /// Adds a delete.
     #[must_use]
     pub fn delete(self, keys: Keys) -> Self {
         let (key, end) = span(&keys);
-        self.step(TxnStep::Delete(DeleteOp { key, end, prev_kv: false }))
+        self.step(TxnStep::delete(key, end))
     }
 
     /// Adds a read of one key.

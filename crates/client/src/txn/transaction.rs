@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::{
-    Compare, CompareTarget, DeleteOp, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp,
-    StreamStep, TxnStep,
+    Compare, CompareTarget, Guard, KeyEnd, KeyValue, NewMessage, PartKey, PutOp, StreamStep,
+    TxnStep,
 };
 use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, KeyspaceId, LeaseId, Revision, ShardId};
@@ -220,8 +220,7 @@ impl Changes {
             pieces.push(rest);
         }
         let deletes = pieces.iter().filter(|keys| !keys.is_empty()).map(span);
-        let deletes =
-            deletes.map(|(key, end)| TxnStep::Delete(DeleteOp { key, end, prev_kv: false }));
+        let deletes = deletes.map(|(key, end)| TxnStep::delete(key, end));
         let messages = self.messages.into_iter().map(TxnStep::Stream);
         self.puts.into_values().map(TxnStep::Put).chain(deletes).chain(messages).collect()
     }

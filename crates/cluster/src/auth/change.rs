@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
 
@@ -94,7 +94,7 @@ impl AuthChange {
         let mut then: Vec<_> = steps.into_iter().take(records_max).take_while(fits).collect();
         let remaining = total - then.len();
         let mode = if let Self::SetMode { mode, .. } = self { *mode } else { auth.mode };
-        then.push(put(MODE_KEY.into(), mode.encode()));
+        then.push(TxnStep::put(MODE_KEY, mode.encode()));
         let unchanged = Compare {
             key: MODE_KEY.into(),
             end: KeyEnd::Single,
@@ -112,28 +112,30 @@ impl AuthChange {
                 check_new(&auth.users, user, refusal::USER_EMPTY, refusal::USER_EXISTS)?;
                 let mut record = UserRecord { password: password.clone(), ..UserRecord::default() };
                 roles.iter().try_for_each(|role| grant_role(auth, &mut record, role))?;
-                Ok(vec![put(user_key(user), record.encode())])
+                Ok(vec![TxnStep::put(user_key(user), record.encode())])
             }
-            Self::DeleteUser { user } => auth.user(user).map(|_| vec![delete(user_key(user))]),
+            Self::DeleteUser { user } => {
+                auth.user(user).map(|_| vec![TxnStep::delete(user_key(user), KeyEnd::Single)])
+            }
             Self::SetPassword { user, password } => {
                 let record = UserRecord { password: password.clone(), ..auth.user(user)?.clone() };
-                Ok(vec![put(user_key(user), record.encode())])
+                Ok(vec![TxnStep::put(user_key(user), record.encode())])
             }
             Self::GrantRole { user, role } => {
                 let mut record = auth.user(user)?.clone();
                 grant_role(auth, &mut record, role)?;
-                Ok(vec![put(user_key(user), record.encode())])
+                Ok(vec![TxnStep::put(user_key(user), record.encode())])
             }
             Self::RevokeRole { user, role } => {
                 let mut record = auth.user(user)?.clone();
                 if !record.roles.remove(role) {
                     return Err(refused(Code::NotFound, refusal::ROLE_NOT_GRANTED, role));
                 }
-                Ok(vec![put(user_key(user), record.encode())])
+                Ok(vec![TxnStep::put(user_key(user), record.encode())])
             }
             Self::AddRole { role } => {
                 check_new(&auth.roles, role, refusal::ROLE_EMPTY, refusal::ROLE_EXISTS)?;
-                Ok(vec![put(role_key(role), RoleRecord::default().encode())])
+                Ok(vec![TxnStep::put(role_key(role), RoleRecord::default().encode())])
             }
             Self::DeleteRole { role } => delete_role(auth, role),
             Self::Grant { role, permission } => grant(auth, role, permission),
@@ -143,7 +145,7 @@ impl AuthChange {
                     return Err(refused(Code::NotFound, refusal::PERMISSION_NOT_GRANTED, role));
                 };
                 record.permissions.remove(at);
-                Ok(vec![put(role_key(role), record.encode())])
+                Ok(vec![TxnStep::put(role_key(role), record.encode())])
             }
             Self::Import { records } => import(auth, records),
         }
@@ -184,7 +186,7 @@ impl Auth {
 
 fn set_mode(auth: &Auth, mode: AuthMode, token_key: &Secret) -> Result<Vec<TxnStep>, Failure> {
     if mode == AuthMode::Off {
-        return Ok(vec![delete(TOKEN_KEY.into())]);
+        return Ok(vec![TxnStep::delete(TOKEN_KEY, KeyEnd::Single)]);
     }
     let missing = |text, advice| Err(refused(Code::PreconditionFailed, text, advice));
     match auth.users.get(ROOT) {
@@ -193,7 +195,7 @@ fn set_mode(auth: &Auth, mode: AuthMode, token_key: &Secret) -> Result<Vec<TxnSt
             missing(refusal::NO_ROOT_ROLE, "run atoll user grant root root")
         }
         Some(_) if auth.mode == AuthMode::Off => {
-            Ok(vec![put(TOKEN_KEY.into(), token_key.encode())])
+            Ok(vec![TxnStep::put(TOKEN_KEY, token_key.encode())])
         }
         Some(_) => Ok(Vec::new()),
     }
@@ -214,9 +216,9 @@ fn delete_role(auth: &Auth, role: &str) -> Result<Vec<TxnStep>, Failure> {
     let revoked = holders.map(|(name, user)| {
         let mut user = user.clone();
         user.roles.remove(role);
-        put(user_key(name), user.encode())
+        TxnStep::put(user_key(name), user.encode())
     });
-    Ok(revoked.chain([delete(role_key(role))]).collect())
+    Ok(revoked.chain([TxnStep::delete(role_key(role), KeyEnd::Single)]).collect())
 }
 
 fn grant(auth: &Auth, role: &str, permission: &Permission) -> Result<Vec<TxnStep>, Failure> {
@@ -241,7 +243,7 @@ fn grant(auth: &Auth, role: &str, permission: &Permission) -> Result<Vec<TxnStep
         None => record.permissions.push(permission.clone()),
     }
     record.permissions.sort_by(|a, b| (&a.keyspace, &a.start).cmp(&(&b.keyspace, &b.start)));
-    Ok(vec![put(role_key(role), record.encode())])
+    Ok(vec![TxnStep::put(role_key(role), record.encode())])
 }
 
 fn position(role: &RoleRecord, keyspace: &str, start: &Bytes, end: &KeyEnd) -> Option<usize> {
@@ -261,7 +263,7 @@ fn import(auth: &Auth, records: &[(Bytes, Bytes)]) -> Result<Vec<TxnStep>, Failu
     new.roles.retain(|name, _| !auth.roles.contains_key(name));
     let count = (auth.users.len() + new.users.len()).max(auth.roles.len() + new.roles.len());
     check_count(count)?;
-    Ok(new.export().into_iter().map(|(key, value)| put(key, value)).collect())
+    Ok(new.export().into_iter().map(|(key, value)| TxnStep::put(key, value)).collect())
 }
 
 fn check_new<T>(
@@ -300,12 +302,4 @@ fn refused(code: Code, text: &str, details: &str) -> Failure {
 
 fn invalid(details: &str) -> Failure {
     refused(Code::InvalidArgument, refusal::INVALID, details)
-}
-
-fn put(key: Bytes, value: Bytes) -> TxnStep {
-    TxnStep::Put(PutOp { key, value, ..PutOp::default() })
-}
-
-fn delete(key: Bytes) -> TxnStep {
-    TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_api::{DeleteOp, KeyEnd, PutOp, TxnStep};
+use atoll_api::{DeleteOp, KeyEnd, TxnStep};
 use atoll_base::codec::{Reader, Writer};
 use atoll_base::{Code, Failure};
 use bytes::Bytes;
@@ -49,11 +49,7 @@ impl StreamSubjects {
             return Ok(None);
         }
         if patterns.is_empty() {
-            return Ok(Some(TxnStep::Delete(DeleteOp {
-                key,
-                end: KeyEnd::Single,
-                prev_kv: false,
-            })));
+            return Ok(Some(TxnStep::delete(key, KeyEnd::Single)));
         }
         if let Some(it) = patterns.iter().find(|it| it.as_str().contains(char::is_whitespace)) {
             let text = format!("pattern {it:?} has whitespace in it; for a stream, use `*` there");
@@ -66,7 +62,7 @@ impl StreamSubjects {
         }
         let mut w = Writer::default();
         w.u8(RECORD_VERSION).list(patterns, |it, w| _ = w.bytes(it.as_str().as_bytes()));
-        Ok(Some(TxnStep::Put(PutOp { key, value: w.finish().into(), ..PutOp::default() })))
+        Ok(Some(TxnStep::put(key, w.finish())))
     }
 
     /// The step that deletes the records of a keyspace, if it has any.

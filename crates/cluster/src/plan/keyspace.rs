@@ -7,7 +7,7 @@ use atoll_base::{
 use bytes::Bytes;
 
 use super::spec::{KeyspaceSpec, validate_name};
-use super::txn::{change, step};
+use super::txn::change;
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
 use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
@@ -74,7 +74,7 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
 pub(super) fn enable_auto_split(keyspace: KeyspaceId) -> TxnStep {
     let (table, id) = (Table::default(), keyspace.0.into());
     let policy = KeyspacePolicy { auto_split: true, target_shards: 0 };
-    step(table.key(id), Some(table.encode(id, &policy)))
+    TxnStep::put(table.key(id), table.encode(id, &policy))
 }
 
 fn descriptors(

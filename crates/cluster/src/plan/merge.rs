@@ -102,9 +102,7 @@ fn only_in<'a>(
     shard: &'a Descriptor,
     other: &'a Descriptor,
 ) -> impl Iterator<Item = &'a ReplicaMember> {
-    let has =
-        |m: &ReplicaMember| other.members.iter().any(|o| (o.node, o.role) == (m.node, m.role));
-    shard.members.iter().filter(move |member| !has(member))
+    shard.members.iter().filter(|member| other.role_of(member.node) != Some(member.role))
 }
 
 /// The left shards of all merges in progress.

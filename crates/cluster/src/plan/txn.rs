@@ -1,6 +1,6 @@
 //! The compare-and-set transactions that plans are made of.
 
-use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, PutOp, Relation, TxnOp, TxnStep};
+use atoll_api::{Compare, CompareTarget, KeyEnd, Relation, TxnOp, TxnStep};
 use atoll_base::Revision;
 use bytes::Bytes;
 
@@ -24,7 +24,10 @@ pub(crate) fn change(at: &At<ShardRecord>, mut descriptor: Descriptor) -> TxnOp 
 /// Adds a compare-and-set of one of the balancer's records; `None` deletes it.
 pub(super) fn set<T: Kind>(txn: &mut TxnOp, table: &Table<T>, id: u64, value: Option<&T>) {
     txn.compares.push(compare(table.key(id), table.revision(id)));
-    txn.then.push(step(table.key(id), value.map(|value| table.encode(id, value))));
+    txn.then.push(match value {
+        Some(value) => TxnStep::put(table.key(id), table.encode(id, value)),
+        None => TxnStep::delete(table.key(id), KeyEnd::Single),
+    });
 }
 
 /// Adds a transaction that writes other records.
@@ -39,21 +42,14 @@ pub(super) fn unchanged(key: &RecordKey, revision: Option<Revision>) -> Compare 
 }
 
 pub(super) fn put(record: &Record) -> TxnStep {
-    step(record.key().to_bytes(), Some(record.encode()))
+    TxnStep::put(record.key().to_bytes(), record.encode())
 }
 
 pub(super) fn delete(key: &RecordKey) -> TxnStep {
-    step(key.to_bytes(), None)
+    TxnStep::delete(key.to_bytes(), KeyEnd::Single)
 }
 
 pub(super) fn compare(key: Bytes, revision: Option<Revision>) -> Compare {
     let target = revision.map_or(CompareTarget::Version(0), CompareTarget::Mod);
     Compare { key, end: KeyEnd::Single, target, relation: Relation::Equal }
-}
-
-pub(super) fn step(key: Bytes, value: Option<Bytes>) -> TxnStep {
-    match value {
-        Some(value) => TxnStep::Put(PutOp { key, value, ..PutOp::default() }),
-        None => TxnStep::Delete(DeleteOp { key, end: KeyEnd::Single, prev_kv: false }),
-    }
 }

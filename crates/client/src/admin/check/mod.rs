@@ -8,7 +8,7 @@ mod replicas;
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_api::{PutOp, TxnOp, TxnStep};
+use atoll_api::{TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, ShardId};
 use atoll_cluster::scrub::{CheckOutcome, CheckReport, REPORT_KEY, ScrubRequest, ScrubResponse};
 use atoll_cluster::{RequestBody, ResponseBody};
@@ -138,9 +138,9 @@ impl ClusterCheck {
                 report.add(outcome, (old.shard, old.node), old.message.clone());
             }
         }
-        let put = PutOp { key: REPORT_KEY.into(), value: report.encode(), ..PutOp::default() };
+        let then = vec![TxnStep::put(REPORT_KEY, report.encode())];
         let compares = vec![crate::when::exists("meta/cluster")];
-        let txn = TxnOp { compares, then: vec![TxnStep::Put(put)], ..TxnOp::default() };
+        let txn = TxnOp { compares, then, ..TxnOp::default() };
         if let Err(failure) =
             self.client.commit_catalog_txn(txn, self.client.default_deadline()).await
         {
