@@ -310,13 +310,13 @@ fn lagging(core: &RaftCore, desired: &Membership) -> Option<String> {
         let is_whole = p.recovery_target.is_none();
         let is_near = p.state == SendState::Replicate && last.0 - p.matched.0 <= CATCH_UP_ENTRIES;
         let state = match p.state {
-            SendState::Snapshot => "is getting a snapshot",
-            _ if !is_whole => "is being rebuilt after damage",
+            SendState::Snapshot => "is getting a snapshot, and has",
+            _ if !is_whole => "is being rebuilt after damage, and has",
             _ => "has",
         };
         (!is_near || !is_whole).then(|| {
             atoll_base::cov_mark!("a change waited for a learner to catch up");
-            format!("node {node} to catch up: it {state}, {} of {last} entries", p.matched)
+            format!("node {node} to catch up: it {state} {} of {last} entries", p.matched)
         })
     })
 }
