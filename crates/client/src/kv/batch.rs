@@ -7,7 +7,8 @@ use atoll_base::ordkey::successor;
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_cluster::Protocol;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
@@ -102,10 +103,9 @@ impl Batch {
         let changes = self.steps.len() as u64;
         let parts = self.parts(deadline).await?;
         let count = parts.len() as u64;
-        let results = join_all(
-            parts.into_iter().map(|(_, then)| commit_part(&self.keyspace, then, deadline)),
-        )
-        .await;
+        let commits =
+            parts.into_iter().map(|(_, then)| commit_part(&self.keyspace, then, deadline));
+        let results: Vec<_> = FuturesUnordered::from_iter(commits).collect().await;
         let has_no_effect =
             results.iter().all(|part| part.as_ref().is_err_and(|it| it.happened == Happened::No));
         match results.into_iter().find_map(Result::err) {

@@ -10,7 +10,9 @@ use atoll_cluster::call::Call;
 use atoll_cluster::snapshot::{Progress, SnapshotRounds, keep_history};
 use atoll_cluster::{Consistency, Descriptor, RequestBody, ResponseBody};
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -172,8 +174,8 @@ async fn take(
         let calls = requests.into_iter().map(|(at, body)| async move {
             (at, send(inner, shards[at].1.shard, body, deadline).await)
         });
-        let mut progress = Progress::Waiting;
-        for (at, response) in join_all(calls).await {
+        let (mut calls, mut progress) = (FuturesUnordered::from_iter(calls), Progress::Waiting);
+        while let Some((at, response)) = calls.next().await {
             progress = rounds.on_answer(at, response);
         }
         match progress {

@@ -10,7 +10,8 @@ use atoll_base::ordkey::successor;
 use atoll_base::{Direction, Failure, Revision, ShardId};
 use atoll_cluster::{Descriptor, LeaderlessOp, LeaderlessResult, Protocol};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use super::keyspace::Keyspace;
@@ -165,9 +166,10 @@ impl Scan {
             self.keyspace().send(Where::Shard(shard.shard), body, deadline)
         });
         let (mut pages, mut all_times) = (Vec::with_capacity(shards.len()), Expiries::new());
-        for (_, response) in try_join_all(requests).await? {
+        let mut requests = FuturesUnordered::from_iter(requests);
+        while let Some(response) = requests.next().await {
             let (page, times, _) =
-                response.into_page().map_err(|other| unexpected("a range", &other))?;
+                response?.1.into_page().map_err(|other| unexpected("a range", &other))?;
             pages.push(page);
             all_times.extend(times);
         }

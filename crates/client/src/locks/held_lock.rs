@@ -81,7 +81,7 @@ impl HeldLock {
         }))
     }
 
-    /// Fails if the lock is still busy when the wait ends.
+    /// For a request that waits; only one that does not wait gets `Busy`.
     pub(crate) async fn acquire(spec: &AcquireSpec) -> Result<Self, Failure> {
         let Busy { held, waiting, .. } = match Self::try_acquire(spec).await? {
             TryAcquireResult::Held(held) => return Ok(held),

@@ -332,7 +332,7 @@ fn decode(message: response::Message) -> (u64, SubjectMessage) {
     (subscription, SubjectMessage { subject, reply, headers, payload })
 }
 
-/// The task of the connection.
+/// The task that keeps a connection to some node.
 impl Shared {
     async fn run(self: Arc<Self>) {
         loop {

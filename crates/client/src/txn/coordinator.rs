@@ -76,7 +76,7 @@ impl Inner {
         }
     }
 
-    /// Runs the calls concurrently, the first one in this task.
+    /// Runs the calls concurrently.
     async fn exchange(
         &self,
         coordinator: &mut Coordinator,

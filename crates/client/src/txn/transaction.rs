@@ -14,7 +14,8 @@ use atoll_cluster::call::Call;
 use atoll_cluster::txn::{Outcome, Plan, RangeRead};
 use atoll_cluster::{RequestBody, ResponseBody};
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use super::ticket::without_effect;
@@ -178,8 +179,9 @@ impl Client {
                 (RequestBody::Check { compares }, Call::read().ending_if_moved());
             self.inner().read_in_one(&part, body, &mut call, deadline).await
         });
-        for response in try_join_all(checks).await? {
-            match response {
+        let mut checks = FuturesUnordered::from_iter(checks);
+        while let Some(response) = checks.next().await {
+            match response? {
                 Some(ResponseBody::Checked(true)) => {}
                 Some(ResponseBody::Checked(false)) | None => return Ok(false),
                 Some(other) => return Err(unexpected("a check", &other)),

@@ -14,7 +14,8 @@ use atoll_cluster::{
     AnswerForm, Copies, LeaderlessOp, LeaderlessRequest, LeaderlessResponse, LeaderlessResult,
     RequestBody, ResponseBody,
 };
-use futures_util::future::join_all;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 pub use collections::Listing;
@@ -78,7 +79,8 @@ impl Keyspace {
             }
             Ok::<(), Failure>(())
         });
-        match join_all(sending).await.into_iter().find_map(Result::err) {
+        let results: Vec<_> = FuturesUnordered::from_iter(sending).collect().await;
+        match results.into_iter().find_map(Result::err) {
             None => Ok(BatchResponse { changes, parts }),
             Some(failure) if parts == 1 || failure.code == Code::Unsupported => Err(failure),
             Some(failure) => Err(failure.with_happened(Happened::Maybe)),
