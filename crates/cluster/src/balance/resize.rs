@@ -174,10 +174,12 @@ impl Round<'_> {
         if !self.can_resize(left) || !self.can_resize(right) {
             return false;
         }
+        let pin = self.view.catalog.balance().shard(right.shard).pin;
         let mut voters = right.members.iter().filter(|member| member.role == Role::Voter);
         let it = match plan::merge::next_move(left, right) {
             Some((it, Role::Voter)) => it,
-            // The merge would go on to remove voters, whatever the pin.
+            // The merge would go on to change members, whatever the pin.
+            Some(_) if pin == Pin::Members => return false,
             Some(_) if voters.any(|voter| left.role_of(voter.node).is_none()) => return false,
             // The merge itself moves witnesses and learners.
             _ => {
@@ -185,9 +187,8 @@ impl Round<'_> {
                 return true;
             }
         };
-        let is_pinned = self.view.catalog.balance().shard(right.shard).pin != Pin::None;
         let accepts = |to| self.view.is_automatic(to) && self.view.can_hold(right, to);
-        if it.from.is_some() && it.to.is_some_and(accepts) && !is_pinned {
+        if it.from.is_some() && it.to.is_some_and(accepts) && pin == Pin::None {
             self.start_move(right, it);
         }
         false
