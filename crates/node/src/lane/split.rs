@@ -12,9 +12,9 @@
 //!
 //! * **SHARD-1** Replicas on a node hold disjoint ranges. A replica without state, even with a log,
 //!   is created only when no other one overlaps its range ([`records::holder`]).
-//! * **SHARD-3** No state is lost. The parent's log is not compacted until a majority has persisted
-//!   the child, and the parent's descriptor therefore no longer names it. Until then a member that
-//!   loses power recreates the child from that log.
+//! * **SHARD-3** No state is lost. The parent's log is not compacted until a majority or the whole
+//!   in-sync set has persisted the child, and the parent's descriptor therefore no longer names it.
+//!   Until then a member that loses power recreates the child from that log.
 //! * **SHARD-4** A command that is retried across a split or merge takes effect once.
 //! * **SHARD-5** A watch misses no change across a split or merge.
 //! * **SHARD-6** A member that missed the split votes without state, but only if its log provably
