@@ -205,7 +205,7 @@ impl Client {
         let send = |request: Request| async move {
             // Only the runner deletes replicas.
             if runner == Runner::Cluster && matches!(request, (.., Query::Retire(..))) {
-                return (request, Err(Failure::new(Code::Indeterminate, "not confirmed yet")));
+                return (request, Err(Failure::new(Code::Overloaded, "not confirmed yet")));
             }
             (request, self.send_query(request).await)
         };

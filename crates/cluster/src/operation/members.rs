@@ -195,7 +195,10 @@ impl Pass<'_> {
     fn retire(&mut self, shard: &Descriptor, node: NodeId, index: LogIndex) -> Planned<()> {
         let id = shard.shard;
         let response = self.ask((id, Some(node), Query::Retire(shard.epoch, index)))?;
-        let Err(failure) = response.clone() else { return Ok(()) };
+        let Err(failure) = response.clone() else {
+            self.memory.is_down = false;
+            return Ok(());
+        };
         let (is_down, Failure { code, message, .. }) = (is_unreachable(&failure), failure);
         let text = format!("waits for node {node} to delete its replica: {message}");
         // It has yet to hear of its removal, or hands over writes that no other replica has.
