@@ -194,6 +194,11 @@ impl Logs {
         }
     }
 
+    /// `node` writes its term. A former leader may get its own entries back from a successor.
+    pub fn at_term(&mut self, node: NodeId, shard: ShardId, term: Term) {
+        self.leading.retain(|at, led| *at != (shard, node) || *led >= term);
+    }
+
     /// `node` no longer has a replica of `shard`.
     pub fn remove(&mut self, stage: Stage, node: NodeId, shard: ShardId) {
         self.copies.remove(&(stage, shard, node));

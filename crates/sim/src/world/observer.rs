@@ -180,7 +180,9 @@ impl Observer {
                         }
                     }
                 }
-                LogRecord::HardState { .. } => {}
+                LogRecord::HardState { shard, state } => {
+                    self.logs.at_term(node, *shard, state.term)
+                }
             }
         }
         Ok(())

@@ -72,6 +72,17 @@ fn a_leader_that_overwrites_itself_is_caught() {
     assert_eq!(name(put(&mut logs, 1, &entry(1, 2, "b"))), "leader append-only");
 }
 
+/// Figure 8 of the Raft paper.
+#[test]
+fn a_former_leader_may_get_its_own_entry_back() {
+    let mut logs = three();
+    logs.led(NodeId(1), S, Term(1)).unwrap();
+    put(&mut logs, 1, &entry(1, 1, "a")).unwrap();
+    logs.at_term(NodeId(1), S, Term(3));
+    put(&mut logs, 1, &entry(1, 2, "b")).unwrap();
+    put(&mut logs, 1, &entry(1, 1, "a")).unwrap();
+}
+
 #[test]
 fn a_commit_without_a_durable_quorum_is_caught() {
     let mut logs = three();
