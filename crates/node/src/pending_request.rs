@@ -39,12 +39,10 @@ pub(crate) fn limit(
 pub(crate) fn check_removed(known: &Descriptor, node: NodeId, epoch: Epoch) -> Result<(), Failure> {
     let (shard, is_member, known) = (known.shard, known.role_of(node).is_some(), known.epoch);
     if known < epoch {
-        atoll_base::cov_mark!("a retire request came before its descriptor");
         let text = format!("shard {shard} is at epoch {known} on node {node}, request has {epoch}");
         return Err(Failure::new(Code::StaleEpoch, text));
     }
     if is_member {
-        atoll_base::cov_mark!("a retire request reached a member");
         let text = format!("node {node} is a member of shard {shard} at epoch {known}");
         return Err(Failure::new(Code::PreconditionFailed, text));
     }

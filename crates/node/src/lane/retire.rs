@@ -109,7 +109,12 @@ impl Lane {
     ) -> Result<(), Failure> {
         let node = self.turn.config.node;
         let replica = &self.replicas[&shard];
-        check_removed(&replica.descriptor, node, epoch)?;
+        check_removed(&replica.descriptor, node, epoch).inspect_err(|it| match it.code {
+            Code::StaleEpoch => {
+                atoll_base::cov_mark!("a retire request came before its descriptor")
+            }
+            _ => atoll_base::cov_mark!("a retire request reached a member"),
+        })?;
         let core = replica.group.core();
         let at = core.membership_index();
         if core.membership().contains(node) && at > index || core.is_leader() {

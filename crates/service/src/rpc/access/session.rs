@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
     Allowed,
     /// `SessionAccess::check_lease` decides.
     DependsOnLease(LeaseCheck),
-    /// Allowed, but `SessionAccess::retain_readable` must filter the list of this keyspace's streams.
+    /// Allowed, but `SessionAccess::retain_readable` must filter this keyspace's list of streams.
     ListsStreams(String),
 }
 
