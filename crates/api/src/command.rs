@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::expiry::Expiry;
 use crate::lease_op::LeaseOp;
-use crate::load_op::{LoadData, LoadOp};
+use crate::load_op::{LoadData, LoadLeaseOp, LoadOp};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{MergeOp, SplitOp};
@@ -65,6 +65,8 @@ pub enum Op {
     Lease(LeaseOp),
     /// Bulk-loads a new shard; the reply is that of a compaction. Since format 2.
     Load(LoadOp),
+    /// Grants a lease and attaches loaded keys to it. Since format 3.
+    LoadLease(LoadLeaseOp),
     /// A lock, semaphore or election command.
     Lock(LockOp),
     /// A stream command.
@@ -95,7 +97,7 @@ impl Op {
     pub fn needs_format_2(&self) -> Option<&'static str> {
         match self {
             Self::Guarded(guarded) => guarded.op.needs_format_2(),
-            Self::Load(_) => Some("bulk loads"),
+            Self::Load(_) | Self::LoadLease(_) => Some("bulk loads"),
             Self::Intent(_) => Some("transactions over several shards"),
             Self::Stream(_) => Some("streams"),
             Self::Lease(LeaseOp::GrantCopy { .. }) => Some("leases over several shards"),

@@ -15,7 +15,7 @@ use crate::command::{
 };
 use crate::expiry::Expiry;
 use crate::lease_op::{GRANT, GRANT_COPY, LeaseOp};
-use crate::load_op::LoadOp;
+use crate::load_op::{LoadLeaseOp, LoadOp};
 use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
@@ -44,6 +44,7 @@ const OP_SPLIT: u8 = 56;
 const OP_EXPIRING_PUT: u8 = 72;
 const OP_EXPIRE_KEYS: u8 = 73;
 const OP_DROP_HISTORY: u8 = 80;
+const OP_LOAD_LEASE: u8 = 81;
 const STEP_RANGE: u8 = 4;
 
 const WITH_ID: u8 = 1;
@@ -104,6 +105,7 @@ fn number(op: &Op) -> u8 {
         Op::ExpireSessions { .. } => OP_EXPIRE_SESSIONS,
         Op::Lease(op) => op.number(),
         Op::Load(_) => OP_LOAD,
+        Op::LoadLease(_) => OP_LOAD_LEASE,
         Op::Lock(op) => op.number(),
         Op::Stream(op) => op.number(),
         Op::Guarded(_) => OP_GUARDED,
@@ -128,6 +130,7 @@ fn encode_op(op: &Op, w: &mut Writer) {
         Op::ExpireSessions { unused_since } => drop(w.varint(unused_since.0)),
         Op::Lease(op) => op.encode(w),
         Op::Load(op) => op.encode(w),
+        Op::LoadLease(op) => op.encode(w),
         Op::Lock(op) => op.encode(w),
         Op::Stream(op) => op.encode(w),
         Op::Split(split) => split.encode(w),
@@ -153,6 +156,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
             Op::ExpireSessions { unused_since: Timestamp(r.varint("unused since")?) }
         }
         OP_LOAD => Op::Load(LoadOp::decode(r)?),
+        OP_LOAD_LEASE => Op::LoadLease(LoadLeaseOp::decode(r)?),
         OP_GUARDED => {
             let guards = r.list("guards", Guard::decode)?;
             let op = match r.u8("guarded command")? {

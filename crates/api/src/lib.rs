@@ -41,7 +41,7 @@ pub use command::{
 pub use event::{Event, EventKind};
 pub use expiry::{Expiries, Expiry};
 pub use lease_op::{LeaseOp, LeaseReply};
-pub use load_op::{ConsumerPosition, LoadData, LoadOp};
+pub use load_op::{ConsumerPosition, LoadData, LoadLeaseOp, LoadOp};
 pub use lock_op::{
     AcquireOp, Busy, Guard, Leadership, ListedLock, LockHolder, LockInfo, LockOp, LockReply,
     LockRequestId, LockRequestState, Mode, Token, Wait,

@@ -2,7 +2,7 @@
 //! encoding.
 
 use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
-use atoll_base::{Revision, Timestamp};
+use atoll_base::{LeaseId, Revision, Timestamp};
 use bytes::Bytes;
 
 use crate::record::KeyValue;
@@ -24,6 +24,20 @@ pub struct LoadOp {
     pub revision: Revision,
     /// The data of one `load` command.
     pub data: LoadData,
+}
+
+/// Gives keys that were loaded their lease, and leaves their revisions as they are. Repeating it is
+/// harmless.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LoadLeaseOp {
+    /// The revision of the load.
+    pub revision: Revision,
+    /// The lease is granted unless it exists.
+    pub id: LeaseId,
+    /// Its TTL, which begins with the grant.
+    pub ttl_ms: u64,
+    /// Those that are missing, expire, have a lease or were written after the load are skipped.
+    pub keys: Vec<Bytes>,
 }
 
 /// The data of one `load` command.
@@ -88,6 +102,25 @@ impl LoadOp {
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { revision: Revision(r.varint("load revision")?), data: LoadData::decode(r)? })
+    }
+}
+
+impl LoadLeaseOp {
+    /// Its name in a refusal before format 3.
+    pub const FEATURE: &str = "restores of leases";
+
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        w.varint(self.revision.0).varint(self.id.0).varint(self.ttl_ms);
+        w.list(&self.keys, |key, w| _ = w.bytes(key));
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            revision: Revision(r.varint("load revision")?),
+            id: LeaseId(r.varint("lease id")?),
+            ttl_ms: r.varint("lease ttl")?,
+            keys: r.list("keys", |r| r.bytes("key"))?,
+        })
     }
 }
 

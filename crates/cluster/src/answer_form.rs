@@ -82,7 +82,7 @@ fn write_of(op: &Op) -> Result<Write, &'static str> {
         }
         Op::Txn(_) | Op::Intent(_) => Err("transactions"),
         Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => Err("expiry by a leader"),
-        Op::Load(_) => Err("bulk loads"),
+        Op::Load(_) | Op::LoadLease(_) => Err("bulk loads"),
         Op::Lock(_) => Err("locks"),
         Op::Stream(_) | Op::UpgradeStreams => Err("streams"),
         Op::Split(_) => Err("splits"),

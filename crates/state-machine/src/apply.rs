@@ -234,6 +234,7 @@ impl ApplyBatch<'_> {
             }
             Op::Lease(op) => self.lease(op),
             Op::Load(op) => self.load(op),
+            Op::LoadLease(op) => self.load_lease(op),
             Op::Lock(op) => self.lock(op),
             Op::Stream(op) => self.stream(op),
             Op::UpgradeStreams => Ok(self.upgrade_streams()),

@@ -7,13 +7,19 @@
 //! - **LOAD-1** A shard accepts loads of one revision only, and none after any other write.
 //! - **LOAD-2** Later revisions and fencing tokens are above the revision of the load.
 
+use std::collections::BTreeMap;
+
 use atoll_api::load_op::NUMBER_MAX;
-use atoll_api::{KeyValue, LoadData, LoadOp, PutOp, Record, Reply};
+use atoll_api::{
+    KeyRange, KeyValue, LeaseReply, LoadData, LoadLeaseOp, LoadOp, PutOp, Record, Reply,
+};
 use atoll_base::{Code, Revision};
+use bytes::Bytes;
 
 use crate::apply::ApplyBatch;
 use crate::keys;
 use crate::kv::{Stop, refuse};
+use crate::lease::attached_cost;
 
 impl ApplyBatch<'_> {
     pub(crate) fn load(&mut self, LoadOp { revision, data }: LoadOp) -> Result<Reply, Stop> {
@@ -37,6 +43,45 @@ impl ApplyBatch<'_> {
         // Gives restored streams new births, so that a reader of the original gets an error.
         counters.serial = counters.serial.max(revision.0);
         Ok(Reply::Compact { revision, compacted: revision })
+    }
+
+    /// Leases come after all pairs, because the end of one is a write (LOAD-1).
+    pub(crate) fn load_lease(&mut self, op: LoadLeaseOp) -> Result<Reply, Stop> {
+        let LoadLeaseOp { revision, id, ttl_ms, keys } = op;
+        let is_whole = self.kv.scope.range == KeyRange::ALL;
+        if self.kv.state.compacted != revision || !is_whole || self.intents.has_intents() {
+            let shard = self.kv.scope.shard;
+            let text = format!(
+                "lease {id} refused: shard {shard} must be a whole keyspace that was loaded at \
+                 revision {revision} and has no open transactions"
+            );
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let mut lease = self.kv.leases.get(id).copied().unwrap_or_default();
+        let mut records = BTreeMap::new();
+        for key in keys {
+            let lasting = self.kv.current(&key)?.filter(|found| found.expires_at().is_none());
+            let found = lasting.map(|found| found.record);
+            let loaded = found.filter(|it| it.lease.is_none() && it.mod_revision < revision);
+            records.extend(loaded.map(|record| (key, record)));
+        }
+        lease.keys += records.len() as u64;
+        lease.bytes += records.iter().map(|(key, it)| attached_cost(key, &it.value)).sum::<u64>();
+        self.kv.check_lease_size(id, (lease.keys, lease.bytes))?;
+        if self.kv.leases.get(id).is_none() {
+            (_, lease.ttl_ms) = self.grant_lease(Some(id), (ttl_ms, 0))?;
+        }
+        for (key, record) in records {
+            let record = Record { lease: Some(id), ..record };
+            self.kv.attach(&key, None, Some(&record));
+            self.put_loaded(key, &record);
+        }
+        Ok(Reply::Lease(LeaseReply::Granted { id, ttl_ms: lease.ttl_ms }))
+    }
+
+    fn put_loaded(&mut self, key: Bytes, record: &Record) {
+        let bytes = self.kv.overlay.made(record.value.len() + 32, |out| record.encode(out));
+        self.kv.overlay.put(self.kv.scope.current(), key, bytes);
     }
 
     /// LOAD-1.
@@ -70,8 +115,7 @@ impl ApplyBatch<'_> {
         }
         for KeyValue { key, value, create_revision, mod_revision, version, .. } in pairs {
             let record = Record { mod_revision, create_revision, version, lease: None, value };
-            let bytes = self.kv.overlay.made(record.value.len() + 24, |out| record.encode(out));
-            self.kv.overlay.put(self.kv.scope.current(), key, bytes);
+            self.put_loaded(key, &record);
         }
         Ok(())
     }

@@ -113,7 +113,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     /// Creates a lease with a TTL and a lock delay. Returns its id and the granted TTL.
-    fn grant_lease(
+    pub(crate) fn grant_lease(
         &mut self,
         id: Option<LeaseId>,
         times: (u64, u64),

@@ -3,8 +3,9 @@
 
 mod support;
 
-use atoll_base::codec::Writer;
-use atoll_base::{Code, Revision, Timestamp};
+use atoll_api::{Expiry, LeaseOp, LeaseReply, LoadLeaseOp};
+use atoll_base::codec::{Reader, Writer};
+use atoll_base::{Code, LeaseId, Revision, Timestamp};
 use atoll_state_machine::{
     Command, ConsumerPosition, KeyValue, LoadData, LoadOp, MachineLimits, Message, Op, PutOp,
     Reply, Retention, StreamOptions,
@@ -132,4 +133,51 @@ fn load_keeps_its_bytes() {
         command(100, data).encode(&mut w);
         assert_eq!(w.finish(), [&[42, 0, 100], bytes].concat());
     }
+}
+
+fn lease(revision: u64, keys: &[&'static str]) -> Command {
+    let (revision, keys) = (Revision(revision), keys.iter().map(|key| (*key).into()).collect());
+    Command::anonymous(Op::LoadLease(LoadLeaseOp { revision, id: LeaseId(7), ttl_ms: 9000, keys }))
+}
+
+#[test]
+fn loaded_keys_end_with_their_loaded_lease() {
+    let mut replica = Replica::new(MachineLimits { lease_keys_max: 2, ..Default::default() });
+    let pairs = ["a", "b", "c", "d"].map(|key| pair(key, 3, 7, 2));
+    assert_eq!(load(&mut replica, 100, LoadData::Pairs(pairs.into())), None);
+    let mut refusal = |command| {
+        let reply = replica.run(50, command);
+        replica.hash();
+        if let Reply::Failed(failure) = reply { Some(failure.code) } else { None }
+    };
+    assert_eq!(refusal(lease(99, &["a"])), Some(Code::PreconditionFailed));
+    assert_eq!(refusal(lease(100, &["a", "b", "c"])), Some(Code::TooLarge));
+    assert_eq!(refusal(lease(100, &["a", "a", "missing"])), None);
+    let put = PutOp { key: "d".into(), ..PutOp::default() };
+    assert_eq!(refusal(Command::anonymous(Op::Put(put))), None);
+    assert_eq!(refusal(lease(100, &["a", "b", "d"])), None, "only b is new, and loaded");
+    replica.reopen();
+    let revoke = Command::anonymous(Op::Lease(LeaseOp::Revoke { id: LeaseId(7) }));
+    let ended = LeaseReply::Ended { revision: Revision(102), deleted: 2 };
+    assert_eq!(replica.run(60, revoke), Reply::Lease(ended));
+}
+
+#[test]
+fn loaded_lease_skips_a_key_that_expires() {
+    let mut replica = Replica::new(MachineLimits::default());
+    let put = PutOp { key: "a".into(), ..PutOp::default() };
+    for op in [Op::ExpiringPut(put, Expiry::After(5)), Op::DropHistory] {
+        replica.run(50, Command::anonymous(op));
+    }
+    assert!(matches!(replica.run(50, lease(3, &["a"])), Reply::Lease(_)));
+    replica.run(60, Command::anonymous(Op::ExpireKeys));
+    replica.hash();
+}
+
+#[test]
+fn loaded_lease_keeps_its_bytes() {
+    let (mut w, bytes) = (Writer::default(), b"\x51\x00\x64\x07\xa8\x46\x01\x01a");
+    lease(100, &["a"]).encode(&mut w);
+    assert_eq!(w.finish(), bytes);
+    assert_eq!(Command::decode(&mut Reader::new(bytes[..].into())).unwrap(), lease(100, &["a"]));
 }

@@ -14,8 +14,8 @@ use atoll_cluster::{
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
 use atoll_state_machine::{
-    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp, LockOp,
-    NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp, TxnStep, stream_home,
+    AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp,
+    LoadLeaseOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp, TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -243,6 +243,7 @@ impl Replica {
                 self.check_whole_txn(part, turn)
             }
             Op::Intent(_) | Op::Load(_) => Ok(()),
+            Op::LoadLease(_) => turn.format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE),
             Op::Lease(LeaseOp::Expire { .. })
             | Op::ExpireKeys
             | Op::DropHistory

@@ -116,7 +116,15 @@ impl<'a> KvBatch<'a> {
             Some(record) => (lease.keys, attached_cost(&put.key, &record.value)),
             None => (lease.keys + 1, 0),
         };
-        let bytes = lease.bytes.saturating_sub(freed) + cost;
+        self.check_lease_size(id, (keys, lease.bytes.saturating_sub(freed) + cost))
+    }
+
+    pub(crate) fn check_lease_size(
+        &self,
+        id: LeaseId,
+        (keys, bytes): (u64, u64),
+    ) -> Result<(), Stop> {
+        let (keys_max, bytes_max) = (self.limits.lease_keys_max, self.limits.lease_bytes_max);
         if keys <= keys_max && bytes <= bytes_max {
             return Ok(());
         }
@@ -128,7 +136,7 @@ impl<'a> KvBatch<'a> {
     }
 
     /// Moves the key from the lease of its previous version to that of the new one.
-    fn attach(&mut self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
+    pub(crate) fn attach(&mut self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
         let lease_of = |record: Option<&Record>| {
             record.and_then(|r| Some((r.lease?, attached_cost(key, &r.value))))
         };

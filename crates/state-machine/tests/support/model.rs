@@ -60,9 +60,11 @@ impl Model {
                 })
             }
             Op::Txn(txn) => self.txn(txn),
-            Op::Load(_) | Op::ExpiringPut(..) | Op::ExpireKeys | Op::DropHistory => {
-                fail(Code::Unsupported)
-            }
+            Op::Load(_)
+            | Op::LoadLease(_)
+            | Op::ExpiringPut(..)
+            | Op::ExpireKeys
+            | Op::DropHistory => fail(Code::Unsupported),
             Op::Compact { revision } => {
                 if *revision > self.revision() {
                     fail(Code::FutureRevision)

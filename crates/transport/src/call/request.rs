@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, LoadData, LoadOp, LockOp, Op};
-use atoll_base::{Code, Epoch, Failure, LogIndex, Member, NodeId, Role, ShardId, Time};
+use atoll_api::{Command, CommandId, GuardedOp, LoadData, LoadLeaseOp, LoadOp, LockOp, Op};
+use atoll_base::{
+    Code, Epoch, Failure, LeaseId, LogIndex, Member, NodeId, Revision, Role, ShardId, Time,
+};
 use atoll_cluster::{CallerId, RequestBody, ShardRequest};
 use atoll_wire::v1 as pb;
 
@@ -146,9 +148,13 @@ fn decode_range_body(range: pb::RangeRequest) -> Result<RequestBody, Failure> {
 }
 
 fn decode_load(wire: pb::LoadRequest) -> Result<Op, Failure> {
+    let revision = Revision(wire.revision);
+    if let Some(pb::LoadedLease { id, ttl_ms, keys }) = wire.lease {
+        return Ok(Op::LoadLease(LoadLeaseOp { revision, id: LeaseId(id), ttl_ms, keys }));
+    }
     let data = LoadData::from_bytes(wire.data);
     let data = data.map_err(|error| malformed(format!("load refused: {error}")))?;
-    Ok(Op::Load(LoadOp { revision: atoll_base::Revision(wire.revision), data }))
+    Ok(Op::Load(LoadOp { revision, data }))
 }
 
 pub(super) fn decode_member(wire: pb::Member) -> Result<Member, Failure> {
@@ -284,7 +290,17 @@ fn encode_op(id: Option<CommandId>, op: Op) -> Result<pb::call::Body, Failure> {
         }
         Op::Lease(op) => encode_lease_op(id, &op).ok_or_else(leaders_own)?,
         Op::Load(LoadOp { revision, data }) => {
-            Body::Load(pb::LoadRequest { id: name, revision: revision.0, data: data.to_bytes() })
+            let (revision, data) = (revision.0, data.to_bytes());
+            Body::Load(pb::LoadRequest { id: name, revision, data, lease: None })
+        }
+        Op::LoadLease(LoadLeaseOp { revision, id, ttl_ms, keys }) => {
+            let lease = Some(pb::LoadedLease { id: id.0, ttl_ms, keys });
+            Body::Load(pb::LoadRequest {
+                id: name,
+                revision: revision.0,
+                lease,
+                ..Default::default()
+            })
         }
         Op::Lock(op) => encode_lock_op(id, op).ok_or_else(leaders_own)?,
         Op::Intent(op) => encode_intent_op(id, op),
