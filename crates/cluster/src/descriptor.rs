@@ -76,6 +76,12 @@ pub struct ShardOptions {
     pub history_revisions: u64,
 }
 
+impl ShardOptions {
+    /// The `history_revisions` that keep all history until a caller compacts it, as in etcd. A shard
+    /// adds a quarter to this number.
+    pub const ALL_HISTORY: u64 = 1 << 62;
+}
+
 /// The epoch of a child's first descriptor. Epoch 1 would bootstrap an empty group.
 pub const CHILD_EPOCH: Epoch = Epoch(2);
 

@@ -1,6 +1,7 @@
 //! `atoll backup`: point-in-time backup and restore of all keyspaces.
 
 mod from_data;
+mod from_etcd;
 
 use std::path::{Path, PathBuf};
 
@@ -10,11 +11,14 @@ use atoll_client::backup::{
 use atoll_client::{Client, Keys};
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::left_out::note_locks;
 use super::output::{Format, note, style};
+
+const ETCD_KEYSPACE: &str = "etcd";
 
 /// `atoll backup`.
 #[derive(Args)]
@@ -40,16 +44,19 @@ enum BackupCommand {
     },
     /// Check that a backup is complete and undamaged
     Verify {
-        /// Folder of the backup
+        /// Folder of the backup, or a file from `etcdctl snapshot save`
         folder: PathBuf,
     },
     /// Restore all keyspaces of a backup atomically, or resume an interrupted restore
     Restore {
         #[command(flatten)]
         transfer: TransferArgs,
-        /// Folder of the backup
+        /// Folder of the backup, or a file from `etcdctl snapshot save`
         #[arg(required_unless_present = "abort")]
         folder: Option<PathBuf>,
+        /// The keyspace that a snapshot of etcd becomes: the nodes' setting of this name
+        #[arg(long, value_name = "NAME", default_value = ETCD_KEYSPACE)]
+        etcd_keyspace: String,
         /// Replace existing keyspaces of the same names, with all their data
         #[arg(long)]
         replace: bool,
@@ -101,7 +108,32 @@ impl TransferArgs {
 }
 
 impl BackupArgs {
-    pub(crate) async fn run(self) -> Result<Ended, Problem> {
+    pub(crate) async fn run(mut self) -> Result<Ended, Problem> {
+        let (path, keyspace) = match &mut self.command {
+            BackupCommand::Verify { folder } if folder.is_file() => (folder, ETCD_KEYSPACE),
+            BackupCommand::Restore { folder: Some(folder), etcd_keyspace, .. }
+                if folder.is_file() =>
+            {
+                (folder, etcd_keyspace.as_str())
+            }
+            _ => return self.run_on_folder().await,
+        };
+        // Handles signals from here on, so that the converted data is removed.
+        let listen =
+            |kind| signal(kind).map_err(|error| Problem::local("a signal handler", &error));
+        let (mut interrupt, mut terminate) =
+            (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let converted = from_etcd::convert(path, keyspace)?;
+        *path = converted.path().to_owned();
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => Err(Problem::Local("interrupted".to_owned())),
+            _ = terminate.recv() => Err(Problem::Local("terminated".to_owned())),
+            ended = self.run_on_folder() => ended,
+        }
+    }
+
+    async fn run_on_folder(self) -> Result<Ended, Problem> {
         if let BackupCommand::Create { transfer, .. } | BackupCommand::Restore { transfer, .. } =
             &self.command
             && transfer.connect.output == Format::Json
@@ -137,6 +169,7 @@ impl BackupArgs {
                 users,
                 only_users,
                 abort: false,
+                ..
             } => {
                 let backup =
                     transfer.backup(&transfer.restoring_client(Some(&folder)).await?, folder, &bar);

@@ -171,6 +171,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         ranges: ranges.collect(),
         streams: Vec::new(),
         subjects: subjects.collect(),
+        leases: Vec::new(),
     }
 }
 

@@ -6,19 +6,19 @@
 
 use std::time::SystemTime;
 
-use atoll_api::Expiry;
+use atoll_api::{Expiry, LoadLeaseOp};
 use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
 use super::error::BackupError;
-use super::files::manifest::{Manifest, SavedKeyspace, SavedRange};
+use super::files::manifest::{Manifest, SavedKeyspace, SavedLease, SavedRange};
 use super::leaderless;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
 use crate::kv::load::publish;
 use crate::{
-    Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LoadData, LoadedKeyspace,
-    Loader, Protocol, PutOp, Revision,
+    Client, ClusterFormat, Code, Failure, Keys, Keyspace, KeyspaceSpec, LeaseId, LoadData,
+    LoadedKeyspace, Loader, Protocol, PutOp, Revision,
 };
 
 const HIDDEN: &str = "atoll.restore.";
@@ -28,6 +28,8 @@ const REVISION_GAP: u64 = 1_000_000_000;
 const SHARDS_MAX: usize = 256;
 /// Concurrent puts of keys that expire, per shard.
 const PUTS_AT_ONCE: usize = 128;
+/// As many of the longest keys are 1 MiB.
+const KEYS_PER_LEASE_COMMAND: usize = 64;
 
 /// What to do with existing keyspaces that were written to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -69,8 +71,8 @@ pub(super) async fn restore(
         let hidden = format!("{prefix}{number}");
         let (spec, keyspace) = (spec(transfer, saved, &hidden)?, client.keyspace(&hidden));
         let mut exists = started.contains(&hidden);
-        if exists && spec.protocol.is_hashed() {
-            // Additions to counters cannot be repeated.
+        if exists && (spec.protocol.is_hashed() || !saved.leases.is_empty()) {
+            // Additions to counters cannot be repeated, and leases may have ended.
             client.drop_keyspace(&hidden).await?;
             exists = false;
         }
@@ -124,6 +126,9 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     let mut expiring = manifest.keyspaces.iter().filter(|saved| saved.expiring() > 0);
     if expiring.any(|saved| saved.protocol == Protocol::Leaderless.name()) {
         format.require(ClusterFormat::V3, Expiry::FEATURE)?;
+    }
+    if manifest.keyspaces.iter().any(|saved| !saved.leases.is_empty()) {
+        format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE)?;
     }
     format.require(ClusterFormat::V2, "restores")
 }
@@ -235,10 +240,11 @@ async fn fill(
     }
     match keyspace.loader(revision_min).await {
         // The puts below have ended the load of an earlier run, or another write has.
-        Err(failure) if failure.code == Code::PreconditionFailed && saved.expiring() > 0 => {}
+        Err(failure) if failure.code == Code::PreconditionFailed && saved.expiring() > 0 => {
+            check_loaded(saved, keyspace).await?;
+        }
         loader => load(transfer, saved, keyspace, loader?).await?,
     }
-    check_loaded(saved, keyspace).await?;
     let ranges = saved.ranges.iter().filter(|range| range.file.summary.expiring > 0).cloned();
     let puts = ranges.map(|range| put_expiring(transfer.clone(), keyspace.clone(), range));
     Ok(concurrently(SHARDS_AT_ONCE, puts.collect()).await?.into_iter().sum())
@@ -286,7 +292,17 @@ async fn load(
     }
     let fill = |range| fill_range(transfer.clone(), keyspace.clone(), loader.clone(), range);
     concurrently(SHARDS_AT_ONCE, saved.ranges.iter().cloned().map(fill).collect()).await?;
-    Ok(())
+    check_loaded(saved, keyspace).await?;
+    let mut attachments = Vec::new();
+    for SavedLease { id, ttl_ms, keys } in &saved.leases {
+        // A lease without keys is granted too.
+        for some in keys.chunks(KEYS_PER_LEASE_COMMAND).chain(keys.is_empty().then_some(&[][..])) {
+            let (loader, id, ttl_ms) = (loader.clone(), LeaseId(*id), *ttl_ms);
+            let keys = some.iter().map(|key| key.0.clone()).collect();
+            attachments.push(async move { Ok(loader.load_lease(id, ttl_ms, keys).await?) });
+        }
+    }
+    concurrently(PUTS_AT_ONCE, attachments).await.map(drop)
 }
 
 /// Counts the keys that `load` writes last, so that no partly loaded keyspace is published.

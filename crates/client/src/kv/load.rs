@@ -123,6 +123,19 @@ impl Loader {
         }
     }
 
+    /// Grants a lease and gives it keys that were loaded, in a keyspace of one shard. No pairs can be
+    /// loaded afterwards.
+    #[cfg(feature = "backup")]
+    pub(crate) async fn load_lease(
+        &self,
+        id: crate::LeaseId,
+        ttl_ms: u64,
+        keys: Vec<Bytes>,
+    ) -> Result<(), Failure> {
+        let op = atoll_api::LoadLeaseOp { revision: self.revision, id, ttl_ms, keys };
+        self.keyspace.apply(Op::LoadLease(op)).await.map(drop)
+    }
+
     async fn load_pairs(&self, mut pairs: Vec<KeyValue>) -> Result<(), Failure> {
         pairs.sort_by(|a, b| a.key.cmp(&b.key));
         while let Some(first) = pairs.first().map(|pair| pair.key.clone()) {

@@ -54,6 +54,20 @@ pub struct SavedKeyspace {
     pub streams: Vec<DataFile>,
     /// Streams, and the patterns of the subjects that feed them.
     pub subjects: Vec<(Key, Vec<String>)>,
+    /// Only in a backup that is converted from a snapshot of etcd.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leases: Vec<SavedLease>,
+}
+
+/// A lease and its keys.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct SavedLease {
+    /// Its id.
+    pub id: u64,
+    /// Its TTL, which starts again at the restore.
+    pub ttl_ms: u64,
+    /// The keys that end with it.
+    pub keys: Vec<Key>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]

@@ -13,9 +13,9 @@ use crate::harness::{Cluster, Turn, eventually, sized};
 const SOON: Duration = Duration::from_secs(30);
 
 /// The `etcdctl` binary and its endpoints.
-struct Ctl {
-    program: PathBuf,
-    endpoints: String,
+pub(super) struct Ctl {
+    pub(super) program: PathBuf,
+    pub(super) endpoints: String,
 }
 
 /// A background command; killed and awaited on drop.
@@ -37,7 +37,7 @@ impl Ctl {
     }
 
     /// Runs a command that must succeed and returns its output.
-    fn run(&self, args: &[&str]) -> String {
+    pub(super) fn run(&self, args: &[&str]) -> String {
         let Output { status, stdout, stderr } = self.output(args);
         let (said, errors) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
         assert!(status.success(), "etcdctl {args:?}: {status}\n{said}\n{errors}");
@@ -45,7 +45,7 @@ impl Ctl {
     }
 
     /// Runs a command that must fail and returns its last error line.
-    fn fails(&self, args: &[&str]) -> String {
+    pub(super) fn fails(&self, args: &[&str]) -> String {
         let Output { status, stdout, stderr } = self.output(args);
         assert!(!status.success(), "etcdctl {args:?}: {}", String::from_utf8_lossy(&stdout));
         let errors = String::from_utf8_lossy(&stderr);

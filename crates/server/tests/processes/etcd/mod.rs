@@ -12,9 +12,10 @@ mod members;
 mod peer;
 mod python;
 mod random;
+mod restore;
 mod scale;
 mod sleeper;
 mod store;
 mod ties;
 
-pub(crate) use peer::program;
+pub(crate) use peer::{Peer, program};

@@ -22,15 +22,15 @@ pub(crate) fn program(name: &str, variable: &str) -> Option<PathBuf> {
 }
 
 /// A running etcd; killed and awaited when dropped.
-pub(super) struct Peer {
+pub(crate) struct Peer {
     child: Child,
-    pub(super) address: String,
+    pub(crate) address: String,
     _folder: TempDir,
     _ports: Ports,
 }
 
 impl Peer {
-    pub(super) async fn start(binary: &PathBuf) -> Self {
+    pub(crate) async fn start(binary: &PathBuf) -> Self {
         Self::start_in(binary, tempfile::tempdir().expect("a temporary folder")).await
     }
 

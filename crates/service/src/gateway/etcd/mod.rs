@@ -74,8 +74,6 @@ const LEADER_POLLS_MAX: usize = 150;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Allowance for gRPC overhead above the request size limit.
 const OVERHEAD_BYTES: usize = 512 << 10;
-/// History is kept until a caller compacts it, as with etcd. A shard adds a quarter to this number.
-const ALL_HISTORY: u64 = 1 << 62;
 
 /// Implements all of etcd's services.
 pub(super) struct Etcd {
@@ -187,8 +185,10 @@ impl Etcd {
             Err(failure) if failure.code == Code::NotFound && name == self.keyspace => {
                 let mut spec = KeyspaceSpec::new(name);
                 spec.shards = Some(1);
-                spec.options =
-                    ShardOptions { history_revisions: ALL_HISTORY, ..ShardOptions::default() };
+                spec.options = ShardOptions {
+                    history_revisions: ShardOptions::ALL_HISTORY,
+                    ..ShardOptions::default()
+                };
                 match client.create_keyspace(&spec).await {
                     Err(failure) if failure.code == Code::AlreadyExists => {
                         client.describe_keyspace(name).await?
