@@ -43,8 +43,6 @@ pub(crate) enum Step {
     Upgrade,
     /// Two minutes of real processes under faults.
     Torture,
-    /// Tests with clients from other registries; not in the gate, which needs only cargo's.
-    Clients,
 }
 
 /// The gate, in its order.
@@ -101,7 +99,6 @@ impl Step {
             Self::Walk => "random walk of the consensus core",
             Self::Simulate => "simulator smoke run",
             Self::Torture => "torture of real processes",
-            Self::Clients => "etcd's client in Python",
             Self::InjectedBugs => "injected bugs",
             Self::Wasm => "WebAssembly jobs",
             Self::Upgrade => "rolling upgrades",
@@ -135,7 +132,6 @@ impl Step {
             Self::InjectedBugs => cargo_line(root, INJECTED_BUGS),
             Self::Wasm => cargo_line(root, WASM),
             Self::Upgrade => cargo_line(root, &format!("{IGNORED_PROCESS_TESTS} upgrade::")),
-            Self::Clients => cargo_line(root, &format!("{IGNORED_PROCESS_TESTS} etcd::")),
             Self::Torture => Ok(match torture::run(root, torture::Options::default())? {
                 true => Outcome::Passed,
                 false => Outcome::Failed("see above".into()),

@@ -4,6 +4,7 @@
 //! clippy cannot check, over the files that [`tree`] lists.
 
 mod cargo;
+mod clients;
 mod dist;
 mod gate;
 mod modules;
@@ -33,7 +34,7 @@ tasks:
   torture real processes under load with kills, power loss, pauses and partitions:
           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   dist    the distribution build, with profile-guided optimization; takes some minutes
-  clients tests of etcd's Python client, which is installed first
+  clients applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
   help    this text";
 
 fn main() -> ExitCode {
@@ -73,7 +74,7 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
         Some("bugs") => gate::run(&root, &[gate::Step::InjectedBugs]),
         Some("wasm") => gate::run(&root, &[gate::Step::Wasm]),
         Some("upgrade") => gate::run(&root, &[gate::Step::Upgrade]),
-        Some("clients") => gate::run(&root, &[gate::Step::Clients]),
+        Some("clients") => clients::run(&root),
         Some("torture") => torture::run(&root, torture::Options::parse(options)?),
         Some("dist") => dist::run(&root),
         Some("help" | "--help" | "-h") => {

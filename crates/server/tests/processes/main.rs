@@ -16,6 +16,7 @@ mod cache;
 mod catalog_writes;
 mod catch_up;
 mod cli;
+mod clients;
 mod combinations;
 mod console;
 mod coordination;

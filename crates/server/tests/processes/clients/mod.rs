@@ -1,0 +1,3 @@
+//! Unchanged applications of etcd and NATS. `cargo x clients` installs and runs them.
+
+mod kubernetes;
