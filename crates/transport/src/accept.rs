@@ -17,10 +17,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::Sleep;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,8 +37,9 @@ const HTTP1: [&[u8]; 7] =
     [b"GET ", b"HEAD ", b"POST ", b"PUT ", b"DELETE ", b"OPTIONS ", b"PATCH "];
 /// The preface of a peer link (`crate::link`).
 pub(crate) const LINK: &[u8] = b"ATOLL LINK 1\r\n";
-/// Maximum lifetime of an HTTP/1 connection; the client then reconnects.
-const GET_LIFE_MAX: Duration = Duration::from_secs(60);
+/// HTTP/1 has no pings, so TCP detects the dead client of an idle watch.
+const HTTP1_KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(5));
 /// Delay before peeking at an incomplete preface again.
 const PEEK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -130,8 +131,6 @@ pub struct Accepted {
     /// The write buffer.
     held: BytesMut,
     protocol: Protocol,
-    /// When to close a connection whose protocol has no keepalive.
-    ends: Option<Pin<Box<Sleep>>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -204,7 +203,7 @@ async fn greet(
         }
         _ => {
             let protocol = greeting(&stream, spoken).await?;
-            return Ok(Accepted::new(Either::Left(stream), protocol, permit));
+            return Accepted::new(Either::Left(stream), protocol, permit);
         }
     };
     let mut unread = BytesMut::with_capacity(PREFACE.len());
@@ -214,7 +213,7 @@ async fn greet(
         }
         match spoken.detect(&unread) {
             Some(Detection::Known(protocol)) => {
-                let accepted = Accepted::new(Either::Right(Box::new(stream)), protocol, permit);
+                let accepted = Accepted::new(Either::Right(Box::new(stream)), protocol, permit)?;
                 return Ok(Accepted { identity, unread, ..accepted });
             }
             Some(Detection::Incomplete) => {}
@@ -242,13 +241,20 @@ async fn greeting(stream: &TcpStream, spoken: AcceptedProtocols) -> io::Result<P
 }
 
 impl Accepted {
-    fn new(stream: Socket, protocol: Protocol, permit: OwnedSemaphorePermit) -> Self {
-        let ends = match protocol {
-            Protocol::Get => Some(Box::pin(tokio::time::sleep(GET_LIFE_MAX))),
-            Protocol::Http2 | Protocol::Link => None,
-        };
-        let (unread, held) = (BytesMut::new(), BytesMut::new());
-        Self { stream, identity: TlsIdentity::Plain, unread, held, protocol, ends, _permit: permit }
+    fn new(stream: Socket, protocol: Protocol, permit: OwnedSemaphorePermit) -> io::Result<Self> {
+        let (unread, held, identity) = (BytesMut::new(), BytesMut::new(), TlsIdentity::Plain);
+        let this = Self { stream, identity, unread, held, protocol, _permit: permit };
+        if protocol == Protocol::Get {
+            SockRef::from(this.tcp()).set_tcp_keepalive(&HTTP1_KEEPALIVE)?;
+        }
+        Ok(this)
+    }
+
+    fn tcp(&self) -> &TcpStream {
+        match &self.stream {
+            Either::Left(stream) => stream,
+            Either::Right(stream) => stream.get_ref().0,
+        }
     }
 
     /// Returns what the connection proves about its caller.
@@ -292,10 +298,7 @@ impl Connected for Accepted {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
-        match &self.stream {
-            Either::Left(stream) => stream.connect_info(),
-            Either::Right(stream) => stream.get_ref().0.connect_info(),
-        }
+        self.tcp().connect_info()
     }
 }
 
@@ -305,11 +308,6 @@ impl AsyncRead for Accepted {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(ends) = &mut self.ends
-            && ends.as_mut().poll(cx).is_ready()
-        {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
         if !self.unread.is_empty() {
             let length = self.unread.len().min(buf.remaining());
             buf.put_slice(&self.unread.split_to(length));
@@ -390,12 +388,12 @@ mod tests {
         slow.write_all(&PREFACE[10..]).await.unwrap();
         let first = tokio::time::timeout(LONG, incoming.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(first.protocol(), Protocol::Http2);
-        assert!(first.ends.is_none(), "HTTP/2 has its keep-alive");
+        assert!(!SockRef::from(first.tcp()).keepalive().unwrap(), "HTTP/2 has its own keepalive");
         let mut getter = TcpStream::connect(address).await.unwrap();
         getter.write_all(b"GET /health HTTP/1.1\r\n").await.unwrap();
         let second = tokio::time::timeout(LONG, incoming.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(second.protocol(), Protocol::Get);
-        assert!(second.ends.is_some(), "HTTP/1 has a maximum lifetime");
+        assert!(SockRef::from(second.tcp()).keepalive().unwrap());
         for mut stranger in strangers {
             let read = tokio::time::timeout(LONG, stranger.read(&mut [0; 8])).await;
             // Either EOF or a reset.
@@ -408,7 +406,7 @@ mod tests {
         let far = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (near, _) = listener.accept().await.unwrap();
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        (Accepted::new(Either::Left(near), Protocol::Http2, permit), far)
+        (Accepted::new(Either::Left(near), Protocol::Http2, permit).unwrap(), far)
     }
 
     #[tokio::test]

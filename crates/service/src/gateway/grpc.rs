@@ -109,7 +109,7 @@ pub(super) fn serve(
     etcd.add_to(&mut routes);
     let router = routes.routes().into_axum_router().merge(site);
     let routes = router.fallback(super::etcd::http::not_found).into();
-    let service = Service::new(routes, etcd.fast_paths(), flight, access);
+    let service = Service::new(routes, etcd.fast_paths(), flight, access, etcd.json_bytes_max());
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
     crate::rpc::serving::serve(limits, incoming, service, stop)

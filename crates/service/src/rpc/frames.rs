@@ -1,14 +1,16 @@
-//! Reads the length-prefixed messages of gRPC requests ahead of their service.
+//! The length-prefixed messages of gRPC bodies, and reading them ahead of their service.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use hyper::body::{Body as HttpBody, Frame};
-use tonic::Status;
+use prost::Message;
+use tokio_stream::Stream;
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
+use tonic::{Code, Status};
 
 /// Bytes before a message: whether it is compressed, and its length.
 pub(super) const PREFIX: usize = 5;
@@ -22,6 +24,21 @@ pub(crate) fn is_plain(head: &http::request::Parts) -> bool {
     head.method == http::Method::POST
         && matches!(content, Some(b"application/grpc" | b"application/grpc+proto"))
         && headers.get("grpc-encoding").is_none_or(|encoding| encoding == "identity")
+}
+
+/// Encodes a message with its prefix.
+pub(super) fn framed(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut bytes = BytesMut::with_capacity(PREFIX + length);
+    bytes.put_u8(0);
+    bytes.put_u32(u32::try_from(length).expect("messages are bounded far below 4 GiB"));
+    message.encode(&mut bytes).expect("the buffer has the encoded length");
+    bytes.freeze()
+}
+
+/// A body of these chunks.
+pub(super) fn body_of(chunks: impl Stream<Item = Result<Bytes, Status>> + Send + 'static) -> Body {
+    Body::new(axum::body::Body::from_stream(chunks))
 }
 
 /// The message, if the chunk holds exactly one. It is copied, because a long-lived slice would pin
@@ -89,11 +106,39 @@ impl<B: HttpBody<Data = Bytes, Error: Into<StdError>> + Unpin> ReadAhead<B> {
         Ok(one_message(&self.read))
     }
 
+    /// Takes the next message out of the body, and returns whether it is uncompressed.
+    pub(super) async fn next_message(
+        &mut self,
+        bytes_max: usize,
+    ) -> Result<Option<(bool, Bytes)>, Status> {
+        loop {
+            match prefix_of(&self.read) {
+                Some((_, length)) if length > bytes_max => {
+                    let text = format!("message refused: it has {length} bytes, limit {bytes_max}");
+                    return Err(Status::resource_exhausted(text));
+                }
+                Some((is_plain, length)) if self.read.len() >= PREFIX + length => {
+                    return Ok(Some((
+                        is_plain,
+                        self.read.split_to(PREFIX + length).slice(PREFIX..),
+                    )));
+                }
+                _ if !self.has_ended => self.read_chunk().await?,
+                _ if self.read.is_empty() => return Ok(None),
+                _ => return Err(Status::invalid_argument("the last message is incomplete")),
+            }
+        }
+    }
+
+    /// Fails if the body does, or if it ends with an error in its trailers.
     async fn read_chunk(&mut self) -> Result<(), Status> {
         let frame = poll_fn(|cx| Pin::new(&mut self.rest).poll_frame(cx)).await;
         self.has_ended = frame.is_none() || self.rest.is_end_stream();
         let frame = frame.transpose().map_err(|error| Status::from_error(error.into()))?;
-        // Requests have no trailers.
+        let status = frame.as_ref().and_then(Frame::trailers_ref).and_then(Status::from_header_map);
+        if let Some(status) = status.filter(|status| status.code() != Code::Ok) {
+            return Err(status);
+        }
         let chunk = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
         if self.read.is_empty() {
             self.read = chunk;
@@ -125,7 +170,6 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for ReadAhead<B> {
 #[cfg(test)]
 mod tests {
     use atoll_wire::etcd::etcdserverpb as pb;
-    use prost::Message;
 
     use super::*;
     use crate::rpc::stream::tests::Frames;

@@ -6,6 +6,8 @@
 //!                                                                           └─> tonic's routes
 //! ```
 //!
+//! A JSON request (`etcd::json`) becomes a gRPC call before the access check.
+//!
 //! It imports no gateway: they register their routes and fast paths with [`service::Service`].
 
 pub(crate) mod access;

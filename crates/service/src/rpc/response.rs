@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Frame};
 use prost::Message;
@@ -12,7 +12,7 @@ use tonic::codegen::http;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Response, Status};
 
-use super::frames::PREFIX;
+use super::frames::framed;
 
 /// What the handler of a gRPC method returns.
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
@@ -101,12 +101,7 @@ impl Whole {
     }
 
     pub(crate) fn new(message: &impl Message) -> Self {
-        let length = message.encoded_len();
-        let mut bytes = BytesMut::with_capacity(PREFIX + length);
-        bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(length).expect("answers are bounded far below 4 GiB"));
-        message.encode(&mut bytes).expect("the buffer has the encoded length");
-        Self { message: Some(bytes.freeze()), is_over: false }
+        Self { message: Some(framed(message)), is_over: false }
     }
 
     fn next(&mut self) -> Option<Frame<Bytes>> {
@@ -127,6 +122,7 @@ mod tests {
     use atoll_wire::etcd::etcdserverpb as pb;
 
     use super::*;
+    use crate::rpc::frames::PREFIX;
 
     #[tokio::test]
     async fn an_answer_is_its_message_and_a_status() {

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 
 use atoll_transport::{Accepted, TlsIdentity};
 use bytes::Bytes;
+use h2::server::SendResponse;
 use hyper::body::{Body as HttpBody, Incoming};
 use tonic::Status;
 use tonic::body::Body;
@@ -17,6 +18,7 @@ use tonic::service::Routes;
 use super::access::{self, Access, Remote};
 use super::budgeted_body::{BudgetedBody, CallReservation};
 use super::deadline::{GRPC_TIMEOUT, timeout_in};
+use super::etcd::json;
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
 use super::in_flight::InFlight;
@@ -32,6 +34,8 @@ pub(crate) struct Service {
     pub(super) fast_paths: Arc<FastPaths>,
     /// The general path.
     routes: Routes,
+    /// Size limit of a JSON request.
+    json_bytes_max: usize,
 }
 
 /// What a gateway registers besides its routes.
@@ -59,9 +63,10 @@ impl Service {
         fast_paths: FastPaths,
         flight: InFlight,
         access: Arc<Access>,
+        json_bytes_max: usize,
     ) -> Self {
         let remote = Remote::new(access, None, TlsIdentity::Anonymous);
-        Self { routes, flight, remote, fast_paths: Arc::new(fast_paths) }
+        Self { routes, flight, remote, fast_paths: Arc::new(fast_paths), json_bytes_max }
     }
 
     /// Returns the services for one connection.
@@ -73,19 +78,40 @@ impl Service {
     /// Serves a call in a new task, which drops `held` when the call ends.
     pub(crate) fn spawn(&self, incoming: IncomingCall, held: impl Send + 'static) {
         let IncomingCall { head, body, respond } = incoming;
+        let request = http::Request::from_parts(head, body);
+        match json::route(request.uri().path()) {
+            Some(_) => spawn_call(self.answer_json(request.map(Body::new)), respond, held),
+            None => spawn_call(self.answer_grpc(request), respond, held),
+        }
+    }
+
+    fn answer_json(&self, request: http::Request<Body>) -> ResponseFuture {
+        // As in etcd, only a token identifies the user of a JSON request.
+        let this = Self { remote: self.remote.without_name(), ..self.clone() };
+        Box::pin(async move {
+            let access = &this.remote.access;
+            let bytes_max =
+                |path: &str| access::grpc::message_bytes_max(access, path).min(this.json_bytes_max);
+            let budget = access.ctx.request_budget.clone();
+            json::serve(request, budget, bytes_max, |call| this.answer_grpc(call)).await
+        })
+    }
+
+    /// Responds to a call, whose messages count against the node's budget.
+    fn answer_grpc<B>(
+        &self,
+        request: http::Request<B>,
+    ) -> impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>
+    where
+        B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
+    {
         let reservation = CallReservation::default();
         let budget = self.remote.access.ctx.request_budget.clone();
-        let body = BudgetedBody::new(body, budget, &reservation);
-        let call = self.answer(http::Request::from_parts(head, body));
-        let call = async move {
+        let call = self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation)));
+        async move {
             let _reservation = reservation;
             call.await
-        };
-        tokio::spawn(async move {
-            // Fails only if the client has cancelled or disconnected.
-            let _ = answer(call, respond).await;
-            drop(held);
-        });
+        }
     }
 
     /// Responds to any request, after checking the caller's permissions.
@@ -148,9 +174,26 @@ impl hyper::service::Service<http::Request<Incoming>> for Service {
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
     fn call(&self, request: http::Request<Incoming>) -> Self::Future {
-        let answered = self.answer(request);
+        let request = request.map(Body::new);
+        let answered: ResponseFuture = match json::refuse_browser(&request) {
+            Some(refusal) => Box::pin(std::future::ready(refusal)),
+            None if json::route(request.uri().path()).is_some() => self.answer_json(request),
+            None => Box::pin(self.answer_grpc(request)),
+        };
         Box::pin(async move { Ok(answered.await) })
     }
+}
+
+fn spawn_call(
+    call: impl Future<Output = http::Response<OutgoingBody>> + Send + 'static,
+    respond: SendResponse<Bytes>,
+    held: impl Send + 'static,
+) {
+    tokio::spawn(async move {
+        // Fails only if the client has cancelled or disconnected.
+        let _ = answer(call, respond).await;
+        drop(held);
+    });
 }
 
 /// Serves a call on the general path, within the caller's deadline.

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use atoll_transport::limits::WireLimits;
 use atoll_transport::{Accepted, Protocol};
@@ -13,6 +14,10 @@ use tokio_stream::{Stream, StreamExt};
 
 use super::connection;
 use super::service::Service;
+
+/// An HTTP/1 connection is closed after this time without a request. It is no usual keepalive
+/// interval of leases, so that their requests don't meet the close.
+const HTTP1_IDLE_MAX: Duration = Duration::from_secs(55);
 
 /// Accepts connections until `stop`, then shuts them down gracefully and waits for them.
 pub(crate) async fn serve(
@@ -49,7 +54,7 @@ pub(crate) async fn serve(
 /// Serves an HTTP/1 connection.
 async fn serve_http1(accepted: Accepted, service: Service, stop: watch::Receiver<bool>) {
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new());
+    builder.timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
     let connection = builder.serve_connection(TokioIo::new(accepted), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {

@@ -30,7 +30,8 @@ impl WaitingCalls {
     /// Starts a call, or refuses it if too many are waiting.
     pub(super) fn spawn(&self, service: &Service, mut call: IncomingCall) {
         let method = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-        if !METHODS.contains(&method) {
+        // The JSON routes have the same names in lower case.
+        if !METHODS.iter().any(|name| name.eq_ignore_ascii_case(method)) {
             return service.spawn(call, ());
         }
         if let Ok(permit) = self.permits.clone().try_acquire_owned() {

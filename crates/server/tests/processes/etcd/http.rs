@@ -14,7 +14,8 @@ async fn client_port_serves_etcds_routes() {
         ("HEAD /readyz", "*/*", 200, "content-length: 2"),
         ("POST /health", "*/*", 405, "allow: GET"),
         ("GET /unknown", "*/*", 404, "not found"),
-        ("POST /v3/kv/range", "*/*", 404, "not found"),
+        ("POST /v3/kv/range", "*/*", 400, "key is not provided"),
+        ("GET /v3/kv/range", "*/*", 405, "allow: POST"),
         ("GET /metrics", "application/openmetrics-text,text/plain", 200, "# EOF"),
         ("GET /metrics", "text/plain", 200, "# TYPE atoll_requests_total counter"),
     ] {

@@ -8,6 +8,7 @@ mod errors;
 mod etcdctl;
 mod faults;
 mod http;
+mod json;
 mod members;
 mod peer;
 mod python;

@@ -139,6 +139,11 @@ impl Etcd {
             .add_service(ElectionServer::from_arc(self.clone()));
     }
 
+    /// The size limit of a JSON request, with room for Base64 and the names of fields.
+    pub(super) fn json_bytes_max(&self) -> usize {
+        2 * (self.limits.request_bytes_max + OVERHEAD_BYTES)
+    }
+
     /// Awaits an unbounded wait, but fails when the node stops.
     async fn or_stopped<T>(
         &self,

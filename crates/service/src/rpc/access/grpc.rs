@@ -14,7 +14,7 @@ use tonic::body::Body;
 
 use super::body::Revocable;
 use super::rules::{Call, Need, ROOT, Rule, grpc_rule};
-use super::{Login, Stage};
+use super::{Access, Login, Stage};
 use crate::rpc::etcd::refusal;
 use crate::rpc::etcd::translate::KEYSPACE_METADATA;
 use crate::rpc::frames::peek;
@@ -36,6 +36,14 @@ struct Checked {
 pub(crate) fn login_of<T>(request: &tonic::Request<T>) -> Result<Login, Status> {
     let login = request.extensions().get().cloned();
     login.ok_or_else(|| Status::internal("the call has not passed the permission check"))
+}
+
+/// The size limit of a message to `path` that is read whole before its service sees it.
+pub(crate) fn message_bytes_max(access: &Access, path: &str) -> usize {
+    match grpc_rule(path) {
+        Some(Rule::Login) => LOGIN_BYTES_MAX,
+        _ => access.message_bytes_max,
+    }
 }
 
 /// Passes a request to `service` if its rule allows that.

@@ -69,6 +69,14 @@ impl Remote {
         Arc::new(Self { access, address, identity, last: Mutex::default() })
     }
 
+    /// Returns the same connection with a certificate that names no user.
+    pub(crate) fn without_name(self: &Arc<Self>) -> Arc<Self> {
+        let TlsIdentity::Named(_) = self.identity else { return self.clone() };
+        let (access, address) = (self.access.clone(), self.address.clone());
+        let identity = TlsIdentity::Named(String::new());
+        Arc::new(Self { access, address, identity, last: Mutex::default() })
+    }
+
     /// Returns the credentials of a request with these headers.
     pub(crate) fn login(self: &Arc<Self>, headers: &HeaderMap) -> Login {
         Login { remote: self.clone(), token: token_in(headers).cloned() }
@@ -156,6 +164,9 @@ impl Remote {
             }
             (TlsIdentity::Named(name), None, AuthMode::Observe) => {
                 Ok(user(name).unwrap_or_else(|| level(Level::User, mode)))
+            }
+            (TlsIdentity::Named(name), None, AuthMode::On) if name.is_empty() => {
+                Err(refused("call refused: log in; the certificate names no user for this call"))
             }
             (TlsIdentity::Named(name), None, AuthMode::On) => user(name).ok_or_else(|| {
                 refused(&format!(
