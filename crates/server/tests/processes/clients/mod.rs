@@ -1,3 +1,4 @@
 //! Unchanged applications of etcd and NATS. `cargo x clients` installs and runs them.
 
 mod kubernetes;
+mod patroni;
