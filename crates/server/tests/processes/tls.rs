@@ -112,7 +112,7 @@ fn encrypt(stream: TcpStream, authority: &Path) -> impl std::io::Read + std::io:
         rustls::crypto::ring::default_provider().into(),
     )
     .with_safe_default_protocol_versions()
-    .expect("TLS 1.3")
+    .expect("TLS")
     .with_root_certificates(roots)
     .with_no_client_auth();
     let session =
@@ -141,6 +141,46 @@ async fn logged(cluster: &mut Cluster, node: usize, text: &str) {
         cluster.node(node).said().contains(text).then_some(()).ok_or_else(String::new)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_may_use_tls_1_2_and_nodes_may_not() {
+    let _turn = Turn::among_others();
+    let Some(curl) = program("curl", "CURL_BIN") else { return };
+    let mut cluster = Cluster::prepare(1, &["--tls-dir=certs/127.0.0.1"]);
+    create_authority(&cluster, "certs");
+    cluster.start_all();
+    client(&cluster, &cluster.endpoints(), "certs/root").await;
+    // `name` is the host that the caller asks for.
+    let post = |owner: &str, name: &str, address: &str, route: &str, flags: &[&str]| {
+        let mut command = Command::new(&curl);
+        command.current_dir(cluster.folder().join("certs").join(owner));
+        command.args(["-qsS", "--noproxy", "*", "--tls-max", "1.2", "--cacert", "ca.crt"]);
+        if owner != "none" {
+            command.args(["--cert", "tls.crt", "--key", "tls.key"]);
+        }
+        command.args(["--connect-to", &format!("::{address}")]).args(flags);
+        let done = command.arg(format!("https://{name}/v3/{route}")).output().expect("curl runs");
+        String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned()
+    };
+    let (at, key) = (cluster.client_address(1), ["-d", r#"{"key":"YQ=="}"#]);
+    let check = |said: String, part: &str| assert!(said.contains(part), "{part}: {said}");
+    check(post("app", "localhost", &at, "kv/put", &key), "revision");
+    check(post("none", "localhost", &at, "kv/put", &key), "user name is empty");
+    for address in [&at, &cluster.peer_address(1)] {
+        check(post("127.0.0.1", "node.atoll", address, "kv/put", &key), "protocol version");
+    }
+
+    // With users, a JSON request needs a token, whatever name its certificate has.
+    let login = ["-d", r#"{"name":"root","password":"pw"}"#];
+    post("root", "localhost", &at, "auth/user/add", &login);
+    post("root", "localhost", &at, "auth/user/grant", &["-d", r#"{"user":"root","role":"root"}"#]);
+    check(post("root", "localhost", &at, "auth/enable", &["-d", ""]), "header");
+    check(post("root", "localhost", &at, "kv/put", &key), "user name is empty");
+    let said = post("app", "localhost", &at, "auth/authenticate", &login);
+    let token = serde_json::from_str::<serde_json::Value>(&said).expect(&said)["token"].take();
+    let header = format!("Authorization: {}", token.as_str().expect(&said));
+    check(post("app", "localhost", &at, "kv/put", &[key, ["-H", &header]].concat()), "revision");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

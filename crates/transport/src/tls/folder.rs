@@ -54,7 +54,9 @@ pub(super) struct ServerConfigs {
     /// Requests no certificate, so that browsers don't prompt for one.
     pub(super) http: Arc<ServerConfig>,
     /// Verifies the client's certificate if it has one.
-    pub(super) verifying: Arc<ServerConfig>,
+    pub(super) clients: Arc<ServerConfig>,
+    /// The same without TLS 1.2.
+    pub(super) nodes: Arc<ServerConfig>,
 }
 
 #[derive(PartialEq)]
@@ -157,20 +159,24 @@ impl Configs {
         }
         let client = client.with_client_auth_cert(chain.clone(), key.clone_key());
         let client = Arc::new(client.map_err(bad_own)?);
-        let server = |verifier, protocols: &[&[u8]]| {
+        let server = |verifier, versions: &[_], protocols: &[&[u8]]| {
             let mut config = ServerConfig::builder_with_provider(provider.clone())
-                .with_protocol_versions(&[&version::TLS13])?
+                .with_protocol_versions(versions)?
                 .with_client_cert_verifier(verifier)
                 .with_single_cert(chain.clone(), key.clone_key())?;
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             config.session_storage = rustls::server::ServerSessionMemoryCache::new(SESSIONS_MAX);
             Ok(Arc::new(config))
         };
+        // etcd's Go clients from 3.5.0 to 3.5.7 offer nothing newer than TLS 1.2.
+        let (both, newest) = ([&version::TLS13, &version::TLS12], [&version::TLS13]);
+        let anonymous = WebPkiClientVerifier::no_client_auth();
         let server = match purpose {
             Purpose::Client => None,
             Purpose::Server | Purpose::Peer(_) => Some(ServerConfigs {
-                http: server(WebPkiClientVerifier::no_client_auth(), &[HTTP1]).map_err(bad_own)?,
-                verifying: server(clients, &[H2, HTTP1, LINK]).map_err(bad_own)?,
+                http: server(anonymous, &both, &[HTTP1]).map_err(bad_own)?,
+                clients: server(clients.clone(), &both, &[H2, HTTP1, LINK]).map_err(bad_own)?,
+                nodes: server(clients, &newest, &[H2, HTTP1, LINK]).map_err(bad_own)?,
             }),
         };
         Ok(Self { files, client, server, expires_at })

@@ -1,9 +1,9 @@
 //! TLS for every port: the certificates of a node or client, and the identity of the other side.
 //!
-//! A folder holds `tls.crt`, `tls.key` and `ca.crt`, as a Kubernetes TLS secret does. All ports use
-//! TLS 1.3. Nodes identify each other by a certificate for one shared name, [`NODE_NAME`] by
-//! default, regardless of their address. A node that calls a client port requests that name (SNI),
-//! and both sides then verify each other as on the peer port.
+//! A folder holds `tls.crt`, `tls.key` and `ca.crt`, as a Kubernetes TLS secret does. Clients may
+//! use TLS 1.2 or 1.3, nodes only 1.3. Nodes identify each other by a certificate for one shared
+//! name, [`NODE_NAME`] by default, regardless of their address. A node that calls a client port
+//! requests that name (SNI), and both sides then verify each other as on the peer port.
 
 mod certificate;
 mod folder;
@@ -173,7 +173,7 @@ impl Tls {
     /// Performs the server's side of the handshake.
     ///
     /// # Errors
-    /// `PermissionDenied` when a side refuses the other's certificate; others without TLS 1.3.
+    /// `PermissionDenied` when a side refuses the other's certificate; others without TLS.
     pub async fn accept(
         &self,
         stream: TcpStream,
@@ -198,7 +198,11 @@ impl Tls {
         let server = configs.server.as_ref();
         let server =
             server.ok_or_else(|| io::Error::other("certificates of a client can't serve"))?;
-        let config = if callers == Callers::Http { &server.http } else { &server.verifying };
+        let config = match (callers, node_name) {
+            (Callers::Http, _) => &server.http,
+            (Callers::Clients, None) => &server.clients,
+            _ => &server.nodes,
+        };
         let stream = match start.into_stream(config.clone()).into_fallible().await {
             Ok(stream) => stream,
             Err((error, mut stream)) if error.kind() == io::ErrorKind::InvalidData => {
