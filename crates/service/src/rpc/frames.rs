@@ -61,7 +61,7 @@ pub(super) async fn peek(body: Body, bytes_max: usize) -> Result<(Bytes, Body), 
     loop {
         if let Some((is_plain, length)) = prefix_of(&body.read) {
             if !is_plain {
-                return Err(Status::unimplemented("compressed messages are not supported"));
+                return Err(Status::unimplemented("only gzip is supported for compression"));
             }
             if length > bytes_max {
                 let text = format!("message refused: it has {length} bytes, limit {bytes_max}");

@@ -18,6 +18,7 @@ pub(crate) mod deadline;
 pub(crate) mod etcd;
 pub(crate) mod fast_path;
 pub(crate) mod frames;
+mod gzip;
 pub(crate) mod in_flight;
 pub(crate) mod response;
 pub(crate) mod service;

@@ -21,6 +21,7 @@ use super::deadline::{GRPC_TIMEOUT, timeout_in};
 use super::etcd::json;
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
+use super::gzip;
 use super::in_flight::InFlight;
 use super::response::{OutgoingBody, ResponseFuture};
 use super::stream::{IncomingCall, answer};
@@ -100,14 +101,22 @@ impl Service {
     /// Responds to a call, whose messages count against the node's budget.
     fn answer_grpc<B>(
         &self,
-        request: http::Request<B>,
+        mut request: http::Request<B>,
     ) -> impl Future<Output = http::Response<OutgoingBody>> + Send + use<B>
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
         let reservation = CallReservation::default();
-        let budget = self.remote.access.ctx.request_budget.clone();
-        let call = self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation)));
+        let access = &self.remote.access;
+        let budget = access.ctx.request_budget.clone();
+        let call = if gzip::take_header(request.headers_mut()) {
+            let bytes_max = access::grpc::message_bytes_max(access, request.uri().path());
+            let plain =
+                request.map(|it| gzip::decompress(Body::new(it), budget.clone(), bytes_max));
+            self.answer(plain.map(|body| BudgetedBody::new(body, budget, &reservation)))
+        } else {
+            self.answer(request.map(|body| BudgetedBody::new(body, budget, &reservation)))
+        };
         async move {
             let _reservation = reservation;
             call.await

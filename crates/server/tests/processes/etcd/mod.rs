@@ -7,6 +7,7 @@ mod differential;
 mod errors;
 mod etcdctl;
 mod faults;
+mod gzip;
 mod http;
 mod json;
 mod members;

@@ -41,7 +41,7 @@ pub(crate) fn login_of<T>(request: &tonic::Request<T>) -> Result<Login, Status> 
 /// The size limit of a message to `path` that is read whole before its service sees it.
 pub(crate) fn message_bytes_max(access: &Access, path: &str) -> usize {
     match grpc_rule(path) {
-        Some(Rule::Login) => LOGIN_BYTES_MAX,
+        Some(Rule::Login | Rule::Public) => LOGIN_BYTES_MAX,
         _ => access.message_bytes_max,
     }
 }
