@@ -8,12 +8,14 @@
 mod bootstrap;
 mod deprecated;
 mod load;
+mod retention;
 mod table;
 mod value;
 
 pub(crate) use bootstrap::{Bootstrap, Member};
 pub use load::ConfigError;
 pub(crate) use load::{is_loopback, load, load_flags, matches_of};
+pub(crate) use retention::Retention;
 #[cfg(test)]
 pub(crate) use table::SETTINGS;
 pub(crate) use table::{LogFormat, NodeConfig};

@@ -8,6 +8,7 @@ use atoll_text::quantity;
 use atoll_transport::Tls;
 
 use super::bootstrap::Bootstrap;
+use super::retention::{CompactionMode, Retention};
 use super::value::{self, Bad, within};
 
 /// A node's validated settings. [`SETTINGS`] documents each field.
@@ -59,6 +60,9 @@ pub(crate) struct NodeConfig {
     pub(crate) etcd_keyspace: String,
     pub(crate) etcd_request_bytes_max: usize,
     pub(crate) etcd_txn_ops_max: usize,
+    pub(crate) etcd_auto_compaction_mode: CompactionMode,
+    /// `None` if history is kept until a client compacts it.
+    pub(crate) etcd_auto_compaction_retention: Option<Retention>,
     pub(crate) job_folders: Vec<PathBuf>,
     pub(crate) job_memory: usize,
     pub(crate) job_programs: bool,
@@ -488,6 +492,25 @@ pub(crate) const SETTINGS: &[Setting] = &[
         "1 to 1024",
         "Maximum number of comparisons, or operations per branch, in an etcd transaction.",
         |c, v| value::number(v, 1, 1024).map(|n| c.etcd_txn_ops_max = n as usize),
+    ),
+    setting(
+        "etcd_auto_compaction_mode",
+        Some("periodic"),
+        "periodic or revision",
+        "Whether etcd_auto_compaction_retention is an age or a number of revisions.",
+        |c, v| v.parse().map(|it| c.etcd_auto_compaction_mode = it),
+    ),
+    // After the mode, which it reads.
+    setting(
+        "etcd_auto_compaction_retention",
+        Some("0"),
+        "periodic: 1s to 365d, or a number of hours; revision: a number",
+        "History of etcd_keyspace that automatic compaction retains; 0 turns it off. Should be \
+         the same on every node.",
+        |c, v| {
+            c.etcd_auto_compaction_retention = c.etcd_auto_compaction_mode.retention(v)?;
+            Ok(())
+        },
     ),
     setting(
         "job_folders",

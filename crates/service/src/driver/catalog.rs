@@ -274,6 +274,14 @@ impl CatalogView {
         leading
     }
 
+    /// The shard of a keyspace that has exactly one.
+    pub(crate) fn only_shard(&self, keyspace: &str) -> Option<ShardId> {
+        self.with(|catalog| {
+            let shard = catalog.shard_of(catalog.keyspace(keyspace)?.record.id, &[])?;
+            shard.end.is_none().then_some(shard.shard)
+        })
+    }
+
     /// The shards that this node leads.
     pub(crate) fn led_by(&self, node: NodeId) -> Vec<ShardId> {
         let state = lock(&self.state);

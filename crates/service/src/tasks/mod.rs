@@ -1,5 +1,6 @@
 //! The background tasks of a node. Each has a name, and its panic aborts the node (FATAL-2).
 
+mod auto_compaction;
 pub(crate) mod register_node;
 pub(crate) mod scrub;
 
@@ -27,6 +28,7 @@ impl Tasks {
         tasks.spawn("the stream feed task", ctx().subjects.clone().feed_streams(client()));
         tasks.spawn("the job worker", job::run(config(), ctx(), client()));
         tasks.spawn("the scrub", scrub::run(config(), ctx(), client()));
+        tasks.spawn("automatic compaction", auto_compaction::run(config(), ctx()));
         tasks.spawn("the balancer", balance(config(), ctx(), client()));
         tasks
     }

@@ -2,6 +2,7 @@
 
 mod api;
 mod auth;
+mod auto_compaction;
 mod connections;
 mod differential;
 mod errors;
