@@ -67,6 +67,8 @@ struct State {
     /// Descriptors that the lanes get once this node's record is marked.
     withheld: BTreeMap<ShardId, Descriptor>,
     leaders: BTreeMap<ShardId, NodeId>,
+    /// How often the replica of each shard has learned of a leader.
+    leader_changes: BTreeMap<ShardId, u64>,
     /// For each dropped keyspace, the lanes that have released its replicas.
     dropped: BTreeMap<KeyspaceId, BTreeSet<LaneId>>,
 }
@@ -259,6 +261,11 @@ impl CatalogView {
                 Some(leader) => state.leaders.insert(shard, leader),
                 None => state.leaders.remove(&shard),
             };
+            if leader.is_some() {
+                *state.leader_changes.entry(shard).or_default() += 1;
+            } else if state.catalog.live_shard(shard).is_none() {
+                state.leader_changes.remove(&shard);
+            }
             if shard == ShardId::SYSTEM {
                 system = Some(leader);
             }
@@ -272,6 +279,11 @@ impl CatalogView {
             });
         }
         leading
+    }
+
+    /// How often the local replica of `shard` has learned of a leader.
+    pub(crate) fn leader_changes(&self, shard: ShardId) -> u64 {
+        lock(&self.state).leader_changes.get(&shard).copied().unwrap_or(0)
     }
 
     /// The shard of a keyspace that has exactly one.

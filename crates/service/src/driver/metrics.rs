@@ -1,4 +1,4 @@
-//! The metrics of a node. They are recorded per batch, never per request.
+//! The metrics of a node. Times are recorded per batch, never per request.
 
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
@@ -56,6 +56,10 @@ pub(crate) struct Metrics {
     pub(crate) disk_free: Gauge<u64, AtomicU64>,
     /// Segments of the log in use.
     pub(crate) log_segments: Gauge<i64, AtomicI64>,
+    /// Writes of etcd's clients in progress. Its gateway registers this and the next.
+    pub(crate) etcd_writes_pending: Gauge<i64, AtomicI64>,
+    /// Those that timed out or found no leader.
+    pub(crate) etcd_writes_failed: Counter,
 }
 
 /// Registers times from 2 us to 4 s, doubling.
@@ -106,6 +110,8 @@ impl Metrics {
             leader_replicas: add(r, "leader_replicas", "Shards led by this node"),
             disk_free: add(r, "disk_free_bytes", "Free bytes of the disk"),
             log_segments: add(r, "log_segments", "Log segments in use"),
+            etcd_writes_pending: Gauge::default(),
+            etcd_writes_failed: Counter::default(),
         };
         // Deprecated names.
         r.register("calls", "Requests accepted", this.requests.clone());

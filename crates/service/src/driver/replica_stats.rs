@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use atoll_base::LaneId;
+use atoll_base::{LaneId, LogIndex, NodeId, ShardId};
 use atoll_cluster::ReplicaStatus;
 
 use crate::mutex::lock;
@@ -20,6 +20,15 @@ struct Report {
     without_leader: u64,
     quarantined: u64,
     lag_max: u64,
+    shards: BTreeMap<ShardId, RaftState>,
+}
+
+/// What one replica knows of its group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RaftState {
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) committed: LogIndex,
+    pub(crate) applied: LogIndex,
 }
 
 impl ReplicaStats {
@@ -27,6 +36,13 @@ impl ReplicaStats {
         let mut report = Report::default();
         for replica in replicas.iter().filter(|replica| replica.state != "removed") {
             report.replicas += 1;
+            if replica.state != "leaderless" {
+                let (committed, applied) = (replica.commit_index, replica.applied_index);
+                // A quarantined replica keeps the last leader that it knew.
+                let leader = replica.leader.filter(|_| replica.state != "quarantined");
+                let state = RaftState { leader, committed, applied };
+                report.shards.insert(replica.shard, state);
+            }
             match replica.state {
                 "quarantined" => report.quarantined += 1,
                 "follower" | "candidate" | "witness" => {
@@ -40,6 +56,11 @@ impl ReplicaStats {
             }
         }
         lock(&self.lanes).insert(lane, report);
+    }
+
+    /// The last report of this node's replica of `shard`.
+    pub(crate) fn of(&self, shard: ShardId) -> Option<RaftState> {
+        lock(&self.lanes).values().find_map(|report| report.shards.get(&shard).copied())
     }
 
     /// Name, help text and value of each gauge.

@@ -27,6 +27,7 @@ use crate::config::NodeConfig;
 use crate::driver::NodeContext;
 use crate::job::results_folder;
 use crate::rpc::access::Access;
+use crate::rpc::etcd::handled::HandledCalls;
 use crate::rpc::in_flight::InFlight;
 use crate::rpc::service::Service;
 use crate::tasks::Tasks;
@@ -48,7 +49,7 @@ pub(super) fn serve(
     config: NodeConfig,
     access: Arc<Access>,
     listener: TcpListener,
-    monitoring: axum::Router,
+    (monitoring, handled): (axum::Router, HandledCalls),
     flight: InFlight,
     stop: watch::Receiver<bool>,
     tasks: &mut Tasks,
@@ -109,7 +110,8 @@ pub(super) fn serve(
     etcd.add_to(&mut routes);
     let router = routes.routes().into_axum_router().merge(site);
     let routes = router.fallback(super::etcd::http::not_found).into();
-    let service = Service::new(routes, etcd.fast_paths(), flight, access, etcd.json_bytes_max());
+    let service =
+        Service::new(routes, etcd.fast_paths(), flight, handled, access, etcd.json_bytes_max());
     let tls = config.tls.clone().map(|tls| (tls, Callers::Clients));
     let incoming = accept(listener, accept_limits(&config), tls);
     crate::rpc::serving::serve(limits, incoming, service, stop)

@@ -17,6 +17,7 @@ use hyper::body::Body as _;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -39,12 +40,13 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 
 struct Site {
     ctx: Arc<NodeContext>,
-    registry: Registry,
+    /// Atoll's metrics, and those with etcd's names.
+    registries: [Registry; 2],
 }
 
 /// The monitoring routes.
-pub(super) fn routes(ctx: Arc<NodeContext>, registry: Registry) -> Router {
-    let site = Arc::new(Site { ctx, registry });
+pub(super) fn routes(ctx: Arc<NodeContext>, registries: [Registry; 2]) -> Router {
+    let site = Arc::new(Site { ctx, registries });
     Router::new()
         .route("/health", get(health))
         .route("/ready", get(ready))
@@ -139,7 +141,8 @@ pub(crate) fn why_not_ready(ctx: &NodeContext) -> Option<&'static str> {
 async fn metrics(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
     let mut text = String::new();
     site.ctx.raft_counts.gather(&site.ctx.lanes).await;
-    if let Err(error) = prometheus_client::encoding::text::encode(&mut text, &site.registry) {
+    let encoded = site.registries.iter().try_for_each(|it| encode_registry(&mut text, it));
+    if let Err(error) = encoded.and_then(|()| encode_eof(&mut text)) {
         return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();
     }
     let accepted = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());

@@ -28,6 +28,7 @@ pub(crate) use crate::rpc::in_flight::InFlight;
 
 use crate::config::NodeConfig;
 use crate::driver::NodeContext;
+use crate::rpc::etcd::handled::HandledCalls;
 use crate::tasks::Tasks;
 
 /// The servers of one node.
@@ -70,8 +71,10 @@ impl Gateways {
         tasks.spawn("node registration", announce);
         let access =
             crate::rpc::access::Access::new(config, ctx.clone(), own.clone(), &mut registry);
+        let handled = HandledCalls::new();
+        let registries = [registry, etcd::metrics::registry(config, &ctx, handled.clone())];
         let monitoring =
-            http::routes(ctx.clone(), registry).merge(caught_up::routes(ctx, own.clone()));
+            http::routes(ctx.clone(), registries).merge(caught_up::routes(ctx, own.clone()));
         let monitoring =
             crate::rpc::access::http::protect_metrics(monitoring, &config.metrics_role);
         let live = console::Live::new(own, SAMPLE_INTERVAL, stop.subscribe());
@@ -84,7 +87,7 @@ impl Gateways {
             config.clone(),
             access.clone(),
             client,
-            monitoring,
+            (monitoring, handled),
             flight.clone(),
             stop.subscribe(),
             tasks,

@@ -18,6 +18,7 @@ use tonic::service::Routes;
 use super::access::{self, Access, Remote};
 use super::budgeted_body::{BudgetedBody, CallReservation};
 use super::deadline::{GRPC_TIMEOUT, timeout_in};
+use super::etcd::handled::HandledCalls;
 use super::etcd::json;
 use super::fast_path::FastMethod;
 use super::frames::{ReadAhead, is_plain};
@@ -30,6 +31,7 @@ use super::stream::{IncomingCall, answer};
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) flight: InFlight,
+    pub(crate) handled: HandledCalls,
     /// The other side of the connection.
     pub(crate) remote: Arc<Remote>,
     pub(super) fast_paths: Arc<FastPaths>,
@@ -63,11 +65,12 @@ impl Service {
         routes: Routes,
         fast_paths: FastPaths,
         flight: InFlight,
+        handled: HandledCalls,
         access: Arc<Access>,
         json_bytes_max: usize,
     ) -> Self {
         let remote = Remote::new(access, None, TlsIdentity::Anonymous);
-        Self { routes, flight, remote, fast_paths: Arc::new(fast_paths), json_bytes_max }
+        Self { routes, flight, handled, remote, fast_paths: Arc::new(fast_paths), json_bytes_max }
     }
 
     /// Returns the services for one connection.
@@ -106,6 +109,7 @@ impl Service {
     where
         B: HttpBody<Data = Bytes, Error: Into<StdError>> + Send + Unpin + 'static,
     {
+        let counted = self.handled.begin(request.uri().path());
         let reservation = CallReservation::default();
         let access = &self.remote.access;
         let budget = access.ctx.request_budget.clone();
@@ -119,7 +123,11 @@ impl Service {
         };
         async move {
             let _reservation = reservation;
-            call.await
+            let response = call.await;
+            match counted {
+                Some(counted) => counted.end_with(response),
+                None => response,
+            }
         }
     }
 

@@ -38,6 +38,7 @@ impl WaitingCalls {
             return service.spawn(call, permit);
         }
         let text = format!("call refused: too many wait on this connection, limit {}", self.limit);
+        service.handled.count(call.head.uri.path(), tonic::Code::ResourceExhausted);
         // Fails only if the client has cancelled the call.
         let _ = call.respond.send_response(Status::resource_exhausted(text).into_http(), true);
     }

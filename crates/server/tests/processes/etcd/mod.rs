@@ -12,6 +12,7 @@ mod gzip;
 mod http;
 mod json;
 mod members;
+mod metrics;
 mod peer;
 mod python;
 mod random;

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::range::Plan;
 use super::{Call, Etcd, check, txn};
+use crate::driver::NodeContext;
 use crate::rpc::etcd::refusal::{self, refused, unexpected};
 use crate::rpc::etcd::translate;
 use crate::rpc::response::RpcResult;
@@ -29,7 +30,33 @@ impl Call {
     }
 
     pub(super) async fn apply(&self, op: Op) -> Result<Reply, Status> {
-        self.keyspace.apply(op).await.map_err(|f| refused(&f))
+        let ctx = &self.store.ctx;
+        ctx.metrics.etcd_writes_pending.inc();
+        let mut pending = PendingWrite { ctx, has_failed: true };
+        let result = self.keyspace.apply(op).await.map_err(|f| refused(&f));
+        pending.end(&result);
+        result
+    }
+}
+
+/// Counts a write until it ends. As in etcd, one that its client gives up on has failed.
+struct PendingWrite<'a> {
+    ctx: &'a NodeContext,
+    has_failed: bool,
+}
+
+impl PendingWrite<'_> {
+    fn end(&mut self, result: &Result<Reply, Status>) {
+        self.has_failed = result.as_ref().is_err_and(|it| it.code() == tonic::Code::Unavailable);
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        self.ctx.metrics.etcd_writes_pending.dec();
+        if self.has_failed {
+            self.ctx.metrics.etcd_writes_failed.inc();
+        }
     }
 }
 

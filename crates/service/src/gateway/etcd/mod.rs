@@ -9,7 +9,7 @@
 //!   kv, watch, lease, lock, election, cluster, maintenance, auth     one file per service
 //!       check (request validation)
 //!       range, txn                           etcd_store (status, routing of reads)
-//!       queue, lock_queues (for locks, elections)   http (`/version`, `/health`)
+//!       queue, lock_queues (for locks, elections)   http (`/version`, `/health`), metrics
 //!       fast_path, reads (fast paths of kv and lock)
 //!   client library -> node
 //! ```
@@ -29,6 +29,7 @@ mod lease;
 mod lock;
 mod lock_queues;
 mod maintenance;
+pub(super) mod metrics;
 mod queue;
 mod range;
 pub(super) mod reads;

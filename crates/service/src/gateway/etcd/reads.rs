@@ -178,6 +178,7 @@ impl Reads {
         let Some(store) = &self.store else { return };
         match response(store, &plan, answer.body) {
             Some(response) => {
+                service.handled.count(RANGE, tonic::Code::Ok);
                 // Fails only if the client has cancelled the call.
                 let _ = Whole::new(&response).send(grpc_head(), call.respond);
             }

@@ -110,7 +110,13 @@ impl Responses {
             (Err(status), false) => return error_response(&status),
             (Err(status), true) => return whole(http_status(&status), stream_error(&status)),
             (Ok(Some(first)), true) => first,
-            (Ok(only), _) => return whole(StatusCode::OK, only.unwrap_or_default()),
+            (Ok(only), _) => {
+                // The call has ended only when its trailers are read.
+                return match self.next().await {
+                    Ok(_) => whole(StatusCode::OK, only.unwrap_or_default()),
+                    Err(status) => error_response(&status),
+                };
+            }
         };
         // Some clients expect exactly one message in each HTTP chunk.
         let rest = stream::unfold(Some(self), |this| async {
