@@ -85,8 +85,23 @@ impl Service {
         let request = http::Request::from_parts(head, body);
         match json::route(request.uri().path()) {
             Some(_) => spawn_call(self.answer_json(request.map(Body::new)), respond, held),
+            // A proxy for gRPC-Web passes the origin on. Other sites can't set this content type.
+            None if let Some(refusal) = json::refuse_browser(&request)
+                && !is_grpc(request.headers()) =>
+            {
+                spawn_call(std::future::ready(refusal), respond, held);
+            }
             None => spawn_call(self.answer_grpc(request), respond, held),
         }
+    }
+
+    /// Refuses a call in the form that its client expects.
+    pub(super) fn refuse(&self, call: IncomingCall, status: Status) {
+        let response = match json::route(call.head.uri.path()) {
+            Some(_) => json::error_response(&status),
+            None => status.into_http(),
+        };
+        spawn_call(std::future::ready(response), call.respond, ());
     }
 
     fn answer_json(&self, request: http::Request<Body>) -> ResponseFuture {
@@ -199,6 +214,11 @@ impl hyper::service::Service<http::Request<Incoming>> for Service {
         };
         Box::pin(async move { Ok(answered.await) })
     }
+}
+
+fn is_grpc(headers: &http::HeaderMap) -> bool {
+    let kind = headers.get(http::header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 fn spawn_call(

@@ -28,7 +28,7 @@ impl WaitingCalls {
     }
 
     /// Starts a call, or refuses it if too many are waiting.
-    pub(super) fn spawn(&self, service: &Service, mut call: IncomingCall) {
+    pub(super) fn spawn(&self, service: &Service, call: IncomingCall) {
         let method = call.head.uri.path().rsplit('/').next().unwrap_or_default();
         // The JSON routes have the same names in lower case.
         if !METHODS.iter().any(|name| name.eq_ignore_ascii_case(method)) {
@@ -39,7 +39,6 @@ impl WaitingCalls {
         }
         let text = format!("call refused: too many wait on this connection, limit {}", self.limit);
         service.handled.count(call.head.uri.path(), tonic::Code::ResourceExhausted);
-        // Fails only if the client has cancelled the call.
-        let _ = call.respond.send_response(Status::resource_exhausted(text).into_http(), true);
+        service.refuse(call, Status::resource_exhausted(text));
     }
 }

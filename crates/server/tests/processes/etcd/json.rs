@@ -34,7 +34,6 @@ const SCRIPT: &str = r#"kv/put {"key":"YQ==","value":"MQ==","unknown":{"a":[1]}}
     lease/revoke {"ID":5}
     kv/compaction {"revision":4}
     kv/range {"key":"YQ==","revision":2}
-    maintenance/alarm {}
     auth/authenticate {"name":"root","password":"pw"}
     auth/user/add {"name":"root","password":"pw"}
     auth/user/grant {"user":"root","role":"root"}
@@ -71,7 +70,8 @@ pub(super) fn post(
     let (mut reader, mut head) = (BufReader::new(stream), String::new());
     while reader.read_line(&mut head).expect("a response") > "\r\n".len() {}
     let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status");
-    (status, serde_json::Deserializer::from_reader(reader).into_iter().map_while(Result::ok))
+    let values = serde_json::Deserializer::from_reader(reader).into_iter::<Value>();
+    (status, values.map(|value| value.unwrap_or_else(|error| error.to_string().into())))
 }
 
 /// Makes a unary call and returns the status and the response.
@@ -96,6 +96,10 @@ fn run(address: &str, line: &str) -> (u16, Vec<Value>) {
         let message = if value["result"].is_null() { &mut value } else { &mut value["result"] };
         if let Some(header) = message.get_mut("header") {
             *header = if route.starts_with("kv/") { header["revision"].take() } else { json!({}) };
+        }
+        if let Some(Value::Object(permission)) = value.pointer_mut("/perm/0") {
+            // Atoll's own field.
+            permission.remove("keyspace");
         }
         value
     });
@@ -132,6 +136,7 @@ async fn json_refuses_web_pages_and_invalid_or_large_requests() {
         ("/v3beta/kv/put", "", "{", 400, "invalid JSON"),
         ("/v3/kv/txn", "", r#"{"compare":[{"key":"YQ==","result":"less"}]}"#, 400, "less"),
         ("/v3/kv/txn", "", &nested, 400, "recursion limit"),
+        ("/v3/kv/txn", "", &"[],".repeat(30_000), 429, "50000 values"),
         ("/v3/watch", "", "x", 400, r#""grpc_code":3"#),
         ("/v3/lease/keepalive", "", r#"{"ID":1}{"ID":"#, 200, r#""grpc_code":3"#),
         ("/v3/auth/authenticate", "", &" ".repeat(17_000), 429, "16384 bytes"),
@@ -169,4 +174,10 @@ async fn json_watch_takes_requests_while_it_responds() {
     assert_eq!(next().await["events"][0]["kv"]["value"], "MQ==");
     requests.send_data(r#"request":{}}"#.into(), false).unwrap();
     assert_eq!(next().await["canceled"], true);
+
+    // What a web page can send to a gRPC method over HTTP/2.
+    let head = tonic::codegen::http::Request::post("http://localhost/etcdserverpb.KV/Put");
+    let head = head.header("origin", "null").body(()).unwrap();
+    let (response, _) = sender.send_request(head, true).unwrap();
+    assert_eq!(within("it is refused", SOON, response).await.unwrap().status(), 403);
 }

@@ -3,16 +3,27 @@
 use bytes::Bytes;
 use prost_reflect::{DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
+use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::rpc::frames::framed;
 
 /// Larger messages are converted on a worker thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
+/// Values in a request. A parsed value can take a hundred times the size of its text.
+const VALUES_MAX: usize = 50_000;
+
+/// Limits the conversions on worker threads, whose memory no budget counts.
+static WORKERS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the gRPC frame for the first JSON value of `text`. No value is an empty message.
 pub(super) async fn from_json(schema: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
     convert(text.len(), move || {
+        // Base64 has none of these.
+        if text.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count() > VALUES_MAX {
+            let text = format!("JSON request refused: it has over {VALUES_MAX} values");
+            return Err(Status::resource_exhausted(text));
+        }
         let invalid = |error| Status::invalid_argument(format!("invalid JSON request: {error}"));
         let first = serde_json::Deserializer::from_slice(&text).into_iter::<Value>().next();
         let mut value = match first.transpose().map_err(invalid)? {
@@ -50,7 +61,13 @@ async fn convert(
     if bytes <= INLINE_BYTES_MAX {
         return work();
     }
-    tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
+    let permit = WORKERS.acquire().await;
+    // The thread owns the permit: it continues when its caller disconnects.
+    let converted = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    converted.await.map_err(|error| Status::internal(error.to_string()))?
 }
 
 /// etcd ignores unknown fields. The library's option for that would also ignore a misspelled enum

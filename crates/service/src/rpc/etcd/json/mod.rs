@@ -140,7 +140,8 @@ impl Responses {
     }
 }
 
-fn error_response(status: &Status) -> Response<OutgoingBody> {
+/// The response to a call that has failed.
+pub(crate) fn error_response(status: &Status) -> Response<OutgoingBody> {
     let (text, code) = (status.message(), status.code() as i32);
     let body = json!({ "error": text, "code": code, "message": text });
     whole(http_status(status), body.to_string().into())

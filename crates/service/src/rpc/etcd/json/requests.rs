@@ -70,8 +70,7 @@ impl Requests {
 
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         while self.is_stream && self.read.trim_ascii_start().is_empty() {
-            // Frees the buffer of the previous message.
-            self.read = BytesMut::new();
+            self.read.clear();
             if self.has_ended {
                 return Ok(None);
             }
@@ -100,7 +99,12 @@ impl Requests {
                 (reservation, reserved) = (Some(larger.map_err(|f| to_status(&f))?), bytes);
             }
             if let Some(end) = end {
-                return Ok((self.read.split_to(end).freeze(), reservation));
+                let text = self.read.split_to(end).freeze();
+                if self.read.len() < end {
+                    // The rest would keep the buffer of a large message.
+                    self.read = BytesMut::from(&self.read[..]);
+                }
+                return Ok((text, reservation));
             }
             self.read_chunk().await?;
         }
