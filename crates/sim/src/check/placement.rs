@@ -98,6 +98,10 @@ impl Placement {
                     match shard.and_then(|it| Some((it.shard, it.protocol, it.role_of(node)?))) {
                         // Changes of the voters of a leaderless shard must not overlap.
                         None | Some((_, Protocol::Leaderless, Role::Voter)) => {}
+                        // It has the only copy of acknowledged writes.
+                        Some((shard, ..))
+                            if after.in_sync(shard).is_some_and(|it| it.nodes == [node].into()) => {
+                        }
                         Some((shard, ..)) => {
                             return Err(format!("node {node} stays in shard {shard}"));
                         }
