@@ -61,6 +61,8 @@ pub struct UpdateLog {
     /// The updates that are durable and applied.
     pub(super) has: VersionVector,
     applied: LogIndex,
+    /// The last entry at the start.
+    recovered: LogIndex,
     durable: LogIndex,
     /// The last entry for which a write was requested.
     writing: LogIndex,
@@ -119,6 +121,7 @@ impl UpdateLog {
             taken: has.clone(),
             has,
             applied,
+            recovered: last,
             durable: last,
             writing: last,
             early: BTreeMap::new(),
@@ -127,6 +130,11 @@ impl UpdateLog {
         entries.0.into_iter().for_each(|slot| this.push(slot));
         this.truncated = this.find_truncated();
         this
+    }
+
+    /// Whether `has` includes again all that the replica reported before its start.
+    pub(super) fn is_replayed(&self) -> bool {
+        self.applied >= self.recovered
     }
 
     /// A merged snapshot leaves gaps: only each origin's last run of numbers can be served.

@@ -42,6 +42,8 @@
 mod log;
 mod peer;
 mod quorum;
+#[cfg(test)]
+mod tests;
 mod update;
 
 use std::collections::BTreeMap;
@@ -217,6 +219,8 @@ impl LeaderlessGroup {
         let mut transfer = None;
         match message.body {
             ExchangeBody::Updates(updates) => self.accept(&updates, sink)?,
+            // LEADERLESS-8. The probe is repeated.
+            ExchangeBody::Probe(_) if !self.log.is_replayed() => {}
             ExchangeBody::Probe(round) => self.send(from, ExchangeBody::ProbeReply(round), sink),
             ExchangeBody::ProbeReply(round) => {
                 if is_own_epoch && round <= self.round_sent && peer.sync == message.sync {

@@ -11,7 +11,8 @@
 //! * **LEADERLESS-7** A synced replica has every quorum write of earlier epochs. Only synced voters
 //!   complete quorum requests, and they count only peers in their own epoch.
 //! * **LEADERLESS-8** A replica that lost updates counts for no read until all other voters have
-//!   confirmed its round: among them is the origin of each write that counted it.
+//!   confirmed its round: among them is the origin of each write that counted it. One that
+//!   restarted counts for none until it has applied its log again.
 
 use std::time::Duration;
 
@@ -141,7 +142,8 @@ impl LeaderlessGroup {
     /// Returns whether this replica became synced or its epoch stable.
     pub(super) fn advance_sync(&mut self) -> bool {
         self.peers.values_mut().for_each(|peer| peer.confirm(&self.log.has));
-        let became_synced = self.sync != SyncState::Synced && self.is_sync_complete();
+        let became_synced =
+            self.sync != SyncState::Synced && self.log.is_replayed() && self.is_sync_complete();
         if became_synced {
             self.sync = SyncState::Synced;
         }
