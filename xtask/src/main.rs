@@ -34,7 +34,7 @@ tasks:
   torture real processes under load with kills, power loss, pauses and partitions:
           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   dist    the distribution build, with profile-guided optimization; takes some minutes
-  clients applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
+  clients applications of etcd against Atoll; installs them with micromamba and pip
   help    this text";
 
 fn main() -> ExitCode {

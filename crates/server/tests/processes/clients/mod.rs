@@ -1,4 +1,4 @@
-//! Unchanged applications of etcd and NATS. `cargo x clients` installs and runs them.
+//! Unchanged applications of etcd. `cargo x clients` installs and runs them.
 
 mod kubernetes;
 mod patroni;
