@@ -98,10 +98,12 @@ impl Placement {
                     match shard.and_then(|it| Some((it.shard, it.protocol, it.role_of(node)?))) {
                         // Changes of the voters of a leaderless shard must not overlap.
                         None | Some((_, Protocol::Leaderless, Role::Voter)) => {}
-                        // It has the only copy of acknowledged writes.
+                        // The shard needs it, for example as its only in-sync replica.
                         Some((shard, ..))
-                            if after.in_sync(shard).is_some_and(|it| it.nodes == [node].into()) => {
-                        }
+                            if atoll_cluster::plan::members::remove(after, shard, node)
+                                .is_err_and(|it| {
+                                    it.code == atoll_base::Code::PreconditionFailed
+                                }) => {}
                         Some((shard, ..)) => {
                             return Err(format!("node {node} stays in shard {shard}"));
                         }
