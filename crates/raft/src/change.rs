@@ -65,6 +65,8 @@ impl RaftCore {
         for at in 0..self.progress.len() {
             self.send_appends(t, at);
         }
+        // Reads may have waited for a voter that is gone, and a sole voter gets no more responses.
+        self.confirm_reads(t);
         self.maybe_commit(t);
     }
 
