@@ -76,6 +76,8 @@ impl Decompressor {
         // RFC 1952, 2.3.1: ISIZE.
         let size = u32::from_le_bytes(*message.last_chunk().ok_or_else(|| invalid("it is empty"))?);
         let decoder = GzDecoder::new(Input { rest: message, allowed: INPUT_BYTES_MAX });
+        // Each message has its own allowance, and a call may have thousands.
+        tokio::task::yield_now().await;
         match size {
             // The prefix completes this message, so it is checked before.
             0 => check_end(decoder).await?,
