@@ -124,7 +124,8 @@ impl Running {
         match stage {
             Stage::Session(..) | Stage::Confirming(..) if !self.is_serving() => Err(self.refusal()),
             Stage::Session(op, after, _)
-                if self.group.log.has().covers(&after) || injected_bug!(SessionIgnored) =>
+                if self.group.log.is_replayed() && self.group.log.has().covers(&after)
+                    || injected_bug!(SessionIgnored) =>
             {
                 self.check_reachable(caller.copies, turn)?;
                 match op {

@@ -133,7 +133,8 @@ impl UpdateLog {
     }
 
     /// Whether `has` includes again all that the replica reported before its start.
-    pub(super) fn is_replayed(&self) -> bool {
+    #[must_use]
+    pub fn is_replayed(&self) -> bool {
         self.applied >= self.recovered
     }
 
