@@ -40,6 +40,9 @@ pub(crate) const LINK: &[u8] = b"ATOLL LINK 1\r\n";
 /// HTTP/1 has no pings, so TCP detects the dead client of an idle watch.
 const HTTP1_KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(5));
+/// A client that does not read its response for this long is disconnected.
+#[cfg(target_os = "linux")]
+const HTTP1_UNREAD_MAX: Duration = Duration::from_secs(60);
 /// Delay before peeking at an incomplete preface again.
 const PEEK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -246,6 +249,8 @@ impl Accepted {
         let this = Self { stream, identity, unread, held, protocol, _permit: permit };
         if protocol == Protocol::Get {
             SockRef::from(this.tcp()).set_tcp_keepalive(&HTTP1_KEEPALIVE)?;
+            #[cfg(target_os = "linux")]
+            SockRef::from(this.tcp()).set_tcp_user_timeout(Some(HTTP1_UNREAD_MAX))?;
         }
         Ok(this)
     }
