@@ -59,7 +59,7 @@ pub(super) fn convert(snapshot: &Path, keyspace: &str) -> Result<TempDir, Proble
     let refused = |error| Problem::Local(format!("{} is refused: {error}", snapshot.display()));
     let database = File::open(snapshot).and_then(Database::open).map_err(refused)?;
     let Contents { revision, keys, mut leases } = read(&database).map_err(refused)?;
-    let (auth, mut warnings) = users::read(&database, keyspace).map_err(refused)?;
+    let (auth, notes) = users::read(&database, keyspace).map_err(refused)?;
 
     let folder = tempfile::Builder::new().prefix("atoll-etcd-").tempdir();
     let folder =
@@ -67,6 +67,7 @@ pub(super) fn convert(snapshot: &Path, keyspace: &str) -> Result<TempDir, Proble
     let name = "shard-1".to_owned();
     let mut writer = BlockWriter::create(folder.path().join(&name))?;
     let (mut block, mut bytes, limits) = (Vec::new(), 0, MachineLimits::default());
+    let mut warnings = Vec::new();
     for position in keys.into_values() {
         let pair = read_pair(&database, position, &mut leases).map_err(refused)?;
         let (key, value) = (pair.key.len() as u64, pair.value.len() as u64);
@@ -76,7 +77,7 @@ pub(super) fn convert(snapshot: &Path, keyspace: &str) -> Result<TempDir, Proble
             let start = pair.key[..pair.key.len().min(64)].escape_ascii();
             warnings.push(format!(
                 "key {start} has {key} bytes and its value {value}: more than the defaults of \
- key_bytes_max or value_bytes_max"
+                 key_bytes_max or value_bytes_max"
             ));
         }
         if bytes + pair.cost() > BLOCK_BYTES && !block.is_empty() {
@@ -87,6 +88,16 @@ pub(super) fn convert(snapshot: &Path, keyspace: &str) -> Result<TempDir, Proble
         block.push(pair);
     }
     writer.write(&LoadData::Pairs(block))?;
+    let keys_max = leases.values().map(|lease| lease.keys.len() as u64).max().unwrap_or(0);
+    if leases.len() as u64 > limits.leases_max || keys_max > limits.lease_keys_max {
+        warnings.push(format!(
+            "there are {} leases with up to {keys_max} keys; the limits are {} and {}",
+            leases.len(),
+            limits.leases_max,
+            limits.lease_keys_max
+        ));
+    }
+    warnings.extend(notes);
     let file = DataFile { name, summary: writer.finish()? };
     let saved = SavedKeyspace {
         name: keyspace.to_owned(),
