@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{NodeId, ShardId};
+use atoll_base::{InSyncRecord, NodeId, ShardId};
 use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports};
 use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
 use atoll_cluster::{Catalog, Protocol};
@@ -98,12 +98,7 @@ impl Placement {
                     match shard.and_then(|it| Some((it.shard, it.protocol, it.role_of(node)?))) {
                         // Changes of the voters of a leaderless shard must not overlap.
                         None | Some((_, Protocol::Leaderless, Role::Voter)) => {}
-                        // The shard needs it, for example as its only in-sync replica.
-                        Some((shard, ..))
-                            if atoll_cluster::plan::members::remove(after, shard, node)
-                                .is_err_and(|it| {
-                                    it.code == atoll_base::Code::PreconditionFailed
-                                }) => {}
+                        Some((shard, _, Role::Voter)) if is_needed(after, shard, node) => {}
                         Some((shard, ..)) => {
                             return Err(format!("node {node} stays in shard {shard}"));
                         }
@@ -168,6 +163,17 @@ pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String>
         (!is_final).then(|| format!("node {node} has {held:?} and is a member of {named:?}"))
     });
     in_progress(catalog).or(mismatch)
+}
+
+/// Whether a voter is the only in-sync replica, or the others are too few for `min_in_sync` or to
+/// outnumber the witnesses.
+fn is_needed(catalog: &Catalog, shard: ShardId, node: NodeId) -> bool {
+    let members = catalog.live_shard(shard).map_or(&[][..], |it| &it.members);
+    let others = |role| members.iter().filter(|it| it.node != node && it.role == role).count();
+    let voters = others(Role::Voter);
+    let is_in_sync_set_short =
+        |it: &InSyncRecord| it.nodes == [node].into() || voters < it.min_in_sync as usize;
+    voters <= others(Role::Witness) || catalog.in_sync(shard).is_some_and(is_in_sync_set_short)
 }
 
 #[cfg(test)]
