@@ -20,7 +20,7 @@ use crate::lock_codec::{ACQUIRE, RAISE_FENCE};
 use crate::lock_op::{Guard, LockOp};
 use crate::query::{KeyEnd, RangeQuery};
 use crate::shape_op::{ABSORB, CLOSE, MergeOp, SplitOp};
-use crate::stream_codec::{CREATE, DELETE_CONSUMER, REDRIVE, UPDATE};
+use crate::stream_codec::{CREATE, DELETE_CONSUMER, PULL, UPDATE};
 use crate::stream_op::{StreamOp, StreamStep};
 
 /// Maximum nesting depth of transactions.
@@ -36,7 +36,7 @@ const OP_GUARDED: u8 = 18;
 // 32 to 41 are stream commands.
 const OP_LOAD: u8 = 42;
 const OP_UPGRADE_STREAMS: u8 = 43;
-// 44 and 45 are stream commands.
+// 44 to 46 are stream commands.
 // 48 to 52 are steps of transactions over several shards.
 const OP_SPLIT: u8 = 56;
 // 57 to 59 are steps of merges.
@@ -172,7 +172,7 @@ fn decode_op(number: u8, r: &mut Reader) -> Result<Op, DecodeError> {
         ACQUIRE..=RAISE_FENCE => Op::Lock(LockOp::decode(number, r)?),
         PREPARE..=FORGET => Op::Intent(IntentOp::decode(number, r)?),
         CLOSE..=ABSORB => Op::Merge(MergeOp::decode(number, r)?),
-        CREATE..=DELETE_CONSUMER | UPDATE | REDRIVE => Op::Stream(StreamOp::decode(number, r)?),
+        CREATE..=DELETE_CONSUMER | UPDATE..=PULL => Op::Stream(StreamOp::decode(number, r)?),
         other => return Err(unknown("command", other)),
     })
 }

@@ -6,6 +6,7 @@
 //! - [`command`], [`query`], [`reply`], [`event`]: the input and output of a shard.
 //! - [`batch`]: the commands of one log entry.
 //! - [`lease_op`], [`lock_op`], [`stream_op`], [`load_op`], [`shape_op`]: one kind of command each.
+//! - [`pull_op`], [`pull_query`], [`pull_load`]: what JetStream's API needs of streams.
 //! - [`compare`], [`access`], [`resource`]: the conditions of a transaction, and what it locks.
 //! - [`version`], [`write`](mod@write): the values and writes of leaderless keyspaces.
 
@@ -20,6 +21,11 @@ pub mod lease_op;
 pub mod load_op;
 mod lock_codec;
 pub mod lock_op;
+mod pull_codec;
+pub mod pull_load;
+pub mod pull_op;
+pub mod pull_query;
+mod pull_query_codec;
 pub mod query;
 pub mod record;
 pub mod refusal;

@@ -156,12 +156,7 @@ impl LoadData {
                 options.encode(w.u8(STREAM).bytes(stream).varint(*first));
             }
             Self::Messages { stream, messages } => {
-                w.u8(MESSAGES).bytes(stream).varint(messages.len() as u64);
-                for message in messages {
-                    w.varint(message.offset).varint(message.appended_at.0).varint(message.delay_ms);
-                    w.bytes(&message.subject).bytes(&message.key).bytes(&message.body);
-                    encode_headers(&message.headers, w);
-                }
+                w.u8(MESSAGES).bytes(stream).list(messages, encode_message);
             }
             Self::Consumers { stream, consumers } => {
                 w.u8(CONSUMERS).bytes(stream).varint(consumers.len() as u64);
@@ -206,7 +201,13 @@ fn decode_pair(r: &mut Reader) -> Result<KeyValue, DecodeError> {
     })
 }
 
-fn decode_message(r: &mut Reader) -> Result<Message, DecodeError> {
+pub(crate) fn encode_message(message: &Message, w: &mut Writer) {
+    w.varint(message.offset).varint(message.appended_at.0).varint(message.delay_ms);
+    w.bytes(&message.subject).bytes(&message.key).bytes(&message.body);
+    encode_headers(&message.headers, w);
+}
+
+pub(crate) fn decode_message(r: &mut Reader) -> Result<Message, DecodeError> {
     Ok(Message {
         offset: r.varint("offset")?,
         appended_at: Timestamp(r.varint("message stamp")?),

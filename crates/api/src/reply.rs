@@ -7,6 +7,7 @@ use atoll_base::{Code, Failure, Revision};
 
 use crate::lease_op::LeaseReply;
 use crate::lock_op::LockReply;
+use crate::pull_op::PullReply;
 use crate::query::RangePage;
 use crate::record::KeyValue;
 use crate::stream_op::StreamReply;
@@ -66,6 +67,8 @@ pub enum Reply {
     Intent(IntentReply),
     /// The reply to a stream command.
     Stream(StreamReply),
+    /// The reply to a command for JetStream's API.
+    Pull(PullReply),
     /// A refusal.
     Failed(Failure),
 }
@@ -91,6 +94,7 @@ impl Reply {
             | Self::Lease(_)
             | Self::Lock(_)
             | Self::Stream(_)
+            | Self::Pull(_)
             | Self::Failed(_) => None,
         }
     }

@@ -12,6 +12,8 @@ use crate::command_codec::{FORGET, PREPARE};
 use crate::lease_op::{LeaseReply, REPLY_COPY_GRANTED, REPLY_ENDED, REPLY_GRANTED};
 use crate::lock_codec::{REPLY_ACQUIRED, REPLY_DONE};
 use crate::lock_op::LockReply;
+use crate::pull_codec::REPLY_PULL;
+use crate::pull_op::PullReply;
 use crate::query::RangePage;
 use crate::record::KeyValue;
 use crate::reply::{IntentReply, Reply, TxnResult};
@@ -27,7 +29,8 @@ const SESSIONS_EXPIRED: u8 = 7;
 const FAILED: u8 = 8;
 const RANGE: u8 = 9;
 const SPLIT: u8 = 56;
-// Tags 16 and 17: leases; 18 to 21: locks; 33 to 35: streams; 48 to 52: cross-shard transactions.
+// Tags 16 and 17: leases; 18 to 21: locks; 33 to 35 and 46: streams; 48 to 52: cross-shard
+// transactions.
 
 impl Reply {
     /// Appends the reply's bytes.
@@ -53,6 +56,7 @@ impl Reply {
             Self::Lock(reply) => reply.encode(w),
             Self::Intent(reply) => reply.encode(w),
             Self::Stream(reply) => reply.encode(w),
+            Self::Pull(reply) => reply.encode(w.u8(REPLY_PULL)),
             Self::Failed(failure) => encode_failure(failure, w.u8(FAILED)),
         }
     }
@@ -90,6 +94,7 @@ impl Reply {
             }
             REPLY_ACQUIRED..=REPLY_DONE => Self::Lock(LockReply::decode(tag, r)?),
             PREPARE..=FORGET => Self::Intent(IntentReply::decode(tag, r)?),
+            REPLY_PULL => Self::Pull(PullReply::decode(r)?),
             _ => Self::Stream(StreamReply::decode(tag, r, "reply")?),
         })
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::command::{Op, TxnOp, TxnStep};
 use crate::lock_op::{Guard, LockOp, Token};
+use crate::pull_op::PullOp;
 use crate::stream_op::{DeliveryId, StreamOp, StreamStep, stream_home};
 
 /// A command conflicts with an intent that holds a resource which the command changes.
@@ -45,9 +46,11 @@ impl Resource {
             Op::Guarded(guarded) => return Self::changed_by(&guarded.op),
             Op::Lock(LockOp::Release { lock, token, .. }) => Self::Lock(lock.clone(), *token),
             Op::Stream(StreamOp::Delete { stream }) => Self::Stream(stream.clone()),
-            Op::Stream(StreamOp::Publish { stream, .. } | StreamOp::Redrive { stream, .. }) => {
-                Self::Tail(stream.clone())
-            }
+            Op::Stream(
+                StreamOp::Publish { stream, .. }
+                | StreamOp::Redrive { stream, .. }
+                | StreamOp::Pull { stream, op: PullOp::Publish(_) },
+            ) => Self::Tail(stream.clone()),
             Op::Stream(StreamOp::Leave { stream, consumer, .. }) => {
                 Self::Workers(stream.clone(), consumer.clone())
             }

@@ -5,6 +5,7 @@ use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
 
 use crate::lease_op::lease_id;
 use crate::lock_op::Token;
+use crate::pull_op::PullOp;
 use crate::stream_op::{
     Appended, DeliveryId, Header, JoinOp, MESSAGES_PER_PUBLISH_MAX, NewMessage, Retention,
     StreamOp, StreamOptions, StreamReply, StreamStep, StreamUpdate, Worker,
@@ -22,6 +23,7 @@ const END_HOLD: u8 = 40;
 pub(crate) const DELETE_CONSUMER: u8 = 41;
 pub(crate) const UPDATE: u8 = 44;
 pub(crate) const REDRIVE: u8 = 45;
+pub(crate) const PULL: u8 = 46;
 
 const REPLY_DONE: u8 = 33;
 const REPLY_PUBLISHED: u8 = 34;
@@ -162,6 +164,7 @@ impl StreamOp {
             Self::DeleteConsumer { .. } => DELETE_CONSUMER,
             Self::Update { .. } => UPDATE,
             Self::Redrive { .. } => REDRIVE,
+            Self::Pull { .. } => PULL,
         }
     }
 
@@ -196,6 +199,7 @@ impl StreamOp {
             Self::Redrive { stream, before, limit } => {
                 w.bytes(stream).varint(*before).varint(*limit);
             }
+            Self::Pull { stream, op } => op.encode(w.bytes(stream)),
         }
     }
 
@@ -233,6 +237,7 @@ impl StreamOp {
                 before: r.varint("end of a redrive")?,
                 limit: r.varint("limit of a redrive")?,
             },
+            PULL => Self::Pull { stream: r.bytes("stream name")?, op: PullOp::decode(r)? },
             END_PAUSE | END_HOLD => {
                 let (delivery, term) = (DeliveryId::decode(r)?, Term(r.varint("term")?));
                 match number {

@@ -4,6 +4,7 @@ use atoll_base::{Code, Failure, LeaseId, Term, Timestamp};
 use bytes::Bytes;
 
 use crate::lock_op::Token;
+use crate::pull_op::{JETSTREAM_FEATURE, PullOp};
 
 /// Messages of one publish.
 pub const MESSAGES_PER_PUBLISH_MAX: u64 = 1000;
@@ -290,6 +291,14 @@ pub enum StreamOp {
         /// Maximum number of messages.
         limit: u64,
     },
+    /// A command for JetStream's API. Its reply is [`Reply::Pull`](crate::Reply::Pull). Since
+    /// format 3.
+    Pull {
+        /// The stream.
+        stream: Bytes,
+        /// The command.
+        op: PullOp,
+    },
 }
 
 impl StreamOp {
@@ -299,6 +308,7 @@ impl StreamOp {
         match self {
             Self::Update { .. } => Some("updates of streams"),
             Self::Redrive { .. } => Some("redrives of dead letters"),
+            Self::Pull { .. } => Some(JETSTREAM_FEATURE),
             _ => None,
         }
     }
@@ -318,6 +328,7 @@ impl StreamOp {
             | Self::EndHold { delivery: DeliveryId { stream, .. }, .. }
             | Self::Update { stream, .. }
             | Self::Redrive { stream, .. }
+            | Self::Pull { stream, .. }
             | Self::DeleteConsumer { stream, .. } => stream,
         }
     }

@@ -120,6 +120,8 @@ pub use locks::{
 pub use rpc::keys::Keys;
 pub use rpc::link::{self, NodeInfo};
 pub use rpc::options::Options;
+#[doc(hidden)]
+pub use stream::pull;
 pub use stream::{Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream};
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};

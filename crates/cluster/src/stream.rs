@@ -1,5 +1,6 @@
 //! Read-only queries on streams.
 
+use atoll_api::pull_query::{PullQuery, PullResponse};
 use atoll_api::{Delivery, MessagePage, StreamStatus, Token, Worker};
 use bytes::Bytes;
 
@@ -27,6 +28,15 @@ pub enum StreamQuery {
     },
     /// The names of the shard's streams.
     List,
+    /// A query for JetStream's API. A scan that waits gets empty `Deliveries` on timeout.
+    Pull {
+        /// The stream.
+        stream: Bytes,
+        /// The query.
+        query: PullQuery,
+    },
+    /// The shard's pull consumers whose target is one of these subjects.
+    Targets(Vec<Bytes>),
 }
 
 /// Which messages are read.
@@ -64,8 +74,9 @@ impl StreamQuery {
         match self {
             Self::Messages(MessagesQuery { stream, .. })
             | Self::Deliveries { stream, .. }
+            | Self::Pull { stream, .. }
             | Self::Info { stream } => Some(stream),
-            Self::List => None,
+            Self::List | Self::Targets(_) => None,
         }
     }
 
@@ -75,7 +86,8 @@ impl StreamQuery {
         match self {
             Self::Messages(query) => query.waits,
             Self::Deliveries { .. } => true,
-            Self::Info { .. } | Self::List => false,
+            Self::Pull { query: PullQuery::Scan { unless, .. }, .. } => unless.is_some(),
+            Self::Info { .. } | Self::List | Self::Pull { .. } | Self::Targets(_) => false,
         }
     }
 }
@@ -96,4 +108,6 @@ pub enum StreamQueryResponse {
     Info(StreamStatus),
     /// Names, in order.
     Names(Vec<Bytes>),
+    /// The response to `Pull` or `Targets`.
+    Pull(PullResponse),
 }

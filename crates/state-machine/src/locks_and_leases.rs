@@ -46,7 +46,7 @@ impl<'a> ApplyBatch<'a> {
             self.upgrade_streams();
         }
         let (_, streams, mut step) = self.tables();
-        Ok(Reply::Stream(streams.apply(op, &mut step)?))
+        streams.apply(op, &mut step)
     }
 
     pub(crate) fn upgrade_streams(&mut self) -> Reply {

@@ -10,7 +10,7 @@ use atoll_cluster::Catalog;
 use super::error::BackupError;
 use super::files::blocks::{BlockWriter, Recovered, Summary, failed};
 use super::files::manifest::{
-    DataFile, IN_PROGRESS, Key, Manifest, SavedKeyspace, SavedRange, TEMPORARY, VERSION,
+    DataFile, IN_PROGRESS, Key, Manifest, PULL_FILES, SavedKeyspace, SavedRange, TEMPORARY, VERSION,
 };
 use super::streams::StreamBackup;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
@@ -21,7 +21,8 @@ use crate::{Client, Code, KeyRange, KeyspaceInfo, Revision, ShardId, Snapshot, S
 const PAGE_BYTES: u64 = 256 << 10;
 /// Holds the copies of data folders while a backup is written from them.
 pub const COPIES: &str = "data.tmp";
-const DATA_FILES: [&str; 5] = ["shard-", "streams-", "messages-", "consumers-", users::FILE];
+const DATA_FILES: [&str; 6] =
+    ["shard-", "streams-", "messages-", "consumers-", PULL_FILES, users::FILE];
 
 /// What to do with an interrupted backup in the folder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -39,7 +39,7 @@ use crate::client::Client;
 pub mod offline {
     pub use super::create::{COPIES, clear, describe, is_internal, lock};
     pub use super::leaderless::pair;
-    pub use super::streams::stream_files;
+    pub use super::streams::{SavedStream, stream_files};
     pub use super::users::save as save_users;
 }
 

@@ -6,6 +6,7 @@
 
 use std::time::SystemTime;
 
+use atoll_api::pull_op::JETSTREAM_FEATURE;
 use atoll_api::{Expiry, LoadLeaseOp};
 use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
@@ -129,6 +130,9 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     }
     if manifest.keyspaces.iter().any(|saved| !saved.leases.is_empty()) {
         format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE)?;
+    }
+    if manifest.has_jetstream() {
+        format.require(ClusterFormat::V3, JETSTREAM_FEATURE)?;
     }
     format.require(ClusterFormat::V2, "restores")
 }

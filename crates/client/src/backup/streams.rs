@@ -5,16 +5,25 @@
 //! taken, the last messages are copied, and the positions are read again. Positions only advance,
 //! so if both reads agree, they held at the snapshot. Otherwise the round is repeated while the
 //! leaders delay writes.
+//!
+//! A restore repeats the removals that limits and acknowledgements cause. After any other removal,
+//! which a stream counts as an *edit*, its messages are copied again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use atoll_api::pull_load::PullLoad;
+
 use super::error::BackupError;
-use super::files::blocks::BlockWriter;
-use super::files::manifest::DataFile;
+use super::files::blocks::{BlockWriter, failed};
+use super::files::manifest::{DataFile, PULL_FILES};
 use super::transfer::{Backup, blocking, concurrently};
-use crate::{Bytes, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, StreamInfo};
+use crate::pull::{Acks, Described, Extras, PullInfo, PullOptions};
+use crate::{
+    Bytes, ClusterFormat, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, Stream,
+    StreamInfo,
+};
 
 /// The longest delay of writes in each round, in milliseconds. It ends with the round.
 const DELAYS_MS: [u64; 5] = [0, 20, 50, 100, 200];
@@ -23,9 +32,51 @@ const ROUNDS_MAX: usize = 30;
 const PAUSE_PER_DELAY: u32 = 5;
 const REQUESTS_AT_ONCE: usize = 64;
 
-/// Keyspace, name and birth.
-type StreamId = (String, Bytes, u64);
-type Positions = BTreeMap<StreamId, StreamInfo>;
+/// Keyspace, name, birth and edits.
+type StreamId = (String, Bytes, u64, u64);
+type Positions = BTreeMap<StreamId, SavedStream>;
+
+/// A stream without its messages.
+#[derive(Clone)]
+pub struct SavedStream {
+    info: StreamInfo,
+    extras: Option<Extras>,
+    edits: u64,
+    pull: Vec<PullInfo>,
+}
+
+impl SavedStream {
+    /// Leaves out the consumers that only serve one reader: they expire and take no acks.
+    #[must_use]
+    pub fn new(mut info: StreamInfo, described: Described, mut pull: Vec<PullInfo>) -> Self {
+        let is_reader = |it: &mut PullInfo| it.options.idle_ms > 0 && it.options.acks == Acks::None;
+        for reader in pull.extract_if(.., is_reader) {
+            info.consumers.retain(|consumer| consumer.name != reader.name);
+        }
+        Self { info, extras: described.extras, edits: described.edits, pull }
+    }
+
+    async fn read(stream: &Stream, format: ClusterFormat) -> Result<Self, Failure> {
+        if format < ClusterFormat::V3 {
+            return Ok(Self {
+                info: stream.info().await?,
+                extras: None,
+                edits: 0,
+                pull: Vec::new(),
+            });
+        }
+        let (info, described) = tokio::try_join!(stream.info(), stream.describe())?;
+        let pull = match described.consumers {
+            0 => Vec::new(),
+            _ => stream.pull_consumers(Bytes::new(), u64::MAX).await?,
+        };
+        Ok(Self::new(info, described, pull))
+    }
+
+    fn consumers(&self) -> Vec<ConsumerPosition> {
+        self.info.consumers.iter().cloned().map(ConsumerPosition::from).collect()
+    }
+}
 
 /// The messages of one stream so far.
 struct MessageFile {
@@ -39,7 +90,10 @@ pub(super) struct StreamBackup<'a> {
     transfer: &'a Backup,
     keyspaces: &'a [String],
     files: BTreeMap<StreamId, MessageFile>,
+    /// Files that were created so far.
+    created: usize,
     positions: Positions,
+    format: ClusterFormat,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,7 +104,8 @@ enum Pace {
 
 impl<'a> StreamBackup<'a> {
     pub(super) fn new(transfer: &'a Backup, keyspaces: &'a [String]) -> Self {
-        Self { transfer, keyspaces, files: BTreeMap::new(), positions: Positions::new() }
+        let (files, positions, format) = (BTreeMap::new(), Positions::new(), ClusterFormat::V2);
+        Self { transfer, keyspaces, files, created: 0, positions, format }
     }
 
     /// Copies the messages of all streams, and returns a snapshot of the same moment.
@@ -58,7 +113,10 @@ impl<'a> StreamBackup<'a> {
         let client = &self.transfer.client;
         let mut pace = Pace::RateLimited;
         for round in 0..ROUNDS_MAX {
+            self.format = client.newest_catalog().await?.format();
             self.copy(&self.read_positions().await?, pace).await?;
+            // The first copy may take long.
+            self.format = client.newest_catalog().await?.format();
             pace = Pace::Unlimited;
             let delay = Duration::from_millis(DELAYS_MS[round.min(DELAYS_MS.len() - 1)]);
             if !delay.is_zero() {
@@ -105,10 +163,12 @@ impl<'a> StreamBackup<'a> {
         let mut requests = Vec::new();
         for (names, keyspace) in concurrently(REQUESTS_AT_ONCE, lists).await? {
             for name in names {
-                let keyspace = keyspace.clone();
+                let (keyspace, format) = (keyspace.clone(), self.format);
                 requests.push(async move {
-                    match keyspace.stream(name.clone()).info().await {
-                        Ok(info) => Ok(Some(((keyspace.name().into(), name, info.birth), info))),
+                    match SavedStream::read(&keyspace.stream(name.clone()), format).await {
+                        Ok(it) => {
+                            Ok(Some(((keyspace.name().into(), name, it.info.birth, it.edits), it)))
+                        }
                         Err(failure) if failure.code == Code::NotFound => Ok(None),
                         Err(failure) => Err(failure.into()),
                     }
@@ -120,9 +180,14 @@ impl<'a> StreamBackup<'a> {
 
     /// Copies the messages that are new since the last call, up to these positions.
     async fn copy(&mut self, positions: &Positions, pace: Pace) -> Result<(), BackupError> {
-        for (id, info) in positions {
+        for (_, outdated) in self.files.extract_if(.., |id, _| !positions.contains_key(id)) {
+            let path = self.transfer.folder.join(outdated.name);
+            std::fs::remove_file(&path).map_err(failed("removal", &path))?;
+        }
+        for (id, SavedStream { info, .. }) in positions {
             if !self.files.contains_key(id) {
-                let name = format!("messages-{}", self.files.len() + 1);
+                self.created += 1;
+                let name = format!("messages-{}", self.created);
                 let writer = BlockWriter::create(self.transfer.folder.join(&name))?;
                 self.files.insert(id.clone(), MessageFile { name, writer, next: info.first });
             }
@@ -153,26 +218,37 @@ impl<'a> StreamBackup<'a> {
 pub fn stream_files(
     folder: &Path,
     keyspace: &str,
-    all: Vec<(Bytes, StreamInfo, Option<DataFile>)>,
+    all: Vec<(Bytes, SavedStream, Option<DataFile>)>,
 ) -> Result<Vec<DataFile>, BackupError> {
     let (mut streams, mut files, mut positions) = (Vec::new(), Vec::new(), Vec::new());
-    for (stream, info, messages) in all {
+    let mut additions = Vec::new();
+    for (stream, saved, messages) in all {
+        let consumers = saved.consumers();
+        let SavedStream { info, extras, pull, .. } = saved;
         streams.push(LoadData::Stream {
             stream: stream.clone(),
             options: info.options,
             first: info.first,
         });
         files.extend(messages);
-        if info.options.retention == Retention::Work {
-            // Its last messages may be acknowledged and removed; their offsets stay used.
+        additions.extend(pull.into_iter().map(|it| PullLoad::Consumer(it).to_data(&stream)));
+        if let Some(extras) = &extras {
+            streams.push(PullLoad::Extras(extras.clone()).to_data(&stream));
+            additions.push(PullLoad::End.to_data(&stream));
+        }
+        if info.options.retention == Retention::Work || extras.is_some() {
+            // Its last messages may be removed; their offsets stay used.
             let (stream, options) = (stream.clone(), info.options);
             positions.push(LoadData::Stream { stream, options, first: info.next });
         }
-        positions.push(LoadData::Consumers { stream, consumers: consumers(&info) });
+        positions.push(LoadData::Consumers { stream, consumers });
     }
     if !streams.is_empty() {
         files.insert(0, write(folder, format!("streams-{keyspace}"), &streams)?);
         files.push(write(folder, format!("consumers-{keyspace}"), &positions)?);
+    }
+    if !additions.is_empty() {
+        files.push(write(folder, format!("{PULL_FILES}{keyspace}"), &additions)?);
     }
     Ok(files)
 }
@@ -187,11 +263,8 @@ fn write(folder: &Path, name: String, blocks: &[LoadData]) -> Result<DataFile, B
 
 /// What publishing and acknowledging change. Retention may continue during a round.
 fn progress<'a>(
-    (id, info): (&'a StreamId, &StreamInfo),
-) -> (&'a StreamId, u64, Vec<ConsumerPosition>) {
-    (id, info.next, consumers(info))
-}
-
-fn consumers(info: &StreamInfo) -> Vec<ConsumerPosition> {
-    info.consumers.iter().cloned().map(ConsumerPosition::from).collect()
+    (id, saved): (&'a StreamId, &'a SavedStream),
+) -> (&'a StreamId, u64, Vec<ConsumerPosition>, Option<&'a Extras>, Vec<&'a PullOptions>) {
+    let pull = saved.pull.iter().map(|it| &it.options).collect();
+    (id, saved.info.next, saved.consumers(), saved.extras.as_ref(), pull)
 }

@@ -2,6 +2,7 @@
 
 mod consumer;
 mod publisher;
+pub mod pull;
 pub(crate) mod queues;
 mod reader;
 mod subjects;
@@ -66,21 +67,33 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn streams(&self) -> Result<Vec<Bytes>, Failure> {
+        let mut all = Vec::new();
+        for response in self.query_shards(StreamQuery::List).await? {
+            match response {
+                StreamQueryResponse::Names(names) => all.extend(names),
+                other => return Err(unexpected("a list of streams", &other)),
+            }
+        }
+        all.sort_unstable();
+        all.dedup();
+        Ok(all)
+    }
+
+    /// Sends a query that names no stream to each shard.
+    async fn query_shards(&self, query: StreamQuery) -> Result<Vec<StreamQueryResponse>, Failure> {
         let deadline = self.deadline();
         let mut all = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(key) = next {
             let at = self.part_key(&key).await?;
             let before = self.inner().end_of_shard(&at)?;
-            let body = RequestBody::Stream(StreamQuery::List);
+            let body = RequestBody::Stream(query.clone());
             match self.inner().read(Where::Owner(&at), body, deadline).await? {
-                (_, ResponseBody::Stream(StreamQueryResponse::Names(names))) => all.extend(names),
+                (_, ResponseBody::Stream(response)) => all.push(response),
                 (_, other) => return Err(unexpected("a list of streams", &other)),
             }
             next = before.into_iter().chain(self.inner().end_of_shard(&at)?).min();
         }
-        all.sort_unstable();
-        all.dedup();
         Ok(all)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::{StreamOptions, TxnOp, is_dead_letters};
+use atoll_api::{Compare, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{Code, Failure, ShardId};
 use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
@@ -39,13 +39,34 @@ impl Stream {
     /// over 1,024 patterns in the cluster, and as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn set_subjects(&self, patterns: &[impl AsRef<str>]) -> Result<(), Failure> {
         let patterns = parse(patterns)?;
+        self.check_feedable().await?;
+        self.store_subjects(&patterns).await
+    }
+
+    /// [`Stream::set_subjects`] for subjects that feed no other stream.
+    ///
+    /// # Errors
+    /// `AlreadyExists` if a subject would feed two streams; otherwise as [`Stream::set_subjects`].
+    #[doc(hidden)]
+    pub async fn claim_subjects(&self, patterns: &[impl AsRef<str>]) -> Result<(), Failure> {
+        let (patterns, name) = (parse(patterns)?, self.full_name());
+        self.check_feedable().await?;
+        let check = |catalog: &Catalog| {
+            catalog
+                .stream_subjects()
+                .check_unclaimed(&name, &patterns, catalog.revision())
+                .map(|it| vec![it])
+        };
+        self.store_subjects_if(&patterns, check).await
+    }
+
+    async fn check_feedable(&self) -> Result<(), Failure> {
         if is_dead_letters(&self.name) {
             let text =
                 format!("dead-letter stream {} can't have subjects", self.name.escape_ascii());
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        self.info().await?;
-        self.store_subjects(&patterns).await
+        self.info().await.map(drop)
     }
 
     /// The patterns of the subjects that feed the stream, from this client's copy of the catalog.
@@ -60,9 +81,18 @@ impl Stream {
     }
 
     pub(super) async fn store_subjects(&self, patterns: &[Pattern]) -> Result<(), Failure> {
+        self.store_subjects_if(patterns, |_| Ok(Vec::new())).await
+    }
+
+    async fn store_subjects_if(
+        &self,
+        patterns: &[Pattern],
+        check: impl Fn(&Catalog) -> Result<Vec<Compare>, Failure> + Sync,
+    ) -> Result<(), Failure> {
         let plan = |catalog: &Catalog| {
+            let compares = check(catalog)?;
             let step = catalog.stream_subjects().plan(&self.full_name(), patterns)?;
-            Ok(step.map(|step| TxnOp { then: vec![step], ..TxnOp::default() }))
+            Ok(step.map(|step| TxnOp { compares, then: vec![step], ..TxnOp::default() }))
         };
         self.keyspace.client.change_if_needed(plan, self.keyspace.deadline()).await?;
         if !patterns.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use atoll_api::pull_op::PullOp;
 use atoll_api::{
     Compare, DeleteOp, Guard, IntentOp, KeyEnd, LeaseOp, Op, PartKey, PutOp, StreamOp, TxnOp,
     TxnStep, stream_home,
@@ -119,8 +120,13 @@ impl Check<'_> {
             Op::Lock(op) => op.lock().map_or(self.root(), |lock| self.key(Action::Write, lock)),
             Op::Stream(StreamOp::Join(join)) => self.stream(Action::ReadWrite, &join.stream),
             Op::Stream(StreamOp::Delete { stream }) => self.delete_stream(stream, catalog),
+            Op::Stream(StreamOp::Pull {
+                stream,
+                op: PullOp::Publish(_) | PullOp::Configure { creates: true, .. },
+            }) => self.stream(Action::Write, stream),
             Op::Stream(
                 StreamOp::DeleteConsumer { stream, .. }
+                | StreamOp::Pull { stream, .. }
                 | StreamOp::Update { stream, .. }
                 | StreamOp::Redrive { stream, .. },
             ) => self.stream(Action::ReadWrite, stream),
@@ -151,6 +157,7 @@ impl Check<'_> {
     fn stream_query(self, query: &StreamQuery) -> Result<(), Denied> {
         match query.stream() {
             Some(stream) => self.stream(Action::Read, stream),
+            None if matches!(query, StreamQuery::Targets(_)) => self.root(),
             // The gateway filters the list.
             None => self.some_key(Action::Read),
         }

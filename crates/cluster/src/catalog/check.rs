@@ -36,7 +36,9 @@ pub fn check_form(op: &Op) -> Result<(), Failure> {
         Op::Txn(txn) => check_steps(txn).map_err(refused),
         Op::Delete(delete) if !has_records(&delete.key, &delete.end) => Ok(()),
         // Backups leave this keyspace out.
-        Op::Stream(StreamOp::Create { .. }) => Err(refused(USE_COMMANDS.to_owned())),
+        Op::Stream(StreamOp::Create { .. } | StreamOp::Pull { .. }) => {
+            Err(refused(USE_COMMANDS.to_owned()))
+        }
         // These write no key. The node refuses the parts of cross-shard transactions.
         Op::Compact { .. }
         | Op::ExpireSessions { .. }

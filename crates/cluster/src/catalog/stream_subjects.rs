@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_api::{DeleteOp, KeyEnd, TxnStep};
+use atoll_api::{Compare, CompareTarget, DeleteOp, KeyEnd, Relation, TxnStep};
 use atoll_base::codec::{Reader, Writer};
-use atoll_base::{Code, Failure};
+use atoll_base::{Code, Failure, Revision};
 use bytes::Bytes;
 
 use super::{RECORD_VERSION, RecordError};
@@ -65,6 +65,32 @@ impl StreamSubjects {
         Ok(Some(TxnStep::put(key, w.finish())))
     }
 
+    /// Checks that no subject of `patterns` feeds a stream other than `name`. Returns the compare
+    /// that holds while no stream has got subjects since `revision`, that of this catalog.
+    ///
+    /// # Errors
+    /// `AlreadyExists` naming such a subject.
+    pub fn check_unclaimed(
+        &self,
+        name: &StreamName,
+        patterns: &[Pattern],
+        revision: Revision,
+    ) -> Result<Compare, Failure> {
+        let mut others = self.iter().filter(|(other, _)| *other != name).flat_map(|(_, all)| all);
+        match others.find_map(|other| patterns.iter().find_map(|it| it.intersection(other))) {
+            Some(both) => {
+                let text = format!("subjects {both} already feed another stream");
+                Err(Failure::new(Code::AlreadyExists, text))
+            }
+            None => Ok(Compare {
+                key: Bytes::from_static(PREFIX),
+                end: KeyEnd::of_prefix(PREFIX),
+                target: CompareTarget::Mod(revision.next()),
+                relation: Relation::Less,
+            }),
+        }
+    }
+
     /// The step that deletes the records of a keyspace, if it has any.
     pub(crate) fn plan_drop(&self, keyspace: &str) -> Option<TxnStep> {
         let key = record_key(keyspace, b"");
@@ -120,6 +146,13 @@ mod tests {
         assert!(all.put(&put.key, &put.value.slice(..4)).is_err());
         all.put(&put.key, &put.value).unwrap();
         assert_eq!(all.of(&name), patterns);
+        let (other, wide) = (("shop".to_owned(), Bytes::from("c")), [Pattern::new("*.z").unwrap()]);
+        assert_eq!(
+            all.check_unclaimed(&other, &wide, Revision(7)).unwrap_err().code,
+            Code::AlreadyExists
+        );
+        let unchanged = all.check_unclaimed(&name, &wide, Revision(7)).unwrap();
+        assert_eq!(unchanged.target, CompareTarget::Mod(Revision(8)));
         let many = vec![patterns[0].clone(); PATTERNS_MAX + 1];
         assert_eq!(all.plan(&name, &many).unwrap_err().code, Code::TooLarge);
         let spaced = [Pattern::new("New\u{a0}York").unwrap()];

@@ -10,6 +10,7 @@ use std::time::Duration;
 use atoll_base::{ClusterFormat, Code, Failure, NodeId, ShardId};
 use atoll_raft::{Input, Role};
 use atoll_replica::{PeerBody, PeerMessage};
+use atoll_state_machine::pull_op::PullOp;
 use atoll_state_machine::{BatchWriter, IntentOp, LeaseOp, LockOp, Op, StreamOp, TxnOp, TxnStep};
 
 use crate::lane::Lane;
@@ -168,6 +169,13 @@ fn frees_space(op: &Op) -> bool {
                         | StreamOp::Delete { .. }
                         | StreamOp::Update { .. }
                         | StreamOp::DeleteConsumer { .. }
+                        | StreamOp::Pull {
+                            op: PullOp::Configure { creates: false, .. }
+                                | PullOp::Remove { .. }
+                                | PullOp::Take { .. }
+                                | PullOp::Settle { .. },
+                            ..
+                        }
                 )
         )
 }

@@ -7,9 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Code, Failure, Time};
-use atoll_cluster::{
-    CallerId, MessagesQuery, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse,
-};
+use atoll_cluster::{CallerId, ReadFrom, ResponseBody, StreamQuery, StreamQueryResponse};
+use atoll_state_machine::pull_query::{PullQuery, PullResponse};
 use atoll_state_machine::{KeyEnd, StateMachine, StreamEffect, Token, Worker, stream_home};
 use bytes::Bytes;
 
@@ -27,7 +26,7 @@ type WorkerName = (Bytes, Bytes, Worker);
 pub(crate) struct Deliveries {
     /// One request for each worker.
     workers: BTreeMap<WorkerName, (PendingRequest, Token)>,
-    readers: BTreeMap<Bytes, Vec<(PendingRequest, MessagesQuery)>>,
+    readers: BTreeMap<Bytes, Vec<(PendingRequest, StreamQuery)>>,
     /// Workers and streams that changed since the last `serve`.
     changed_workers: BTreeSet<WorkerName>,
     changed_streams: BTreeSet<Bytes>,
@@ -54,7 +53,9 @@ impl Deliveries {
         let is_empty = match &response {
             StreamQueryResponse::Messages { page, .. } => page.messages.is_empty(),
             StreamQueryResponse::Deliveries(all) => all.is_empty(),
-            StreamQueryResponse::Info(_) | StreamQueryResponse::Names(_) => false,
+            StreamQueryResponse::Info(_)
+            | StreamQueryResponse::Names(_)
+            | StreamQueryResponse::Pull(_) => false,
         };
         if !is_empty || !query.may_wait() {
             return turn.answer(caller, ResponseBody::Stream(response));
@@ -76,9 +77,13 @@ impl Deliveries {
                 if let StreamQueryResponse::Messages { page, resume } = response {
                     (query.birth, query.from) = (Some(page.birth), ReadFrom::Offset(resume));
                 }
-                self.readers.entry(query.stream.clone()).or_default().push((caller, query));
+                let waiting = self.readers.entry(query.stream.clone()).or_default();
+                waiting.push((caller, StreamQuery::Messages(query)));
             }
-            StreamQuery::Info { .. } | StreamQuery::List => {}
+            StreamQuery::Pull { ref stream, .. } => {
+                self.readers.entry(stream.clone()).or_default().push((caller, query));
+            }
+            StreamQuery::Info { .. } | StreamQuery::List | StreamQuery::Targets(_) => {}
         }
     }
 
@@ -119,7 +124,7 @@ impl Deliveries {
         }
         for stream in std::mem::take(&mut self.changed_streams) {
             for (caller, query) in self.readers.remove(&stream).unwrap_or_default() {
-                self.on_request(caller, StreamQuery::Messages(query), state_machine, turn);
+                self.on_request(caller, query, state_machine, turn);
             }
         }
     }
@@ -202,6 +207,17 @@ fn read(
         }
         StreamQuery::List => {
             StreamQueryResponse::Names(state_machine.stream_names().cloned().collect())
+        }
+        StreamQuery::Pull { stream, query: PullQuery::Scan { select, unless: Some(seen), .. } }
+            if state_machine.seen(stream, select, turn.wall)? == *seen =>
+        {
+            StreamQueryResponse::Deliveries(Vec::new())
+        }
+        StreamQuery::Pull { stream, query } => {
+            StreamQueryResponse::Pull(state_machine.pull_query(engine, stream, query, turn.wall)?)
+        }
+        StreamQuery::Targets(subjects) => {
+            StreamQueryResponse::Pull(PullResponse::Targets(state_machine.push_targets(subjects)?))
         }
     })
 }

@@ -67,7 +67,9 @@ impl ReadOp {
             }
             Self::Check(compares) => compares.iter().any(|c| part.would_stop_reads(&c.key, &c.end)),
             Self::Stream(
-                StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
+                StreamQuery::Messages(MessagesQuery { stream, .. })
+                | StreamQuery::Info { stream }
+                | StreamQuery::Pull { stream, .. },
             ) => part.publishes_to(stream),
             // A revision read waits only for the intents that it found at first.
             Self::Revision { .. } | Self::Resolved(_) | Self::Coordination(_) | Self::Stream(_) => {
@@ -88,7 +90,9 @@ impl ReadOp {
                 compares.iter().any(|c| state_machine.is_locked(&c.key, &c.end))
             }
             Self::Stream(
-                StreamQuery::Messages(MessagesQuery { stream, .. }) | StreamQuery::Info { stream },
+                StreamQuery::Messages(MessagesQuery { stream, .. })
+                | StreamQuery::Info { stream }
+                | StreamQuery::Pull { stream, .. },
             ) => state_machine.is_stream_locked(stream),
             Self::Resolved(decided) => {
                 let all = || state_machine.unsettled().map(|found| found.txn).collect();
@@ -204,7 +208,11 @@ impl Reads {
     /// served.
     pub(crate) fn refuse_keyless(&mut self, failure: &Failure, turn: &mut TurnContext) {
         let is_keyless = |what: &ReadOp| {
-            matches!(what, ReadOp::Coordination(_) | ReadOp::Stream(StreamQuery::List))
+            matches!(
+                what,
+                ReadOp::Coordination(_)
+                    | ReadOp::Stream(StreamQuery::List | StreamQuery::Targets(_))
+            )
         };
         let groups = self.asked.values_mut().chain(self.confirmed.iter_mut().map(|(_, g)| g));
         for reads in groups.map(|group| &mut group.reads).chain([&mut self.queued]) {

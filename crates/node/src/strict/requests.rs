@@ -13,9 +13,12 @@ use atoll_cluster::{
 };
 use atoll_raft::progress::SendState;
 use atoll_raft::{Input, Member, Message};
+use atoll_state_machine::pull_load::PullLoad;
+use atoll_state_machine::pull_op::{JETSTREAM_FEATURE, PullOp};
 use atoll_state_machine::{
     AcquireOp, CATALOG_TXN_PARTS_MAX, CommandId, Expiry, IntentOp, JoinOp, KeyEnd, LeaseOp,
-    LoadLeaseOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp, TxnStep, stream_home,
+    LoadData, LoadLeaseOp, LoadOp, LockOp, NewMessage, Op, PutOp, StreamOp, StreamStep, TxnOp,
+    TxnStep, stream_home,
 };
 use bytes::Bytes;
 
@@ -242,6 +245,11 @@ impl Replica {
                 }
                 self.check_whole_txn(part, turn)
             }
+            Op::Load(LoadOp { data: LoadData::Messages { messages, .. }, .. })
+                if PullLoad::of(messages).is_some() =>
+            {
+                turn.format.require(ClusterFormat::V3, JETSTREAM_FEATURE)
+            }
             Op::Intent(_) | Op::Load(_) => Ok(()),
             Op::LoadLease(_) => turn.format.require(ClusterFormat::V3, LoadLeaseOp::FEATURE),
             Op::Lease(LeaseOp::Expire { .. })
@@ -334,8 +342,14 @@ impl Replica {
         if let Some(what) = op.needs_format_3() {
             turn.format.require(ClusterFormat::V3, what)?;
         }
-        if let StreamOp::Publish { messages, .. } = op {
-            messages.iter().try_for_each(NewMessage::check_key)?;
+        match op {
+            StreamOp::Publish { messages, .. } => {
+                messages.iter().try_for_each(NewMessage::check_key)?;
+            }
+            StreamOp::Pull { op: PullOp::Publish(all), .. } => {
+                all.iter().try_for_each(|one| one.message.check_key())?;
+            }
+            _ => {}
         }
         self.check_stream(op.stream())
     }

@@ -71,7 +71,9 @@ impl Replica {
             | RequestBody::Lease { .. }
             | RequestBody::Leases { .. }
             | RequestBody::Locks { .. }
-            | RequestBody::Stream(StreamQuery::List) => self.held.range.end != *described,
+            | RequestBody::Stream(StreamQuery::List | StreamQuery::Targets(_)) => {
+                self.held.range.end != *described
+            }
             RequestBody::KeepAlive { .. } | RequestBody::LeaseOutside { .. } => {
                 !self.held.range.includes(&self.descriptor.range())
             }

@@ -11,10 +11,11 @@ use bytes::Bytes;
 
 use super::consumer::{Consumer, State};
 use super::record;
-use super::state::StreamState;
+use super::state::{Restore, StreamState};
 use super::stored::{decode, read_message};
 use super::table::StreamTable;
 use crate::counters::StreamRules;
+use crate::effect::{Effect, StreamEffect};
 use crate::error::MachineError;
 use crate::keys::{Scope, borrowed};
 use crate::lock::Step;
@@ -25,17 +26,30 @@ const REMOVED_PER_ENTRY: u64 = 64;
 /// What it costs of that budget when a consumer continues to open messages.
 const TAKING_COST: u64 = 32;
 
+/// The messages that a stream has left: the first offset, their number and their bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Kept {
+    first: u64,
+    count: u64,
+    bytes: u64,
+}
+
 impl StreamState {
-    /// Whether the first message may be removed, given the stream's `first` offset and `bytes`.
-    fn is_removable(&self, (first, bytes): (u64, u64), stamp: Timestamp, now: Timestamp) -> bool {
+    /// Whether the first message may be removed.
+    fn is_removable(
+        &self,
+        Kept { first, count, bytes }: Kept,
+        stamp: Timestamp,
+        now: Timestamp,
+    ) -> bool {
         if self.is_deleted {
             return true;
         }
         match self.options.retention {
             // Without a consumer nothing is settled.
             Retention::Work => self.floor().is_some_and(|floor| first < floor),
+            Retention::Limits if self.restore() != Restore::Done => false,
             Retention::Limits => {
-                let count = self.next - first;
                 let end = self.options.max_age_ms.map(|age| stamp.0.saturating_add(age));
                 bytes > self.options.max_bytes
                     || self.options.max_messages.is_some_and(|max| count > max)
@@ -44,13 +58,14 @@ impl StreamState {
         }
     }
 
-    /// When the first message or the first id expires, or a delayed message is due.
+    /// When the first message, the first id or a consumer expires, or a delayed message is due.
     fn next_age(&self) -> Option<Timestamp> {
         let message = self.options.max_age_ms.zip(self.oldest);
+        let message = message.filter(|_| self.restore() == Restore::Done);
         let message = message.map(|(age, oldest)| Timestamp(oldest.0.saturating_add(age)));
         let consumers = self.consumers.values().take_while(|_| self.delayed_until.0 > 0);
         let due = consumers.filter_map(Consumer::next_due).min();
-        [message, self.ids.next_old(), due].into_iter().flatten().min()
+        [message, self.ids.next_old(), due, self.idle_check].into_iter().flatten().min()
     }
 }
 
@@ -124,6 +139,7 @@ impl StreamTable {
         budget: &mut u64,
         step: &mut Step<'_, '_>,
     ) -> Result<bool, MachineError> {
+        self.expire_consumers(name, budget, step);
         self.advance_consumers(name, budget, step)?;
         let Some(stream) = self.streams.get_mut(name) else { return Ok(true) };
         while *budget > 0 {
@@ -139,7 +155,7 @@ impl StreamTable {
         let is_removable =
             |stream: &StreamState, head, stamp| stream.is_removable(head, stamp, now);
         remove_messages(name, stream, budget, step, is_removable)?;
-        if stream.may_have_gaps(step) && stream.added.sweep_from.is_some() {
+        if stream.removes_settled(step) && stream.added.sweep_from.is_some() {
             stream.sweep(name, budget, step)?;
             self.changed.insert(name.clone());
         }
@@ -148,6 +164,7 @@ impl StreamTable {
             self.changed.insert(name.clone());
             self.skip_removed(name, step)?;
         }
+        self.sweep_extended(name, budget, step)?;
         let is_done = *budget > 0 && !self.has_more_to_do(name, step);
         if is_done && self.streams.get(name).is_some_and(|stream| stream.is_deleted) {
             self.streams.remove(name);
@@ -162,7 +179,7 @@ impl StreamTable {
         let stream = self.streams.get(name).filter(|_| rules == StreamRules::Format3);
         stream.is_some_and(|stream| {
             stream.consumers.values().any(|found| found.wants_more(stream.next, rules))
-                || stream.may_have_gaps(step) && stream.floor() > Some(stream.first)
+                || stream.removes_settled(step) && stream.floor() > Some(stream.first)
         })
     }
 
@@ -206,50 +223,60 @@ impl StreamTable {
     ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get_mut(name) else { return Ok(()) };
         let first = stream.first;
-        let mut behind = Vec::new();
+        let (mut behind, mut wakes_scans) = (Vec::new(), false);
         for (consumer, found) in &mut stream.consumers {
-            let lost = found.lost;
-            if found.skip_to(first) {
-                behind.push(consumer.clone());
+            let (lost, has_gaps_ahead) = (found.lost, found.cursor < stream.added.gaps_end);
+            match (found.skip_to(first), &found.pull) {
+                (true, None) => behind.push(consumer.clone()),
+                (is_behind, _) => wakes_scans |= is_behind,
             }
-            if stream.options.retention == Retention::Work {
+            if stream.options.retention == Retention::Work || has_gaps_ahead {
                 // It skipped gaps, or dead letters that were redriven.
                 found.lost = lost;
             }
+        }
+        if wakes_scans {
+            step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         }
         behind.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }
 }
 
 /// Removes messages from the head, as the budget allows and while `is_removable` holds for the
-/// stream's first offset and bytes and the first message's stamp.
+/// messages that are left and the stamp of the first one.
 pub(super) fn remove_messages(
     name: &Bytes,
     stream: &mut StreamState,
     budget: &mut u64,
     step: &mut Step<'_, '_>,
-    is_removable: impl Fn(&StreamState, (u64, u64), Timestamp) -> bool,
+    is_removable: impl Fn(&StreamState, Kept, Timestamp) -> bool,
 ) -> Result<(), MachineError> {
     let Some(mut oldest) = stream.oldest else { return Ok(()) };
     let (mut first, mut bytes) = (stream.first, stream.bytes);
-    if !is_removable(stream, (first, bytes), oldest) {
+    if !is_removable(stream, Kept { first, count: stream.count(), bytes }, oldest) {
         return Ok(());
     }
     let scope = step.scope;
     let span = Scope::messages_from(name, first);
-    let mut removed = Vec::new();
+    let (mut removed, mut indexed) = (Vec::new(), Vec::new());
     let mut is_empty = true;
     for pair in step.overlay.scan(scope.messages(), borrowed(&span), Direction::Forward) {
         let (key, value) = pair.map_err(|e| scope.engine(e))?;
         oldest = record::message_stamp(&value).map_err(|e| scope.record("message", e))?;
         first = record::offset_of(&key).unwrap_or(first);
-        if *budget == 0 || !is_removable(stream, (first, bytes), oldest) {
+        let count = stream.count().saturating_sub(removed.len() as u64);
+        if *budget == 0 || !is_removable(stream, Kept { first, count, bytes }, oldest) {
             is_empty = false;
             break;
         }
         bytes = bytes.saturating_sub(value.len() as u64);
         *budget -= 1;
         removed.push(key);
+        if stream.extended.is_some() {
+            let subject =
+                record::message_subject(&value).map_err(|e| scope.record("message", e))?;
+            indexed.push((subject.to_vec(), first));
+        }
     }
     let first = if is_empty { stream.next } else { first };
     let gaps = (first - stream.first).saturating_sub(removed.len() as u64);
@@ -259,5 +286,5 @@ pub(super) fn remove_messages(
     for key in removed {
         step.overlay.delete(scope.messages(), key);
     }
-    Ok(())
+    indexed.iter().try_for_each(|(subject, offset)| stream.unindex(name, (subject, *offset), step))
 }

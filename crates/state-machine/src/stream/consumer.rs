@@ -7,6 +7,7 @@ use atoll_api::{ConsumerInfo, Message, Token, Worker};
 use atoll_base::{Timestamp, injected_bug};
 use bytes::Bytes;
 
+use super::pull_state::PullState;
 use super::{BLOCKED_MAX, DELAYED_MAX, OPEN_MAX};
 use crate::counters::StreamRules;
 
@@ -30,6 +31,9 @@ pub(super) enum State {
     Spent,
     /// It was published with a delay. Format 2 does not store when that began.
     Delayed { due: Timestamp, since: Option<Timestamp> },
+    /// The state of each open message of a pull consumer, whose `failures` count its deliveries.
+    /// `sequence` is that of the first one.
+    Sent { due: Timestamp, sequence: u64 },
 }
 
 /// A message below the cursor that is not settled.
@@ -46,6 +50,10 @@ impl Open {
         // Copy the key, or it would keep the body in memory.
         let key = Bytes::copy_from_slice(if by_key { message.order_key() } else { &[] });
         Self { state, failures: 0, key }
+    }
+
+    pub(super) fn sent(due: Timestamp, sequence: u64, deliveries: u64) -> Self {
+        Self { state: State::Sent { due, sequence }, failures: deliveries, key: Bytes::new() }
     }
 }
 
@@ -92,6 +100,7 @@ pub(super) struct Consumer {
     pub(super) cursor: u64,
     pub(super) lost: u64,
     pub(super) failures: u64,
+    pub(super) pull: Option<Box<PullState>>,
     open: BTreeMap<u64, Open>,
     /// Messages that are ready and the first open one of their key.
     deliverable: BTreeSet<u64>,
@@ -188,6 +197,33 @@ impl Consumer {
         self.index(offset, state);
     }
 
+    /// Opens a message of a pull consumer, or gives it a new state.
+    pub(super) fn replace(&mut self, offset: u64, open: Open) {
+        self.settle(offset);
+        self.changed_open.insert(offset);
+        self.insert(offset, open);
+    }
+
+    /// The due time, first sequence and deliveries of an open message of a pull consumer.
+    pub(super) fn sent(&self, offset: u64) -> Option<(Timestamp, u64, u64)> {
+        let Open { state: State::Sent { due, sequence }, failures, .. } =
+            *self.open.get(&offset)?
+        else {
+            return None;
+        };
+        Some((due, sequence, failures))
+    }
+
+    /// Rebuilds the indexes of a pull consumer, whose limit of deliveries may have changed.
+    pub(super) fn index_sent(&mut self) {
+        for (offset, open) in &self.open {
+            if let (State::Sent { due, .. }, Some(pull)) = (open.state, &mut self.pull) {
+                pull.unindex(*offset, due);
+                pull.index(*offset, due, open.failures);
+            }
+        }
+    }
+
     fn is_first_of_key(&self, offset: u64) -> bool {
         if !self.by_key || injected_bug!(KeyOrderIgnored) {
             return true;
@@ -212,6 +248,11 @@ impl Consumer {
                 self.delayed.insert((due, offset));
                 self.delayed_since.extend(since.map(|since| (since, offset)));
             }
+            State::Sent { due, .. } => {
+                if let (Some(pull), Some(open)) = (&mut self.pull, self.open.get(&offset)) {
+                    pull.index(offset, due, open.failures);
+                }
+            }
             State::Ready | State::Paused { .. } => {}
         }
     }
@@ -229,6 +270,7 @@ impl Consumer {
                 self.delayed.remove(&(due, offset));
                 self.delayed_since.remove(&(since.unwrap_or_default(), offset));
             }
+            State::Sent { due, .. } => self.pull.iter_mut().for_each(|it| it.unindex(offset, due)),
             State::Paused { .. } => {}
         }
     }
@@ -418,6 +460,9 @@ impl Consumer {
             self.lost += first - self.cursor;
             self.cursor = first;
         }
+        if let Some(pull) = &mut self.pull {
+            pull.is_changed |= self.lost > lost;
+        }
         self.lost > lost
     }
 
@@ -433,7 +478,7 @@ impl Consumer {
             cursor: self.cursor,
             unacknowledged: self.open.keys().copied().collect(),
             waiting: ahead + count(|state| *state == State::Ready),
-            held: count(|state| matches!(state, State::Held { .. })),
+            held: count(|state| matches!(state, State::Held { .. } | State::Sent { .. })),
             paused: count(|state| matches!(state, State::Paused { .. })),
             delayed: self.delayed.len() as u64,
             spent: self.spent.len() as u64,
@@ -454,6 +499,13 @@ impl Consumer {
         }
         if let Some(what) = self.deliverable.first().filter(|_| !self.free.is_empty()) {
             return Err(format!("message {what} waits though a worker is free (STREAM-6)"));
+        }
+        let indexed = self.pull.as_ref().map(|pull| pull.waiting.len() + pull.exhausted.len());
+        if let Some(indexed) = indexed.filter(|indexed| *indexed != self.open.len()) {
+            return Err(format!(
+                "{} messages are open, {indexed} have a due time",
+                self.open.len()
+            ));
         }
         let mut held = 0;
         for (offset, open) in &self.open {

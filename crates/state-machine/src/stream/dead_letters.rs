@@ -11,7 +11,7 @@ use super::consumer::State;
 use super::publish::{Encoded, check_space};
 use super::state::StreamState;
 use super::stored::{decode, next_message, read_message};
-use super::table::{StreamTable, full, text};
+use super::table::{StreamTable, full, late, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use crate::counters::StreamRules;
 use crate::error::MachineError;
@@ -115,8 +115,7 @@ impl StreamTable {
                 count += 1;
                 bytes += letter.bytes.len();
                 if !injected_bug!(DeadLetterDropped) {
-                    let appended = self.append(&dead, letter, step);
-                    appended.map_err(|e| step.scope.inconsistent(e.to_string()))?;
+                    self.append(&dead, letter, step).map_err(|stop| late(step.scope, stop))?;
                 }
                 if let Ok(stream) = self.live_mut(&name)
                     && let Some(found) = stream.consumers.get_mut(&consumer)
@@ -164,6 +163,8 @@ fn check_unused(name: &Bytes, letters: &StreamState, offset: u64) -> Result<(), 
 /// The oldest messages that a stream with limits will remove because of a redrive.
 #[derive(Default)]
 struct Evicted {
+    /// The offset after the last of them.
+    end: u64,
     count: u64,
     bytes: u64,
 }
@@ -185,7 +186,9 @@ impl Evicted {
         while options.retention == Retention::Limits
             && is_over(stream.count() + more - self.count, stream.bytes + bytes - self.bytes)
         {
-            let offset = stream.first + self.count;
+            let from = self.end.max(stream.first);
+            let found = next_message(step.scope, &*step.overlay, name, from)?;
+            let (offset, stored) = found.unwrap_or((stream.next, Bytes::new()));
             // A stream that is over its limits already is left to the cleanup.
             if offset >= floor || is_over(stream.count(), stream.bytes) {
                 let name = text(name);
@@ -194,8 +197,8 @@ impl Evicted {
                      acknowledged"
                 )));
             }
-            self.bytes += read_message(step.scope, &*step.overlay, name, offset)?.len() as u64;
-            self.count += 1;
+            self.bytes += stored.len() as u64;
+            (self.end, self.count) = (offset + 1, self.count + 1);
         }
         Ok(())
     }

@@ -15,6 +15,10 @@ use crate::lock::Step;
 
 impl StreamState {
     pub(super) fn may_have_gaps(&self, step: &Step<'_, '_>) -> bool {
+        self.removes_settled(step) || self.extended.is_some()
+    }
+
+    pub(super) fn removes_settled(&self, step: &Step<'_, '_>) -> bool {
         step.counters.stream_rules == StreamRules::Format3
             && self.options.retention == Retention::Work
     }
@@ -27,7 +31,7 @@ impl StreamState {
         offset: u64,
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
-        if !self.may_have_gaps(step)
+        if !self.removes_settled(step)
             || self.floor().is_none_or(|floor| offset <= floor)
             || !self.consumers.values().all(|consumer| consumer.has_settled(offset))
         {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
-/// The deduplication window, in milliseconds of log time.
+/// The default deduplication window, in milliseconds of log time.
 const KNOWN_FOR_MS: u64 = 120_000;
 /// Maximum ids per stream.
 const IDS_MAX: usize = 100_000;
@@ -13,6 +13,8 @@ const IDS_MAX: usize = 100_000;
 /// The ids of one stream, with the offsets of their messages.
 #[derive(Default, Debug)]
 pub(super) struct MessageIds {
+    /// The deduplication window, unless it is the default.
+    pub(super) window_ms: Option<u64>,
     offsets: BTreeMap<Bytes, u64>,
     by_offset: BTreeMap<u64, (Timestamp, Bytes)>,
 }
@@ -22,7 +24,16 @@ impl MessageIds {
     pub(super) fn find(&self, id: &Bytes, now: Timestamp) -> Option<u64> {
         let offset = *self.offsets.get(id)?;
         let (at, _) = self.by_offset.get(&offset)?;
-        (!is_old(*at, now)).then_some(offset)
+        (now < self.expiry(*at)).then_some(offset)
+    }
+
+    /// The id of the message at `offset`, unless it has expired.
+    pub(super) fn of(&self, offset: u64, now: Timestamp) -> Option<&Bytes> {
+        self.by_offset.get(&offset).filter(|(at, _)| now < self.expiry(*at)).map(|(_, id)| id)
+    }
+
+    fn expiry(&self, at: Timestamp) -> Timestamp {
+        Timestamp(at.0.saturating_add(self.window_ms.unwrap_or(KNOWN_FOR_MS)))
     }
 
     pub(super) fn insert(&mut self, id: Bytes, offset: u64, at: Timestamp) {
@@ -34,7 +45,7 @@ impl MessageIds {
     pub(super) fn take_old(&mut self, now: Timestamp) -> Option<u64> {
         let (offset, (at, _)) = self.by_offset.first_key_value()?;
         let offset = *offset;
-        (is_old(*at, now) || self.by_offset.len() > IDS_MAX).then(|| self.remove(offset))
+        (now >= self.expiry(*at) || self.by_offset.len() > IDS_MAX).then(|| self.remove(offset))
     }
 
     /// Drops the first id. Returns its offset.
@@ -56,14 +67,10 @@ impl MessageIds {
     /// When the oldest id expires.
     pub(super) fn next_old(&self) -> Option<Timestamp> {
         let (_, (at, _)) = self.by_offset.first_key_value()?;
-        Some(Timestamp(at.0.saturating_add(KNOWN_FOR_MS)))
+        Some(self.expiry(*at))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, Timestamp, &Bytes)> {
         self.by_offset.iter().map(|(offset, (at, id))| (*offset, *at, id))
     }
-}
-
-fn is_old(at: Timestamp, now: Timestamp) -> bool {
-    now.0 >= at.0.saturating_add(KNOWN_FOR_MS)
 }

@@ -2,16 +2,24 @@
 //! ignores data that is already loaded.
 
 use atoll_api::load_op::NUMBER_MAX;
-use atoll_api::{ConsumerPosition, Message, NewMessage, StreamOptions, stream_home};
+use atoll_api::pull_load::PullLoad;
+use atoll_api::pull_op::Keep;
+use atoll_api::pull_query::PullInfo;
+use atoll_api::{
+    ConsumerPosition, Message, NewMessage, StreamOptions, is_dead_letters, stream_home,
+};
 use atoll_base::Code;
 use bytes::Bytes;
 
+use super::configure::check_extras;
 use super::consumer::{Consumer, Open, State};
 use super::dead_letters::redriven_for;
 use super::publish::Encoded;
+use super::pull_state::PullState;
+use super::state::{Restore, StreamState};
 use super::stored::{decode, next_message};
 use super::table::{StreamTable, check_length, text};
-use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX};
+use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX, PULL_CONSUMERS_MAX};
 use crate::counters::StreamRules;
 use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Step;
@@ -49,6 +57,11 @@ impl StreamTable {
     ) -> Result<(), Stop> {
         let stream = self.live(name)?;
         let (next, is_upgraded) = (stream.next, step.counters.stream_rules == StreamRules::Format3);
+        match PullLoad::of(&messages).filter(|_| is_upgraded) {
+            Some(Ok(load)) => return self.load_addition(name, load, step),
+            Some(Err(error)) => return invalid(name, &error.to_string()),
+            None => {}
+        }
         messages.retain(|message| message.offset >= next);
         let offsets = messages.iter().map(|message| message.offset).chain([NUMBER_MAX]);
         let may_skip = stream.may_have_gaps(step) && offsets.is_sorted_by(|a, b| a < b);
@@ -71,6 +84,41 @@ impl StreamTable {
         Ok(())
     }
 
+    fn load_addition(
+        &mut self,
+        name: &Bytes,
+        load: PullLoad,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        if is_dead_letters(name) {
+            return invalid(name, "it holds dead letters");
+        }
+        let stream = self.live_mut(name)?;
+        let restore = match load {
+            PullLoad::Extras(extras) if stream.extended.is_none() => {
+                check_extras(stream.options, &extras)?;
+                if stream.count() > 0 || !stream.consumers.is_empty() {
+                    return invalid(name, "its options come after its messages or consumers");
+                }
+                stream.set_extras(extras);
+                Restore::Loading
+            }
+            PullLoad::End if stream.restore() == Restore::Loading => {
+                let sweeps = stream.keep() != Keep::Limits;
+                stream.added.sweep_from = sweeps.then_some(1);
+                if sweeps { Restore::Sweeping } else { Restore::Done }
+            }
+            PullLoad::Consumer(info) => {
+                stream.make_pull_consumer(info, step)?;
+                stream.restore()
+            }
+            PullLoad::Extras(_) | PullLoad::End => return Ok(()),
+        };
+        stream.extended.iter_mut().for_each(|extended| extended.restore = restore);
+        self.removable.insert(name.clone());
+        Ok(())
+    }
+
     pub(crate) fn load_consumers(
         &mut self,
         name: &Bytes,
@@ -81,9 +129,11 @@ impl StreamTable {
         if !stream.consumers.is_empty() {
             return Ok(());
         }
-        if positions.len() > CONSUMERS_MAX {
+        let is_upgraded = step.counters.stream_rules == StreamRules::Format3;
+        let limit = CONSUMERS_MAX + if is_upgraded { PULL_CONSUMERS_MAX } else { 0 };
+        if positions.len() > limit {
             let count = positions.len();
-            return invalid(name, &format!("{count} consumers, limit is {CONSUMERS_MAX}"));
+            return invalid(name, &format!("{count} consumers, limit is {limit}"));
         }
         // The last messages of a work stream may have been acknowledged and removed.
         let cursors = positions.iter().map(|position| position.cursor);
@@ -91,7 +141,7 @@ impl StreamTable {
         let next = cursors.fold(stream.next, u64::max);
         let mut consumers = Vec::new();
         for position in positions {
-            let consumer = consumer_at(name, &position, (stream.first, next), step)?;
+            let consumer = consumer_at(name, &position, (stream, next), step)?;
             consumers.push((position.name, consumer));
         }
         let stream = self.live_mut(name)?;
@@ -107,11 +157,42 @@ impl StreamTable {
     }
 }
 
+impl StreamState {
+    /// Its open messages are due at once, unless they are delayed, and have all their deliveries.
+    fn make_pull_consumer(&mut self, info: PullInfo, step: &mut Step<'_, '_>) -> Result<(), Stop> {
+        let PullInfo { name, options, sequence, last_until, floor, .. } = info;
+        self.check_pull_options(&options)?;
+        let has_index = self.extended.is_some();
+        // A consumer that is gone has expired since an earlier run of this load.
+        let found = self.consumers.get_mut(&name).filter(|found| found.pull.is_none());
+        let Some(found) = found else { return Ok(()) };
+        if sequence.max(floor.0) > NUMBER_MAX
+            || (last_until > 0 && !has_index)
+            || found.by_key
+            || !found.members().is_empty()
+        {
+            let text = format!("load refused: {} can't be a pull consumer", text(&name));
+            return refuse(Code::InvalidArgument, text);
+        }
+        let version = step.counters.next_serial();
+        let pull = PullState { options, version, sequence, last_until, ..PullState::default() };
+        found.pull = Some(Box::new(pull));
+        let open: Vec<_> =
+            found.open().iter().map(|(offset, open)| (*offset, open.state)).collect();
+        for (offset, state) in open {
+            let due = if let State::Delayed { due, .. } = state { due } else { step.clock };
+            found.replace(offset, Open::sent(due, floor.0 + 1, 0));
+        }
+        self.note_active(&name, step.clock);
+        Ok(())
+    }
+}
+
 /// A consumer whose unacknowledged messages are ready for delivery, or still delayed.
 fn consumer_at(
     name: &Bytes,
     position: &ConsumerPosition,
-    (first, next): (u64, u64),
+    (stream, next): (&StreamState, u64),
     step: &Step<'_, '_>,
 ) -> Result<Consumer, Stop> {
     let ConsumerPosition { cursor, unacknowledged: open, .. } = position;
@@ -127,9 +208,13 @@ fn consumer_at(
     (consumer.tries, consumer.hold_ms) = (position.tries, position.hold_ms);
     for &offset in open {
         let mut open = Open { state: State::Ready, failures: 0, key: Bytes::new() };
-        if offset >= first {
+        if offset >= stream.first {
             let found = next_message(step.scope, &*step.overlay, name, offset)?;
             let Some((_, stored)) = found.filter(|(at, _)| *at == offset) else {
+                if stream.extended.is_some() {
+                    // A limit per subject had yet to remove it when the backup was taken.
+                    continue;
+                }
                 return invalid(name, &format!("message {offset} is missing"));
             };
             let (message, delay) = decode(step.scope, offset, stored)?;
@@ -139,7 +224,7 @@ fn consumer_at(
         consumer.changed_open.insert(offset);
     }
     // Messages may have expired since the backup was taken.
-    consumer.skip_to(first);
+    consumer.skip_to(stream.first);
     Ok(consumer)
 }
 

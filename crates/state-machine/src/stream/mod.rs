@@ -26,6 +26,9 @@
 //! the leader, as with leases. Message ages, the two-minute deduplication window and delays use the
 //! stamp of the entry: a delayed message becomes ready with the first entry after its due time.
 //!
+//! For JetStream's API, a *pull consumer* has no workers (see `pull.rs`), and a stream may have
+//! *extras*: further options, an index by subject, and removal of any message.
+//!
 //! A shard follows the rules of cluster format 2 until it applies
 //! [`Op::UpgradeStreams`](crate::Op::UpgradeStreams), which its leader proposes ahead of the first
 //! stream command in format 3. Those rules must not change, since released builds apply them too:
@@ -50,8 +53,15 @@
 //! - **STREAM-8** A work stream removes a message that all of its consumers have settled.
 //! - **STREAM-9** A redrive moves a dead letter back in one entry. While the consumer at which it
 //!   failed exists, no other one gets it.
+//! - **STREAM-10** A pull consumer delivers a message again only after its wait or a nak, and never
+//!   once it is settled. Each delivery has the next sequence number.
+//! - **STREAM-11** The index of a stream with extras lists exactly its messages.
+//! - **STREAM-12** A stream that keeps messages for its consumers removes none that its `Keep`
+//!   still needs, except by a limit or a command.
 
 mod clean;
+mod conditional;
+mod configure;
 mod consumer;
 mod dead_letters;
 mod delay;
@@ -59,10 +69,16 @@ mod gaps;
 mod ids;
 mod load;
 mod publish;
+mod pull;
+mod pull_read;
+mod pull_state;
 mod read;
 mod record;
+mod removal;
+mod search;
 mod state;
 mod stored;
+mod subjects;
 mod table;
 mod txn;
 mod work;
@@ -77,8 +93,12 @@ pub(crate) use table::StreamTable;
 pub const NAME_BYTES_MAX: usize = 256;
 /// Streams of one shard, dead-letter streams included.
 pub const STREAMS_MAX: usize = 1000;
-/// Consumers of one stream.
+/// Consumers with workers of one stream.
 pub const CONSUMERS_MAX: usize = 100;
+/// Pull consumers of one stream.
+pub const PULL_CONSUMERS_MAX: usize = 1000;
+/// Open messages of one pull consumer.
+pub const PULL_OPEN_MAX: usize = 50_000;
 /// Workers of one consumer.
 pub const WORKERS_MAX: usize = 1000;
 /// Open messages of one consumer.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use atoll_api::stream_op::DELAY_MS_MAX;
-use atoll_api::{Appended, NewMessage, Retention, is_dead_letters, stream_home};
-use atoll_base::{Code, Failure, Timestamp};
+use atoll_api::{Appended, NewMessage, is_dead_letters, stream_home};
+use atoll_base::{Code, Timestamp};
 use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::dead_letters::for_all_consumers;
 use super::state::StreamState;
+use super::subjects::{Found, Lookup};
 use super::table::{StreamTable, full, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX, record};
 use crate::counters::StreamRules;
@@ -59,7 +60,7 @@ impl StreamTable {
             let text = format!("only consumers of {} add to {}", text(&home), text(name));
             return refuse(Code::InvalidArgument, text);
         }
-        check_messages(messages)?;
+        check_messages(messages.iter())?;
         let stream = self.live(name)?;
         let (mut next, stamp, clock) = (stream.next, stream.next_stamp(step), step.clock);
         let mut fresh: BTreeMap<&Bytes, u64> = BTreeMap::new();
@@ -83,6 +84,10 @@ impl StreamTable {
         }
         let bytes = records.iter().map(|record| record.bytes.len() as u64).sum();
         check_space(name, stream, (records.len() as u64, bytes))?;
+        if stream.extended.is_some() {
+            let fresh = messages.iter().zip(&appended).filter(|(_, it)| !it.duplicate);
+            check_extras(stream, fresh.map(|(message, _)| message), Lookup::of(name, step))?;
+        }
         Ok((appended, records))
     }
 
@@ -92,7 +97,7 @@ impl StreamTable {
         name: &Bytes,
         message: Encoded,
         step: &mut Step<'_, '_>,
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, Stop> {
         let Encoded { id, stamp, delay_ms, bytes: record } = message;
         let clock = step.clock;
         let stream = self.live_mut(name)?;
@@ -107,7 +112,13 @@ impl StreamTable {
         if step.counters.stream_rules == StreamRules::Format3 {
             stream.added.newest = Some(stamp);
         }
+        let indexed = stream.extended.as_ref().map(|_| record.clone());
         step.overlay.put(step.scope.messages(), record::message_key(name, offset), record);
+        if let Some(stored) = indexed {
+            let subject = record::message_subject(&stored);
+            let subject = subject.map_err(|e| step.scope.record("message", e))?;
+            stream.index(name, Found { offset, subject, stored }, step)?;
+        }
         if let Some(id) = id {
             let key = step.scope.message_id_key(name, offset);
             step.overlay.put(Tree::Meta, key, record::encode_message_id(clock, &id));
@@ -120,22 +131,49 @@ impl StreamTable {
     }
 }
 
-fn check_messages(messages: &[NewMessage]) -> Result<(), Stop> {
+/// Refuses messages that exceed the limits that extras add.
+fn check_extras<'m>(
+    stream: &StreamState,
+    messages: impl Iterator<Item = &'m NewMessage>,
+    lookup: Lookup<'_>,
+) -> Result<(), Stop> {
+    let (name, mut more) = (text(lookup.name), BTreeMap::<&Bytes, u64>::new());
+    let refusing =
+        stream.extras().filter(|it| it.discard_new_per_subject && it.per_subject_max > 0);
+    for message in messages {
+        if stream.is_too_large(message) {
+            return refuse(Code::TooLarge, format!("message or subject is too large for {name}"));
+        }
+        let Some(limit) = refusing.map(|extras| extras.per_subject_max) else { continue };
+        let more = more.entry(&message.subject).or_default();
+        *more += 1;
+        if lookup.summary(&message.subject)?.map_or(0, |summary| summary.count) + *more > limit {
+            let subject = text(&message.subject);
+            return Err(full(format!("subject {subject} of {name} is full: limit {limit}")));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn check_messages<'m>(
+    messages: impl ExactSizeIterator<Item = &'m NewMessage> + Clone,
+) -> Result<(), Stop> {
     let count = messages.len() as u64;
     if count == 0 || count > MESSAGES_PER_PUBLISH_MAX {
         let text =
             format!("publish has {count} messages, 1 to {MESSAGES_PER_PUBLISH_MAX} are allowed");
         return refuse(Code::InvalidArgument, text);
     }
-    if let Some(delay) = messages.iter().map(|it| it.delay_ms).find(|ms| *ms > DELAY_MS_MAX) {
+    if let Some(delay) = messages.clone().map(|it| it.delay_ms).find(|ms| *ms > DELAY_MS_MAX) {
         let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
         return refuse(Code::InvalidArgument, text);
     }
     let what = if count == 1 { "message" } else { "publish" };
-    Ok(check_size(what, messages.iter().map(NewMessage::cost).sum(), PUBLISH_BYTES_MAX)?)
+    Ok(check_size(what, messages.map(NewMessage::cost).sum(), PUBLISH_BYTES_MAX)?)
 }
 
-/// Refuses messages that don't fit into a work stream, or that alone exceed the size limit.
+/// Refuses messages that don't fit into a stream that keeps its old ones, or that alone exceed the
+/// size limit.
 pub(super) fn check_space(
     name: &Bytes,
     stream: &StreamState,
@@ -146,7 +184,7 @@ pub(super) fn check_space(
         let text = format!("{bytes} bytes do not fit into {}, its limit is {limit}", text(name));
         return refuse(Code::TooLarge, text);
     }
-    if stream.options.retention != Retention::Work || more == 0 {
+    if !stream.refuses_when_full() || more == 0 {
         return Ok(());
     }
     if stream.bytes + bytes > limit {

@@ -9,7 +9,7 @@ use atoll_storage::{Direction, Engine, ReadView};
 use bytes::Bytes;
 
 use super::record;
-use super::stored::{decode, next_message, read_message};
+use super::stored::{decode, offset_since, read_message};
 use super::table::not_joined;
 use crate::keys::{Scope, borrowed};
 use crate::state_machine::{StateMachine, damaged};
@@ -110,19 +110,7 @@ impl StateMachine {
     ) -> Result<u64, Failure> {
         let stream = self.streams.live(name)?;
         let view: &dyn ReadView = &*engine.view();
-        // Binary search: timestamps never decrease.
-        let (mut low, mut high) = (stream.first, stream.next);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            let found = next_message(&self.scope, &view, name, middle).map_err(|e| damaged(&e))?;
-            let stamp = found.map(|(_, stored)| record::message_stamp(&stored)).transpose();
-            let stamp = stamp.map_err(|e| damaged(&self.scope.record("message", e)))?;
-            match stamp.is_some_and(|stamp| stamp < since) {
-                true => low = middle + 1,
-                false => high = middle,
-            }
-        }
-        Ok(low)
+        offset_since(&self.scope, &view, name, stream, since).map_err(|e| damaged(&e))
     }
 
     /// The state of a delivery.

@@ -2,6 +2,7 @@
 
 use std::ops::Bound;
 
+use atoll_api::pull_op::{Extras, PullOptions};
 use atoll_api::stream_codec::{decode_headers, encode_headers};
 use atoll_api::{
     Message, NewMessage, StreamOptions, Token, Worker, dead_letters_of, is_dead_letters,
@@ -14,12 +15,15 @@ use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::consumer::{Consumer, Member, Open, State};
-use super::state::{Format3Fields, StreamState};
+use super::pull_state::PullState;
+use super::state::{Extended, Format3Fields, Restore, StreamState};
 use crate::keys::{self, Scope, Span};
 
 const VERSION: u8 = 1;
 /// A stream or message with the fields of format 3.
 const VERSION_EXTENDED: u8 = 2;
+const VERSION_WITH_EXTRAS: u8 = 3;
+const VERSION_PULL_CONSUMER: u8 = 2;
 
 const READY: u8 = 0;
 const HELD: u8 = 1;
@@ -27,6 +31,7 @@ const PAUSED: u8 = 2;
 const SPENT: u8 = 3;
 const DELAYED: u8 = 4;
 const DELAYED_SINCE: u8 = 5;
+const SENT: u8 = 6;
 
 /// A stream and its dead letters have adjacent keys, so that no split separates them.
 fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
@@ -121,22 +126,31 @@ fn read_is_extended(r: &mut Reader, what: &'static str) -> Result<bool, DecodeEr
 
 pub(super) fn encode_stream(stream: &StreamState) -> Vec<u8> {
     let mut w = Writer::default();
-    let is_extended = stream.added != Format3Fields::default();
-    w.u8(if is_extended { VERSION_EXTENDED } else { VERSION });
-    stream.options.encode(&mut w);
+    let version = match stream.extended {
+        Some(_) => VERSION_WITH_EXTRAS,
+        None if stream.added != Format3Fields::default() => VERSION_EXTENDED,
+        None => VERSION,
+    };
+    stream.options.encode(w.u8(version));
     w.varint(stream.birth).varint(stream.first).varint(stream.next).varint(stream.bytes);
     w.u8(u8::from(stream.is_deleted)).varint(stream.delayed_until.0);
-    if is_extended {
+    if version >= VERSION_EXTENDED {
         let Format3Fields { newest, gaps, gaps_end, sweep_from, redriven_end } = stream.added;
         w.optional(newest.map(|stamp| stamp.0), Writer::varint).varint(gaps).varint(gaps_end);
         w.optional(sweep_from, Writer::varint).varint(redriven_end);
+    }
+    if let Some(Extended { extras, subjects, edits, restore }) = stream.extended.as_deref() {
+        extras.encode(w.varint(*subjects).varint(*edits).u8(*restore as u8));
     }
     w.finish()
 }
 
 pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     let mut r = Reader::new(bytes);
-    let is_extended = read_is_extended(&mut r, "stream version")?;
+    let version = r.u8("stream version")?;
+    if !(VERSION..=VERSION_WITH_EXTRAS).contains(&version) {
+        return Err(unknown("stream version", version));
+    }
     let options = StreamOptions::decode(&mut r)?;
     let mut stream = StreamState::new(options, r.varint("stream birth")?);
     stream.first = r.varint("first offset")?;
@@ -144,7 +158,7 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
     stream.bytes = r.varint("stream bytes")?;
     stream.is_deleted = r.bool("stream state")?;
     stream.delayed_until = Timestamp(r.varint("last due time")?);
-    if is_extended {
+    if version >= VERSION_EXTENDED {
         stream.added = Format3Fields {
             newest: r.optional("last stamp", Reader::varint)?.map(Timestamp),
             gaps: r.varint("gaps")?,
@@ -152,6 +166,13 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
             sweep_from: r.optional("offset of the sweep", Reader::varint)?,
             redriven_end: r.varint("end of the redriven messages")?,
         };
+    }
+    if version == VERSION_WITH_EXTRAS {
+        let (subjects, edits) = (r.varint("subjects")?, r.varint("edits")?);
+        let restore = r.one_of("restore", &[Restore::Done, Restore::Loading, Restore::Sweeping])?;
+        stream.extended =
+            Some(Box::new(Extended { subjects, edits, restore, ..Extended::default() }));
+        stream.set_extras(Extras::decode(&mut r)?);
     }
     r.finish("stream")?;
     if stream.first == 0 || stream.first > stream.next {
@@ -165,19 +186,39 @@ pub(super) fn decode_stream(bytes: Bytes) -> Result<StreamState, DecodeError> {
 
 pub(super) fn encode_consumer(consumer: &Consumer) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u8(VERSION).u8(u8::from(consumer.by_key)).varint(consumer.tries).varint(consumer.hold_ms);
+    w.u8(if consumer.pull.is_some() { VERSION_PULL_CONSUMER } else { VERSION });
+    w.u8(u8::from(consumer.by_key)).varint(consumer.tries).varint(consumer.hold_ms);
     w.varint(consumer.cursor).varint(consumer.lost).varint(consumer.failures);
+    if let Some(pull) = &consumer.pull {
+        w.varint(pull.version).varint(pull.sequence).varint(pull.last_until);
+        pull.options.encode(w.varint(pull.active_at.0).varint(pull.lag_ms));
+    }
     w.finish()
 }
 
 pub(super) fn decode_consumer(bytes: Bytes) -> Result<Consumer, DecodeError> {
     let mut r = Reader::new(bytes);
-    r.version(VERSION, "consumer version")?;
+    let is_pull = match r.u8("consumer version")? {
+        VERSION => false,
+        VERSION_PULL_CONSUMER => true,
+        other => return Err(unknown("consumer version", other)),
+    };
     let by_key = r.bool("consumer flags")?;
     let (tries, hold_ms) = (r.varint("tries")?, r.varint("hold")?);
     let mut consumer = Consumer::new(by_key, r.varint("cursor")?);
     (consumer.tries, consumer.hold_ms) = (tries, hold_ms);
     (consumer.lost, consumer.failures) = (r.varint("lost")?, r.varint("failures")?);
+    if is_pull {
+        consumer.pull = Some(Box::new(PullState {
+            version: r.varint("version")?,
+            sequence: r.varint("sequence")?,
+            last_until: r.varint("end of the last messages")?,
+            active_at: Timestamp(r.varint("last activity")?),
+            lag_ms: r.varint("lag")?,
+            options: PullOptions::decode(&mut r)?,
+            ..PullState::default()
+        }));
+    }
     r.finish("consumer")?;
     Ok(consumer)
 }
@@ -205,6 +246,7 @@ pub(super) fn encode_open(open: &Open) -> Vec<u8> {
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
         State::Paused { token, pause_ms } => w.u8(PAUSED).varint(token.0).varint(pause_ms),
         State::Spent => w.u8(SPENT),
+        State::Sent { due, sequence } => w.u8(SENT).varint(due.0).varint(sequence),
         State::Delayed { due, since: None } => w.u8(DELAYED).varint(due.0),
         State::Delayed { due, since: Some(since) } => {
             w.u8(DELAYED_SINCE).varint(due.0).varint(since.0)
@@ -221,6 +263,9 @@ pub(super) fn decode_open(bytes: Bytes) -> Result<Open, DecodeError> {
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
         PAUSED => State::Paused { token: Token(r.varint("token")?), pause_ms: r.varint("pause")? },
         SPENT => State::Spent,
+        SENT => {
+            State::Sent { due: Timestamp(r.varint("due time")?), sequence: r.varint("sequence")? }
+        }
         DELAYED => State::Delayed { due: Timestamp(r.varint("due time")?), since: None },
         DELAYED_SINCE => State::Delayed {
             due: Timestamp(r.varint("due time")?),
@@ -265,6 +310,13 @@ fn decode_stamps(r: &mut Reader) -> Result<(Timestamp, Timestamp), DecodeError> 
 /// When a stored message was appended.
 pub(super) fn message_stamp(bytes: &Bytes) -> Result<Timestamp, DecodeError> {
     decode_stamps(&mut Reader::new(bytes.clone())).map(|(at, _)| at)
+}
+
+pub(super) fn message_subject(bytes: &Bytes) -> Result<Bytes, DecodeError> {
+    let mut r = Reader::new(bytes.clone());
+    decode_stamps(&mut r)?;
+    r.varint("message delay")?;
+    r.bytes("message subject")
 }
 
 /// Returns the message and the start of its delay.

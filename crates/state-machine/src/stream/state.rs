@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::StreamOptions;
+use atoll_api::pull_op::{Extras, Keep, SUBJECT_BYTES_MAX};
+use atoll_api::{NewMessage, Retention, StreamOptions};
 use atoll_base::Timestamp;
 use bytes::Bytes;
 
@@ -28,6 +29,31 @@ pub(crate) struct StreamState {
     pub(super) consumers: BTreeMap<Bytes, Consumer>,
     pub(super) ids: MessageIds,
     pub(super) added: Format3Fields,
+    pub(super) extended: Option<Box<Extended>>,
+    /// No pull consumer expires before this time. Not stored: it only triggers checks.
+    pub(super) idle_check: Option<Timestamp>,
+}
+
+/// What a stream with extras has beyond other streams.
+#[derive(Default, Debug)]
+pub(super) struct Extended {
+    pub(super) extras: Extras,
+    /// Subjects that have messages.
+    pub(super) subjects: u64,
+    /// Counts the changes after which a backup has to copy the messages again.
+    pub(super) edits: u64,
+    pub(super) restore: Restore,
+}
+
+/// How far a restore is. Limits apply only when it is done, because a backup may hold messages
+/// that were settled while it was written.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) enum Restore {
+    #[default]
+    Done,
+    Loading,
+    /// The settled messages are being removed.
+    Sweeping,
 }
 
 /// The fields that keep their defaults under the rules of format 2.
@@ -54,6 +80,52 @@ impl Default for Format3Fields {
 impl StreamState {
     pub(super) fn new(options: StreamOptions, birth: u64) -> Self {
         Self { options, birth, first: 1, next: 1, ..Self::default() }
+    }
+
+    pub(super) fn extras(&self) -> Option<&Extras> {
+        self.extended.as_ref().map(|extended| &extended.extras)
+    }
+
+    pub(super) fn set_extras(&mut self, extras: Extras) {
+        self.ids.window_ms = (extras.dedup_ms > 0).then_some(extras.dedup_ms);
+        self.extended.get_or_insert_default().extras = extras;
+    }
+
+    pub(super) fn keep(&self) -> Keep {
+        self.extras().map_or(Keep::Limits, |extras| extras.keep)
+    }
+
+    pub(super) fn restore(&self) -> Restore {
+        self.extended.as_ref().map_or(Restore::Done, |extended| extended.restore)
+    }
+
+    pub(super) fn count_edit(&mut self) {
+        if let Some(extended) = &mut self.extended {
+            extended.edits += 1;
+        }
+    }
+
+    pub(super) fn pull_consumers(&self) -> usize {
+        self.consumers.values().filter(|consumer| consumer.pull.is_some()).count()
+    }
+
+    /// Whether its limits refuse new messages instead of removing old ones.
+    pub(super) fn refuses_when_full(&self) -> bool {
+        self.options.retention == Retention::Work || self.extras().is_some_and(|it| it.discard_new)
+    }
+
+    /// Whether a message exceeds the limits that extras add.
+    pub(super) fn is_too_large(
+        &self,
+        NewMessage { subject, headers, body, .. }: &NewMessage,
+    ) -> bool {
+        self.extras().is_some_and(|extras| {
+            // NATS counts `name: value` and a line break each, a first line and an empty one.
+            let lines = headers.iter().map(|(name, value)| name.len() + value.len() + 4);
+            let bytes = body.len() + lines.sum::<usize>() + if headers.is_empty() { 0 } else { 12 };
+            subject.len() > SUBJECT_BYTES_MAX
+                || (1..bytes as u64).contains(&extras.message_bytes_max)
+        })
     }
 
     /// The number of messages that are kept.

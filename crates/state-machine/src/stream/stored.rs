@@ -3,12 +3,15 @@
 use std::collections::BTreeMap;
 
 use atoll_api::Message;
+use atoll_base::Timestamp;
 use atoll_base::codec::DecodeError;
 use atoll_storage::{Direction, Tree};
 use bytes::Bytes;
 
 use super::delay::Delay;
 use super::record::{self, Place};
+use super::state::StreamState;
+use super::subjects;
 use super::table::{StreamTable, text};
 use crate::counters::StreamRules;
 use crate::error::MachineError;
@@ -33,7 +36,10 @@ impl StreamTable {
         match place {
             Place::Stream(_) => {}
             Place::Consumer(_, consumer) => {
-                stream.consumers.insert(consumer, record::decode_consumer(value)?);
+                let found = record::decode_consumer(value)?;
+                let expiry = found.pull.as_ref().and_then(|pull| pull.expiry());
+                stream.idle_check = stream.idle_check.into_iter().chain(expiry).min();
+                stream.consumers.insert(consumer, found);
             }
             Place::Worker(name, consumer, place) => {
                 let found = stream.consumers.get_mut(&consumer).ok_or_else(orphan)?;
@@ -85,8 +91,10 @@ impl StreamTable {
             };
             overlay.put(Tree::Meta, scope.stream_key(&name), record::encode_stream(stream));
             for (consumer, found) in &mut stream.consumers {
-                let key = scope.consumer_key(&name, consumer);
-                overlay.put(Tree::Meta, key, record::encode_consumer(found));
+                if found.pull.as_mut().is_none_or(|pull| std::mem::take(&mut pull.is_changed)) {
+                    let key = scope.consumer_key(&name, consumer);
+                    overlay.put(Tree::Meta, key, record::encode_consumer(found));
+                }
                 for offset in std::mem::take(&mut found.changed_open) {
                     let key = scope.open_key(&name, consumer, offset);
                     let open = found.open().get(&offset);
@@ -137,9 +145,12 @@ impl StreamTable {
         Ok(all)
     }
 
-    /// Checks that the stored messages are exactly those in the streams' offset ranges.
+    /// Checks that the stored messages are exactly those in the streams' offset ranges, and that
+    /// the indexes list them (STREAM-11).
     pub(crate) fn check_messages(&self, stored: &[(Bytes, Bytes)]) -> Result<(), String> {
-        let mut count = 0;
+        let (index, stored): (Vec<_>, Vec<_>) =
+            stored.iter().cloned().partition(|(key, _)| subjects::is_index_key(key));
+        let (mut count, mut wanted) = (0, Vec::new());
         for (name, stream) in &self.streams {
             let from = record::message_key(name, stream.first);
             let from = stored.partition_point(|(key, _)| key[..] < from[..]);
@@ -159,6 +170,19 @@ impl StreamTable {
                 ));
             }
             count += length;
+            if let Some(extended) = &stream.extended {
+                let (entries, found) = subjects::expected(name, own).map_err(|e| e.to_string())?;
+                if found != extended.subjects {
+                    let (name, counted) = (text(name), extended.subjects);
+                    return Err(format!("{name} counts {counted} subjects, and has {found}"));
+                }
+                wanted.extend(entries);
+            }
+        }
+        wanted.sort_unstable();
+        if index != wanted {
+            let (stored, wanted) = (index.len(), wanted.len());
+            return Err(format!("{wanted} index records expected, {stored} others stored"));
         }
         match count == stored.len() {
             true => Ok(()),
@@ -170,7 +194,7 @@ impl StreamTable {
 /// Reads an encoded message.
 pub(super) fn read_message(
     scope: &Scope,
-    reads: &impl Reads,
+    reads: &(impl Reads + ?Sized),
     stream: &Bytes,
     offset: u64,
 ) -> Result<Bytes, MachineError> {
@@ -195,6 +219,28 @@ pub(super) fn next_message(
     let pair = reads.scan(scope.messages(), borrowed(&span), Direction::Forward).next();
     let pair = pair.transpose().map_err(|e| scope.engine(e))?;
     Ok(pair.map(|(key, stored)| (record::offset_of(&key).unwrap_or(from), stored)))
+}
+
+/// The offset of the first message that was appended at `since` or later.
+pub(super) fn offset_since(
+    scope: &Scope,
+    reads: &impl Reads,
+    name: &Bytes,
+    stream: &StreamState,
+    since: Timestamp,
+) -> Result<u64, MachineError> {
+    // Binary search: timestamps never decrease.
+    let (mut low, mut high) = (stream.first, stream.next);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        let found = next_message(scope, reads, name, middle)?;
+        let stamp = found.map(|(_, stored)| record::message_stamp(&stored)).transpose();
+        match stamp.map_err(|e| scope.record("message", e))?.is_some_and(|stamp| stamp < since) {
+            true => low = middle + 1,
+            false => high = middle,
+        }
+    }
+    Ok(low)
 }
 
 /// Decodes a message and its delay.

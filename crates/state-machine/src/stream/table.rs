@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::{
-    DeliveryId, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
+    DeliveryId, Reply, Retention, StreamOp, StreamOptions, StreamReply, StreamUpdate, Worker,
     dead_letters_of, is_dead_letters, stream_home,
 };
 use atoll_base::{Code, Failure, LeaseId, Retry, Timestamp};
@@ -15,6 +15,8 @@ use super::state::StreamState;
 use super::{NAME_BYTES_MAX, STREAMS_MAX};
 use crate::counters::StreamRules;
 use crate::effect::{Effect, StreamEffect};
+use crate::error::MachineError;
+use crate::keys::Scope;
 use crate::kv::{Stop, refuse};
 use crate::lock::Step;
 
@@ -54,6 +56,11 @@ fn not_found(name: &[u8]) -> Failure {
     Failure::new(Code::NotFound, format!("stream {} not found", text(name)))
 }
 
+pub(super) fn no_consumer(name: &[u8], consumer: &[u8]) -> Failure {
+    let text = format!("stream {} has no consumer {}", text(name), text(consumer));
+    Failure::new(Code::NotFound, text)
+}
+
 pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
     let bytes = name.len();
     if (1..=NAME_BYTES_MAX).contains(&bytes) {
@@ -61,6 +68,14 @@ pub(super) fn check_length(what: &str, name: &Bytes) -> Result<(), Stop> {
     }
     let text = format!("{what} has {bytes} bytes, 1 to {NAME_BYTES_MAX} are allowed");
     refuse(Code::InvalidArgument, text)
+}
+
+/// The error for a step that was checked before, so that it can't be refused.
+pub(super) fn late(scope: &Scope, stop: Stop) -> MachineError {
+    match stop {
+        Stop::Broken(error) => error,
+        Stop::Refused(failure) => scope.inconsistent(format!("late refusal: {failure}")),
+    }
 }
 
 /// An `Overloaded` refusal. It is stored, so only a retry with a new command id can succeed.
@@ -100,18 +115,12 @@ impl StreamTable {
         consumer: &Bytes,
     ) -> Result<&mut Consumer, Failure> {
         let found = self.live_mut(name)?.consumers.get_mut(consumer);
-        found.ok_or_else(|| {
-            let text = format!("stream {} has no consumer {}", text(name), text(consumer));
-            Failure::new(Code::NotFound, text)
-        })
+        found.ok_or_else(|| no_consumer(name, consumer))
     }
 
     /// Applies one command.
-    pub(crate) fn apply(
-        &mut self,
-        op: StreamOp,
-        step: &mut Step<'_, '_>,
-    ) -> Result<StreamReply, Stop> {
+    pub(crate) fn apply(&mut self, op: StreamOp, step: &mut Step<'_, '_>) -> Result<Reply, Stop> {
+        let published = |all| Reply::Stream(StreamReply::Published(all));
         let (name, rules) = (op.stream().clone(), step.counters.stream_rules);
         check_length("stream name", &name)?;
         crate::kv::check_holds(step.scope, &stream_home(&name))?;
@@ -119,13 +128,14 @@ impl StreamTable {
             StreamOp::Create { stream, options } => self.create(stream, options, step)?,
             StreamOp::Delete { stream } => self.delete(&stream, step)?,
             StreamOp::Publish { stream, messages } => {
-                return self.publish(&stream, &messages, step).map(StreamReply::Published);
+                return self.publish(&stream, &messages, step).map(published);
             }
             StreamOp::Update { stream, update } => self.update(&stream, update)?,
             StreamOp::Redrive { stream, before, limit } => {
-                return self.redrive(&stream, (before, limit), step).map(StreamReply::Published);
+                return self.redrive(&stream, (before, limit), step).map(published);
             }
-            StreamOp::Join(join) => return self.join(join, step),
+            StreamOp::Join(join) => return self.join(join, step).map(Reply::Stream),
+            StreamOp::Pull { stream, op } => return self.pull(&stream, op, step).map(Reply::Pull),
             StreamOp::Leave { stream, consumer, worker } => {
                 let left = self.consumer_mut(&stream, &consumer)?.leave(worker);
                 left.ok_or_else(|| not_joined(&stream, &consumer, worker))?;
@@ -166,10 +176,10 @@ impl StreamTable {
                 self.removable.insert(stream);
             }
         }
-        Ok(StreamReply::Done)
+        Ok(Reply::Stream(StreamReply::Done))
     }
 
-    fn create(
+    pub(super) fn create(
         &mut self,
         name: Bytes,
         options: StreamOptions,
@@ -263,7 +273,7 @@ impl StreamTable {
     }
 }
 
-fn check_options(options: StreamOptions) -> Result<(), Stop> {
+pub(super) fn check_options(options: StreamOptions) -> Result<(), Stop> {
     if options.retention == Retention::Work && options.max_age_ms.is_some() {
         let text = "a work stream keeps messages until they are acknowledged: it has no max age";
         return refuse(Code::InvalidArgument, text);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::consumer::State;
 use super::dead_letters::for_all_consumers;
 use super::publish::Encoded;
-use super::table::{StreamTable, check_length};
+use super::table::{StreamTable, check_length, late};
 use crate::apply::ApplyBatch;
 use crate::error::MachineError;
 use crate::kv::{Stop, refuse};
@@ -83,14 +83,10 @@ impl ApplyBatch<'_> {
                     let stamp = streams.live(&stream).map_or(step.clock, |it| it.next_stamp(&step));
                     let stored =
                         Encoded::new(&for_all_consumers(&message, &step), stamp, step.clock);
-                    let appended = streams.append(&stream, stored, &mut step);
-                    appended.map_err(|e| step.scope.inconsistent(format!("late refusal: {e}")))?;
+                    streams.append(&stream, stored, &mut step).map_err(|e| late(step.scope, e))?;
                     streams.deliver_all(&stream, &mut step)?;
                 }
-                // Retention may have removed the message meanwhile, which settles it too.
-                TxnStep::Stream(StreamStep::Ack(id)) if streams.check_held(&id).is_ok() => {
-                    streams.do_step(StreamStep::Ack(id), &mut step)?;
-                }
+                TxnStep::Stream(ack) => drop(streams.do_step(ack, &mut step)?),
                 _ => {}
             }
         }
@@ -161,11 +157,13 @@ impl StreamTable {
             StreamStep::Publish { stream, message } => {
                 StreamOp::Publish { stream, messages: vec![message] }
             }
+            // Retention may have removed the message since the check, which settles it too.
+            StreamStep::Ack(id) if self.check_held(&id).is_err() => return Ok(StreamReply::Done),
             StreamStep::Ack(delivery) => StreamOp::Ack(delivery),
         };
-        self.apply(op, step).map_err(|stop| match stop {
-            Stop::Broken(error) => error,
-            Stop::Refused(failure) => step.scope.inconsistent(format!("late refusal: {failure}")),
-        })
+        match self.apply(op, step).map_err(|stop| late(step.scope, stop))? {
+            Reply::Stream(reply) => Ok(reply),
+            other => Err(step.scope.inconsistent(format!("a step has the reply {other:?}"))),
+        }
     }
 }

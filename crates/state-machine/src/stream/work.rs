@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::pull_op::Keep;
 use atoll_api::{
     DeliveryId, JoinOp, Retention, StreamOptions, StreamReply, Worker, dead_letters_of,
     is_dead_letters,
@@ -30,7 +31,16 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let Some(stream) = self.streams.get_mut(name) else { return };
         let Some(gone) = stream.consumers.remove(consumer) else { return };
-        stream.added.sweep_from = Some(1);
+        if stream.extended.is_none() || stream.keep() == Keep::WhileWanted {
+            stream.added.sweep_from = Some(1);
+        }
+        if stream.keep() != Keep::Limits {
+            // A restore can no longer tell which messages this consumer had settled.
+            stream.count_edit();
+        }
+        if gone.pull.is_some() {
+            step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
+        }
         let offsets = gone.open().keys().chain(&gone.changed_open);
         self.gone.extend(offsets.map(|offset| step.scope.open_key(name, consumer, *offset)));
         let places = gone.members().keys().chain(&gone.changed_members);
@@ -115,8 +125,14 @@ impl StreamTable {
         by_key: bool,
     ) -> Result<bool, Stop> {
         let stream = self.live(name)?;
-        let Some(found) = stream.consumers.get(consumer) else {
-            if stream.consumers.len() >= CONSUMERS_MAX {
+        let found = stream.consumers.get(consumer);
+        if stream.keep() != Keep::Limits || found.is_some_and(|found| found.pull.is_some()) {
+            let (consumer, name) = (text(consumer), text(name));
+            let text = format!("consumer {consumer} of {name} takes no workers: use JetStream");
+            return refuse(Code::PreconditionFailed, text);
+        }
+        let Some(found) = found else {
+            if stream.consumers.len() - stream.pull_consumers() >= CONSUMERS_MAX {
                 let name = text(name);
                 let text =
                     format!("stream {name} has {CONSUMERS_MAX} consumers, which is the limit");
@@ -254,7 +270,8 @@ impl StreamTable {
         step: &mut Step<'_, '_>,
     ) -> Result<(), MachineError> {
         let Some(stream) = self.streams.get(name) else { return Ok(()) };
-        let consumers: Vec<Bytes> = stream.consumers.keys().cloned().collect();
+        let consumers = stream.consumers.iter().filter(|(_, found)| found.pull.is_none());
+        let consumers: Vec<Bytes> = consumers.map(|(consumer, _)| consumer.clone()).collect();
         step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         consumers.iter().try_for_each(|consumer| self.deliver(name, consumer, step))
     }

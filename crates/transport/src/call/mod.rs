@@ -14,6 +14,7 @@ mod lease;
 mod lock;
 mod op;
 mod page;
+mod pull;
 mod read;
 mod report;
 mod request;

@@ -265,6 +265,7 @@ pub fn encode_reply(reply: Reply) -> Result<pb::response::Body, Failure> {
         Reply::Lock(reply) => encode_lock_reply(reply)?,
         Reply::Intent(reply) => encode_intent_reply(reply),
         Reply::Stream(reply) => Body::Stream(stream::encode_reply(reply)),
+        Reply::Pull(reply) => Body::Stream(super::pull::encode_reply(&reply)),
         Reply::Failed(failure) => return Err(failure),
     })
 }

@@ -15,7 +15,7 @@ use pb::stream_query::Query;
 use pb::stream_query_response::Response as WireResponse;
 use pb::stream_read_request::From;
 
-use super::malformed;
+use super::{malformed, pull};
 
 fn some(value: u64) -> Option<u64> {
     (value != 0).then_some(value)
@@ -148,6 +148,7 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
         Command::Redrive(pb::StreamRedriveBatch { stream, before, limit }) => {
             StreamOp::Redrive { stream, before, limit }
         }
+        Command::Pull(wire) => pull::decode_command(wire)?,
         Command::Delete(delete) => StreamOp::Delete { stream: delete.stream },
         Command::Publish(publish) => StreamOp::Publish {
             stream: publish.stream,
@@ -230,6 +231,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
         StreamOp::DeleteConsumer { stream, consumer } => {
             Command::DeleteConsumer(pb::StreamDeleteConsumerRequest { keyspace, stream, consumer })
         }
+        StreamOp::Pull { stream, op } => Command::Pull(pull::encode_command(stream, &op)),
         StreamOp::EndPause { .. } | StreamOp::EndHold { .. } => return None,
     };
     Some(pb::StreamCommand { command: Some(command) })
@@ -297,6 +299,7 @@ pub(super) fn decode_reply(wire: pb::StreamReply) -> Result<ResponseBody, Failur
     use pb::stream_reply::Reply as Wire;
     let reply = match wire.reply.ok_or_else(unknown_response)? {
         Wire::Done(pb::StreamDone {}) => StreamReply::Done,
+        Wire::Pull(encoded) => return pull::decode_reply(encoded),
         Wire::Published(all) => decode_published(all),
         Wire::Joined(pb::StreamJoined { cursor }) => StreamReply::Joined { cursor },
     };
@@ -349,6 +352,8 @@ pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure
         },
         Query::Info(info) => StreamQuery::Info { stream: info.stream },
         Query::List(_) => StreamQuery::List,
+        Query::Pull(wire) => pull::decode_query(wire)?,
+        Query::Targets(wire) => StreamQuery::Targets(wire.subjects),
     }))
 }
 
@@ -363,6 +368,8 @@ pub(super) fn encode_query(query: StreamQuery) -> pb::StreamQuery {
         }
         StreamQuery::Info { stream } => Query::Info(pb::StreamInfoRequest { keyspace, stream }),
         StreamQuery::List => Query::List(pb::StreamListRequest { keyspace }),
+        StreamQuery::Pull { stream, query } => Query::Pull(pull::encode_query(stream, &query)),
+        StreamQuery::Targets(subjects) => Query::Targets(pb::StreamTargets { subjects }),
     };
     pb::StreamQuery { query: Some(query) }
 }
@@ -466,6 +473,7 @@ pub(super) fn encode_response(response: StreamQueryResponse) -> pb::StreamQueryR
             })
         }
         StreamQueryResponse::Info(info) => WireResponse::Info(encode_stream_info(info)),
+        StreamQueryResponse::Pull(response) => WireResponse::Pull(pull::encode_response(&response)),
         StreamQueryResponse::Names(streams) => {
             WireResponse::List(pb::StreamListResponse { streams })
         }
@@ -488,6 +496,7 @@ pub(super) fn decode_response(wire: pb::StreamQueryResponse) -> Result<ResponseB
             wire.deliveries.into_iter().map(decode_delivery).collect::<Result<_, _>>()?,
         ),
         WireResponse::Info(wire) => StreamQueryResponse::Info(decode_info(wire)),
+        WireResponse::Pull(encoded) => StreamQueryResponse::Pull(pull::decode_response(encoded)?),
         WireResponse::List(wire) => StreamQueryResponse::Names(wire.streams),
     }))
 }

@@ -7,10 +7,8 @@ use std::time::{Duration, SystemTime};
 use atoll_base::Timestamp;
 use atoll_client::backup::files::blocks::{BlockWriter, SavedPair};
 use atoll_client::backup::files::manifest::{DataFile, Key, SavedKeyspace, SavedRange};
-use atoll_client::backup::offline::{pair, stream_files};
-use atoll_client::{
-    Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery, StreamInfo,
-};
+use atoll_client::backup::offline::{SavedStream, pair, stream_files};
+use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery};
 use atoll_cluster::Catalog;
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
@@ -106,7 +104,7 @@ impl<'a> KeyspaceWriter<'a> {
         &mut self,
         Stored { state, engine }: &Stored<StateMachine>,
         stream: &Bytes,
-    ) -> Result<Option<(StreamInfo, DataFile)>, Problem> {
+    ) -> Result<Option<(SavedStream, DataFile)>, Problem> {
         let ((name, mut writer), mut from) = (self.new_file("messages")?, 0);
         loop {
             let messages = match state.messages(
@@ -129,7 +127,9 @@ impl<'a> KeyspaceWriter<'a> {
             from = last.offset + 1;
             writer.write(&LoadData::Messages { stream: stream.clone(), messages })?;
         }
-        Ok(Some((state.stream_info(stream)?, DataFile { name, summary: writer.finish()? })))
+        let (described, pull) = state.describe(stream)?;
+        let saved = SavedStream::new(state.stream_info(stream)?, described, pull);
+        Ok(Some((saved, DataFile { name, summary: writer.finish()? })))
     }
 
     /// Copies pages up to the first that can't be read.

@@ -14,8 +14,10 @@ use super::blocks::{BlockReader, Summary, damaged, failed, open_private};
 use crate::backup::error::BackupError;
 use crate::{Bytes, Keys};
 
-/// The newest version. A backup without expiry times gets version 1, which older programs read.
-pub const VERSION: u32 = 2;
+/// The newest version. A backup gets the oldest one that holds its data, for older programs.
+pub const VERSION: u32 = 3;
+/// The start of the names of the files that need version 3.
+pub const PULL_FILES: &str = "pull-";
 pub const COMPLETE: &str = "backup.json";
 pub const IN_PROGRESS: &str = "progress.json";
 /// The manifest's name before the atomic rename.
@@ -200,9 +202,15 @@ impl Manifest {
 
     /// Marks the backup as complete.
     pub fn save_complete(&self, folder: &Path) -> Result<(), BackupError> {
-        let version = if self.files().any(|file| file.summary.expiring > 0) { VERSION } else { 1 };
+        let has_expiry = self.files().any(|file| file.summary.expiring > 0);
+        let version = if self.has_jetstream() { 3 } else { 1 + u32::from(has_expiry) };
         Self { version, ..self.clone() }.save_progress(folder)?;
         rename(folder, IN_PROGRESS, COMPLETE)
+    }
+
+    /// Whether it holds pull consumers or streams with extras.
+    pub fn has_jetstream(&self) -> bool {
+        self.files().any(|file| file.name.starts_with(PULL_FILES))
     }
 
     pub fn bytes(&self) -> u64 {

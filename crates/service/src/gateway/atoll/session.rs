@@ -444,6 +444,7 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             Reply::Lease(_) | Reply::Lock(_) | Reply::Intent(_) => 256,
             Reply::Stream(StreamReply::Published(all)) => 64 + all.len() * 32,
             Reply::Stream(_) => 64,
+            Reply::Pull(_) => 1024,
         },
         Ok(ResponseBody::KeptAlive(kept)) => kept.len() * 24,
         Ok(ResponseBody::LeaseCopies(copies)) => copies.1.response_bytes(&copies.0),
@@ -485,6 +486,7 @@ fn stream_bytes(answer: &StreamQueryResponse) -> usize {
             let consumers = status.info.consumers.iter();
             consumers.map(|one| one.name.len() + 192 + one.unacknowledged.len() * 8).sum()
         }
+        StreamQueryResponse::Pull(response) => response.cost() as usize,
         StreamQueryResponse::Names(names) => {
             names.iter().map(|name| name.len() + 16).sum::<usize>()
         }

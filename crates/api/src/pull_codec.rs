@@ -1,0 +1,294 @@
+//! The encoding of [`PullOp`] and [`PullReply`]: see `docs/formats/pull.md`.
+
+use atoll_base::codec::{DecodeError, Reader, Writer, unknown};
+use bytes::Bytes;
+
+use crate::pull_op::{
+    Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Sent, Start,
+    Verdict,
+};
+use crate::stream_op::{Appended, MESSAGES_PER_PUBLISH_MAX, NewMessage, StreamOptions};
+
+/// The tag of [`Reply::Pull`](crate::Reply::Pull).
+pub(crate) const REPLY_PULL: u8 = 46;
+
+impl Extras {
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
+        w.u8(self.keep as u8).u8(self.discard_new.into()).varint(self.per_subject_max);
+        w.u8(self.discard_new_per_subject.into()).varint(self.dedup_ms);
+        w.varint(self.message_bytes_max).varint(self.consumers_max);
+        w.u8(self.allows_rollup.into()).bytes(&self.metadata);
+    }
+
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            keep: r.one_of("keep", &[Keep::Limits, Keep::UntilAcked, Keep::WhileWanted])?,
+            discard_new: r.bool("discard new")?,
+            per_subject_max: r.varint("messages per subject")?,
+            discard_new_per_subject: r.bool("discard new per subject")?,
+            dedup_ms: r.varint("deduplication window")?,
+            message_bytes_max: r.varint("max message bytes")?,
+            consumers_max: r.varint("max consumers")?,
+            allows_rollup: r.bool("allows rollup")?,
+            metadata: owned(r, "metadata")?,
+        })
+    }
+}
+
+impl PullOptions {
+    #[doc(hidden)]
+    pub fn encode(&self, w: &mut Writer) {
+        w.list(&self.filters, |filter, w| _ = w.bytes(filter)).u8(self.acks as u8);
+        w.list(&self.wait_ms, |ms, w| _ = w.varint(*ms));
+        w.varint(self.deliveries_max).varint(self.pending_max).varint(self.idle_ms);
+        w.bytes(&self.target).bytes(&self.metadata);
+    }
+
+    #[doc(hidden)]
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            filters: r.list("filters", |r| owned(r, "filter"))?,
+            acks: r.one_of("acks", &[Acks::None, Acks::All, Acks::Explicit])?,
+            wait_ms: r.list("waits", |r| r.varint("wait"))?,
+            deliveries_max: r.varint("max deliveries")?,
+            pending_max: r.varint("max pending")?,
+            idle_ms: r.varint("max idle time")?,
+            target: owned(r, "target")?,
+            metadata: owned(r, "metadata")?,
+        })
+    }
+}
+
+/// Copies bytes that stay in memory, or they would keep their whole log entry there.
+fn owned(r: &mut Reader, what: &'static str) -> Result<Bytes, DecodeError> {
+    Ok(Bytes::copy_from_slice(&r.bytes(what)?))
+}
+
+impl Conditional {
+    fn encode(&self, w: &mut Writer) {
+        self.message.encode(w);
+        w.optional(self.last, Writer::varint).optional(self.last_of_subject, Writer::varint);
+        w.optional(self.last_id.as_deref(), Writer::bytes).u8(self.rollup as u8);
+    }
+
+    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self {
+            message: NewMessage::decode(r)?,
+            last: r.optional("last offset", Reader::varint)?,
+            last_of_subject: r.optional("last offset of the subject", Reader::varint)?,
+            last_id: r.optional("last id", Reader::bytes)?,
+            rollup: r.one_of("rollup", &[Rollup::None, Rollup::Subject, Rollup::All])?,
+        })
+    }
+}
+
+impl Start {
+    fn encode(self, w: &mut Writer) {
+        match self {
+            Self::Offset(offset) => w.u8(0).varint(offset),
+            Self::Time(ms) => w.u8(1).varint(ms),
+            Self::Last => w.u8(2),
+            Self::New => w.u8(3),
+            Self::LastPerSubject => w.u8(4),
+        };
+    }
+
+    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match r.u8("start")? {
+            0 => Self::Offset(r.varint("start offset")?),
+            1 => Self::Time(r.varint("start time")?),
+            2 => Self::Last,
+            3 => Self::New,
+            4 => Self::LastPerSubject,
+            other => return Err(unknown("start", other)),
+        })
+    }
+}
+
+impl Verdict {
+    fn encode(self, w: &mut Writer) {
+        match self {
+            Self::Ack => w.u8(0),
+            Self::Nak { delay_ms } => w.u8(1).varint(delay_ms),
+            Self::Progress => w.u8(2),
+            Self::Term => w.u8(3),
+        };
+    }
+
+    fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match r.u8("verdict")? {
+            0 => Self::Ack,
+            1 => Self::Nak { delay_ms: r.varint("delay")? },
+            2 => Self::Progress,
+            3 => Self::Term,
+            other => return Err(unknown("verdict", other)),
+        })
+    }
+}
+
+impl PullOp {
+    /// Appends the command's kind and fields.
+    pub fn encode(&self, w: &mut Writer) {
+        match self {
+            Self::Configure { options, extras, creates } => {
+                options.encode(w.u8(1).u8((*creates).into()));
+                extras.encode(w);
+            }
+            Self::Publish(messages) => _ = w.u8(2).list(messages, Conditional::encode),
+            Self::Remove { from, before, filter } => {
+                w.u8(3).varint(*from).varint(*before).optional(filter.as_deref(), Writer::bytes);
+            }
+            Self::PutConsumer { name, options, start, replaces } => {
+                options.encode(w.u8(4).bytes(name).optional(*replaces, Writer::varint));
+                start.encode(w);
+            }
+            Self::Take { consumer, version, offsets, cursor } => {
+                w.u8(5).bytes(consumer).varint(*version).varint(*cursor);
+                w.list(offsets, |offset, w| _ = w.varint(*offset));
+            }
+            Self::Settle { consumer, verdicts } => {
+                w.u8(6).bytes(consumer);
+                w.list(verdicts, |(offset, verdict), w| verdict.encode(w.varint(*offset)));
+            }
+        }
+    }
+
+    /// Decodes one command from `r`.
+    ///
+    /// # Errors
+    /// If the encoding is malformed or unknown to this build.
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match r.u8("pull command")? {
+            1 => Self::Configure {
+                creates: r.bool("creates")?,
+                options: StreamOptions::decode(r)?,
+                extras: Extras::decode(r)?,
+            },
+            2 => Self::Publish(r.list("messages", Conditional::decode)?),
+            3 => Self::Remove {
+                from: r.varint("first offset")?,
+                before: r.varint("end offset")?,
+                filter: r.optional("filter", Reader::bytes)?,
+            },
+            4 => Self::PutConsumer {
+                name: owned(r, "consumer name")?,
+                replaces: r.optional("version", Reader::varint)?,
+                options: PullOptions::decode(r)?,
+                start: Start::decode(r)?,
+            },
+            5 => Self::Take {
+                consumer: r.bytes("consumer name")?,
+                version: r.varint("version")?,
+                cursor: r.varint("cursor")?,
+                offsets: r.list("offsets", |r| r.varint("offset"))?,
+            },
+            6 => Self::Settle {
+                consumer: r.bytes("consumer name")?,
+                verdicts: r.list("verdicts", |r| Ok((r.varint("offset")?, Verdict::decode(r)?)))?,
+            },
+            other => return Err(unknown("pull command", other)),
+        })
+    }
+}
+
+fn encode_result(result: &Result<Appended, Rejected>, w: &mut Writer) {
+    match result {
+        Ok(Appended { offset, duplicate }) => w.u8((*duplicate).into()).varint(*offset),
+        Err(Rejected::Last(offset)) => w.u8(2).varint(*offset),
+        Err(Rejected::LastId(id)) => w.u8(3).bytes(id),
+        Err(Rejected::Messages) => w.u8(4),
+        Err(Rejected::Bytes) => w.u8(5),
+        Err(Rejected::PerSubject) => w.u8(6),
+        Err(Rejected::TooLarge) => w.u8(7),
+        Err(Rejected::Rollup) => w.u8(8),
+        Err(Rejected::Unsupported) => w.u8(9),
+    };
+}
+
+fn decode_result(r: &mut Reader) -> Result<Result<Appended, Rejected>, DecodeError> {
+    Ok(match r.u8("result of a message")? {
+        tag @ (0 | 1) => Ok(Appended { offset: r.varint("offset")?, duplicate: tag == 1 }),
+        2 => Err(Rejected::Last(r.varint("last offset")?)),
+        3 => Err(Rejected::LastId(r.bytes("last id")?)),
+        4 => Err(Rejected::Messages),
+        5 => Err(Rejected::Bytes),
+        6 => Err(Rejected::PerSubject),
+        7 => Err(Rejected::TooLarge),
+        8 => Err(Rejected::Rollup),
+        9 => Err(Rejected::Unsupported),
+        other => return Err(unknown("result of a message", other)),
+    })
+}
+
+fn next_result(result: &Result<Appended, Rejected>) -> Result<Appended, Rejected> {
+    result.clone().map(|it| Appended { offset: it.offset.wrapping_add(1), ..it })
+}
+
+fn next_sent(sent: &Option<Sent>) -> Option<Sent> {
+    sent.map(|it| Sent { sequence: it.sequence.wrapping_add(1), ..it })
+}
+
+/// Writes runs in which each item is the `next` of the one before, as the first item and a length.
+/// A reply is stored for retries only if it is short.
+fn write_runs<'w, T: PartialEq>(
+    w: &'w mut Writer,
+    all: &[T],
+    next: fn(&T) -> T,
+    encode: fn(&T, &mut Writer),
+) -> &'w mut Writer {
+    let runs: Vec<&[T]> = all.chunk_by(|a, b| next(a) == *b).collect();
+    w.list(runs, |run, w| {
+        encode(run.first().expect("a run has an item"), w);
+        w.varint(run.len() as u64);
+    })
+}
+
+fn read_runs<T>(
+    r: &mut Reader,
+    next: fn(&T) -> T,
+    decode: impl Fn(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<Vec<T>, DecodeError> {
+    let mut all = Vec::new();
+    r.list("runs", |r| {
+        let (first, length) = (decode(r)?, r.varint("length of a run")?);
+        if length > MESSAGES_PER_PUBLISH_MAX - all.len() as u64 {
+            return Err(unknown("length of a run", length));
+        }
+        all.extend(std::iter::successors(Some(first), |it| Some(next(it))).take(length as usize));
+        Ok(())
+    })?;
+    Ok(all)
+}
+
+impl PullReply {
+    /// Appends the reply's kind and fields.
+    pub fn encode(&self, w: &mut Writer) {
+        match self {
+            Self::Done => w.u8(1),
+            Self::Published(all) => write_runs(w.u8(2), all, next_result, encode_result),
+            Self::Removed { count, resume } => w.u8(3).varint(*count).varint(*resume),
+            Self::Taken(all) => write_runs(w.u8(4), all, next_sent, |sent, w| {
+                w.optional(*sent, |w, sent| w.varint(sent.sequence).varint(sent.deliveries));
+            }),
+        };
+    }
+
+    /// Decodes one reply from `r`.
+    ///
+    /// # Errors
+    /// If the encoding is malformed or unknown to this build.
+    pub fn decode(r: &mut Reader) -> Result<Self, DecodeError> {
+        let sent = |r: &mut Reader, what| {
+            Ok(Sent { sequence: r.varint(what)?, deliveries: r.varint(what)? })
+        };
+        Ok(match r.u8("pull reply")? {
+            1 => Self::Done,
+            2 => Self::Published(read_runs(r, next_result, decode_result)?),
+            3 => Self::Removed { count: r.varint("count")?, resume: r.varint("next offset")? },
+            4 => Self::Taken(read_runs(r, next_sent, |r| r.optional("delivery", sent))?),
+            other => return Err(unknown("pull reply", other)),
+        })
+    }
+}

@@ -1,0 +1,274 @@
+//! The commands behind JetStream's API: streams with an index by subject, conditional publishes,
+//! removal of messages, and pull consumers. Since format 3.
+//!
+//! A *pull consumer* has no workers. A client reads its next messages with
+//! [`PullQuery::Scan`](crate::pull_query::PullQuery::Scan), claims them with [`PullOp::Take`] and
+//! reports the outcome with [`PullOp::Settle`].
+
+use bytes::Bytes;
+
+use crate::stream_op::{Appended, NewMessage, StreamOptions};
+
+/// What needs format 3, as a plural for error messages.
+pub const JETSTREAM_FEATURE: &str = "streams and consumers of JetStream";
+/// Bytes of [`Extras::metadata`] and of [`PullOptions::metadata`].
+pub const METADATA_BYTES_MAX: usize = 4096;
+/// Filters of a consumer or a scan.
+pub const FILTERS_MAX: usize = 16;
+/// Bytes of a filter, of a target, and of a subject in a stream with [`Extras`].
+pub const SUBJECT_BYTES_MAX: usize = 1024;
+/// Entries of [`PullOptions::wait_ms`].
+pub const WAITS_MAX: usize = 64;
+/// Offsets of one [`PullOp::Take`], and messages of one scan.
+pub const TAKEN_MAX: usize = 256;
+/// Verdicts of one [`PullOp::Settle`].
+pub const VERDICTS_MAX: usize = 1000;
+/// Bytes of the id in [`Rejected::LastId`].
+pub const REJECTED_ID_BYTES_MAX: usize = 64;
+
+/// Which messages a stream keeps within its limits.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Keep {
+    /// All of them.
+    #[default]
+    Limits,
+    /// A message is removed when a consumer whose filters match it has settled it.
+    UntilAcked,
+    /// A message is removed when no consumer whose filters match it has yet to settle it.
+    WhileWanted,
+}
+
+/// The options that [`PullOp::Configure`] adds to a stream. A limit of 0 is no limit.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Extras {
+    /// Which messages are kept. Fixed when the stream is created.
+    pub keep: Keep,
+    /// A full stream refuses new messages instead of removing its oldest ones.
+    pub discard_new: bool,
+    /// Messages of one subject.
+    pub per_subject_max: u64,
+    /// A full subject refuses new messages instead of removing its oldest one.
+    pub discard_new_per_subject: bool,
+    /// The deduplication window, milliseconds; 0: two minutes.
+    pub dedup_ms: u64,
+    /// Bytes of a message's body and headers, the headers as NATS encodes them.
+    pub message_bytes_max: u64,
+    /// Pull consumers of the stream.
+    pub consumers_max: u64,
+    /// Whether messages may have a [`Rollup`].
+    pub allows_rollup: bool,
+    /// Stored for the caller.
+    pub metadata: Bytes,
+}
+
+/// The earlier messages that a new one removes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Rollup {
+    /// None.
+    #[default]
+    None,
+    /// Those of its subject.
+    Subject,
+    /// All of the stream.
+    All,
+}
+
+/// A message that is appended if its conditions hold.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Conditional {
+    /// The message.
+    pub message: NewMessage,
+    /// The expected last offset of the stream; 0: it never had a message.
+    pub last: Option<u64>,
+    /// The expected last offset of the message's subject; 0: it has no message.
+    pub last_of_subject: Option<u64>,
+    /// The expected id of the last message. An id is known during the deduplication window.
+    pub last_id: Option<Bytes>,
+    /// The earlier messages that it removes.
+    pub rollup: Rollup,
+}
+
+/// Why a message was not appended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Rejected {
+    /// The last offset of the stream, or of the subject, is this one.
+    Last(u64),
+    /// The last message has this id, cut to [`REJECTED_ID_BYTES_MAX`]; empty if none is known.
+    LastId(Bytes),
+    /// The stream has its maximum number of messages.
+    Messages,
+    /// The message would exceed the stream's maximum bytes.
+    Bytes,
+    /// The subject has its maximum number of messages.
+    PerSubject,
+    /// The message exceeds [`Extras::message_bytes_max`], or its subject [`SUBJECT_BYTES_MAX`].
+    TooLarge,
+    /// The stream allows no rollup.
+    Rollup,
+    /// A rollup of over 10,000 messages, or `last_of_subject` in a stream without [`Extras`].
+    Unsupported,
+}
+
+/// Where a new consumer begins.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Start {
+    /// At this offset, or the nearest one from the first message to the next.
+    Offset(u64),
+    /// At the first message appended at this time or later, milliseconds since 1970.
+    Time(u64),
+    /// At the last message that its filters match.
+    Last,
+    /// After the last message.
+    New,
+    /// With the last message of each subject. Needs [`Extras`].
+    LastPerSubject,
+}
+
+/// How the messages of a consumer are settled.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Acks {
+    /// When they are taken.
+    None,
+    /// An acknowledgement also settles all earlier messages.
+    All,
+    /// One by one.
+    #[default]
+    Explicit,
+}
+
+/// The options of a pull consumer. A limit of 0 is no limit.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct PullOptions {
+    /// It gets the messages that one of these [`matches()`]; none: all messages.
+    pub filters: Vec<Bytes>,
+    /// How its messages are settled. Fixed when the consumer is created.
+    pub acks: Acks,
+    /// Time from the first, second, ... delivery of a message until it is due again, milliseconds.
+    /// The last entry repeats. Only [`Acks::None`] needs none.
+    pub wait_ms: Vec<u64>,
+    /// Deliveries of one message.
+    pub deliveries_max: u64,
+    /// Messages that are taken and not settled.
+    pub pending_max: u64,
+    /// The consumer is deleted after so long without a command, milliseconds.
+    pub idle_ms: u64,
+    /// The subject to which a gateway delivers; may be empty.
+    pub target: Bytes,
+    /// Stored for the caller.
+    pub metadata: Bytes,
+}
+
+/// The outcome of a delivery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The message was processed.
+    Ack,
+    /// It is due again.
+    Nak {
+        /// After so many milliseconds.
+        delay_ms: u64,
+    },
+    /// It is still being processed: its wait begins again.
+    Progress,
+    /// It can't be processed. Settles this message alone, also with [`Acks::All`].
+    Term,
+}
+
+/// A command on one stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PullOp {
+    /// Creates a stream with an index by subject, or changes its options.
+    Configure {
+        /// Its limits; the retention must be `Limits`.
+        options: StreamOptions,
+        /// Its other options.
+        extras: Extras,
+        /// Whether the stream is to be created. Then nothing happens if it exists with equal
+        /// options, and other options are `AlreadyExists`.
+        creates: bool,
+    },
+    /// Appends messages, within the limits of a publish. Each succeeds or fails alone. If
+    /// a stream without [`Extras`] has no space before any is appended, the command fails.
+    Publish(Vec<Conditional>),
+    /// Removes messages of a stream with [`Extras`]. Looks at 1,000 messages and 8 MiB at most.
+    Remove {
+        /// The first offset.
+        from: u64,
+        /// The offset after the last one.
+        before: u64,
+        /// Only messages that it [`matches()`] are removed.
+        filter: Option<Bytes>,
+    },
+    /// Creates a pull consumer, or changes its options.
+    PutConsumer {
+        /// Its name.
+        name: Bytes,
+        /// Its options.
+        options: PullOptions,
+        /// Where it begins, if it is new.
+        start: Start,
+        /// Its expected version; `None`: it must be new. Otherwise `PreconditionFailed`.
+        replaces: Option<u64>,
+    },
+    /// Claims messages that a scan returned. With no offsets and cursor 0 it only keeps the
+    /// consumer from expiring, whatever its version.
+    Take {
+        /// The consumer.
+        consumer: Bytes,
+        /// Its version in the scan. Another one is `PreconditionFailed`.
+        version: u64,
+        /// The due messages, then the fresh ones in ascending order and without leaving one out.
+        offsets: Vec<u64>,
+        /// The consumer has no further message below this offset.
+        cursor: u64,
+    },
+    /// Reports the outcome of deliveries. Offsets that are not open are ignored.
+    Settle {
+        /// The consumer.
+        consumer: Bytes,
+        /// The verdicts with their offsets.
+        verdicts: Vec<(u64, Verdict)>,
+    },
+}
+
+/// One delivery of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Sent {
+    /// Counts the consumer's deliveries, from 1.
+    pub sequence: u64,
+    /// Counts the message's deliveries, from 1.
+    pub deliveries: u64,
+}
+
+/// The reply to a [`PullOp`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PullReply {
+    /// The command succeeded.
+    Done,
+    /// The result of each message.
+    Published(Vec<Result<Appended, Rejected>>),
+    /// Messages were removed.
+    Removed {
+        /// How many.
+        count: u64,
+        /// The `from` of the next command; `before` if none is needed.
+        resume: u64,
+    },
+    /// The delivery of each offset; `None` if the message is removed, settled or not due.
+    Taken(Vec<Option<Sent>>),
+}
+
+/// Whether a filter matches a subject. The token `*` matches one token, a final `>` one or more.
+#[must_use]
+pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
+    let is_dot = |byte: &u8| *byte == b'.';
+    let (mut wanted, mut tokens) = (filter.split(is_dot).peekable(), subject.split(is_dot));
+    loop {
+        match (wanted.next(), tokens.next()) {
+            (None, None) => return true,
+            (Some(b">"), Some(_)) if wanted.peek().is_none() => return true,
+            (Some(one), Some(token)) if one == b"*" || one == token => {}
+            _ => return false,
+        }
+    }
+}

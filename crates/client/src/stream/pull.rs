@@ -1,0 +1,151 @@
+//! The calls on which the server builds JetStream's API. They need cluster format 3, and may change
+//! in any release.
+
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::{Message, Op, Reply, StreamOp};
+use atoll_base::{Code, Failure};
+use atoll_cluster::{StreamQuery, StreamQueryResponse};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+pub use atoll_api::pull_op::*;
+pub use atoll_api::pull_query::{Described, PullInfo, Scanned, Seen, Select, TARGETS_MAX, Target};
+
+use super::Stream;
+use crate::kv::keyspace::Keyspace;
+use crate::rpc::call::{Where, unexpected};
+
+#[doc(hidden)]
+impl Keyspace {
+    /// Returns the pull consumers whose target is one of `subjects`, at most [`TARGETS_MAX`] of each
+    /// shard. Needs the role `root`.
+    ///
+    /// # Errors
+    /// `TooLarge` for over [`TARGETS_MAX`] subjects; otherwise as [`Keyspace::get`].
+    pub async fn push_targets(&self, subjects: Vec<Bytes>) -> Result<Vec<Target>, Failure> {
+        let mut all = Vec::new();
+        for response in self.query_shards(StreamQuery::Targets(subjects)).await? {
+            match response {
+                StreamQueryResponse::Pull(PullResponse::Targets(targets)) => all.extend(targets),
+                other => return Err(unexpected("a list of consumers", &other)),
+            }
+        }
+        // A shard may have been asked twice during a merge.
+        all.sort_unstable_by(|a, b| (&a.stream, &a.consumer).cmp(&(&b.stream, &b.consumer)));
+        all.dedup();
+        Ok(all)
+    }
+}
+
+#[doc(hidden)]
+impl Stream {
+    /// Applies a command exactly once.
+    ///
+    /// # Errors
+    /// `NotFound` for a missing stream, or for a missing consumer with "has no consumer" in its
+    /// message; `Overloaded` at a limit of consumers; `InvalidArgument` for options that the stream
+    /// can't have; those that [`PullOp`] names; otherwise as [`Keyspace::put`].
+    pub async fn pull_command(&self, op: PullOp) -> Result<PullReply, Failure> {
+        let home = self.home();
+        let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
+        let op = Op::Stream(StreamOp::Pull { stream: self.name.clone(), op });
+        match self.keyspace.inner().command(dest, op, self.keyspace.deadline()).await?.reply {
+            Reply::Pull(reply) => Ok(reply),
+            other => Err(unexpected("a command on a stream", &other)),
+        }
+    }
+
+    /// Returns the options and the size of the stream.
+    ///
+    /// # Errors
+    /// As [`Stream::info`].
+    pub async fn describe(&self) -> Result<Described, Failure> {
+        match self.pull_query(PullQuery::Describe).await? {
+            PullResponse::Described(described) => Ok(*described),
+            other => Err(unexpected("a stream query", &other)),
+        }
+    }
+
+    /// Returns up to `limit` pull consumers, by name from `from` on.
+    ///
+    /// # Errors
+    /// As [`Stream::info`].
+    pub async fn pull_consumers(
+        &self,
+        mut from: Bytes,
+        limit: u64,
+    ) -> Result<Vec<PullInfo>, Failure> {
+        let mut all: Vec<PullInfo> = Vec::new();
+        while (all.len() as u64) < limit {
+            let limit = limit - all.len() as u64;
+            let page = match self.pull_query(PullQuery::Consumers { from, limit }).await? {
+                PullResponse::Consumers(page) => page,
+                other => return Err(unexpected("a list of consumers", &other)),
+            };
+            let Some(last) = page.last() else { break };
+            from = [&last.name[..], &[0]].concat().into();
+            all.extend(page);
+        }
+        Ok(all)
+    }
+
+    /// Returns the last message of a subject, or of all subjects that a filter matches.
+    ///
+    /// # Errors
+    /// `InvalidArgument` if the stream has no [`Extras`]; otherwise as [`Stream::info`].
+    pub async fn last_of(&self, subject: Bytes) -> Result<Option<Message>, Failure> {
+        match self.pull_query(PullQuery::Last { subject }).await? {
+            PullResponse::Last(message) => Ok(message),
+            other => Err(unexpected("a stream query", &other)),
+        }
+    }
+
+    /// Returns a page of the subjects after `after` that match, each with its number of messages,
+    /// and the `after` of the next page. An empty page need not be the last.
+    ///
+    /// # Errors
+    /// As [`Stream::last_of`].
+    pub async fn subject_counts(
+        &self,
+        filter: Bytes,
+        after: Bytes,
+    ) -> Result<(Vec<(Bytes, u64)>, Option<Bytes>), Failure> {
+        match self.pull_query(PullQuery::Subjects { filter, after }).await? {
+            PullResponse::Subjects { counts, resume } => Ok((counts, resume)),
+            other => Err(unexpected("a list of subjects", &other)),
+        }
+    }
+
+    /// Reads up to `limit` messages from offset `from` on. Waits while the state is `unless`, and
+    /// returns `None` if it still is at `until`. A message that becomes due changes no state.
+    ///
+    /// Cancel safe: yes.
+    ///
+    /// # Errors
+    /// `NotFound` as for [`Stream::pull_command`]; otherwise as [`Keyspace::get`].
+    pub async fn scan(
+        &self,
+        select: Select,
+        from: u64,
+        limit: u64,
+        unless: Option<Seen>,
+        until: Instant,
+    ) -> Result<Option<Scanned>, Failure> {
+        let query = PullQuery::Scan { select, from, limit, unless };
+        let query = StreamQuery::Pull { stream: self.name.clone(), query };
+        match self.query_until(query, until).await {
+            Ok(StreamQueryResponse::Pull(PullResponse::Scanned(scanned))) => Ok(Some(scanned)),
+            Ok(StreamQueryResponse::Deliveries(none)) if none.is_empty() => Ok(None),
+            Ok(other) => Err(unexpected("a read of a stream", &other)),
+            Err(failure) if failure.code == Code::DeadlineExceeded && unless.is_some() => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    async fn pull_query(&self, query: PullQuery) -> Result<PullResponse, Failure> {
+        match self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await? {
+            StreamQueryResponse::Pull(response) => Ok(response),
+            other => Err(unexpected("a stream query", &other)),
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The calls behind JetStream's API. They travel in the encoding of `atoll_api`.
+
+use atoll_api::pull_op::{PullOp, PullReply};
+use atoll_api::pull_query::{PullQuery, PullResponse};
+use atoll_api::{Reply, StreamOp};
+use atoll_base::codec::{DecodeError, Reader, Writer};
+use atoll_base::{Code, Failure};
+use atoll_cluster::{ResponseBody, StreamQuery};
+use atoll_wire::v1 as pb;
+use bytes::Bytes;
+
+fn encode(write: impl FnOnce(&mut Writer)) -> Bytes {
+    let mut w = Writer::default();
+    write(&mut w);
+    w.finish().into()
+}
+
+/// Decodes all of `encoded`, or fails with `code`.
+fn decode<T>(
+    encoded: Bytes,
+    read: fn(&mut Reader) -> Result<T, DecodeError>,
+    code: Code,
+) -> Result<T, Failure> {
+    let mut r = Reader::new(encoded);
+    let decoded = read(&mut r).and_then(|value| r.finish("stream call").map(|()| value));
+    decoded.map_err(|error| Failure::new(code, format!("stream call is malformed: {error}")))
+}
+
+pub(super) fn encode_command(stream: Bytes, op: &PullOp) -> pb::StreamPull {
+    pb::StreamPull { stream, encoded: encode(|w| op.encode(w)) }
+}
+
+pub(super) fn decode_command(wire: pb::StreamPull) -> Result<StreamOp, Failure> {
+    let op = decode(wire.encoded, PullOp::decode, Code::InvalidArgument)?;
+    Ok(StreamOp::Pull { stream: wire.stream, op })
+}
+
+pub(super) fn encode_reply(reply: &PullReply) -> pb::StreamReply {
+    pb::StreamReply { reply: Some(pb::stream_reply::Reply::Pull(encode(|w| reply.encode(w)))) }
+}
+
+pub(super) fn decode_reply(encoded: Bytes) -> Result<ResponseBody, Failure> {
+    Ok(ResponseBody::Command(Reply::Pull(decode(encoded, PullReply::decode, Code::Internal)?)))
+}
+
+pub(super) fn encode_query(stream: Bytes, query: &PullQuery) -> pb::StreamPull {
+    pb::StreamPull { stream, encoded: encode(|w| query.encode(w)) }
+}
+
+pub(super) fn decode_query(wire: pb::StreamPull) -> Result<StreamQuery, Failure> {
+    let query = decode(wire.encoded, PullQuery::decode, Code::InvalidArgument)?;
+    Ok(StreamQuery::Pull { stream: wire.stream, query })
+}
+
+pub(super) fn encode_response(response: &PullResponse) -> Bytes {
+    encode(|w| response.encode(w))
+}
+
+pub(super) fn decode_response(encoded: Bytes) -> Result<PullResponse, Failure> {
+    decode(encoded, PullResponse::decode, Code::Internal)
+}
