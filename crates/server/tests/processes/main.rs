@@ -50,6 +50,7 @@ mod overload;
 mod packaging;
 mod passing_conditions;
 mod primary_backup;
+mod pull_consumers;
 mod quiet;
 mod readiness;
 mod scan;
