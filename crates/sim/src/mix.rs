@@ -83,6 +83,7 @@ impl Mix {
         shape.has_transfers =
             shape::has_transfers(seed, shape.shards + usize::from(shape.reshapes));
         shape.has_stream = shape::has_stream(seed);
+        shape.has_pulls = shape::has_pulls(seed);
     }
 
     fn concentrate(

@@ -36,6 +36,8 @@ pub struct Shape {
     pub has_transfers: bool,
     /// Whether clients use a stream.
     pub has_stream: bool,
+    /// Whether clients use pull consumers.
+    pub has_pulls: bool,
     /// Holders of leases and locks.
     pub holders: usize,
     /// Lanes of every node.
@@ -143,6 +145,7 @@ impl Shape {
             has_list: false,
             has_transfers: false,
             has_stream: false,
+            has_pulls: false,
             holders: *rng.pick(&[0, 0, 2, 3, 4]).expect("not empty"),
             lanes: rng.range(1, 4) as u16,
             shards: rng.range(1, 5) as usize,
@@ -215,6 +218,14 @@ const STREAM_SEED: u64 = 0x51ee_b11f_0000_0006;
 #[must_use]
 pub fn has_stream(seed: u64) -> bool {
     Rng::new(seed ^ STREAM_SEED).chance(1, 2)
+}
+
+const PULLS_SEED: u64 = 0x51ee_b11f_0000_0046;
+
+/// Whether clients use pull consumers in the run of `seed`: in a quarter of the runs.
+#[must_use]
+pub fn has_pulls(seed: u64) -> bool {
+    Rng::new(seed ^ PULLS_SEED).chance(1, 4)
 }
 
 /// The server's default election timeout and heartbeat interval.

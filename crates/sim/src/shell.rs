@@ -14,7 +14,8 @@ use atoll_cluster::{
 use atoll_node::Output;
 use atoll_raft::{Body, Role};
 use atoll_replica::{PeerBody, PeerMessage};
-use atoll_state_machine::{Op, Unsettled};
+use atoll_state_machine::pull_op::PullOp;
+use atoll_state_machine::{Command, Op, StreamOp, Unsettled};
 use atoll_storage::{LogHardState, LogRecord};
 use bytes::Bytes;
 
@@ -202,6 +203,16 @@ impl Shell {
                 *consistency = Consistency::Stale { max: None };
             }
             (RequestBody::Range { query, .. }, Some(ShellBug::TornScans)) => query.at = None,
+            (
+                RequestBody::Command(Command { op: Op::Stream(StreamOp::Pull { op, .. }), .. }),
+                bug,
+            ) => match (op, bug) {
+                (PullOp::Take { offsets, .. }, Some(ShellBug::TakeSkips)) => offsets.truncate(3),
+                (PullOp::PutConsumer { options, .. }, Some(ShellBug::WaitsDropped)) => {
+                    options.wait_ms.fill(0);
+                }
+                _ => {}
+            },
             _ => {}
         }
     }

@@ -38,11 +38,15 @@ pub enum ShellBug {
     NoteAhead,
     /// List appends overwrite concurrent ones.
     BlindAppends,
+    /// A pull consumer's cursor passes a message that is not taken.
+    TakeSkips,
+    /// Pull consumers redeliver without a wait.
+    WaitsDropped,
 }
 
 impl ShellBug {
     /// Every bug.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::AckBeforeSync,
         Self::PersistLie,
         Self::VotesForgotten,
@@ -60,6 +64,8 @@ impl ShellBug {
         Self::LaneStuck,
         Self::NoteAhead,
         Self::BlindAppends,
+        Self::TakeSkips,
+        Self::WaitsDropped,
     ];
 
     /// The bug's name on the command line.
@@ -83,6 +89,8 @@ impl ShellBug {
             Self::LaneStuck => "lane-stuck",
             Self::NoteAhead => "note-ahead",
             Self::BlindAppends => "blind-appends",
+            Self::TakeSkips => "take-skips",
+            Self::WaitsDropped => "waits-dropped",
         }
     }
 

@@ -115,3 +115,13 @@ fn an_import_that_notes_too_much_is_caught() {
 fn appends_that_overwrite_each_other_are_caught() {
     is_caught(ShellBug::BlindAppends, &["lists"]);
 }
+
+#[test]
+fn a_message_that_a_pull_consumer_skips_is_caught() {
+    is_caught(ShellBug::TakeSkips, &["pulling"]);
+}
+
+#[test]
+fn a_redelivery_within_the_wait_is_caught() {
+    is_caught(ShellBug::WaitsDropped, &["pulling"]);
+}

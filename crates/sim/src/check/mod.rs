@@ -4,7 +4,8 @@
 //! Online checkers observe what nodes send, write and apply during the run ([`election`], [`logs`],
 //! [`machines`], [`cut`], [`bounds`], [`ranges`], [`splits`]). History checkers compare the
 //! responses that clients received ([`linear`], [`order`], [`effects`], [`reads`], [`watching`],
-//! [`bank`], [`holding`], [`importing`], [`lists`], [`streams`], [`subjects`], [`liveness`]).
+//! [`bank`], [`holding`], [`importing`], [`lists`], [`streams`], [`pulling`], [`subjects`],
+//! [`liveness`]).
 
 use std::fmt;
 
@@ -27,6 +28,7 @@ pub mod logs;
 pub mod machines;
 pub mod order;
 pub(crate) mod placement;
+pub mod pulling;
 pub mod ranges;
 pub mod reads;
 pub mod serial;

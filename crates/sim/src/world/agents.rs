@@ -12,6 +12,7 @@ use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
 use crate::client::operator::Operator;
+use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
 use crate::client::range_watcher::RangeWatcher;
 use crate::client::trader::Trader;
@@ -86,6 +87,11 @@ impl Agents {
         }
         if let Some(shard) = rng.pick(shards).filter(|_| shape.has_stream) {
             others.push(Box::new(StreamUsers::new(number(), *shard, rng.fork())));
+        }
+        if shape.has_pulls
+            && let Some(shard) = rng.pick(shards)
+        {
+            others.push(Box::new(Puller::new(number(), *shard, rng.fork())));
         }
         Self { clients, closers, watchers, trader, leaderless_user, others }
     }
