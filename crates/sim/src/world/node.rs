@@ -187,7 +187,8 @@ impl SimNode {
         }
         fabric.queue.after(Duration::ZERO, Event::Heartbeat { node: self.id, life: self.life });
         // Without an operator the catalog is empty and names no format; the others need it at once.
-        if !shell.shape.changes || shell.shape.has_transfers || shell.shape.reshapes {
+        let shape = &shell.shape;
+        if !shape.changes || shape.has_transfers || shape.reshapes || shape.has_pulls {
             self.give_all(|| Input::Format(ClusterFormat::NEWEST), fabric);
         }
         Ok(())
