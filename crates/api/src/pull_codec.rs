@@ -231,7 +231,7 @@ fn next_sent(sent: &Option<Sent>) -> Option<Sent> {
 }
 
 /// Writes runs in which each item is the `next` of the one before, as the first item and a length.
-/// A reply is stored for retries only if it is short.
+/// That keeps the replies short that a shard stores for retries.
 fn write_runs<'w, T: PartialEq>(
     w: &'w mut Writer,
     all: &[T],

@@ -105,7 +105,7 @@ pub enum Rejected {
     TooLarge,
     /// The stream allows no rollup.
     Rollup,
-    /// A rollup of over 10,000 messages, or `last_of_subject` in a stream without [`Extras`].
+    /// A rollup of over 10,000 messages or 64 MiB, or `last_of_subject` without [`Extras`].
     Unsupported,
 }
 

@@ -42,7 +42,7 @@ impl<'a> ApplyBatch<'a> {
     }
 
     pub(crate) fn stream(&mut self, op: StreamOp) -> Result<Reply, Stop> {
-        if op.needs_format_3().is_some() {
+        if op.needs_format_3().is_some() && self.kv.counters.stream_rules == StreamRules::Format2 {
             self.upgrade_streams();
         }
         let (_, streams, mut step) = self.tables();

@@ -31,6 +31,8 @@ const ROUNDS_MAX: usize = 30;
 /// Leaders delay writes for a fifth of the time at most.
 const PAUSE_PER_DELAY: u32 = 5;
 const REQUESTS_AT_ONCE: usize = 64;
+/// A larger stream that is copied again after an edit obeys the rate limit.
+const RECOPIED_BYTES_MAX: u64 = 8 << 20;
 
 /// Keyspace, name, birth and edits.
 type StreamId = (String, Bytes, u64, u64);
@@ -111,7 +113,7 @@ impl<'a> StreamBackup<'a> {
     /// Copies the messages of all streams, and returns a snapshot of the same moment.
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, BackupError> {
         let client = &self.transfer.client;
-        let mut pace = Pace::RateLimited;
+        let (mut pace, mut example) = (Pace::RateLimited, String::new());
         for round in 0..ROUNDS_MAX {
             self.format = client.newest_catalog().await?.format();
             self.copy(&self.read_positions().await?, pace).await?;
@@ -132,9 +134,14 @@ impl<'a> StreamBackup<'a> {
             if before.iter().map(progress).eq(self.positions.iter().map(progress)) {
                 return Ok(snapshot);
             }
+            let mut pairs = before.iter().zip(&self.positions);
+            if let Some(((id, _), _)) = pairs.find(|(a, b)| progress(*a) != progress(*b)) {
+                example = format!(", such as {} of {}", id.1.escape_ascii(), id.0);
+            }
             tokio::time::sleep(delay * PAUSE_PER_DELAY).await;
         }
-        let text = format!("backup refused: streams changed in each of {ROUNDS_MAX} rounds");
+        let text =
+            format!("backup refused: streams changed in each of {ROUNDS_MAX} rounds{example}");
         Err(Failure::new(Code::Overloaded, text).into())
     }
 
@@ -184,8 +191,12 @@ impl<'a> StreamBackup<'a> {
             let path = self.transfer.folder.join(outdated.name);
             std::fs::remove_file(&path).map_err(failed("removal", &path))?;
         }
-        for (id, SavedStream { info, .. }) in positions {
+        for (id, SavedStream { info, edits, .. }) in positions {
+            let mut pace = pace;
             if !self.files.contains_key(id) {
+                if *edits > 0 && info.bytes > RECOPIED_BYTES_MAX {
+                    pace = Pace::RateLimited;
+                }
                 self.created += 1;
                 let name = format!("messages-{}", self.created);
                 let writer = BlockWriter::create(self.transfer.folder.join(&name))?;

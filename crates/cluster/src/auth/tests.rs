@@ -1,3 +1,4 @@
+use atoll_api::pull_op::PullOp;
 use atoll_api::{
     Command, Decision, IntentOp, JoinOp, KeyEnd, Op, PartKey, PutOp, RangeQuery, StreamOp, TxnId,
     TxnOp, TxnStep, Worker,
@@ -186,6 +187,27 @@ fn joining_a_consumer_needs_read_and_write() {
         let remains = matches!(check(permission(action, "a"), &op), Err(Denied::Lease(_)));
         assert_eq!(remains, action == Action::ReadWrite);
         assert_eq!(check(permission(action, ""), &op).is_ok(), action == Action::ReadWrite);
+    }
+}
+
+#[test]
+fn pull_commands_need_read_and_write_unless_they_only_add() {
+    let configure =
+        |creates| PullOp::Configure { options: <_>::default(), extras: <_>::default(), creates };
+    for (op, only_adds) in [
+        (PullOp::Publish(Vec::new()), true),
+        (configure(true), true),
+        (configure(false), false),
+        (PullOp::Remove { from: 0, before: 9, filter: None }, false),
+        (PullOp::Take { consumer: "c".into(), version: 1, offsets: vec![1], cursor: 2 }, false),
+        (PullOp::Settle { consumer: "c".into(), verdicts: Vec::new() }, false),
+    ] {
+        let op = Op::Stream(StreamOp::Pull { stream: "a".into(), op });
+        for action in Action::ALL {
+            let may = action == Action::ReadWrite || (only_adds && action == Action::Write);
+            assert_eq!(check(permission(action, "a"), &op).is_ok(), may, "{action:?} {op:?}");
+            assert!(check(permission(action, "b"), &op).is_err());
+        }
     }
 }
 

@@ -126,6 +126,10 @@ async fn format_2_data_opens_and_upgrades() {
     check_format_2_contents(&cluster);
     let (code, said) = cluster.run(&["stream", "redrive", "jobs"]).await;
     assert!(code == 3 && said.contains("need cluster format 3"), "{said}");
+    let publish = atoll_client::pull::PullOp::Publish(vec![Default::default()]);
+    let refusal =
+        cluster.client(LONG).await.stream("jobs").pull_command(publish).await.unwrap_err();
+    assert!(refusal.message.contains("JetStream need cluster format 3"), "{refusal}");
     upgrade(&cluster).await;
     done(&cluster, &["stream", "update", "jobs", "--max-bytes=2GiB"]).await;
     cluster.all().for_each(|node| cluster.kill_node(node));

@@ -70,11 +70,14 @@ impl StreamState {
 }
 
 impl StreamTable {
-    /// Schedules the stream's next expiry. An outdated time may remain; it only causes a check.
+    /// Schedules the stream's next expiry. An outdated time only causes a check.
     pub(super) fn note_age(&mut self, name: &Bytes) {
-        if let Some(at) = self.streams.get(name).and_then(StreamState::next_age) {
-            self.ages.insert((at, name.clone()));
+        let Some(stream) = self.streams.get_mut(name) else { return };
+        let Some(at) = stream.next_age() else { return };
+        if let Some(before) = stream.age.replace(at).filter(|before| *before != at) {
+            self.ages.remove(&(before, name.clone()));
         }
+        self.ages.insert((at, name.clone()));
     }
 
     /// Returns the log time by which the leader must propose an entry for cleanup to continue.
@@ -120,11 +123,14 @@ impl StreamTable {
             self.removable.insert(name);
         }
         let names: Vec<Bytes> = self.removable.iter().cloned().collect();
+        // Long sweeps have their own budget, so that they hold up no limit of another stream.
+        let mut sweep_budget = REMOVED_PER_ENTRY;
         for name in names {
             if budget == 0 {
                 break;
             }
-            if self.clean_stream(&name, &mut budget, step)? {
+            let is_clean = self.clean_stream(&name, &mut budget, step)?;
+            if !self.sweep_extended(&name, &mut sweep_budget, step)? && is_clean {
                 self.removable.remove(&name);
                 self.note_age(&name);
             }
@@ -164,7 +170,6 @@ impl StreamTable {
             self.changed.insert(name.clone());
             self.skip_removed(name, step)?;
         }
-        self.sweep_extended(name, budget, step)?;
         let is_done = *budget > 0 && !self.has_more_to_do(name, step);
         if is_done && self.streams.get(name).is_some_and(|stream| stream.is_deleted) {
             self.streams.remove(name);

@@ -14,8 +14,11 @@ use crate::error::MachineError;
 use crate::kv::Stop;
 use crate::lock::Step;
 
-/// Messages that the rollups of one publish remove.
-const ROLLED_UP_MAX: u64 = 10_000;
+/// The number and the bytes of the messages that the rollups of one publish remove.
+const ROLLED_UP_MAX: Amount = (10_000, 64 << 20);
+
+/// A number of messages, and their bytes.
+type Amount = (u64, u64);
 
 impl StreamTable {
     pub(super) fn publish_each(
@@ -51,8 +54,11 @@ impl StreamTable {
             }
             let offset = self.append(name, record, step)?;
             if one.rollup != Rollup::None {
-                let removed = self.live_mut(name)?.roll_up(name, one, offset, step)?;
-                rollups_left = rollups_left.saturating_sub(removed);
+                let stream = self.live_mut(name)?;
+                let before = (stream.count(), stream.bytes);
+                stream.roll_up(name, one, offset, step)?;
+                rollups_left.0 = rollups_left.0.saturating_sub(before.0 - stream.count());
+                rollups_left.1 = rollups_left.1.saturating_sub(before.1 - stream.bytes);
             }
             results.push(Ok(Appended { offset, duplicate: false }));
         }
@@ -67,9 +73,12 @@ impl StreamState {
         &self,
         name: &Bytes,
         one: &Conditional,
-        (bytes, rollups_left): (u64, u64),
+        (bytes, rollups_left): (u64, Amount),
         step: &Step<'_, '_>,
     ) -> Result<Option<Rejected>, MachineError> {
+        if self.is_too_long(&one.message.subject) {
+            return Ok(Some(Rejected::TooLarge));
+        }
         let (lookup, extras) = (Lookup::of(name, step), self.extras());
         let needs_summary = one.last_of_subject.is_some()
             || one.rollup == Rollup::Subject
@@ -80,11 +89,6 @@ impl StreamState {
         };
         let last_of_subject = summary.map_or(0, |summary| summary.last);
         let last_id = || self.ids.of(self.next - 1, step.clock).cloned().unwrap_or_default();
-        let rolled_up = match one.rollup {
-            Rollup::None => 0,
-            Rollup::Subject => summary.map_or(0, |summary| summary.count),
-            Rollup::All => self.count(),
-        };
         Ok(Some(if one.last.is_some_and(|last| last != self.next - 1) {
             Rejected::Last(self.next - 1)
         } else if one.last_of_subject.is_some() && extras.is_none() {
@@ -96,13 +100,37 @@ impl StreamState {
             Rejected::LastId(Bytes::copy_from_slice(&id[..id.len().min(REJECTED_ID_BYTES_MAX)]))
         } else if one.rollup != Rollup::None && !extras.is_some_and(|it| it.allows_rollup) {
             Rejected::Rollup
-        } else if rolled_up > rollups_left {
+        } else if !self.can_roll_up(lookup, one, summary, rollups_left)? {
             Rejected::Unsupported
         } else if self.is_too_large(&one.message) {
             Rejected::TooLarge
         } else {
             return self.lack_of_space(lookup, summary, bytes);
         }))
+    }
+
+    /// Whether the message's rollup removes no more than so many messages and bytes.
+    fn can_roll_up(
+        &self,
+        lookup: Lookup<'_>,
+        one: &Conditional,
+        summary: Option<Summary>,
+        (count, mut bytes): Amount,
+    ) -> Result<bool, MachineError> {
+        match (one.rollup, summary) {
+            (Rollup::All, _) => return Ok(self.count() <= count && self.bytes <= bytes),
+            (Rollup::Subject, Some(summary)) if summary.count > count => return Ok(false),
+            (Rollup::Subject, Some(Summary { first, last, .. })) if self.bytes > bytes => {
+                for found in lookup.messages_of(&one.message.subject, first..last + 1) {
+                    let Some(left) = bytes.checked_sub(found?.stored.len() as u64) else {
+                        return Ok(false);
+                    };
+                    bytes = left;
+                }
+            }
+            _ => {}
+        }
+        Ok(true)
     }
 
     /// The limit that refuses a message of `bytes`, whose subject has this summary.
@@ -132,14 +160,14 @@ impl StreamState {
         Ok((total > max.max_bytes).then_some(Rejected::Bytes))
     }
 
-    /// Removes the messages that the one at `offset` rolls up. Returns their number.
+    /// Removes the messages that the one at `offset` rolls up.
     fn roll_up(
         &mut self,
         name: &Bytes,
         Conditional { message: NewMessage { subject, .. }, rollup, .. }: &Conditional,
         offset: u64,
         step: &mut Step<'_, '_>,
-    ) -> Result<u64, MachineError> {
+    ) -> Result<(), MachineError> {
         let (lookup, range) = (Lookup::of(name, step), self.first..offset);
         let offsets: Vec<u64> = match rollup {
             Rollup::All => {
@@ -155,6 +183,6 @@ impl StreamState {
         if !offsets.is_empty() {
             self.count_edit();
         }
-        Ok(offsets.len() as u64)
+        Ok(())
     }
 }

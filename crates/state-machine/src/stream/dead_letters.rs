@@ -8,9 +8,10 @@ use bytes::Bytes;
 
 use super::clean::remove_messages;
 use super::consumer::State;
-use super::publish::{Encoded, check_space};
+use super::publish::{AddedBySubject, Encoded, check_space};
 use super::state::StreamState;
 use super::stored::{decode, next_message, read_message};
+use super::subjects::Lookup;
 use super::table::{StreamTable, full, late, text};
 use super::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use crate::counters::StreamRules;
@@ -59,7 +60,7 @@ impl StreamTable {
         let (stream, dead) = (self.live(name)?, dead_letters_of(name));
         let Ok(letters) = self.live(&dead) else { return Ok(Vec::new()) };
         let (mut from, mut bytes, mut records) = (letters.first, 0, Vec::new());
-        let mut evicted = Evicted::default();
+        let (mut evicted, mut added) = (Evicted::default(), AddedBySubject::default());
         while (records.len() as u64) < limit.min(MESSAGES_PER_PUBLISH_MAX)
             && bytes < PUBLISH_BYTES_MAX
             && let Some((offset, stored)) = next_message(step.scope, &*step.overlay, &dead, from)?
@@ -71,6 +72,7 @@ impl StreamTable {
             let more = (records.len() as u64 + 1, bytes);
             let fits = check_unused(&dead, letters, offset)
                 .and_then(|()| check_space(name, stream, more))
+                .and_then(|()| added.add(stream, &message.subject, Lookup::of(name, step)))
                 .and_then(|()| evicted.make_room(name, stream, more, step));
             match fits {
                 Ok(()) => records.push(record),

@@ -63,6 +63,12 @@ impl StreamTable {
             None => {}
         }
         messages.retain(|message| message.offset >= next);
+        if let Some(message) = messages.iter().find(|it| stream.is_too_long(&it.subject)) {
+            return invalid(
+                name,
+                &format!("the subject of message {} is too long", message.offset),
+            );
+        }
         let offsets = messages.iter().map(|message| message.offset).chain([NUMBER_MAX]);
         let may_skip = stream.may_have_gaps(step) && offsets.is_sorted_by(|a, b| a < b);
         let gap = (next..).zip(&messages).find(|(at, m)| m.offset != *at);
@@ -175,7 +181,14 @@ impl StreamState {
             return refuse(Code::InvalidArgument, text);
         }
         let version = step.counters.next_serial();
-        let pull = PullState { options, version, sequence, last_until, ..PullState::default() };
+        let pull = PullState {
+            options,
+            version,
+            sequence,
+            last_until,
+            is_changed: true,
+            ..PullState::default()
+        };
         found.pull = Some(Box::new(pull));
         let open: Vec<_> =
             found.open().iter().map(|(offset, open)| (*offset, open.state)).collect();
@@ -183,7 +196,6 @@ impl StreamState {
             let due = if let State::Delayed { due, .. } = state { due } else { step.clock };
             found.replace(offset, Open::sent(due, floor.0 + 1, 0));
         }
-        self.note_active(&name, step.clock);
         Ok(())
     }
 }

@@ -137,22 +137,44 @@ fn check_extras<'m>(
     messages: impl Iterator<Item = &'m NewMessage>,
     lookup: Lookup<'_>,
 ) -> Result<(), Stop> {
-    let (name, mut more) = (text(lookup.name), BTreeMap::<&Bytes, u64>::new());
-    let refusing =
-        stream.extras().filter(|it| it.discard_new_per_subject && it.per_subject_max > 0);
+    let (name, mut added) = (text(lookup.name), AddedBySubject::default());
     for message in messages {
         if stream.is_too_large(message) {
             return refuse(Code::TooLarge, format!("message or subject is too large for {name}"));
         }
-        let Some(limit) = refusing.map(|extras| extras.per_subject_max) else { continue };
-        let more = more.entry(&message.subject).or_default();
-        *more += 1;
-        if lookup.summary(&message.subject)?.map_or(0, |summary| summary.count) + *more > limit {
-            let subject = text(&message.subject);
-            return Err(full(format!("subject {subject} of {name} is full: limit {limit}")));
+        if stream.extras().is_some_and(|extras| extras.discard_new_per_subject) {
+            added.add(stream, &message.subject, lookup)?;
         }
     }
     Ok(())
+}
+
+/// The number of messages that a command will append, by subject.
+#[derive(Default)]
+pub(super) struct AddedBySubject(BTreeMap<Bytes, u64>);
+
+impl AddedBySubject {
+    /// Counts a message. Refuses it if it would displace another one of its subject.
+    pub(super) fn add(
+        &mut self,
+        stream: &StreamState,
+        subject: &Bytes,
+        lookup: Lookup<'_>,
+    ) -> Result<(), Stop> {
+        let name = text(lookup.name);
+        if stream.is_too_long(subject) {
+            return refuse(Code::TooLarge, format!("subject is too long for {name}"));
+        }
+        let limit = stream.extras().map(|extras| extras.per_subject_max);
+        let Some(limit @ 1..) = limit else { return Ok(()) };
+        let added = self.0.entry(subject.clone()).or_default();
+        *added += 1;
+        if lookup.summary(subject)?.map_or(0, |summary| summary.count) + *added > limit {
+            let subject = text(subject);
+            return Err(full(format!("subject {subject} of {name} is full: limit {limit}")));
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn check_messages<'m>(

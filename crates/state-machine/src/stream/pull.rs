@@ -46,8 +46,11 @@ impl StreamTable {
             let text = format!("stream name {} ends in .dead, which is reserved", text(name));
             return refuse(Code::InvalidArgument, text);
         }
-        if let PullOp::Take { consumer, .. } | PullOp::Settle { consumer, .. } = &op {
-            self.note_active(name, consumer, step.clock)?;
+        if let PullOp::PutConsumer { name: consumer, .. }
+        | PullOp::Take { consumer, .. }
+        | PullOp::Settle { consumer, .. } = &op
+        {
+            check_length("consumer name", consumer)?;
         }
         let reply = match op {
             PullOp::Configure { options, extras, creates } => {
@@ -69,7 +72,7 @@ impl StreamTable {
                     None => stream.create_consumer(names, options, start, step)?,
                     Some(version) => stream.update_consumer(names, options, version, step)?,
                 }
-                self.note_active(name, &consumer, step.clock)?;
+                stream.note_active(&consumer, step.clock);
                 PullReply::Done
             }
             PullOp::Take { consumer, version, offsets, cursor } => {
@@ -84,14 +87,9 @@ impl StreamTable {
                 PullReply::Done
             }
         };
+        self.removable.insert(name.clone());
         step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         Ok(reply)
-    }
-
-    fn note_active(&mut self, name: &Bytes, consumer: &Bytes, now: Timestamp) -> Result<(), Stop> {
-        self.live_mut(name)?.note_active(consumer, now);
-        self.removable.insert(name.clone());
-        Ok(())
     }
 
     /// Deletes the pull consumers that have been idle for too long, as the budget allows.
@@ -187,7 +185,6 @@ impl StreamState {
         start: Start,
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
-        check_length("consumer name", consumer)?;
         self.check_pull_options(&options)?;
         if self.consumers.contains_key(consumer) {
             let text = format!("consumer {} of {} already exists", text(consumer), text(name));
@@ -249,7 +246,7 @@ impl StreamState {
     }
 
     /// Records a command of a pull consumer.
-    pub(super) fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
+    fn note_active(&mut self, consumer: &Bytes, now: Timestamp) {
         if let Some(pull) = self.consumers.get_mut(consumer).and_then(|it| it.pull.as_mut()) {
             pull.note_active(now);
             self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
@@ -274,12 +271,12 @@ impl StreamState {
         (offsets, cursor): (&[u64], u64),
         step: &mut Step<'_, '_>,
     ) -> Result<Vec<Option<Sent>>, Stop> {
-        let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
-        if offsets.is_empty() && cursor == 0 {
-            return Ok(Vec::new());
-        }
         check_count("offsets", offsets.len(), TAKEN_MAX)?;
-        self.check_version(names, version)?;
+        if !offsets.is_empty() || cursor > 0 {
+            self.check_version(names, version)?;
+        }
+        self.note_active(names.1, step.clock);
+        let (now, (found, pull)) = (step.clock, self.pull_consumer(names)?);
         let (mut room, before) = (self.room(found, pull, now), (found.cursor, pull.sequence));
         let skips_until = self.added.redriven_end.max(pull.last_until);
         if !self.follows_consumers() {
@@ -309,7 +306,7 @@ impl StreamState {
         }
         if self.follows_consumers() && before.0 < skips_until.min(cursor) {
             // It has passed messages for which no acknowledgement will come.
-            self.added.sweep_from = self.added.sweep_from.into_iter().chain([before.0]).min();
+            self.sweep_again_from(before.0);
         }
         Ok(taken)
     }
@@ -391,20 +388,25 @@ impl StreamState {
         step: &mut Step<'_, '_>,
     ) -> Result<(), Stop> {
         check_count("verdicts", verdicts.len(), VERDICTS_MAX)?;
+        self.note_active(names.1, step.clock);
         let (found, pull) = self.pull_consumer(names)?;
         let acked = verdicts.iter().filter(|(at, it)| *it == Verdict::Ack && *at < found.cursor);
         let last =
             acked.map(|(offset, _)| *offset).max().filter(|_| pull.options.acks == Acks::All);
         let earlier = found.open().range(..last.unwrap_or(0));
         let earlier: Vec<_> = earlier.map(|(offset, _)| (*offset, Verdict::Ack)).collect();
-        for &(offset, verdict) in earlier.iter().chain(verdicts) {
+        for (i, &(offset, verdict)) in verdicts.iter().chain(&earlier).enumerate() {
             let (found, pull) = self.pull_consumer(names)?;
             // A delayed message is open before its first delivery.
             let Some((_, sequence, deliveries @ 1..)) = found.sent(offset) else { continue };
             let due = match verdict {
                 Verdict::Ack | Verdict::Term => {
                     self.consumer_mut(names)?.settle(offset);
-                    self.release(names.0, offset, step)?;
+                    if i < VERDICTS_MAX {
+                        self.release(names.0, offset, step)?;
+                    } else if self.follows_consumers() {
+                        self.sweep_again_from(offset);
+                    }
                     continue;
                 }
                 Verdict::Nak { delay_ms } => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::Message;
-use atoll_api::pull_op::{TAKEN_MAX, matches};
+use atoll_api::pull_op::{SUBJECT_BYTES_MAX, TAKEN_MAX, matches};
 use atoll_api::pull_query::{
     Described, PullInfo, PullQuery, PullResponse, Scanned, Seen, Select, TARGETS_MAX, Target,
 };
@@ -20,7 +20,7 @@ use super::state::StreamState;
 use super::stored::decode;
 use super::subjects::{Found, Lookup};
 use crate::error::MachineError;
-use crate::kv::Stop;
+use crate::kv::{Stop, check_size};
 use crate::state_machine::{StateMachine, damaged};
 
 /// Soft limit on the bytes of the messages, consumers or subjects of a response.
@@ -195,6 +195,7 @@ impl StreamState {
     ) -> Result<PullResponse, Stop> {
         self.check_extended(lookup.name)?;
         check_filters(std::slice::from_ref(filter))?;
+        check_size("subject", after.len() as u64, SUBJECT_BYTES_MAX as u64)?;
         let (mut counts, mut bytes) = (Vec::new(), 0);
         for (pair, seen) in lookup.summaries(filter, &successor(after)).zip(1..) {
             let (subject, summary) = pair?;

@@ -168,18 +168,19 @@ impl StreamTable {
     }
 
     /// Continues the sweep of a stream with extras, as far as the budget allows. It follows the
-    /// deletion of a consumer, a lower limit per subject, or a restore.
+    /// deletion of a consumer, a lower limit per subject, or a restore. Returns whether the
+    /// stream has a sweep, after which it needs another cleanup.
     pub(super) fn sweep_extended(
         &mut self,
         name: &Bytes,
         budget: &mut u64,
         step: &mut Step<'_, '_>,
-    ) -> Result<(), MachineError> {
+    ) -> Result<bool, MachineError> {
         let stream = self.streams.get_mut(name).filter(|stream| {
             let is_loaded = stream.extended.is_some() && stream.restore() != Restore::Loading;
             is_loaded && !stream.is_deleted && stream.added.sweep_from.is_some()
         });
-        let Some(stream) = stream else { return Ok(()) };
+        let Some(stream) = stream else { return Ok(false) };
         let count = stream.count();
         while let Some(from) = stream.added.sweep_from.filter(|_| *budget > 0) {
             let lookup = Lookup::of(name, step);
@@ -196,10 +197,11 @@ impl StreamTable {
             && extended.restore == Restore::Sweeping
         {
             extended.restore = Restore::Done;
-            // Keeps the stream in the cleanup, which has not applied its limits yet.
-            *budget = 0;
         }
         self.changed.insert(name.clone());
-        if stream.count() < count { self.deliver_all(name, step) } else { Ok(()) }
+        if stream.count() < count {
+            self.deliver_all(name, step)?;
+        }
+        Ok(true)
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct StreamState {
     pub(super) extended: Option<Box<Extended>>,
     /// No pull consumer expires before this time. Not stored: it only triggers checks.
     pub(super) idle_check: Option<Timestamp>,
+    /// The time for which the stream was last entered in the table's `ages`. Not stored.
+    pub(super) age: Option<Timestamp>,
 }
 
 /// What a stream with extras has beyond other streams.
@@ -99,6 +101,11 @@ impl StreamState {
         self.extended.as_ref().map_or(Restore::Done, |extended| extended.restore)
     }
 
+    /// Has the sweep begin or continue at `offset` at the latest.
+    pub(super) fn sweep_again_from(&mut self, offset: u64) {
+        self.added.sweep_from = Some(self.added.sweep_from.map_or(offset, |from| from.min(offset)));
+    }
+
     pub(super) fn count_edit(&mut self) {
         if let Some(extended) = &mut self.extended {
             extended.edits += 1;
@@ -114,6 +121,11 @@ impl StreamState {
         self.options.retention == Retention::Work || self.extras().is_some_and(|it| it.discard_new)
     }
 
+    /// Whether a subject is too long for the stream's index. It must not become part of a key.
+    pub(super) fn is_too_long(&self, subject: &[u8]) -> bool {
+        self.extended.is_some() && subject.len() > SUBJECT_BYTES_MAX
+    }
+
     /// Whether a message exceeds the limits that extras add.
     pub(super) fn is_too_large(
         &self,
@@ -123,8 +135,7 @@ impl StreamState {
             // NATS counts `name: value` and a line break each, a first line and an empty one.
             let lines = headers.iter().map(|(name, value)| name.len() + value.len() + 4);
             let bytes = body.len() + lines.sum::<usize>() + if headers.is_empty() { 0 } else { 12 };
-            subject.len() > SUBJECT_BYTES_MAX
-                || (1..bytes as u64).contains(&extras.message_bytes_max)
+            self.is_too_long(subject) || (1..bytes as u64).contains(&extras.message_bytes_max)
         })
     }
 

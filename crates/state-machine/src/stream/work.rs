@@ -31,8 +31,10 @@ impl StreamTable {
         self.changed.insert(name.clone());
         let Some(stream) = self.streams.get_mut(name) else { return };
         let Some(gone) = stream.consumers.remove(consumer) else { return };
-        if stream.extended.is_none() || stream.keep() == Keep::WhileWanted {
+        if stream.extended.is_none() {
             stream.added.sweep_from = Some(1);
+        } else if stream.keep() == Keep::WhileWanted {
+            stream.sweep_again_from(gone.floor());
         }
         if stream.keep() != Keep::Limits {
             // A restore can no longer tell which messages this consumer had settled.

@@ -1,14 +1,15 @@
 //! The cases that the model leaves out: limits, expiry, and streams that also have workers.
 
-use atoll_base::{Code, LeaseId};
+use atoll_base::{Code, LeaseId, Revision};
 use atoll_state_machine::pull_op::{
     Acks, Conditional, Extras, Keep, PullOp, PullOptions, PullReply, Rejected, Rollup, Start,
     Verdict, matches,
 };
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
 use atoll_state_machine::{
-    Delivery, DeliveryId, Effect, JoinOp, LeaseOp, NewMessage, Op, Reply, Retention, StreamEffect,
-    StreamOp, StreamOptions, StreamStep, Token, TxnOp, TxnStep, Worker,
+    Command, Delivery, DeliveryId, Effect, JoinOp, LeaseOp, LoadData, LoadOp, Message, NewMessage,
+    Op, Reply, Retention, StreamEffect, StreamOp, StreamOptions, StreamStep, Token, TxnOp, TxnStep,
+    Worker,
 };
 use bytes::Bytes;
 
@@ -295,4 +296,74 @@ fn a_clock_that_was_ahead_makes_no_message_wait_for_long() {
     assert_eq!((page.due.len(), page.seen.next_due.unwrap().0), (0, shard.now + 1));
     shard.advance(1);
     assert_eq!(shard.fetch("c", 9), [1]);
+}
+
+#[test]
+fn a_long_subject_never_becomes_a_key() {
+    let mut shard = with_extras(Extras::default());
+    let (mut one, long) = (message("a"), Bytes::from(vec![b'a'; 70_000]));
+    (one.message.subject, one.last_of_subject) = (long.clone(), Some(9));
+    assert_eq!(shard.publish(vec![one, message("a")]), [Err(Rejected::TooLarge), Ok(1)]);
+    let query = PullQuery::Subjects { filter: ">".into(), after: long.clone() };
+    assert_eq!(shard.query(query), Err(Code::TooLarge));
+    let messages = vec![Message { offset: 2, subject: long, ..shard.messages().remove(0) }];
+    let data = LoadData::Messages { stream: STREAM, messages };
+    let load = Op::Load(LoadOp { revision: Revision(9), data });
+    assert_eq!(code(shard.run(load)), Some(Code::InvalidArgument));
+}
+
+#[test]
+fn a_redrive_displaces_no_message_of_its_subject() {
+    let mut shard = with_extras(Extras { per_subject_max: 1, ..Extras::default() });
+    shard.publish(vec![message("a")]);
+    assert_eq!(join(&mut shard, "w"), None);
+    shard.run(Op::Stream(StreamOp::Nak { delivery: held(&shard), pause_ms: None }));
+    shard.publish(vec![message("a")]);
+    let redrive = Op::Stream(StreamOp::Redrive { stream: STREAM, before: 9, limit: 9 });
+    assert_eq!(code(shard.run(redrive.clone())), Some(Code::Overloaded));
+    shard.pull(PullOp::Remove { from: 0, before: 9, filter: None }).unwrap();
+    assert_eq!((code(shard.run(redrive)), offsets(&shard.messages())), (None, vec![3]));
+}
+
+#[test]
+fn rollups_have_a_limit() {
+    let mut shard = with_extras(Extras { allows_rollup: true, ..Extras::default() });
+    let mut large = message("a");
+    large.message.body = vec![0; 1_000_000].into();
+    for _ in 0..68 {
+        let publish = StreamOp::Pull { stream: STREAM, op: PullOp::Publish(vec![large.clone()]) };
+        shard.replica.run(shard.now, Command::anonymous(Op::Stream(publish)));
+    }
+    let rollup = |subject, rollup| Conditional { rollup, ..message(subject) };
+    let all = [
+        ("a", Rollup::All),
+        ("a", Rollup::Subject),
+        ("b", Rollup::Subject),
+        ("b", Rollup::Subject),
+    ];
+    let results = shard.publish(all.map(|(subject, kind)| rollup(subject, kind)).to_vec());
+    assert_eq!(results, [Err(Rejected::Unsupported), Err(Rejected::Unsupported), Ok(69), Ok(70)]);
+}
+
+#[test]
+fn one_ack_for_very_many_messages_removes_them_all() {
+    let mut shard = with_extras(Extras { keep: Keep::WhileWanted, ..Extras::default() });
+    shard.put("c", PullOptions { acks: Acks::All, ..acked() }, FIRST).unwrap();
+    for _ in 0..5 {
+        shard.publish(vec![message("a"); 250]);
+        shard.fetch("c", 250);
+    }
+    shard.settle("c", &[(1249, Verdict::Ack)]);
+    assert_eq!(offsets(&shard.messages()), [1250]);
+}
+
+#[test]
+fn a_restored_consumer_expires_only_after_its_first_command() {
+    let mut shard = with_extras(Extras::default());
+    shard.put("c", PullOptions { idle_ms: 10, ..acked() }, FIRST).unwrap();
+    shard = shard.restored(Vec::new());
+    shard.advance(1000);
+    shard.settle("c", &[]);
+    shard.advance(10);
+    assert_eq!(shard.describe().consumers, 0);
 }

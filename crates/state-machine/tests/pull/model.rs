@@ -10,8 +10,8 @@ use atoll_state_machine::pull_op::{
 };
 use atoll_state_machine::pull_query::{PullQuery, PullResponse};
 use atoll_state_machine::{
-    AbsorbOp, KeyRange, MachineLimits, MergeOp, Message, Op, Reply, SnapshotWriter, SplitOp,
-    StateMachine, StreamOp, StreamOptions,
+    AbsorbOp, Command, KeyRange, MachineLimits, MergeOp, Message, Op, Reply, SnapshotWriter,
+    SplitOp, StateMachine, StreamOp, StreamOptions,
 };
 use atoll_storage::{Engine, MemEngine};
 use bytes::Bytes;
@@ -417,4 +417,67 @@ fn random_commands_match_the_model() {
         assert_eq!(hashes[0], hashes[1]);
     }
     assert!(redeliveries > 50, "{redeliveries}");
+}
+
+/// Commands meet sweeps that are half done and streams that are over their limits, in one replica
+/// that applies batches and in one that restarts after each entry.
+#[test]
+fn replicas_stay_equal_while_the_cleanup_is_behind() {
+    for seed in 0..3 {
+        let Run { mut rng, shard: mut restarted, model, .. } = Run::new(seed, true);
+        let (mut steady, mut extras) = (Run::new(seed, false).shard.replica, model.extras);
+        let (mut entries, mut behind) = (Vec::new(), 0);
+        for _ in 0..80 {
+            let name = *rng.pick(&CONSUMERS).unwrap();
+            let (consumers, stream) =
+                (restarted.replica.state_machine.describe(&STREAM).unwrap().1, STREAM);
+            let op = match (rng.below(8), consumers.iter().find(|it| it.name == name)) {
+                (0 | 1, _) => PullOp::Publish(
+                    (0..70).map(|_| message(rng.pick(&SUBJECTS).unwrap())).collect(),
+                ),
+                (2, _) => {
+                    let max_messages = Some(rng.range(50, 400));
+                    extras.per_subject_max = *rng.pick(&[0, 0, 30]).unwrap();
+                    let options = StreamOptions { max_messages, ..StreamOptions::default() };
+                    PullOp::Configure { options, extras: extras.clone(), creates: false }
+                }
+                (_, None) => {
+                    let filters = vec![(*rng.pick(&FILTERS).unwrap()).into()];
+                    let options = PullOptions {
+                        filters,
+                        wait_ms: vec![50],
+                        idle_ms: 150,
+                        ..Default::default()
+                    };
+                    let (name, start) = (name.into(), Start::Offset(0));
+                    PullOp::PutConsumer { name, options, start, replaces: None }
+                }
+                (3..6, Some(found)) => {
+                    let page = restarted.scan(name, 40);
+                    let offsets = [offsets(&page.due), offsets(&page.fresh)].concat();
+                    let (consumer, version) = (name.into(), found.version);
+                    PullOp::Take { consumer, version, offsets, cursor: page.resume }
+                }
+                (_, Some(found)) => {
+                    let acks =
+                        (found.floor.1..found.cursor).step_by(2).map(|at| (at, Verdict::Ack));
+                    PullOp::Settle { consumer: name.into(), verdicts: acks.collect() }
+                }
+            };
+            restarted.now += rng.below(30);
+            let replica = &mut restarted.replica;
+            let command = Command::anonymous(Op::Stream(StreamOp::Pull { stream, op }));
+            let entry = [replica.entry(restarted.now, &[command])];
+            replica.apply(&entry);
+            entries.extend(entry);
+            behind +=
+                u64::from(replica.state_machine.next_stream_cleaning().is_some_and(|at| at.0 == 0));
+            replica.reopen();
+            if rng.chance(1, 4) {
+                steady.apply(&std::mem::take(&mut entries));
+                assert_eq!(steady.hash(), replica.hash(), "seed {seed}");
+            }
+        }
+        assert!(behind > 0 || extras.keep == Keep::UntilAcked, "seed {seed}");
+    }
 }

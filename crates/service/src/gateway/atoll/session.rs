@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, ShardId};
 use atoll_client::Client;
+use atoll_client::pull::PullReply;
 use atoll_cluster::{
     CallerId, RequestBody, ResponseBody, ShardRequest, ShardResponse, StreamQueryResponse,
 };
@@ -443,8 +444,9 @@ fn response_bytes(answer: &ShardResponse) -> usize {
             Reply::Lock(LockReply::Busy(busy)) => 256 + busy.holders.len() * 64,
             Reply::Lease(_) | Reply::Lock(_) | Reply::Intent(_) => 256,
             Reply::Stream(StreamReply::Published(all)) => 64 + all.len() * 32,
-            Reply::Stream(_) => 64,
-            Reply::Pull(_) => 1024,
+            Reply::Stream(_) | Reply::Pull(PullReply::Done | PullReply::Removed { .. }) => 64,
+            Reply::Pull(PullReply::Published(all)) => 64 + all.len() * 72,
+            Reply::Pull(PullReply::Taken(all)) => 64 + all.len() * 24,
         },
         Ok(ResponseBody::KeptAlive(kept)) => kept.len() * 24,
         Ok(ResponseBody::LeaseCopies(copies)) => copies.1.response_bytes(&copies.0),
