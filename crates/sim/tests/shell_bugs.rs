@@ -1,5 +1,6 @@
 //! Each bug injected in the simulated driver is caught by the expected checker.
 
+use atoll_sim::shape::has_pulls;
 use atoll_sim::{Options, ShellBug, run};
 
 /// Seeds after which an injected bug counts as missed.
@@ -7,7 +8,12 @@ const SEEDS_MAX: u64 = 100;
 
 /// Runs seeds with the bug until one fails, which must be in one of `checkers`.
 fn is_caught(shell_bug: ShellBug, checkers: &[&str]) {
-    for seed in 1..=SEEDS_MAX {
+    is_caught_among(|_| true, shell_bug, checkers);
+}
+
+/// The same with only the seeds that have a workload.
+fn is_caught_among(has_workload: fn(u64) -> bool, shell_bug: ShellBug, checkers: &[&str]) {
+    for seed in (1..=SEEDS_MAX).filter(|seed| has_workload(*seed)) {
         let options = Options { shell_bug: Some(shell_bug), ..Options::new(seed) };
         let Some(violation) = run(&options).violation else { continue };
         assert!(
@@ -118,10 +124,10 @@ fn appends_that_overwrite_each_other_are_caught() {
 
 #[test]
 fn a_message_that_a_pull_consumer_skips_is_caught() {
-    is_caught(ShellBug::TakeSkips, &["pulling"]);
+    is_caught_among(has_pulls, ShellBug::TakeSkips, &["pulling"]);
 }
 
 #[test]
 fn a_redelivery_within_the_wait_is_caught() {
-    is_caught(ShellBug::WaitsDropped, &["pulling"]);
+    is_caught_among(has_pulls, ShellBug::WaitsDropped, &["pulling"]);
 }
