@@ -192,7 +192,12 @@ impl Run {
             10 => self.remove(),
             11 => self.configure(),
             12..15 => self.shard.advance(self.rng.below(150)),
-            15 => self.reload(),
+            15 => {
+                self.reload();
+                // A loaded replica asks for an entry. Both runs must have the same log.
+                let replica = &mut self.shard.replica;
+                replica.apply(&[replica.entry(self.shard.now, &[])]);
+            }
             16 => self.reshape(),
             17 | 18 => self.copy(),
             19 if self.left.is_none() => self.restore(),
