@@ -17,8 +17,8 @@ use crate::rpc::call::{Where, unexpected};
 
 #[doc(hidden)]
 impl Keyspace {
-    /// Returns the pull consumers whose target is one of `subjects`, at most [`TARGETS_MAX`] of each
-    /// shard. Needs the role `root`.
+    /// Returns the pull consumers whose target is one of `subjects`, at most [`TARGETS_MAX`] of
+    /// each shard. Needs the role `root`.
     ///
     /// # Errors
     /// `TooLarge` for over [`TARGETS_MAX`] subjects; otherwise as [`Keyspace::get`].

@@ -2,9 +2,9 @@
 //!
 //! A client runs one of the [`jobs`] in each of its [`request_slots`]. [`retrying_call`] retries a
 //! request, and [`record`] collects the results. The other workloads are [`watcher`], [`holder`]
-//! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`worker`] (streams),
-//! [`puller`] (pull consumers) and [`leaderless_user`]. The [`operator`] asks for changes of the
-//! cluster, and the [`controller`] carries them out.
+//! (locks), [`importer`], [`appender`], [`trader`] (cross-shard transactions), [`worker`]
+//! (streams), [`puller`] (pull consumers) and [`leaderless_user`]. The [`operator`] asks for
+//! changes of the cluster, and the [`controller`] carries them out.
 
 pub(crate) mod account_group;
 mod account_lists;
