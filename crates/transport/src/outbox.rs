@@ -200,6 +200,12 @@ impl Outbox {
         self.lock().append(write)
     }
 
+    /// Returns the bytes that the socket has not accepted yet.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.lock().bytes()
+    }
+
     /// Writes as many buffered bytes as the socket accepts. Never blocks.
     pub fn flush(&self) -> Fill {
         let mut state = self.lock();

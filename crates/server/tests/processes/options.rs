@@ -10,10 +10,10 @@ async fn jetstream_headers_are_checked_or_refused() {
     expect(&cluster, "stream create orders --subjects new", 0, "created").await;
     for (header, response) in [
         ("Expected-Stream:other", "10060"),
-        ("Expected-Last-Sequence:9", "10003"),
+        ("Expected-Last-Sequence:9", "10071"),
         ("Expected-Last-Subject-Sequence:9", "10003"),
-        ("Expected-Last-Msg-Id:x", "10003"),
-        ("Rollup:all", "10003"),
+        ("Expected-Last-Msg-Id:x", "10070"),
+        ("Rollup:all", "10111"),
         ("TTL:5s", "10003"),
         ("Expected-Stream:orders", r#""seq":1"#),
     ] {

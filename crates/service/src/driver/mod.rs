@@ -86,6 +86,7 @@ mod work;
 
 pub(crate) use balance::balance;
 pub(crate) use catalog::{CatalogView, Readiness};
+pub(crate) use clock::Clock;
 pub(crate) use counts::{deprecated, described};
 pub(crate) use identity::replace_file;
 pub(crate) use in_sync::write_in_sync;
@@ -94,4 +95,4 @@ pub(crate) use node::{Node, StartError};
 pub(crate) use node_context::{Caller, NodeContext, WatchCredit};
 pub(crate) use request_budget::{Pool, RequestBudget, Reservation};
 pub(crate) use response_router::{Attached, Batch};
-pub(crate) use subjects::{SubjectConnection, Subscriber, Subscription};
+pub(crate) use subjects::{SubjectConnection, Subjects, Subscriber, Subscription};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Rng};
 use atoll_cluster::auth::{ProtectedSubjects, Protection, SubjectUse};
+use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::{
     Deliver, Interest, Matches, Message, Pattern, SubjectError, SubscriptionId, Taken,
     check_subject,
@@ -16,7 +17,8 @@ use atoll_wire::peer_v1::SubjectsFrame;
 use atoll_wire::subjects::{MessageParts, write_frame, write_message};
 use foldhash::fast::RandomState;
 
-use super::feed::Feed;
+use super::direct::LOOKUP_SUBJECT;
+use super::feed::{Feed, NotStored};
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 
@@ -129,6 +131,7 @@ impl SubjectConnection {
         &mut self,
         message: &Message<'_>,
         check: impl Fn(SubjectUse<'_>) -> Result<(), Failure>,
+        check_purge: impl Fn(&StreamName) -> Result<(), Failure>,
     ) -> Result<usize, Failure> {
         self.published += 1;
         let matches = self.admit(message, &check).inspect_err(|_| {
@@ -139,10 +142,10 @@ impl SubjectConnection {
         self.unsubscribe_ended();
         for feed in &matches.feeds {
             let checked = check(SubjectUse::Store(message.subject, &feed.name));
-            match checked.and_then(|()| feed.push(message)) {
+            match checked.and_then(|()| feed.push(message, &check_purge)) {
                 Ok(true) => self.outgoing.full_feed = Some(feed.clone()),
                 Ok(false) => {}
-                Err(failure) => self.report_stored(feed, message.reply, Err(&failure)),
+                Err(failure) => self.report_stored(feed, message.reply, Err((&failure).into())),
             }
         }
         Ok(count + matches.feeds.len())
@@ -172,7 +175,7 @@ impl SubjectConnection {
             && let Err(failure) = check(SubjectUse::Publish(protection))
         {
             for feed in &matches.feeds {
-                self.report_stored(feed, message.reply, Err(&failure));
+                self.report_stored(feed, message.reply, Err((&failure).into()));
             }
             return Err(failure);
         }
@@ -190,7 +193,7 @@ impl SubjectConnection {
         &mut self,
         feed: &Feed,
         reply: &str,
-        result: Result<atoll_client::Appended, &Failure>,
+        result: Result<atoll_client::Appended, NotStored>,
     ) {
         let Counters { stored, store_failures, .. } = &self.subjects.counters;
         let counter = if result.is_ok() { stored } else { store_failures };
@@ -205,6 +208,9 @@ impl SubjectConnection {
 
     /// Delivers a peer's message to local subscriptions.
     pub(super) fn deliver_from_peer(&mut self, message: &Message<'_>, queues: &[String]) {
+        if message.subject == LOOKUP_SUBJECT {
+            return self.subjects.lookups.add(&String::from_utf8_lossy(message.payload));
+        }
         let Ok(matches) = self.matches(message.subject) else { return };
         let queues = queues.iter().map(String::as_str);
         let sending = &mut self.outgoing.sending(message, &matches);

@@ -3,11 +3,12 @@
 //! acknowledged after the commit, in the JSON that JetStream's publish calls expect.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
-use atoll_base::{Code, Failure, Happened};
-use atoll_client::{Appended, Client, NewMessage};
+use atoll_base::{ClusterFormat, Code, Failure, Happened};
+use atoll_client::pull::{Conditional, PullOp, PullReply, Rejected, Rollup};
+use atoll_client::{Appended, Client, NewMessage, Stream};
 use atoll_cluster::catalog::{StreamName, StreamSubjects};
 use atoll_cluster::subjects::{Headers, Message, Pattern};
 use atoll_state_machine::stream::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
@@ -30,7 +31,7 @@ const MESSAGE_OVERHEAD: u64 = 256;
 const ID_HEADER: &str = "Nats-Msg-Id";
 /// The header with the stream that must store the message.
 const STREAM_HEADER: &str = "Nats-Expected-Stream";
-/// How the headers begin with which JetStream's clients ask for what streams here can't do.
+/// How the other headers begin with which JetStream's clients ask for what streams here can't do.
 const UNSUPPORTED_HEADERS: [&str; 7] = [
     "Nats-Expected-",
     "Nats-Rollup",
@@ -48,6 +49,8 @@ pub(super) struct Feeds {
     table: Mutex<Table>,
     added: Notify,
     queued_bytes: Arc<AtomicU64>,
+    /// The cluster format allows conditions.
+    has_conditions: AtomicBool,
 }
 
 #[derive(Default)]
@@ -71,11 +74,15 @@ pub(super) struct Feed {
 #[derive(Default)]
 struct Queue {
     /// With their reply subjects.
-    messages: VecDeque<(NewMessage, String)>,
+    messages: VecDeque<(Conditional, String)>,
     bytes: u64,
     /// The stream has no subjects any more.
     is_closed: bool,
 }
+
+/// Why a message was not stored: JetStream's `code`, `err_code` and `description`.
+#[derive(Clone)]
+pub(super) struct NotStored(u16, u16, String);
 
 impl Feeds {
     pub(super) fn matching(&self, subject: &str) -> Vec<Arc<Feed>> {
@@ -88,7 +95,8 @@ impl Feeds {
 
 impl Subjects {
     /// Follows the catalog. A stream that keeps any subjects keeps its queue, and so its order.
-    pub(super) fn set_feeds(&self, source: &StreamSubjects) {
+    pub(super) fn set_feeds(&self, source: &StreamSubjects, format: ClusterFormat) {
+        self.feeds.has_conditions.store(format >= ClusterFormat::V3, Relaxed);
         let mut table = lock(&self.feeds.table);
         if table.source == *source {
             return;
@@ -118,7 +126,7 @@ impl Subjects {
         loop {
             while tasks.try_join_next().is_some() {}
             for feed in std::mem::take(&mut lock(&self.feeds.table).new) {
-                let feed = feed.run(SubjectConnection::new(self.clone()), client.clone());
+                let feed = feed.run(self.clone(), client.clone());
                 tasks.spawn(supervised("the feed of a stream", feed));
             }
             self.feeds.added.notified().await;
@@ -128,8 +136,15 @@ impl Subjects {
 
 impl Feed {
     /// Queues a message. Returns whether its publisher has to wait for [`Self::has_space`].
-    pub(super) fn push(&self, message: &Message<'_>) -> Result<bool, Failure> {
+    pub(super) fn push(
+        &self,
+        message: &Message<'_>,
+        check_purge: impl Fn(&StreamName) -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
         let queued = (stream_message(message, &self.name.1)?, message.reply.to_owned());
+        if queued.0.rollup == Rollup::All {
+            check_purge(&self.name)?;
+        }
         let (bytes, waiting) = (size(&queued), self.node_bytes.load(Relaxed));
         if waiting + bytes > NODE_BYTES_MAX {
             let text = format!("{waiting} bytes wait for streams, limit {NODE_BYTES_MAX}");
@@ -158,23 +173,27 @@ impl Feed {
         }
     }
 
-    async fn run(self: Arc<Self>, mut connection: SubjectConnection, client: Client) {
+    async fn run(self: Arc<Self>, subjects: Arc<Subjects>, client: Client) {
+        let mut connection = SubjectConnection::new(subjects.clone());
         let stream = client.keyspace(&self.name.0).stream(self.name.1.clone());
         while let Some((messages, replies)) = self.take() {
             if messages.is_empty() {
                 self.filled.notified().await;
                 continue;
             }
-            let appended = stream.publish_all(messages).await;
-            for (at, reply) in replies.iter().enumerate() {
-                connection.report_stored(&self, reply, appended.as_ref().map(|all| all[at]));
+            let results = match subjects.feeds.has_conditions.load(Relaxed) {
+                true => publish(&stream, messages).await,
+                false => publish_before_format_3(&stream, messages).await,
+            };
+            for (reply, result) in replies.iter().zip(results) {
+                connection.report_stored(&self, reply, result);
             }
             connection.end_batch().await;
         }
     }
 
     /// Dequeues a batch for one publish; `None` once the queue is closed and empty.
-    fn take(&self) -> Option<(Vec<NewMessage>, Vec<String>)> {
+    fn take(&self) -> Option<(Vec<Conditional>, Vec<String>)> {
         let mut queue = lock(&self.queue);
         if queue.is_closed && queue.messages.is_empty() {
             return None;
@@ -194,25 +213,14 @@ impl Feed {
     }
 
     /// The response to a publisher.
-    pub(super) fn acknowledgement(&self, result: Result<Appended, &Failure>) -> String {
+    pub(super) fn acknowledgement(&self, result: Result<Appended, NotStored>) -> String {
         let stream = json!(String::from_utf8_lossy(&self.name.1));
         match result {
             Ok(Appended { offset, duplicate }) => {
                 let duplicate = if duplicate { r#","duplicate":true"# } else { "" };
                 format!(r#"{{"stream":{stream},"seq":{offset}{duplicate}}}"#)
             }
-            Err(failure) => {
-                // JetStream's codes: stream not found, too large, other stream, bad request, store
-                // failed, unavailable.
-                let (code, err_code) = match (failure.code, failure.happened) {
-                    (Code::NotFound, Happened::No) => (404, 10059),
-                    (Code::TooLarge, Happened::No) => (400, 10054),
-                    _ if failure.message == OTHER_STREAM => (400, 10060),
-                    (Code::Unsupported, Happened::No) => (400, 10003),
-                    (_, Happened::No) => (503, 10077),
-                    _ => (503, 10008),
-                };
-                let text = failure.to_string();
+            Err(NotStored(code, err_code, text)) => {
                 let error = json!({ "code": code, "err_code": err_code, "description": text });
                 json!({ "error": error, "stream": stream, "seq": 0 }).to_string()
             }
@@ -220,34 +228,138 @@ impl Feed {
     }
 }
 
-fn size((message, reply): &(NewMessage, String)) -> u64 {
-    message.cost() + reply.len() as u64 + MESSAGE_OVERHEAD
+impl From<&Failure> for NotStored {
+    fn from(failure: &Failure) -> Self {
+        // JetStream's codes: stream not found, too large, other stream, bad request, store failed,
+        // unavailable.
+        let (code, err_code) = match (failure.code, failure.happened) {
+            (Code::NotFound, Happened::No) => (404, 10059),
+            (Code::TooLarge, Happened::No) => (400, 10054),
+            _ if failure.message == OTHER_STREAM => (400, 10060),
+            (Code::Unsupported, Happened::No) => (400, 10003),
+            (_, Happened::No) => (503, 10077),
+            _ => (503, 10008),
+        };
+        Self(code, err_code, failure.to_string())
+    }
 }
 
-fn check_header(name: &str, value: &str, stream: &[u8]) -> Result<(), Failure> {
+impl From<Rejected> for NotStored {
+    /// Clients match these texts.
+    fn from(rejected: Rejected) -> Self {
+        let full = |what| Self(503, 10077, format!("maximum {what} exceeded"));
+        match rejected {
+            Rejected::Last(last) => Self(400, 10071, format!("wrong last sequence: {last}")),
+            Rejected::LastId(id) => {
+                Self(400, 10070, format!("wrong last msg ID: {}", String::from_utf8_lossy(&id)))
+            }
+            Rejected::Messages => full("messages"),
+            Rejected::Bytes => full("bytes"),
+            Rejected::PerSubject => full("messages per subject"),
+            Rejected::TooLarge => Self(400, 10054, "message size exceeds maximum allowed".into()),
+            Rejected::Rollup => Self(500, 10111, "rollup not permitted".into()),
+            Rejected::Unsupported => {
+                let text = "message not stored: a rollup removes at most 10000 messages, and a \
+                            condition on a subject needs a stream created through JetStream's API";
+                Self(400, 10003, text.into())
+            }
+        }
+    }
+}
+
+/// Returns the result of each message.
+async fn publish(stream: &Stream, messages: Vec<Conditional>) -> Vec<Result<Appended, NotStored>> {
+    let count = messages.len();
+    let failure = match stream.pull_command(PullOp::Publish(messages)).await {
+        Ok(PullReply::Published(all)) if all.len() == count => {
+            return all.into_iter().map(|it| it.map_err(NotStored::from)).collect();
+        }
+        Ok(_) => Failure::new(Code::Internal, "the reply to a publish does not fit its messages"),
+        Err(failure) => failure,
+    };
+    vec![Err((&failure).into()); count]
+}
+
+/// As [`publish`], but refuses the messages that have a condition.
+async fn publish_before_format_3(
+    stream: &Stream,
+    messages: Vec<Conditional>,
+) -> Vec<Result<Appended, NotStored>> {
+    let is_plain = |it: &Conditional| {
+        it.last.or(it.last_of_subject).is_none()
+            && it.last_id.is_none()
+            && it.rollup == Rollup::None
+    };
+    let are_plain: Vec<_> = messages.iter().map(is_plain).collect();
+    let plain: Vec<_> = messages.into_iter().filter(is_plain).map(|it| it.message).collect();
+    let mut appended = match plain.is_empty() {
+        true => Ok(Vec::new().into_iter()),
+        false => stream.publish_all(plain).await.map(Vec::into_iter),
+    };
+    let text = "message not stored: conditions and rollups need cluster format 3";
+    let refusal = NotStored(400, 10003, text.into());
+    let result = |is_plain: bool| match &mut appended {
+        _ if !is_plain => Err(refusal.clone()),
+        Ok(all) => all.next().ok_or_else(|| refusal.clone()),
+        Err(failure) => Err((&*failure).into()),
+    };
+    are_plain.into_iter().map(result).collect()
+}
+
+fn size((it, reply): &(Conditional, String)) -> u64 {
+    let id_bytes = it.last_id.as_ref().map_or(0, Bytes::len);
+    it.message.cost() + (id_bytes + reply.len()) as u64 + MESSAGE_OVERHEAD
+}
+
+/// Checks a header, and adds what it asks for to the message.
+fn apply_header(
+    (name, value): (&str, &str),
+    stream: &[u8],
+    to: &mut Conditional,
+) -> Result<(), Failure> {
+    let is = |other: &str| name.eq_ignore_ascii_case(other);
     let begins_with = |it: &&str| name.get(..it.len()).is_some_and(|n| n.eq_ignore_ascii_case(it));
-    if name.eq_ignore_ascii_case(STREAM_HEADER) {
-        if !value.is_empty() && value.as_bytes() != stream {
+    let refused = |why: &str| {
+        Failure::new(Code::Unsupported, format!("message not stored: header {name:.64} {why}"))
+    };
+    let number = || value.parse().map(Some).map_err(|_| refused("is not a number"));
+    if is(STREAM_HEADER) {
+        if value.as_bytes() != stream {
             return Err(Failure::new(Code::PreconditionFailed, OTHER_STREAM));
         }
-    } else if !value.is_empty() && UNSUPPORTED_HEADERS.iter().any(begins_with) {
-        let text = format!("message not stored: header {name:.64} is not supported");
-        return Err(Failure::new(Code::Unsupported, text));
+    } else if is("Nats-Expected-Last-Sequence") {
+        to.last = number()?;
+    } else if is("Nats-Expected-Last-Subject-Sequence") {
+        to.last_of_subject = number()?;
+    } else if is("Nats-Expected-Last-Msg-Id") {
+        to.last_id = Some(Bytes::copy_from_slice(value.as_bytes()));
+    } else if is("Nats-Rollup") {
+        to.rollup = match value.to_ascii_lowercase().as_str() {
+            "sub" => Rollup::Subject,
+            "all" => Rollup::All,
+            _ => return Err(refused("is neither sub nor all")),
+        };
+    } else if UNSUPPORTED_HEADERS.iter().any(begins_with) {
+        return Err(refused("is not supported"));
     }
     Ok(())
 }
 
-fn stream_message(message: &Message<'_>, stream: &[u8]) -> Result<NewMessage, Failure> {
+fn stream_message(message: &Message<'_>, stream: &[u8]) -> Result<Conditional, Failure> {
     let headers = Headers::decode(message.headers)
         .map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
-    headers.iter().try_for_each(|(name, value)| check_header(name, value, stream))?;
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     let id = headers.iter().find(|(name, value)| *name == ID_HEADER && !value.is_empty());
-    Ok(NewMessage {
+    let message = NewMessage {
         subject: bytes(message.subject),
         id: id.map(|(_, id)| bytes(id)),
         headers: headers.iter().map(|(name, value)| (bytes(name), bytes(value))).collect(),
         body: Bytes::copy_from_slice(message.payload),
         ..NewMessage::default()
-    })
+    };
+    let mut conditional = Conditional { message, ..Conditional::default() };
+    for header in headers.iter().filter(|(_, value)| !value.is_empty()) {
+        apply_header(header, stream, &mut conditional)?;
+    }
+    Ok(conditional)
 }

@@ -12,7 +12,9 @@
 //! receive them in order.
 
 mod connection;
+mod direct;
 mod feed;
+mod lookups;
 mod peer;
 mod subscription;
 
@@ -51,6 +53,7 @@ pub(crate) struct Subjects {
     /// Notified when a peer confirms a change or goes down.
     confirmed: Notify,
     feeds: feed::Feeds,
+    pub(crate) lookups: lookups::Lookups,
     /// The peers to which a link is open.
     pub(crate) linked: watch::Sender<BTreeSet<NodeId>>,
     /// Replaced after each change of users and of the subjects of streams.
@@ -96,7 +99,7 @@ impl Subjects {
             self.protected.send_replace(Arc::new(ProtectedSubjects::new(auth, streams)));
             self.changed();
         }
-        self.set_feeds(streams);
+        self.set_feeds(streams, catalog.format());
     }
 
     /// Which subjects are protected. After a change, subscriptions must be checked again.
@@ -170,6 +173,7 @@ impl Subjects {
         if gap == Gap::Unknown {
             let all: Vec<_> = self.read().subscriptions().cloned().collect();
             all.iter().for_each(|subscription| subscription.lost(None));
+            self.lookups.add_all();
         }
     }
 

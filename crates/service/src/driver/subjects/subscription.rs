@@ -1,5 +1,6 @@
 //! A local subscription and its subscriber.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -8,7 +9,7 @@ use atoll_cluster::subjects::{Interest, Message, Pattern, SubscriptionId};
 use atoll_transport::outbox::{Appended, Fill};
 
 /// A connection of a client that subscribes. Called from the tasks of publishers: must not block.
-pub(crate) trait Subscriber: Send + Sync + 'static {
+pub(crate) trait Subscriber: Any + Send + Sync {
     /// Puts a message for the subscription `name` into the connection's buffer.
     fn deliver(&self, name: &str, message: &Message<'_>) -> Appended;
     /// Whether its subscription to `pattern` may get the messages of a protected subject.
@@ -62,7 +63,7 @@ impl Subscription {
         self.id
     }
 
-    pub(super) fn subscriber(&self) -> &Arc<dyn Subscriber> {
+    pub(crate) fn subscriber(&self) -> &Arc<dyn Subscriber> {
         &self.subscriber
     }
 
@@ -80,6 +81,11 @@ impl Subscription {
     /// Whether the message limit is reached.
     pub(crate) fn has_ended(&self) -> bool {
         self.delivered.load(Relaxed) >= self.messages_max.load(Relaxed)
+    }
+
+    /// How many more messages it takes.
+    pub(crate) fn messages_left(&self) -> u64 {
+        self.messages_max.load(Relaxed).saturating_sub(self.delivered.load(Relaxed))
     }
 
     pub(super) fn deliver(&self, message: &Message<'_>) -> Delivered {

@@ -296,7 +296,11 @@ impl Reader {
             let text = format!("message has {} bytes, limit {MESSAGE_BYTES_MAX}", message.size());
             return Err(Failure::new(Code::TooLarge, text));
         }
-        match self.connection.publish(&message, |usage| self.login.check_publish(usage)) {
+        match self.connection.publish(
+            &message,
+            |usage| self.login.check_publish(usage),
+            |stream| self.login.check_purge(stream),
+        ) {
             Ok(0) if !reply.is_empty() => {
                 let (reply, subject) = (request.reply.clone(), request.subject.clone());
                 self.subscriber

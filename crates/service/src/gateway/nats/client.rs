@@ -1,8 +1,8 @@
 //! Encodes and buffers messages for a NATS subscriber.
 
 use std::sync::Mutex;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use atoll_cluster::auth::Protection;
 use atoll_cluster::subjects::{Message, Pattern};
@@ -13,9 +13,14 @@ use crate::driver::Subscriber;
 use crate::mutex::lock;
 use crate::rpc::access::Login;
 
+/// How much of a subject or a reason an error shows. Clients limit the length of a line.
+pub(super) const TEXT_CHARS_MAX: usize = 200;
+
 /// The buffer of a client's connection.
 pub(super) struct NatsClient {
     pub(super) outbox: Outbox,
+    /// Bytes of JetStream messages that are being claimed for the buffer.
+    pub(super) reserved_bytes: AtomicUsize,
     /// The client supports headers.
     pub(super) has_headers: AtomicBool,
     /// Notified when the client reads too slowly.
@@ -48,6 +53,11 @@ impl Subscriber for NatsClient {
     fn lost(&self, _name: &str, _count: Option<u64>) {
         // The protocol cannot report lost messages.
     }
+}
+
+/// Formats a subject for an error.
+pub(super) fn quoted(text: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(text).chars().take(TEXT_CHARS_MAX).collect::<String>())
 }
 
 /// Writes `MSG subject sid [reply] size` or `HMSG subject sid [reply] header-size total-size`, and

@@ -20,12 +20,13 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::{interval_at, timeout};
 
-use super::client::NatsClient;
+use super::client::{NatsClient, TEXT_CHARS_MAX, quoted};
 use super::info::Info;
+use super::jetstream::{Queue, Request};
 use super::parser::{Operation, ProtocolError, line, parse};
 use super::{HANDSHAKE_TIMEOUT, handshake};
 use crate::driver::{
-    NodeContext, Pool, RequestBudget, SubjectConnection, Subscriber, Subscription,
+    NodeContext, Pool, RequestBudget, SubjectConnection, Subjects, Subscriber, Subscription,
 };
 use crate::mutex::lock;
 use crate::rpc::access::Login;
@@ -37,8 +38,6 @@ const PINGS_MAX: u32 = 2;
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 100_000;
-/// How much of a subject or a reason an error shows. Clients limit the length of a line.
-const TEXT_CHARS_MAX: usize = 200;
 /// Bounds of the read buffer, which grows while reads fill it.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
@@ -99,6 +98,8 @@ pub(super) struct Connection {
     is_admitted: bool,
     stream: Arc<SharedStream>,
     connection: SubjectConnection,
+    subjects: Arc<Subjects>,
+    jetstream: Queue,
     client: Arc<NatsClient>,
     subscriber: Arc<dyn Subscriber>,
     options: Options,
@@ -118,6 +119,7 @@ impl Connection {
         stream: SharedStream,
         login: Login,
         info: Info,
+        jetstream: Queue,
     ) -> Self {
         let stream = Arc::new(stream);
         let subjects = ctx.subjects.clone();
@@ -126,6 +128,7 @@ impl Connection {
         let has_headers = AtomicBool::new(false);
         let client = Arc::new(NatsClient {
             outbox,
+            reserved_bytes: 0.into(),
             has_headers,
             is_too_slow: Notify::new(),
             login: Mutex::new(login.clone()),
@@ -136,7 +139,9 @@ impl Connection {
             protected: subjects.protected(),
             is_admitted: false,
             stream,
-            connection: SubjectConnection::new(subjects),
+            connection: SubjectConnection::new(subjects.clone()),
+            subjects,
+            jetstream,
             client: client.clone(),
             subscriber: client,
             options: Options::default(),
@@ -146,6 +151,10 @@ impl Connection {
             takes_info: false,
             pings: Arc::default(),
         }
+    }
+
+    pub(super) fn client(&self) -> Arc<NatsClient> {
+        self.client.clone()
     }
 
     /// Serves the client until it leaves, breaks the protocol, or the node stops.
@@ -260,11 +269,31 @@ impl Connection {
                     return Err(ProtocolError::Unknown.into());
                 }
                 let (headers, payload) = body[..size].split_at(headers);
-                self.publish(subject, reply, headers, payload);
+                match Request::call(subject, reply, payload) {
+                    Some(Ok(request)) => {
+                        self.done();
+                        self.enqueue(request).await;
+                    }
+                    Some(Err(failure)) => self.refuse(subject, reply, &failure),
+                    None => self.publish(subject, reply, headers, payload),
+                }
                 return Ok(Some(line_bytes + size + 2));
             }
-            Operation::Subscribe { pattern, queue, name } => self.subscribe(pattern, queue, name),
-            Operation::Unsubscribe { name, messages_max } => self.unsubscribe(name, messages_max),
+            Operation::Subscribe { pattern, queue, name } => {
+                self.subscribe(pattern, queue, name);
+                if self.jetstream.is_used()
+                    && let Some(it) = self.subscriptions.get(name)
+                {
+                    self.enqueue(Request::Subscribed(it.interest.pattern.clone())).await;
+                }
+            }
+            Operation::Unsubscribe { name, messages_max } => {
+                if let Some(ended) = self.unsubscribe(name, messages_max)
+                    && self.jetstream.is_used()
+                {
+                    self.enqueue(Request::Unsubscribed(ended.interest.pattern.clone())).await;
+                }
+            }
             Operation::Connect(options) => self.connect(options)?,
             Operation::Ping => self.pong().await,
             Operation::Pong => {}
@@ -319,21 +348,43 @@ impl Connection {
         let published = match (from_utf8(subject), from_utf8(reply)) {
             (Ok(subject), Ok(reply)) => {
                 let message = Message { subject, reply, headers, payload };
-                self.connection.publish(&message, |usage| self.login.check_publish(usage))
+                self.connection.publish(
+                    &message,
+                    |usage| self.login.check_publish(usage),
+                    |stream| self.login.check_purge(stream),
+                )
             }
             _ => Err(self.connection.refuse("the subject or the reply subject is not UTF-8")),
         };
-        let has_no_responders = match published {
+        match published {
             Ok(count) => {
                 self.done();
-                count == 0
+                if count == 0 {
+                    self.report_no_responders(subject, reply);
+                }
             }
-            Err(failure) => {
-                self.deny(format_args!("Publish to {}", quoted(subject)), &failure);
-                failure.code == Code::InvalidArgument
-            }
-        };
-        if has_no_responders && !reply.is_empty() && self.options.no_responders {
+            Err(failure) => self.refuse(subject, reply, &failure),
+        }
+    }
+
+    /// Passes a request to the JetStream session, and waits while its queue is full.
+    async fn enqueue(&mut self, request: Request) {
+        if !self.jetstream.has_space_for(&request) {
+            self.connection.end_batch().await;
+        }
+        self.jetstream.push(request).await;
+    }
+
+    /// Reports that a message was dropped.
+    fn refuse(&mut self, subject: &[u8], reply: &[u8], failure: &Failure) {
+        self.deny(format_args!("Publish to {}", quoted(subject)), failure);
+        if failure.code == Code::InvalidArgument {
+            self.report_no_responders(subject, reply);
+        }
+    }
+
+    fn report_no_responders(&mut self, subject: &[u8], reply: &[u8]) {
+        if !reply.is_empty() && self.options.no_responders {
             let (subject, reply) =
                 (from_utf8(subject).unwrap_or(""), from_utf8(reply).unwrap_or(""));
             let headers = format!("NATS/1.0 503\r\nNats-Subject: {subject}\r\n\r\n");
@@ -367,6 +418,7 @@ impl Connection {
             failure.map(|failure| refused.push((it.clone(), failure))).is_none()
         });
         for (it, failure) in refused {
+            it.end_after(0);
             self.connection.unsubscribe([it.id()]);
             self.deny_subscription(&it.interest.pattern, it.interest.queue.as_deref(), &failure);
         }
@@ -388,18 +440,22 @@ impl Connection {
         }
         let subscriber = self.subscriber.clone();
         let subscription = self.connection.subscribe(pattern, queue, subscriber, name);
+        // It may be the deliver subject of a push consumer.
+        self.subjects.lookups.add(subscription.interest.pattern.as_str());
         self.subscriptions.insert(name.into(), subscription);
         self.done();
     }
 
-    fn unsubscribe(&mut self, name: &str, messages_max: Option<u64>) {
-        if let Some(subscription) = self.subscriptions.get(name)
-            && subscription.end_after(messages_max.unwrap_or(0))
-        {
+    /// Returns the subscription if it ends now.
+    fn unsubscribe(&mut self, name: &str, messages_max: Option<u64>) -> Option<Arc<Subscription>> {
+        let subscription = self.subscriptions.get(name);
+        let has_ended = subscription.is_some_and(|it| it.end_after(messages_max.unwrap_or(0)));
+        let ended = if has_ended { self.subscriptions.remove(name) } else { None };
+        if let Some(subscription) = &ended {
             self.connection.unsubscribe([subscription.id()]);
-            self.subscriptions.remove(name);
         }
         self.done();
+        ended
     }
 
     /// Removes subscriptions that ended after their last message, once they may be half of all.
@@ -432,12 +488,10 @@ async fn ping(client: &NatsClient, pings: &AtomicU32) {
     }
 }
 
-fn quoted(text: &[u8]) -> String {
-    format!("{:?}", String::from_utf8_lossy(text).chars().take(TEXT_CHARS_MAX).collect::<String>())
-}
-
 impl Drop for Connection {
     fn drop(&mut self) {
+        // Dispatchers of JetStream hold subscriptions outside the table.
+        self.subscriptions.values().for_each(|it| _ = it.end_after(0));
         let ids: Vec<_> = self.subscriptions.values().map(|s| s.id()).collect();
         self.connection.unsubscribe(ids);
     }

@@ -5,12 +5,13 @@
 //! which other connections fill ([`client`]).
 //!
 //! Where this differs from nats-server: a PING is answered when the other nodes know of the
-//! connection's subscriptions, too. There is no JetStream.
+//! connection's subscriptions, too. [`jetstream`] translates JetStream's API onto streams.
 
 mod client;
 mod connection;
 mod handshake;
 mod info;
+mod jetstream;
 mod parser;
 
 use std::io::Write;
@@ -24,6 +25,7 @@ pub(super) use self::handshake::Handshake;
 pub(super) use self::info::advertised;
 
 use self::connection::Connection;
+use self::jetstream::{Dispatchers, Session};
 use super::accept::accept_all;
 
 /// How long a client may take for TLS, and then for its login.
@@ -37,14 +39,20 @@ pub(super) async fn serve(
     stop: watch::Receiver<bool>,
 ) {
     let (handshake, mut number) = (Arc::new(handshake), 0);
+    let dispatchers = Dispatchers::new(&handshake.access, stop.clone());
+    let bind = jetstream::bind_subscriptions(dispatchers.clone());
     let serve = |stream, address| {
         number += 1;
-        let (handshake, stop) = (handshake.clone(), stop.clone());
+        let (handshake, dispatchers, stop) = (handshake.clone(), dispatchers.clone(), stop.clone());
         async move {
             let started = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake.run(stream, number));
             let ended = match started.await.map_err(std::io::Error::from).flatten() {
                 Ok((stream, login, info)) => {
-                    Connection::new(&handshake.access.ctx, stream, login, info).run(stop).await
+                    let (queue, requests) = jetstream::queue();
+                    let ctx = &handshake.access.ctx;
+                    let connection = Connection::new(ctx, stream, login, info, queue);
+                    let session = Session::new(dispatchers, connection.client());
+                    tokio::join!(connection.run(stop), session.run(requests)).0
                 }
                 Err(error) => Err(error.into()),
             };
@@ -53,7 +61,11 @@ pub(super) async fn serve(
             }
         }
     };
-    accept_all(listener, "a NATS connection", connections_max, stop.clone(), refuse, serve).await;
+    let what = "a NATS connection";
+    tokio::select! {
+        () = accept_all(listener, what, connections_max, stop.clone(), refuse, serve) => {}
+        () = bind => {}
+    }
 }
 
 /// Sends the reason on a best-effort basis, without blocking.

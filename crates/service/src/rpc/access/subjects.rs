@@ -1,8 +1,10 @@
 //! The checks of publish-subscribe, for gRPC and NATS alike.
 
 use atoll_base::{Code, Failure};
-use atoll_cluster::auth::{AuthMode, ProtectedSubjects, Protection, SubjectUse};
+use atoll_cluster::auth::{Action, AuthMode, Check, ProtectedSubjects, Protection, SubjectUse};
+use atoll_cluster::catalog::StreamName;
 use atoll_cluster::subjects::Pattern;
+use bytes::Bytes;
 
 use super::{Login, Stage};
 use crate::driver::Subscription;
@@ -14,6 +16,27 @@ impl Login {
             return Err(self.access().unconfirmed());
         }
         self.check("publish", |rights| usage.check(rights))
+    }
+
+    /// Checks a message that removes all others of its stream.
+    pub(crate) fn check_purge(&self, (keyspace, stream): &StreamName) -> Result<(), Failure> {
+        self.check_stream(Action::ReadWrite, keyspace, stream)
+    }
+
+    /// Checks a use of a stream through JetStream's API.
+    pub(crate) fn check_stream(
+        &self,
+        action: Action,
+        keyspace: &str,
+        stream: &Bytes,
+    ) -> Result<(), Failure> {
+        self.check_confirmed()?;
+        self.check("jetstream", |rights| Check { rights, keyspace }.stream(action, stream))
+    }
+
+    /// Fails while this node's users may be outdated (ACCESS-4).
+    pub(crate) fn check_confirmed(&self) -> Result<(), Failure> {
+        if self.stage() < Stage::Confirmed { Err(self.access().unconfirmed()) } else { Ok(()) }
     }
 
     /// Checks a new subscription.

@@ -1,0 +1,81 @@
+//! Acknowledgements. Their subject has all that is needed to settle a message, so any node can.
+
+use atoll_client::Message;
+use atoll_client::pull::{Sent, Verdict};
+use serde::Deserialize;
+
+use super::json::{NANOS_PER_MS, millis};
+
+/// A message to `$JS.ACK.<stream>.<consumer>.<deliveries>.<offset>.<sequence>.<time>.<pending>`.
+#[derive(PartialEq, Debug)]
+pub(super) struct Ack<'a> {
+    pub(super) stream: &'a str,
+    pub(super) consumer: &'a str,
+    pub(super) offset: u64,
+    pub(super) verdict: Verdict,
+    /// The pull request that follows `+NXT`.
+    pub(super) next: Option<&'a [u8]>,
+}
+
+#[derive(Deserialize)]
+struct NakOptions {
+    /// Nanoseconds.
+    delay: u64,
+}
+
+impl<'a> Ack<'a> {
+    /// Returns the reply subject of a delivery, after which `pending` messages follow.
+    pub(super) fn subject(
+        (stream, consumer): (&str, &str),
+        message: &Message,
+        Sent { sequence, deliveries }: Sent,
+        pending: u64,
+    ) -> String {
+        let (offset, time) = (message.offset, message.appended_at.0.saturating_mul(NANOS_PER_MS));
+        format!("$JS.ACK.{stream}.{consumer}.{deliveries}.{offset}.{sequence}.{time}.{pending}")
+    }
+
+    /// Returns `None` for another subject or an unknown body.
+    pub(super) fn parse(subject: &'a str, body: &'a [u8]) -> Option<Self> {
+        let mut tokens = subject.strip_prefix("$JS.ACK.")?.split('.');
+        let (stream, consumer) = (tokens.next()?, tokens.next()?);
+        let offset = tokens.nth(1)?.parse().ok().filter(|_| tokens.count() == 3)?;
+        let next = body.strip_prefix(b"+NXT");
+        let verdict = match body {
+            b"" | b"+ACK" | b"+OK" | [b'+', b'N', b'X', b'T', ..] => Verdict::Ack,
+            b"+WPI" => Verdict::Progress,
+            [b'+', b'T', b'E', b'R', b'M', ..] => Verdict::Term,
+            [b'-', b'N', b'A', b'K', options @ ..] => {
+                // As in nats-server, options that can't be read mean no delay.
+                let options = serde_json::from_slice::<NakOptions>(options);
+                Verdict::Nak { delay_ms: options.map_or(0, |it| millis(it.delay)) }
+            }
+            _ => return None,
+        };
+        Some(Self { stream, consumer, offset, verdict, next })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_kinds_of_acknowledgement_are_read() {
+        let read = |body: &'static str| {
+            Ack::parse("$JS.ACK.S.c.1.7.2.3.0", body.as_bytes()).map(|it| (it.offset, it.verdict))
+        };
+        for (body, verdict) in [
+            ("", Verdict::Ack),
+            ("+NXT 5", Verdict::Ack),
+            ("+WPI", Verdict::Progress),
+            ("+TERM too old", Verdict::Term),
+            ("-NAK", Verdict::Nak { delay_ms: 0 }),
+            (r#"-NAK {"delay":1500000}"#, Verdict::Nak { delay_ms: 2 }),
+        ] {
+            assert_eq!(read(body), Some((7, verdict)), "{body}");
+        }
+        assert_eq!(read("hello"), None);
+        assert_eq!(Ack::parse("$JS.ACK.S.c.1.7", b""), None);
+    }
+}

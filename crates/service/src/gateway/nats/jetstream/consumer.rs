@@ -1,0 +1,128 @@
+//! The reads and commands on one consumer.
+
+use std::time::Duration;
+
+use atoll_base::{Code, Failure};
+use atoll_client::Stream;
+use atoll_client::pull::{
+    PullInfo, PullOp, PullOptions, PullReply, Scanned, Seen, Select, Sent, Start, Verdict,
+};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::consumer_config::ConsumerConfig;
+use super::error::unexpected_reply;
+use super::json::Stored;
+
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A handle to a consumer, which may not exist.
+#[derive(Clone)]
+pub(super) struct Consumer {
+    pub(super) stream: Stream,
+    pub(super) name: Bytes,
+}
+
+/// A consumer as of one version.
+pub(super) struct ConsumerState {
+    pub(super) info: PullInfo,
+    pub(super) config: ConsumerConfig,
+    /// Milliseconds since 1970.
+    pub(super) created: u64,
+}
+
+impl ConsumerState {
+    pub(super) fn new(info: PullInfo) -> Result<Self, Failure> {
+        let Stored { created, config } = Stored::decode(&info.options.metadata)?;
+        Ok(Self { info, config, created })
+    }
+}
+
+impl Consumer {
+    pub(super) fn new(stream: Stream, name: &str) -> Self {
+        Self { stream, name: Bytes::copy_from_slice(name.as_bytes()) }
+    }
+
+    /// The names of the stream and the consumer.
+    pub(super) fn names(&self) -> (&str, &str) {
+        let text = |name| str::from_utf8(name).unwrap_or_default();
+        (text(self.stream.name()), text(&self.name))
+    }
+
+    /// Returns `None` if the stream exists and the consumer does not.
+    pub(super) async fn find(&self) -> Result<Option<ConsumerState>, Failure> {
+        let first = self.stream.pull_consumers(self.name.clone(), 1).await?.pop();
+        first.filter(|it| it.name == self.name).map(ConsumerState::new).transpose()
+    }
+
+    pub(super) async fn load(&self) -> Result<ConsumerState, Failure> {
+        let (stream, name) = self.names();
+        let missing = || format!("stream {stream} has no consumer {name}");
+        self.find().await?.ok_or_else(|| Failure::new(Code::NotFound, missing()))
+    }
+
+    /// Reads its next messages, from offset `from` at the earliest.
+    pub(super) async fn scan(&self, from: u64, limit: u64) -> Result<Scanned, Failure> {
+        scan(&self.stream, Select::Consumer(self.name.clone()), from, limit).await
+    }
+
+    /// Waits until its state is no longer `seen`, a call fails, or it is `until`. Returns whether
+    /// it is known to have changed.
+    pub(super) async fn changed(self, seen: Seen, until: Instant) -> bool {
+        let select = Select::Consumer(self.name);
+        matches!(self.stream.scan(select, seen.next, 0, Some(seen), until).await, Ok(Some(_)))
+    }
+
+    /// Counts the matches after those that `scanned` returned. It stops after `scans` further
+    /// scans if it has found any, and takes the rest of the stream to match.
+    pub(super) async fn count_after(&self, scanned: &Scanned, scans: u64) -> Result<u64, Failure> {
+        let (mut count, mut from, end) = (scanned.more, scanned.counted_to, scanned.seen.next);
+        let mut made = 0;
+        while from < end && (count == 0 || made < scans) {
+            let next = self.scan(from, 0).await?;
+            (count, from, made) = (count + next.more, next.counted_to.max(from + 1), made + 1);
+        }
+        Ok(count + end.saturating_sub(from))
+    }
+
+    /// Creates it, or replaces the options of this version.
+    pub(super) async fn put(
+        &self,
+        options: PullOptions,
+        start: Start,
+        replaces: Option<u64>,
+    ) -> Result<(), Failure> {
+        let op = PullOp::PutConsumer { name: self.name.clone(), options, start, replaces };
+        self.stream.pull_command(op).await.map(drop)
+    }
+
+    /// Claims messages; see [`PullOp::Take`].
+    pub(super) async fn take(
+        &self,
+        version: u64,
+        offsets: Vec<u64>,
+        cursor: u64,
+    ) -> Result<Vec<Option<Sent>>, Failure> {
+        let op = PullOp::Take { consumer: self.name.clone(), version, offsets, cursor };
+        match self.stream.pull_command(op).await? {
+            PullReply::Taken(all) => Ok(all),
+            _ => Err(unexpected_reply()),
+        }
+    }
+
+    pub(super) async fn settle(&self, verdicts: Vec<(u64, Verdict)>) -> Result<(), Failure> {
+        let op = PullOp::Settle { consumer: self.name.clone(), verdicts };
+        self.stream.pull_command(op).await.map(drop)
+    }
+}
+
+/// Reads messages without waiting for new ones.
+pub(super) async fn scan(
+    stream: &Stream,
+    select: Select,
+    from: u64,
+    limit: u64,
+) -> Result<Scanned, Failure> {
+    let scanned = stream.scan(select, from, limit, None, Instant::now() + SCAN_TIMEOUT).await?;
+    scanned.ok_or_else(unexpected_reply)
+}

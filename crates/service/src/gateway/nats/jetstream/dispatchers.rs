@@ -1,0 +1,110 @@
+//! The dispatchers of one node, and what they share.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+
+use atoll_client::{Keyspace, Stream};
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+
+use super::consumer::Consumer;
+use super::dispatcher::{Dispatcher, Input};
+use super::stream_config::KEYSPACE;
+use crate::driver::NodeContext;
+use crate::mutex::lock;
+use crate::rpc::access::Access;
+use crate::rpc::deadline::stopped;
+
+/// Consumers that have receivers on one node.
+const DISPATCHERS_MAX: usize = 10_000;
+/// Pull requests on one node.
+const WAITING_MAX: usize = 100_000;
+/// Bytes of the messages that are read and not yet delivered.
+const PAGE_BYTES_MAX: usize = 64 << 20;
+const INPUTS_MAX: usize = 1024;
+
+/// The JetStream state of one node.
+pub(in super::super) struct Dispatchers {
+    pub(super) ctx: Arc<NodeContext>,
+    /// With all rights.
+    pub(super) keyspace: Keyspace,
+    pub(super) waiting: Arc<Semaphore>,
+    pub(super) page_bytes: Arc<Semaphore>,
+    /// By stream and consumer. Senders are cloned only under this lock.
+    running: Mutex<HashMap<(Bytes, Bytes), mpsc::Sender<Input>>>,
+    stop: watch::Receiver<bool>,
+}
+
+impl Dispatchers {
+    pub(in super::super) fn new(access: &Access, stop: watch::Receiver<bool>) -> Arc<Self> {
+        Arc::new(Self {
+            ctx: access.ctx.clone(),
+            keyspace: access.client.keyspace(KEYSPACE),
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            page_bytes: Arc::new(Semaphore::new(PAGE_BYTES_MAX)),
+            running: Mutex::default(),
+            stop,
+        })
+    }
+
+    pub(super) fn stream(&self, name: &str) -> Stream {
+        self.keyspace.stream(Bytes::copy_from_slice(name.as_bytes()))
+    }
+
+    /// Returns the queue of a consumer's dispatcher, which is started if needed; `None` if the node
+    /// has too many.
+    pub(super) fn start(self: &Arc<Self>, consumer: &Consumer) -> Option<mpsc::Sender<Input>> {
+        let mut running = lock(&self.running);
+        if let Some(sender) = running.get(&key(consumer)).filter(|it| !it.is_closed()) {
+            return Some(sender.clone());
+        }
+        if running.len() >= DISPATCHERS_MAX {
+            return None;
+        }
+        let (sender, inputs) = mpsc::channel(INPUTS_MAX);
+        running.insert(key(consumer), sender.clone());
+        let dispatcher = Dispatcher::new(self.clone(), consumer.clone(), inputs);
+        let stop = self.stop.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = dispatcher.run() => {}
+                () = stopped(stop) => {}
+            }
+        });
+        Some(sender)
+    }
+
+    /// Has a push consumer deliver to this node's subscriptions. Returns false if it must be tried
+    /// again.
+    pub(super) fn bind(self: &Arc<Self>, consumer: &Consumer) -> bool {
+        self.start(consumer).is_some_and(|it| it.try_send(Input::Bind).is_ok())
+    }
+
+    /// Passes an input to a consumer's dispatcher, if it has one.
+    pub(super) async fn notify(&self, consumer: &Consumer, input: Input) {
+        let sender = lock(&self.running).get(&key(consumer)).cloned();
+        if let Some(sender) = sender {
+            let _ = sender.send(input).await;
+        }
+    }
+
+    /// Returns a consumer's pull requests on this node, once the messages that are claimed by now
+    /// are delivered (JETSTREAM-4).
+    pub(super) async fn count_waiting(&self, consumer: &Consumer) -> usize {
+        let (sender, count) = oneshot::channel();
+        self.notify(consumer, Input::Count(sender)).await;
+        count.await.unwrap_or(0)
+    }
+
+    /// Unregisters a dispatcher, unless an input is on its way. Returns whether it did.
+    pub(super) fn remove(&self, consumer: &Consumer, inputs: &mpsc::Receiver<Input>) -> bool {
+        let mut running = lock(&self.running);
+        inputs.sender_strong_count() == 1
+            && inputs.is_empty()
+            && running.remove(&key(consumer)).is_some()
+    }
+}
+
+fn key(consumer: &Consumer) -> (Bytes, Bytes) {
+    (consumer.stream.name().clone(), consumer.name.clone())
+}

@@ -1,0 +1,288 @@
+//! Serves the JetStream requests of one connection, in their order (JETSTREAM-2).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_base::ClusterFormat;
+use atoll_client::Action;
+use atoll_client::pull::VERDICTS_MAX;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::super::client::NatsClient;
+use super::ack::Ack;
+use super::call::Call;
+use super::consumer::Consumer;
+use super::consumers::{self, CreateSubject};
+use super::dispatcher::Input;
+use super::dispatchers::Dispatchers;
+use super::error::{ApiError, ApiResult};
+use super::inbox::{Inbox, deny};
+use super::queue::{Request, Requests};
+use super::receiver::{PullRequest, Receiver};
+use super::{messages, streams};
+use crate::mutex::lock;
+use crate::rpc::access::Stage;
+
+/// Push consumers that a session remembers.
+const PUSHING_MAX: usize = 1000;
+/// A call that has waited so long is refused: its client has given up.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an ordered consumer outlives its subscription. Some clients delete it themselves, and
+/// report an error if it is gone.
+const UNSUBSCRIBED_IDLE_MS: u64 = 2000;
+/// How long it outlives the connection. The client may come back.
+const DISCONNECTED_IDLE_MS: u64 = 30_000;
+
+pub(in super::super) struct Session {
+    node: Arc<Dispatchers>,
+    client: Arc<NatsClient>,
+    /// The push consumers that this client created, by deliver subject, and whether they are ordered.
+    pushing: BTreeMap<String, (Consumer, bool)>,
+}
+
+/// A request without its body.
+#[derive(Clone, Copy)]
+struct Envelope<'a> {
+    subject: &'a str,
+    reply: &'a str,
+    arrived_at: Instant,
+}
+
+/// Consecutive acknowledgements, by stream and consumer.
+type Acks<'a> = BTreeMap<(&'a str, &'a str), Vec<(Envelope<'a>, Ack<'a>)>>;
+
+impl Session {
+    pub(in super::super) fn new(node: Arc<Dispatchers>, client: Arc<NatsClient>) -> Self {
+        Self { node, client, pushing: BTreeMap::new() }
+    }
+
+    /// Serves requests until the connection has ended and none is left.
+    pub(in super::super) async fn run(mut self, mut requests: Requests) {
+        let mut batch = Vec::new();
+        while requests.recv_many(&mut batch, VERDICTS_MAX).await > 0 {
+            // Boxed, so that a connection that does not use JetStream stays small.
+            Box::pin(self.serve(batch.iter().map(|(request, _)| request).collect())).await;
+            batch.clear();
+        }
+        let expire = async {
+            for (consumer, _) in self.pushing.values().filter(|(_, is_ordered)| *is_ordered) {
+                expire_soon(consumer, DISCONNECTED_IDLE_MS).await;
+            }
+        };
+        let _ = Box::pin(tokio::time::timeout(QUEUE_TIMEOUT, expire)).await;
+    }
+
+    async fn serve(&mut self, requests: Vec<&Request>) {
+        let login = lock(&self.client.login).clone();
+        // If this times out, each check of rights fails.
+        let _ = login.await_stage(Stage::Confirmed).await;
+        let mut acks = Acks::new();
+        for request in requests {
+            match request {
+                Request::Call { subject, reply, body, arrived_at } => {
+                    let envelope = Envelope { subject, reply, arrived_at: *arrived_at };
+                    if let Some(ack) = Ack::parse(subject, body) {
+                        acks.entry((ack.stream, ack.consumer)).or_default().push((envelope, ack));
+                        continue;
+                    }
+                    self.settle(std::mem::take(&mut acks)).await;
+                    self.on_call(envelope, body).await;
+                    self.client.outbox.flush();
+                }
+                // Faster than the node's lookup, which also needs a response of every shard.
+                Request::Subscribed(pattern) => {
+                    if let Some((consumer, _)) = self.pushing.get(pattern.as_str()) {
+                        self.node.bind(consumer);
+                    }
+                }
+                Request::Unsubscribed(pattern) => {
+                    if let Some((consumer, true)) = self.pushing.remove(pattern.as_str()) {
+                        expire_soon(&consumer, UNSUBSCRIBED_IDLE_MS).await;
+                    }
+                }
+            }
+        }
+        self.settle(acks).await;
+    }
+
+    fn inbox(&self, envelope: Envelope<'_>) -> Option<Inbox> {
+        Inbox::of_reply(&self.node.ctx.subjects, &self.client, envelope.reply)
+    }
+
+    /// Settles with one command per consumer, and confirms each acknowledgement that asks for it.
+    async fn settle(&self, acks: Acks<'_>) {
+        for ((stream, name), acks) in acks {
+            let call =
+                Call { node: &self.node, login: lock(&self.client.login).clone(), body: b"" };
+            let settled = async {
+                let consumer = Consumer::new(call.stream(stream, Action::ReadWrite)?, name);
+                consumer
+                    .settle(acks.iter().map(|(_, it)| (it.offset, it.verdict)).collect())
+                    .await?;
+                Ok::<_, ApiError>(consumer)
+            };
+            let settled = settled.await;
+            for (envelope, ack) in &acks {
+                match (&settled, self.inbox(*envelope), ack.next) {
+                    (Ok(consumer), Some(inbox), Some(next)) => {
+                        self.pull(consumer, inbox, envelope.arrived_at, next).await;
+                    }
+                    (Ok(_), Some(inbox), None) => inbox.respond(b"", b""),
+                    (Ok(_), None, _) => {}
+                    (Err(error), inbox, _) => {
+                        self.report_denial(*envelope, error);
+                        // Clients take any other response for a confirmation.
+                        inbox.inspect(|it| it.status(503));
+                    }
+                }
+            }
+            self.client.outbox.flush();
+        }
+    }
+
+    async fn pull(&self, consumer: &Consumer, inbox: Inbox, arrived_at: Instant, body: &[u8]) {
+        let request = match PullRequest::parse(body) {
+            Ok(request) => request,
+            Err(status) => return inbox.status(status),
+        };
+        match (self.node.waiting.clone().try_acquire_owned(), self.node.start(consumer)) {
+            (Ok(waiting), Some(dispatcher)) => {
+                let pull = Box::new(Receiver::pull(inbox, request, arrived_at, waiting));
+                let _ = dispatcher.send(Input::Pull(pull)).await;
+            }
+            _ => inbox.status("409 Exceeded MaxWaiting"),
+        }
+    }
+
+    async fn on_call(&mut self, envelope: Envelope<'_>, body: &[u8]) {
+        let node = self.node.clone();
+        let call = Call { node: &node, login: lock(&self.client.login).clone(), body };
+        let tokens: Vec<_> = envelope.subject.split('.').skip(1).collect();
+        match tokens[..] {
+            ["FC", stream, name, position] => {
+                let input = Input::Flow(self.client.clone(), position.parse().unwrap_or(0));
+                node.notify(&Consumer::new(node.stream(stream), name), input).await;
+            }
+            ["FC" | "ACK", ..] => _ = self.inbox(envelope).inspect(|it| it.status(503)),
+            _ if envelope.arrived_at.elapsed() > QUEUE_TIMEOUT => {
+                self.inbox(envelope).inspect(|it| it.status(503));
+            }
+            _ if node.ctx.format() < ClusterFormat::V3 => {
+                let text =
+                    "JetStream not enabled: it needs cluster format 3 (`atoll cluster upgrade`)";
+                self.respond(envelope, "error", Err(ApiError::new(503, 10039, text)));
+            }
+            ["API", "CONSUMER", "MSG", "NEXT", stream, name] => {
+                let Some(inbox) = self.inbox(envelope) else { return };
+                match call.stream(stream, Action::ReadWrite) {
+                    Ok(stream) => {
+                        self.pull(&Consumer::new(stream, name), inbox, envelope.arrived_at, body)
+                            .await
+                    }
+                    Err(error) => self.refuse_with_status(envelope, &inbox, &error),
+                }
+            }
+            ["API", "DIRECT", "GET", stream, ref subject @ ..] => {
+                let Some(inbox) = self.inbox(envelope) else { return };
+                let subject = subject.join(".");
+                if let Err(error) = messages::get_directly(&call, (stream, &subject), &inbox).await
+                {
+                    self.refuse_with_status(envelope, &inbox, &error);
+                }
+            }
+            ["API", "CONSUMER", "CREATE", stream, ref rest @ ..]
+            | ["API", "CONSUMER", "DURABLE", "CREATE", stream, ref rest @ ..] => {
+                let (consumer, filter) = rest.split_first().unwrap_or((&"", &[]));
+                let (filter, is_durable) = (&filter.join("."), tokens[2] == "DURABLE");
+                let subject = CreateSubject { stream, consumer, filter, is_durable };
+                self.create_consumer(&call, envelope, subject).await;
+            }
+            _ => {
+                let (kind, result) = manage(&call, tokens.get(1..).unwrap_or_default()).await;
+                self.respond(envelope, kind, result);
+            }
+        }
+    }
+
+    async fn create_consumer(
+        &mut self,
+        call: &Call<'_>,
+        envelope: Envelope<'_>,
+        subject: CreateSubject<'_>,
+    ) {
+        let (consumer, config, info) = match consumers::create(call, subject).await {
+            Ok(created) => created,
+            Err(error) => return self.respond(envelope, "consumer_create", Err(error)),
+        };
+        self.respond(envelope, "consumer_create", Ok(info));
+        if config.is_push() {
+            consumers::start_pushing(call, &consumer, &config);
+            if self.pushing.len() >= PUSHING_MAX {
+                self.pushing.pop_first();
+            }
+            self.pushing.insert(config.deliver_subject.clone(), (consumer, config.is_ordered()));
+        }
+    }
+
+    fn respond(&self, envelope: Envelope<'_>, kind: &str, result: ApiResult) {
+        let mut response = result.unwrap_or_else(|error| {
+            self.report_denial(envelope, &error);
+            json!({ "error": error })
+        });
+        response["type"] = format!("io.nats.jetstream.api.v1.{kind}_response").into();
+        if let Some(inbox) = self.inbox(envelope) {
+            inbox.respond(b"", response.to_string().as_bytes());
+        }
+    }
+
+    /// Refuses a request whose response is a message, not JSON.
+    fn refuse_with_status(&self, envelope: Envelope<'_>, inbox: &Inbox, error: &ApiError) {
+        self.report_denial(envelope, error);
+        match error.code {
+            // No responders: nats-server subscribes only for what exists.
+            ApiError::NOT_FOUND | 503 => inbox.status(503),
+            code => inbox.status(format_args!("{code} {}", error.description.escape_debug())),
+        }
+    }
+
+    /// Reports a lack of rights as for any other subject.
+    fn report_denial(&self, envelope: Envelope<'_>, error: &ApiError) {
+        if error.code == ApiError::DENIED {
+            deny(&self.client, "Publish", envelope.subject);
+        }
+    }
+}
+
+async fn expire_soon(consumer: &Consumer, idle_ms: u64) {
+    if let Err(failure) = consumers::expire_soon(consumer, idle_ms).await {
+        tracing::debug!(%failure, "an ordered consumer is left to expire");
+    }
+}
+
+/// Serves a call that is given by the tokens after `$JS.API`. Also returns the type of its response.
+async fn manage(call: &Call<'_>, tokens: &[&str]) -> (&'static str, ApiResult) {
+    match *tokens {
+        ["INFO"] => ("account_info", streams::account_info(call).await),
+        ["STREAM", "NAMES"] => ("stream_names", streams::names(call).await),
+        ["STREAM", "LIST"] => ("stream_list", streams::list(call).await),
+        ["STREAM", "CREATE", it] => ("stream_create", streams::create(call, it).await),
+        ["STREAM", "UPDATE", it] => ("stream_update", streams::update(call, it).await),
+        ["STREAM", "INFO", it] => ("stream_info", streams::info(call, it).await),
+        ["STREAM", "DELETE", it] => ("stream_delete", streams::delete(call, it).await),
+        ["STREAM", "PURGE", it] => ("stream_purge", messages::purge(call, it).await),
+        ["STREAM", "MSG", "GET", it] => ("stream_msg_get", messages::get(call, it).await),
+        ["STREAM", "MSG", "DELETE", it] => ("stream_msg_delete", messages::delete(call, it).await),
+        ["CONSUMER", "NAMES", it] => ("consumer_names", consumers::names(call, it).await),
+        ["CONSUMER", "LIST", it] => ("consumer_list", consumers::list(call, it).await),
+        ["CONSUMER", "INFO", it, name] => ("consumer_info", consumers::info(call, it, name).await),
+        ["CONSUMER", "DELETE", it, name] => {
+            ("consumer_delete", consumers::delete(call, it, name).await)
+        }
+        _ => {
+            let text = format!("$JS.API.{} is not supported", tokens.join("."));
+            ("error", Err(ApiError::bad_request(text)))
+        }
+    }
+}
