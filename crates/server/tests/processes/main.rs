@@ -36,6 +36,7 @@ mod guide;
 mod hostile;
 mod import;
 mod interrupted;
+mod jetstream;
 mod jobs;
 mod jobs_keyspaces;
 mod leaderless;

@@ -1,4 +1,5 @@
-//! Unchanged applications of etcd. `cargo x clients` installs and runs them.
+//! Unchanged applications of etcd and NATS. `cargo x clients` installs them and runs these tests.
 
 mod kubernetes;
+mod nats;
 mod patroni;

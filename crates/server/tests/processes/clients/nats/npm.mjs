@@ -1,0 +1,79 @@
+// Durable and ordered consumers and a bucket, with the npm client.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { setTimeout as pause } from "node:timers/promises";
+import { jetstream, jetstreamManager } from "@nats-io/jetstream";
+import { Kvm } from "@nats-io/kv";
+import { connect, nanos } from "@nats-io/transport-node";
+
+setTimeout(() => assert.fail("not done within two minutes"), 120_000);
+const connection = await connect({ servers: process.env.NATS_URL, reconnectTimeWait: 100 });
+const [manager, js] = [await jetstreamManager(connection), jetstream(connection)];
+const upTo = (count) => [...Array(count).keys()];
+
+async function until(isDone) {
+  while (!isDone()) await pause(50);
+}
+
+// During an election, calls time out.
+async function publish(numbers) {
+  for (const n of numbers) {
+    while (!(await js.publish("orders.new", `${n}`, { msgID: `${n}` }).catch(() => pause(100))));
+  }
+}
+
+await manager.streams.add({ name: "ORDERS", subjects: ["orders.>"], num_replicas: 3 });
+await assert.rejects(manager.streams.add({ name: "COPY", mirror: { name: "ORDERS" } }), /mirror/);
+await manager.streams.update("ORDERS", { max_msgs: 1000 });
+await manager.consumers.add("ORDERS", { durable_name: "worker", ack_policy: "explicit", ack_wait: nanos(2000) });
+
+const [done, ordered] = [new Set(), []];
+const worker = await js.consumers.get("ORDERS", "worker");
+await worker.consume({
+  callback: (message) => {
+    if (message.info.deliveryCount === 1) return message.nak(10);
+    done.add(Number(message.string()));
+    message.ack();
+  },
+});
+const reader = await js.consumers.get("ORDERS");
+await reader.consume({ callback: (message) => void ordered.push(Number(message.string())) });
+await publish(upTo(10));
+await assert.rejects(js.publish("orders.new", "x", { expect: { lastSequence: 3 } }), /wrong last sequence: 10/);
+await until(() => done.size === 10);
+
+const bucket = await new Kvm(connection).create("config", { history: 3 });
+const revision = await bucket.create("a", "1");
+await bucket.update("a", "2", revision);
+await assert.rejects(bucket.update("a", "3", revision), /wrong last sequence/);
+await bucket.put("b", "1");
+await bucket.delete("b");
+async function all(iterator) {
+  const items = [];
+  for await (const item of await iterator) items.push(item);
+  return items;
+}
+assert.deepEqual(await all(bucket.keys()), ["a"]);
+const watched = [];
+const watch = await bucket.watch({ key: "a" });
+(async () => {
+  for await (const entry of watch) watched.push(entry.string());
+})();
+await until(() => watched.length === 1);
+
+console.log("kill");
+await once(process.stdin, "data");
+
+await publish(upTo(20).slice(10));
+await until(() => done.size === 20 && ordered.length >= 20);
+assert.deepEqual(ordered, upTo(20));
+await bucket.put("a", "3");
+assert.equal((await bucket.get("a")).string(), "3");
+await until(() => watched.length === 2);
+assert.deepEqual(watched, ["2", "3"]);
+assert.deepEqual((await all(bucket.history({ key: "a" }))).map((it) => it.string()), ["1", "2", "3"]);
+await bucket.destroy();
+await connection.close();
+console.log("ok");
+process.exit(0);

@@ -1,0 +1,147 @@
+//! What consumers do over time: expiry, redelivery, heartbeats and flow control.
+
+use serde_json::{Value, json};
+
+use super::Nodes;
+use super::client::{assert_error, bodies};
+use crate::harness::Turn;
+
+const MS: u64 = 1_000_000;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_requests_wait_expire_and_get_redeliveries() {
+    let _turn = Turn::among_others();
+    let mut nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    let config =
+        json!({ "ack_wait": 200 * MS, "max_deliver": 2, "max_batch": 3, "max_waiting": 1 });
+    nats.add_consumer("S.c", config).await;
+    for (request, status) in [
+        (json!({ "no_wait": true }), " 404 No Messages"),
+        (json!({ "batch": 4 }), " 409 Exceeded MaxRequestBatch of 3"),
+        (json!({ "min_pending": 1 }), " 400 Bad Request - min_pending is not supported"),
+        (json!({ "idle_heartbeat": MS }), " 400 Bad Request - heartbeat value too large"),
+        (
+            json!({ "batch": 2, "expires": 20 * MS }),
+            " 408 Request Timeout|Nats-Pending-Messages: 2|Nats-Pending-Bytes: 0",
+        ),
+    ] {
+        assert_eq!(nats.pull("S.c", request).await[0].headers, status);
+    }
+    assert_eq!(bodies(&nats.pull("S.other", json!({})).await), ["503"]);
+
+    nats.ask("S.c", &json!({ "batch": 2 })).await;
+    assert_eq!(nats.pull("S.c", json!({})).await[0].headers, " 409 Exceeded MaxWaiting");
+    nats.store("S.a", "", "1").await;
+    assert_eq!(nats.next("pull").await.numbers(), [1, 1, 1, 0]);
+    assert_eq!(nats.next("pull").await.numbers(), [2, 1, 2, 0], "after ack_wait");
+    nats.store("S.a", "", "2").await;
+    let small = nats.pull("S.c", json!({ "max_bytes": 5 })).await;
+    assert!(small[0].headers.starts_with(" 409 Message Size Exceeds MaxBytes|"), "{small:?}");
+
+    nats.add_consumer("S.d", json!({ "max_ack_pending": 1 })).await;
+    let first = nats.pull("S.d", json!({ "batch": 2, "no_wait": true })).await;
+    assert_eq!(bodies(&first), ["1", "408"]);
+    nats.ack(&first[0], "+WPI").await;
+    nats.ack(&first[0], &format!(r#"-NAK {{"delay":{}}}"#, 50 * MS)).await;
+    let again = nats.pull("S.d", json!({})).await.remove(0);
+    assert_eq!(again.numbers(), [2, 1, 2, 1]);
+    nats.publish(&again.reply, "pull", "", "+NXT").await;
+    assert_eq!(nats.next("pull").await.body, "2");
+
+    nats.ask("S.d", &json!({ "expires": 60_000 * MS, "idle_heartbeat": 50 * MS })).await;
+    let heartbeat = " 100 Idle Heartbeat|Nats-Last-Consumer: 3|Nats-Last-Stream: 2";
+    assert_eq!(nats.next("pull").await.headers, heartbeat);
+    nats.must("CONSUMER.DELETE.S.d", Value::Null).await;
+    let mut last = nats.next("pull").await;
+    while last.headers == heartbeat {
+        last = nats.next("pull").await;
+    }
+    assert_eq!(last.headers, " 409 Consumer Deleted");
+    assert_eq!(nats.request(&again.reply, "", "+ACK").await.status(), Some("503"));
+    nodes.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn push_consumer_stops_until_flow_control_is_answered() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    for _ in 0..8 {
+        nats.store("S.a", "", &"x".repeat(900_000)).await;
+    }
+    nats.send("SUB push push").await;
+    let config = json!({
+        "deliver_subject": "push", "ack_policy": "none", "flow_control": true,
+        "idle_heartbeat": 100 * MS,
+    });
+    assert_eq!(nats.add_consumer("S.p", config).await["push_bound"], true);
+    assert_eq!(nats.pull("S.p", json!({})).await[0].headers, " 409 Consumer is push based");
+    let (mut delivered, mut request, mut stalls) = (0, String::new(), Vec::new());
+    while delivered < 8 {
+        let it = nats.next("push").await;
+        if it.status().is_none() {
+            delivered += 1;
+            assert_eq!(it.numbers(), [1, delivered, delivered, 8 - delivered]);
+        } else if it.headers == " 100 FlowControl Request" {
+            request = it.reply;
+        } else if it.headers.ends_with(&format!("|Nats-Consumer-Stalled: {request}")) {
+            stalls.push(delivered);
+            nats.publish(&request, "", "", "").await;
+        }
+    }
+    assert_eq!(stalls.first(), Some(&5), "4 MiB are sent without a response");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_match_has_no_pending_messages_in_a_long_stream() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    for _ in 0..2 {
+        nats.publish("S.rare", "", "", "x").await;
+        nats.send(&vec!["PUB S.other 0\r\n"; 4500].join("\r\n")).await;
+    }
+    assert_eq!(nats.store("S.other", "", "").await["seq"], 9003);
+    let created = nats.add_consumer("S.c", json!({ "filter_subject": "S.rare" })).await;
+    assert_eq!(created["num_pending"], 2);
+    let all = nats.pull("S.c", json!({ "batch": 3, "no_wait": true })).await;
+    assert_eq!(bodies(&all), ["x", "x", "408"]);
+    assert!(all[0].numbers()[3] > 0 && all[1].numbers() == [1, 4502, 2, 0], "{all:?}");
+    let purge = json!({ "filter": "S.other", "keep": 3000 });
+    assert_eq!(nats.must("STREAM.PURGE.S", purge).await["purged"], 6001);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn info_follows_deliveries_acknowledgements_and_updates() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    nats.add_stream("S", json!({})).await;
+    for subject in ["S.a", "S.b", "S.c", "S.a"] {
+        nats.store(subject, "", subject).await;
+    }
+    let time = nats.must("STREAM.MSG.GET.S", json!({ "seq": 1 })).await["message"]["time"].take();
+    let mut config = json!({
+        "filter_subjects": ["S.a", "S.c"], "backoff": [50 * MS, 60_000 * MS],
+        "deliver_policy": "by_start_time", "opt_start_time": time,
+    });
+    assert_eq!(nats.add_consumer("S.c", config.clone()).await["num_pending"], 3);
+    let all = nats.pull("S.c", json!({ "batch": 6 })).await;
+    assert_eq!(bodies(&all), ["S.a", "S.c", "S.a", "S.a", "S.c", "S.a"]);
+    nats.ack(&all[0], "+ACK").await;
+    config["headers_only"] = true.into();
+    let info = nats.add_consumer("S.c", config.clone()).await;
+    assert_eq!(info["delivered"], json!({ "consumer_seq": 6, "stream_seq": 4 }));
+    assert_eq!(info["ack_floor"], json!({ "consumer_seq": 1, "stream_seq": 2 }));
+    assert_eq!([&info["num_ack_pending"], &info["num_redelivered"]], [2, 2]);
+    nats.ack(&all[1], "-NAK").await;
+    assert_eq!(nats.pull("S.c", json!({})).await[0].headers, "|Nats-Msg-Size: 3");
+
+    config["opt_start_time"] = "2999-01-01T00:00:00Z".into();
+    assert_error(&nats.try_add_consumer("S.c", config.clone()).await, 10012, "start time");
+    assert_eq!(nats.add_consumer("S.late", config).await["num_pending"], 0);
+}

@@ -1,0 +1,113 @@
+//! Consumers across nodes, through the kill of a leader, a split and a restore.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::client::{Nats, bodies};
+use super::{LONG, Nodes, stream_leader};
+use crate::harness::{Turn, done};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deliveries_outlive_their_node_a_split_and_a_restore() {
+    let _turn = Turn::among_others();
+    let mut nodes = Nodes::start(3).await;
+    let root = crate::auth::enable(&nodes.cluster).await;
+    let killed = stream_leader(&root).await;
+    let mut first = Nats::connect(&nodes.addresses[killed - 1], "root").await;
+    let mut other = Nats::connect(&nodes.addresses[killed % 3], "root").await;
+    first.add_stream("work", json!({ "retention": "workqueue", "num_replicas": 3 })).await;
+    first.add_stream("zone", json!({ "max_msgs_per_subject": 1 })).await;
+    for body in ["1", "2", "3", "4"] {
+        first.store("work.a", "", body).await;
+        first.store("zone.a", "", body).await;
+    }
+    first.add_consumer("work.c", json!({})).await;
+    first.send("SUB push push").await;
+    // Created through another node than the subscriber's.
+    other
+        .add_consumer("zone.p", json!({ "deliver_subject": "push", "ack_wait": 500_000_000 }))
+        .await;
+    assert_eq!(first.next("push").await.body, "4");
+    let taken = first.pull("work.c", json!({ "batch": 3 })).await;
+    first.ack(&taken[0], "+ACK").await;
+
+    nodes.cluster.kill_node(killed);
+    // A client that reconnects only subscribes again.
+    other.send("SUB push push").await;
+    let again = other.next("push").await;
+    assert!(again.body == "4" && again.numbers()[0] > 1, "{again:?}");
+    other.ack(&again, "+ACK").await;
+    other.send("UNSUB push").await;
+    other.ack(&taken[1], "+ACK").await;
+    other.ack(&taken[2], "-NAK").await;
+    let rest = other.pull("work.c", json!({ "batch": 3, "no_wait": true })).await;
+    assert_eq!(bodies(&rest), ["3", "4", "408"]);
+    assert_eq!(rest[0].numbers(), [2, 3, 4, 1]);
+    other.ack(&rest[0], "+ACK").await;
+
+    nodes.cluster.start_node(killed);
+    nodes.cluster.ready().await;
+    other.ask("zone.p", &json!({})).await;
+    assert_eq!(other.next("pull").await.status(), Some("409"));
+    other.ask("work.c", &json!({})).await;
+    root.split("default", "m").await.expect("a split");
+    other.store("work.a", "", "5").await;
+    let after_split = other.next("pull").await;
+    assert_eq!(after_split.body, "5");
+    other.ack(&after_split, "+TERM").await;
+
+    let path = nodes.cluster.folder().join("backup").display().to_string();
+    std::fs::write(nodes.cluster.folder().join("pw"), crate::auth::PASSWORD).unwrap();
+    done(&nodes.cluster, &["backup", "create", &path, "--user=root", "--password-file=pw"]).await;
+    let config = other.must("STREAM.INFO.work", Value::Null).await["config"].take();
+    nodes.cluster.check_sound();
+    let mut target = Nodes::start(1).await;
+    done(&target.cluster, &["backup", "restore", &path]).await;
+    let mut nats = target.connect(1).await;
+    let info = nats.must("STREAM.INFO.work", Value::Null).await;
+    assert_eq!((&info["config"], &info["state"]["messages"]), (&config, &json!(1)));
+    assert_eq!(nats.store("work.a", "", "6").await["seq"], 6);
+    let open = nats.pull("work.c", json!({ "batch": 3, "no_wait": true })).await;
+    assert_eq!(bodies(&open), ["4", "6", "408"]);
+    let last = nats.must("STREAM.MSG.GET.zone", json!({ "last_by_subj": "zone.a" })).await;
+    assert_eq!(last["message"]["seq"], 4);
+    target.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_a_group_on_two_nodes_get_each_message_once() {
+    let _turn = Turn::among_others();
+    let mut nodes = Nodes::start(3).await;
+    let mut members = [nodes.connect(1).await, nodes.connect(2).await];
+    let mut publisher = nodes.connect(3).await;
+    publisher.add_stream("S", json!({})).await;
+    let config = json!({
+        "deliver_subject": "push", "deliver_group": "g", "ack_policy": "none",
+        "idle_heartbeat": 100_000_000,
+    });
+    publisher.add_consumer("S.p", config).await;
+    for member in &mut members {
+        member.send("SUB push g push").await;
+        assert_eq!(member.next("push").await.status(), Some("100"), "it is bound");
+    }
+    for number in 1..=100 {
+        assert_eq!(publisher.store("S.a", "", "x").await["seq"], number);
+    }
+    let mut all = BTreeSet::new();
+    for member in &mut members {
+        crate::harness::within("all messages are delivered", LONG, async {
+            loop {
+                let it = member.next("push").await;
+                match it.status() {
+                    None => assert!(all.insert(it.numbers()[1]), "twice: {it:?}"),
+                    Some(_) if it.headers.contains("|Nats-Last-Consumer: 100|") => break,
+                    Some(_) => {}
+                }
+            }
+        })
+        .await;
+    }
+    assert_eq!(all, (1..=100).collect());
+    nodes.cluster.check_sound();
+}

@@ -1,0 +1,227 @@
+//! Streams: refusals, buckets, rights, and those of Atoll's own API.
+
+use atoll_client::{Action, AuthChange, KeyEnd, NewMessage, Permission, StreamOptions};
+use serde_json::{Value, json};
+
+use super::client::{Nats, assert_error, bodies};
+use super::{LONG, Nodes};
+use crate::harness::{Cluster, Turn, done, eventually};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unsupported_options_are_refused_by_name() {
+    let _turn = Turn::among_others();
+    let mut nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    assert!(nats.info.contains(r#""jetstream":true"#), "{}", nats.info);
+    for (field, value) in [
+        ("mirror", json!({ "name": "other" })),
+        ("sources", json!([{ "name": "other" }])),
+        ("placement", json!({ "cluster": "east" })),
+        ("republish", json!({ "src": ">", "dest": "copy.>" })),
+        ("sealed", json!(true)),
+        ("first_seq", json!(5)),
+        ("compression", json!("s2")),
+    ] {
+        assert_error(&nats.try_add_stream("S", json!({ field: value })).await, 10052, field);
+    }
+    assert_error(&nats.try_add_stream("S", json!({ "num_replicas": 3 })).await, 10074, "replicas");
+    let long = json!({ "description": "x".repeat(5000) });
+    assert_error(&nats.try_add_stream("S", long).await, 10052, "4096");
+    let objects = json!({ "name": "OBJ_b", "subjects": ["$O.b.C.>"] });
+    assert_error(&nats.call("STREAM.CREATE.OBJ_b", objects).await, 10052, "object store");
+    assert_eq!(nats.must("STREAM.NAMES", Value::Null).await["total"], 0);
+
+    let unused = json!({ "mirror": null, "sources": [], "compression": "none", "sealed": false });
+    assert_eq!(nats.add_stream("S", unused).await["did_create"], true);
+    let overlapping = json!({ "name": "T", "subjects": ["*.a"] });
+    assert_error(&nats.call("STREAM.CREATE.T", overlapping).await, 10065, "overlap");
+    for (field, value) in [
+        ("replay_policy", json!("original")),
+        ("rate_limit_bps", json!(8)),
+        ("sample_freq", json!("10")),
+        ("priority_groups", json!(["a"])),
+    ] {
+        assert_error(&nats.try_add_consumer("S.c", json!({ field: value })).await, 10003, field);
+    }
+    assert_error(&nats.call("STREAM.SNAPSHOT.S", Value::Null).await, 10003, "SNAPSHOT");
+    assert_error(&nats.store("$JS.API.STREAM.CREATE.S", "", "{").await, 10025, "JSON");
+    assert_error(&nats.store("S.a", "Nats-TTL: 5", "x").await, 10003, "Nats-TTL");
+    let large = nats.request("$JS.API.INFO", "", &" ".repeat(70_000)).await;
+    assert!(large.status() == Some("503") && nats.errors[0].contains("limit 65536"), "{large:?}");
+    nodes.cluster.check_sound();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bucket_keeps_history_and_lists_the_last_value_of_each_key() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let config =
+        json!({ "max_msgs_per_subject": 2, "allow_rollup_hdrs": true, "allow_direct": true });
+    nats.add_stream("KV", config).await;
+    for (key, value) in [("KV.a", "1"), ("KV.b", "2"), ("KV.a", "3"), ("KV.a", "4")] {
+        nats.store(key, "", value).await;
+    }
+    let expects = "Nats-Expected-Last-Subject-Sequence: 3";
+    assert_error(&nats.store("KV.a", expects, "5").await, 10071, "wrong last sequence: 4");
+    let got = nats.request("$JS.API.DIRECT.GET.KV.KV.a", "", "").await;
+    assert!(got.body == "4" && got.headers.contains("|Nats-Sequence: 4|"), "{got:?}");
+    assert_eq!(nats.request("$JS.API.DIRECT.GET.KV.KV.c", "", "").await.status(), Some("404"));
+    let info = nats.must("STREAM.INFO.KV", json!({ "subjects_filter": ">" })).await;
+    assert_eq!(info["state"]["subjects"], json!({ "KV.a": 2, "KV.b": 1 }));
+
+    let config = json!({
+        "deliver_policy": "last_per_subject", "filter_subject": "KV.>", "deliver_subject": "keys",
+        "headers_only": true, "max_deliver": 1, "flow_control": true,
+        "idle_heartbeat": 5_000_000_000_u64, "inactive_threshold": 300_000_000_000_u64,
+    });
+    nats.must("CONSUMER.CREATE.KV", json!({ "stream_name": "KV", "config": config })).await;
+    nats.send("SUB keys keys").await;
+    for (key, numbers) in [("KV.b", [1, 2, 1, 1]), ("KV.a", [1, 4, 2, 0])] {
+        let it = nats.next("keys").await;
+        assert_eq!((&*it.subject, it.numbers(), &*it.headers), (key, numbers, "|Nats-Msg-Size: 1"));
+    }
+    nats.store("KV.a", "Nats-Rollup: sub", "").await;
+    assert_eq!(nats.next("keys").await.numbers(), [1, 5, 3, 0]);
+    assert_eq!(nats.must("STREAM.INFO.KV", Value::Null).await["state"]["messages"], 2);
+
+    nats.send("UNSUB keys").await;
+    eventually("the ordered consumer expires", LONG, async || {
+        let names = nats.must("CONSUMER.NAMES.KV", Value::Null).await;
+        if names["total"] == 0 { Ok(()) } else { Err(names.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_need_the_rights_on_their_stream() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let root = crate::auth::enable(&nodes.cluster).await;
+    // Only Atoll's own API makes names with a slash, and subjects and headers that NATS can't carry.
+    for name in ["app/jobs", "shared/news"] {
+        root.stream(name).create(StreamOptions::default()).await.unwrap();
+        let headers = vec![("a".into(), "1\r\n\r\n2".into())];
+        let message = NewMessage {
+            subject: "a b".into(),
+            headers,
+            body: "x".into(),
+            ..NewMessage::default()
+        };
+        root.stream(name).publish(message).await.unwrap();
+    }
+    let mut admin = Nats::connect(&nodes.addresses[0], "root").await;
+    admin.add_stream("S", json!({})).await;
+    admin.store("S.a", "", "secret").await;
+    admin.add_consumer("S.c", json!({})).await;
+    admin.add_consumer("S.p", json!({ "deliver_subject": "push" })).await;
+    let native = json!({ "name": "T" });
+    root.stream("T").create(StreamOptions::default()).await.unwrap();
+    assert_error(&admin.call("STREAM.UPDATE.T", native).await, 10052, "atoll stream update");
+
+    let mut app = Nats::connect(&nodes.addresses[0], "app").await;
+    app.send("SUB push push").await;
+    let names = app.must("STREAM.NAMES", Value::Null).await;
+    assert_eq!(names["streams"], json!(["app/jobs", "shared/news"]));
+    app.must("STREAM.MSG.GET.shared/news", json!({ "seq": 1 })).await;
+    for call in [
+        "STREAM.INFO.S",
+        "STREAM.CREATE.U",
+        "STREAM.MSG.GET.S",
+        "STREAM.UPDATE.shared/news",
+        "STREAM.MSG.DELETE.shared/news",
+        "STREAM.DELETE.S",
+        "STREAM.PURGE.shared/news",
+        "CONSUMER.CREATE.shared/news",
+        "CONSUMER.DELETE.S.c",
+        "CONSUMER.LIST.S",
+    ] {
+        assert_eq!(app.call(call, Value::Null).await["error"]["code"], 403, "{call}");
+        assert!(app.errors.pop().is_some_and(|it| it.contains("Permissions Violation")), "{call}");
+    }
+    admin.add_stream("KV", json!({ "allow_rollup_hdrs": true })).await;
+    let permission = Permission::for_subjects("KV.mine", Action::Write);
+    root.change_auth(&AuthChange::Grant { role: "app".into(), permission }).await.unwrap();
+    assert_eq!(app.store("KV.mine", "Nats-Rollup: sub", "").await["seq"], 1);
+    assert_error(&app.store("KV.mine", "Nats-Rollup: all", "").await, 10077, "call refused");
+    assert_eq!(bodies(&app.pull("S.c", json!({})).await), ["403"]);
+    assert_eq!(app.request("$JS.API.DIRECT.GET.S.S.a", "", "").await.status(), Some("403"));
+    let taken = admin.pull("S.c", json!({})).await.remove(0);
+    assert_eq!(app.request(&taken.reply, "", "+ACK").await.status(), Some("503"));
+    assert_eq!(admin.must("CONSUMER.INFO.S.c", Value::Null).await["num_ack_pending"], 1);
+    admin.send("SUB push push").await;
+    assert_eq!(admin.next("push").await.numbers(), [1, 1, 1, 0], "the first delivery");
+
+    app.add_consumer("app/jobs.c", json!({})).await;
+    let job = app.pull("app/jobs.c", json!({})).await.remove(0);
+    assert_eq!((&*job.subject, &*job.headers, &*job.body), ("app/jobs", "|a: 1    2", "x"));
+    app.ack(&job, "+ACK").await;
+
+    // A request that waits gets nothing after its user has lost the right.
+    app.ask("app/jobs.c", &json!({})).await;
+    assert_eq!(app.must("CONSUMER.INFO.app/jobs.c", Value::Null).await["num_waiting"], 1);
+    let (start, end) = ("app/".into(), KeyEnd::of_prefix(b"app/"));
+    let (role, keyspace) = ("app".into(), "default".into());
+    root.change_auth(&AuthChange::Revoke { role, keyspace, start, end }).await.unwrap();
+    root.stream("app/jobs").publish(NewMessage::default()).await.unwrap();
+    assert_eq!(app.next("pull").await.status(), Some("403"));
+
+    // Its subscription is served from the moment that it has the right.
+    admin.send("UNSUB push").await;
+    admin.store("S.a", "", "shared").await;
+    let permission = Permission {
+        keyspace: "default".into(),
+        start: "S".into(),
+        end: KeyEnd::Single,
+        action: Action::ReadWrite,
+    };
+    root.change_auth(&AuthChange::Grant { role: "app".into(), permission }).await.unwrap();
+    assert_eq!(app.next("push").await.body, "shared");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn updates_and_limits_take_effect() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    let mut nats = nodes.connect(1).await;
+    let mut config = nats.add_stream("S", json!({ "deny_purge": true })).await["config"].take();
+    for body in ["1", "2", "3"] {
+        nats.store("S.a", "", body).await;
+    }
+    assert_error(&nats.call("STREAM.PURGE.S", Value::Null).await, 10110, "not permitted");
+    assert_eq!(nats.request("$JS.API.DIRECT.GET.S.S.a", "", "").await.status(), Some("503"));
+    (config["max_msgs"], config["subjects"]) = (2.into(), json!(["new.*"]));
+    assert_eq!(nats.must("STREAM.UPDATE.S", config.clone()).await["config"], config);
+    assert_eq!(nats.request("S.a", "", "").await.status(), Some("503"));
+    assert_eq!(nats.store("new.a", "", "4").await["seq"], 4);
+    assert_eq!(nats.must("STREAM.INFO.S", Value::Null).await["state"]["first_seq"], 3);
+    (config["max_age"], config["duplicate_window"]) = (100_000_000.into(), 0.into());
+    nats.must("STREAM.UPDATE.S", config.clone()).await;
+    eventually("the messages expire", LONG, async || {
+        let state = nats.must("STREAM.INFO.S", Value::Null).await["state"].take();
+        if state["messages"] == 0 { Ok(()) } else { Err(state.to_string()) }
+    })
+    .await;
+    config["deny_purge"] = false.into();
+    assert_error(&nats.call("STREAM.UPDATE.S", config).await, 10052, "cancel deny purge");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::prepare(3, &["--lanes=1"]);
+    crate::upgrade::unpack("format-2-killed", cluster.folder());
+    let nodes = Nodes::start_prepared(cluster).await;
+    done(&nodes.cluster, &["stream", "create", "plain", "--subjects", "plain", "--timeout=60"])
+        .await;
+    let mut nats = nodes.connect(1).await;
+    assert!(!nats.info.contains("jetstream"), "{}", nats.info);
+    assert_error(&nats.call("INFO", Value::Null).await, 10039, "cluster format 3");
+    for headers in ["", "Nats-Expected-Last-Sequence: 1", ""] {
+        nats.publish("plain", "pull", headers, "x").await;
+    }
+    for expected in [r#""seq":1}"#, "cluster format 3", r#""seq":2}"#] {
+        let response = nats.next("pull").await.body;
+        assert!(response.contains(expected), "{response}");
+    }
+}
