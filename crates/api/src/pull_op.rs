@@ -20,7 +20,7 @@ pub const SUBJECT_BYTES_MAX: usize = 1024;
 /// Entries of [`PullOptions::wait_ms`].
 pub const WAITS_MAX: usize = 64;
 /// Offsets of one [`PullOp::Take`], and messages of one scan.
-pub const TAKEN_MAX: usize = 256;
+pub const TAKEN_MAX: usize = 1000;
 /// Verdicts of one [`PullOp::Settle`].
 pub const VERDICTS_MAX: usize = 1000;
 /// Bytes of the id in [`Rejected::LastId`].

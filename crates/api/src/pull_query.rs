@@ -39,7 +39,7 @@ pub enum PullQuery {
         select: Select,
         /// The first offset, unless the consumer's cursor is later.
         from: u64,
-        /// Maximum number of messages; more than 256 count as 256.
+        /// Maximum number of messages; more than 1,000 count as 1,000.
         limit: u64,
         /// The query waits while this is the present state.
         unless: Option<Seen>,

@@ -9,6 +9,7 @@ use atoll_api::{
     ConsumerPosition, Message, NewMessage, StreamOptions, is_dead_letters, stream_home,
 };
 use atoll_base::Code;
+use atoll_storage::Tree;
 use bytes::Bytes;
 
 use super::configure::check_extras;
@@ -23,6 +24,9 @@ use super::{BLOCKED_MAX, CONSUMERS_MAX, DELAYED_MAX, OPEN_MAX, PULL_CONSUMERS_MA
 use crate::counters::StreamRules;
 use crate::kv::{Stop, check_holds, refuse};
 use crate::lock::Step;
+
+/// The least idle time of a restored consumer: no client can reach it until the restore ends.
+const RESTORED_IDLE_MS: u64 = 24 * 3_600_000;
 
 impl StreamTable {
     pub(crate) fn load_stream(
@@ -115,7 +119,7 @@ impl StreamTable {
                 if sweeps { Restore::Sweeping } else { Restore::Done }
             }
             PullLoad::Consumer(info) => {
-                stream.make_pull_consumer(info, step)?;
+                stream.make_pull_consumer(name, info, step)?;
                 stream.restore()
             }
             PullLoad::Extras(_) | PullLoad::End => return Ok(()),
@@ -165,8 +169,13 @@ impl StreamTable {
 
 impl StreamState {
     /// Its open messages are due at once, unless they are delayed, and have all their deliveries.
-    fn make_pull_consumer(&mut self, info: PullInfo, step: &mut Step<'_, '_>) -> Result<(), Stop> {
-        let PullInfo { name, options, sequence, last_until, floor, .. } = info;
+    fn make_pull_consumer(
+        &mut self,
+        stream: &Bytes,
+        info: PullInfo,
+        step: &mut Step<'_, '_>,
+    ) -> Result<(), Stop> {
+        let PullInfo { name, mut options, sequence, last_until, floor, .. } = info;
         self.check_pull_options(&options)?;
         let has_index = self.extended.is_some();
         // A consumer that is gone has expired since an earlier run of this load.
@@ -180,15 +189,24 @@ impl StreamState {
             let text = format!("load refused: {} can't be a pull consumer", text(&name));
             return refuse(Code::InvalidArgument, text);
         }
+        if options.idle_ms > 0 {
+            options.idle_ms = options.idle_ms.max(RESTORED_IDLE_MS);
+        }
         let version = step.counters.next_serial();
         let pull = PullState {
             options,
+            active_at: step.clock,
             version,
             sequence,
             last_until,
             is_changed: true,
             ..PullState::default()
         };
+        self.idle_check = self.idle_check.into_iter().chain(pull.expiry()).min();
+        // A pull consumer stores its open messages under other keys.
+        for key in step.scope.open_keys(stream, &name, found) {
+            step.overlay.delete(Tree::Meta, key);
+        }
         found.pull = Some(Box::new(pull));
         let open: Vec<_> =
             found.open().iter().map(|(offset, open)| (*offset, open.state)).collect();

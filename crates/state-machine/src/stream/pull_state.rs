@@ -16,7 +16,7 @@ pub(super) struct PullState {
     pub(super) sequence: u64,
     /// Below this offset it gets only the last message of each subject.
     pub(super) last_until: u64,
-    /// The stamp of its last command; 0 after a restore, which may take longer than it may be idle.
+    /// The stamp of its last command.
     pub(super) active_at: Timestamp,
     /// How far the clock has gone back between its commands, in all. Due times are stamps plus
     /// this, so that a clock that was ahead makes no message wait for long.
@@ -88,8 +88,7 @@ impl PullState {
     /// When the consumer is deleted unless a command comes.
     pub(super) fn expiry(&self) -> Option<Timestamp> {
         let idle_ms = self.options.idle_ms;
-        (idle_ms > 0 && self.active_at.0 > 0)
-            .then(|| Timestamp(self.active_at.0.saturating_add(idle_ms)))
+        (idle_ms > 0).then(|| Timestamp(self.active_at.0.saturating_add(idle_ms)))
     }
 }
 

@@ -33,6 +33,9 @@ const DELAYED: u8 = 4;
 const DELAYED_SINCE: u8 = 5;
 const SENT: u8 = 6;
 
+/// The offsets that share a record in a pull consumer, whose commands change many at once.
+const OFFSETS_PER_RECORD: u64 = 32;
+
 /// A stream and its dead letters have adjacent keys, so that no split separates them.
 fn stream_part(key: KeyWriter, stream: &Bytes) -> KeyWriter {
     key.string(&stream_home(stream)).u8(u8::from(is_dead_letters(stream)))
@@ -66,6 +69,20 @@ impl Scope {
 
     pub(super) fn open_key(&self, stream: &Bytes, consumer: &Bytes, offset: u64) -> Vec<u8> {
         stream_part(self.meta(keys::OPEN), stream).string(consumer).u64(offset).finish()
+    }
+
+    /// The keys of all records of open messages that a consumer may have in the engine.
+    pub(super) fn open_keys(
+        &self,
+        stream: &Bytes,
+        name: &Bytes,
+        consumer: &Consumer,
+    ) -> Vec<Vec<u8>> {
+        let offsets = consumer.open().keys().chain(&consumer.changed_open).copied();
+        open_records(consumer, offsets)
+            .into_iter()
+            .map(|at| self.open_key(stream, name, at))
+            .collect()
     }
 
     pub(super) fn message_id_key(&self, stream: &Bytes, offset: u64) -> Vec<u8> {
@@ -239,8 +256,32 @@ pub(super) fn decode_member(bytes: Bytes) -> Result<(Worker, u64), DecodeError> 
     Ok(member)
 }
 
-pub(super) fn encode_open(open: &Open) -> Vec<u8> {
+/// Returns the offsets in the keys of the records that hold these open messages.
+pub(super) fn open_records(
+    consumer: &Consumer,
+    offsets: impl IntoIterator<Item = u64>,
+) -> Vec<u64> {
+    let width = if consumer.pull.is_some() { OFFSETS_PER_RECORD } else { 1 };
+    let mut all: Vec<_> = offsets.into_iter().map(|offset| offset - offset % width).collect();
+    all.dedup();
+    all
+}
+
+/// Returns the record with this offset in its key; `None` if it has no open message.
+pub(super) fn encode_open(consumer: &Consumer, at: u64) -> Option<Vec<u8>> {
     let mut w = Writer::default();
+    if consumer.pull.is_none() {
+        let open = consumer.open().get(&at)?;
+        write_open(open, &mut w).raw(&open.key);
+    } else {
+        for (offset, open) in consumer.open().range(at..at + OFFSETS_PER_RECORD) {
+            write_open(open, w.varint(offset - at));
+        }
+    }
+    Some(w.finish()).filter(|bytes| !bytes.is_empty())
+}
+
+fn write_open<'a>(open: &Open, w: &'a mut Writer) -> &'a mut Writer {
     match open.state {
         State::Ready => w.u8(READY),
         State::Held { token, place } => w.u8(HELD).varint(token.0).varint(place),
@@ -252,12 +293,29 @@ pub(super) fn encode_open(open: &Open) -> Vec<u8> {
             w.u8(DELAYED_SINCE).varint(due.0).varint(since.0)
         }
     };
-    w.varint(open.failures).raw(&open.key);
-    w.finish()
+    w.varint(open.failures)
 }
 
-pub(super) fn decode_open(bytes: Bytes) -> Result<Open, DecodeError> {
+/// Adds the open messages of a record to the consumer.
+pub(super) fn decode_open(
+    consumer: &mut Consumer,
+    at: u64,
+    bytes: Bytes,
+) -> Result<(), DecodeError> {
     let mut r = Reader::new(bytes);
+    if consumer.pull.is_none() {
+        let open = read_open(&mut r)?;
+        consumer.insert(at, Open { key: r.rest(), ..open });
+        return Ok(());
+    }
+    while r.remaining() > 0 {
+        let offset = at.saturating_add(r.varint("offset of an open message")?);
+        consumer.insert(offset, read_open(&mut r)?);
+    }
+    Ok(())
+}
+
+fn read_open(r: &mut Reader) -> Result<Open, DecodeError> {
     let state = match r.u8("state of a message")? {
         READY => State::Ready,
         HELD => State::Held { token: Token(r.varint("token")?), place: r.varint("place")? },
@@ -273,7 +331,7 @@ pub(super) fn decode_open(bytes: Bytes) -> Result<Open, DecodeError> {
         },
         other => return Err(unknown("state of a message", other)),
     };
-    Ok(Open { state, failures: r.varint("failures")?, key: r.rest() })
+    Ok(Open { state, failures: r.varint("failures")?, key: Bytes::new() })
 }
 
 pub(super) fn encode_message_id(at: Timestamp, id: &[u8]) -> Vec<u8> {

@@ -50,7 +50,7 @@ impl StreamTable {
             }
             Place::Open(_, consumer, offset) => {
                 let found = stream.consumers.get_mut(&consumer).ok_or_else(orphan)?;
-                found.insert(offset, record::decode_open(value)?);
+                record::decode_open(found, offset, value)?;
             }
             Place::MessageId(_, offset) => {
                 let (at, id) = record::decode_message_id(value)?;
@@ -95,10 +95,10 @@ impl StreamTable {
                     let key = scope.consumer_key(&name, consumer);
                     overlay.put(Tree::Meta, key, record::encode_consumer(found));
                 }
-                for offset in std::mem::take(&mut found.changed_open) {
-                    let key = scope.open_key(&name, consumer, offset);
-                    let open = found.open().get(&offset);
-                    overlay.set(Tree::Meta, key, open.map(record::encode_open));
+                let changed = std::mem::take(&mut found.changed_open);
+                for at in record::open_records(found, changed) {
+                    let key = scope.open_key(&name, consumer, at);
+                    overlay.set(Tree::Meta, key, record::encode_open(found, at));
                 }
                 for place in std::mem::take(&mut found.changed_members) {
                     let key = scope.worker_key(&name, consumer, place);
@@ -134,8 +134,11 @@ impl StreamTable {
                 }
                 valid.map_err(|what| format!("{} of {}: {what}", text(consumer), text(name)))?;
                 put(scope.consumer_key(name, consumer), record::encode_consumer(found));
-                for (offset, open) in found.open() {
-                    put(scope.open_key(name, consumer, *offset), record::encode_open(open));
+                for at in record::open_records(found, found.open().keys().copied()) {
+                    put(
+                        scope.open_key(name, consumer, at),
+                        record::encode_open(found, at).unwrap_or_default(),
+                    );
                 }
                 for (place, member) in found.members() {
                     put(scope.worker_key(name, consumer, *place), record::encode_member(member));

@@ -43,8 +43,7 @@ impl StreamTable {
         if gone.pull.is_some() {
             step.effects.push(Effect::Stream(StreamEffect::Changed { stream: name.clone() }));
         }
-        let offsets = gone.open().keys().chain(&gone.changed_open);
-        self.gone.extend(offsets.map(|offset| step.scope.open_key(name, consumer, *offset)));
+        self.gone.extend(step.scope.open_keys(name, consumer, &gone));
         let places = gone.members().keys().chain(&gone.changed_members);
         self.gone.extend(places.map(|place| step.scope.worker_key(name, consumer, *place)));
         self.gone.push(step.scope.consumer_key(name, consumer));

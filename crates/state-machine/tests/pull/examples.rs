@@ -150,7 +150,7 @@ fn long_streams_are_scanned_and_removed_in_parts() {
     let page = shard.scan("rare", 10);
     assert_eq!((offsets(&page.fresh), page.resume, page.counted_to), (vec![1], 2001, 2001));
     let page = shard.scan("most", 1000);
-    assert_eq!((page.fresh.len(), page.more, page.counted_to), (256, 2744, 3002));
+    assert_eq!((page.fresh.len(), page.more, page.counted_to), (1000, 2000, 3002));
     let remove = |from| PullOp::Remove { from, before: 1500, filter: Some("*".into()) };
     assert_eq!(shard.pull(remove(0)), Ok(PullReply::Removed { count: 999, resume: 1001 }));
     assert_eq!(shard.pull(remove(1001)), Ok(PullReply::Removed { count: 499, resume: 1500 }));
@@ -358,12 +358,12 @@ fn one_ack_for_very_many_messages_removes_them_all() {
 }
 
 #[test]
-fn a_restored_consumer_expires_only_after_its_first_command() {
+fn a_restored_consumer_may_be_idle_for_a_day() {
     let mut shard = with_extras(Extras::default());
     shard.put("c", PullOptions { idle_ms: 10, ..acked() }, FIRST).unwrap();
     shard = shard.restored(Vec::new());
+    shard.advance(86_399_000);
+    assert_eq!(shard.describe().consumers, 1);
     shard.advance(1000);
-    shard.settle("c", &[]);
-    shard.advance(10);
     assert_eq!(shard.describe().consumers, 0);
 }
