@@ -46,16 +46,25 @@ impl Stream {
     /// [`Stream::set_subjects`] for subjects that feed no other stream.
     ///
     /// # Errors
-    /// `AlreadyExists` if a subject would feed two streams; otherwise as [`Stream::set_subjects`].
+    /// `AlreadyExists` if a subject would feed two streams; `PreconditionFailed` if it has other
+    /// subjects and `replaces` is false; otherwise as [`Stream::set_subjects`].
     #[doc(hidden)]
-    pub async fn claim_subjects(&self, patterns: &[impl AsRef<str>]) -> Result<(), Failure> {
+    pub async fn claim_subjects(
+        &self,
+        patterns: &[impl AsRef<str>],
+        replaces: bool,
+    ) -> Result<(), Failure> {
         let (patterns, name) = (parse(patterns)?, self.full_name());
         self.check_feedable().await?;
         let check = |catalog: &Catalog| {
-            catalog
-                .stream_subjects()
-                .check_unclaimed(&name, &patterns, catalog.revision())
-                .map(|it| vec![it])
+            let all = catalog.stream_subjects();
+            if !replaces && ![&[], &patterns[..]].contains(&all.of(&name)) {
+                return Err(Failure::new(
+                    Code::PreconditionFailed,
+                    "the stream has other subjects",
+                ));
+            }
+            all.check_unclaimed(&name, &patterns, catalog.revision()).map(|it| vec![it])
         };
         self.store_subjects_if(&patterns, check).await
     }

@@ -21,11 +21,13 @@ pub(super) struct Received {
     pub(super) body: String,
 }
 
-/// Each subscription has its subject as its id.
+/// Each subscription has its subject as its id, except `reply`.
 pub(super) struct Nats {
     stream: BufReader<TcpStream>,
     /// Messages that were read while others were awaited.
     received: VecDeque<Received>,
+    /// The subject of the subscription `reply`.
+    inbox: String,
     pub(super) info: String,
     /// The lines of `-ERR`.
     pub(super) errors: Vec<String>,
@@ -50,15 +52,21 @@ impl Nats {
     pub(super) async fn connect(address: &str, user: &str) -> Self {
         let stream = TcpStream::connect(address).await.expect("the port is open");
         stream.set_nodelay(true).expect("a socket");
+        let inbox = format!("reply{}", stream.local_addr().expect("a socket").port());
         let stream = BufReader::new(stream);
-        let mut this =
-            Self { stream, received: VecDeque::new(), errors: Vec::new(), info: String::new() };
+        let mut this = Self {
+            stream,
+            inbox,
+            received: VecDeque::new(),
+            errors: Vec::new(),
+            info: String::new(),
+        };
         this.info = this.line().await;
         let mut options = json!({ "verbose": false, "headers": true, "no_responders": true });
         if !user.is_empty() {
             (options["user"], options["pass"]) = (user.into(), PASSWORD.into());
         }
-        this.send(&format!("CONNECT {options}\r\nSUB reply reply\r\nSUB pull pull")).await;
+        this.send(&format!("CONNECT {options}\r\nSUB {} reply\r\nSUB pull pull", this.inbox)).await;
         this
     }
 
@@ -124,7 +132,7 @@ impl Nats {
     }
 
     pub(super) async fn request(&mut self, subject: &str, headers: &str, body: &str) -> Received {
-        self.publish(subject, "reply", headers, body).await;
+        self.publish(subject, &self.inbox.clone(), headers, body).await;
         self.next("reply").await
     }
 

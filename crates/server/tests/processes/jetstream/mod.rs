@@ -4,6 +4,7 @@ mod client;
 mod consumers;
 mod differential;
 mod faults;
+mod peer;
 mod streams;
 
 use std::time::Duration;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use atoll_client::Client;
 
 use self::client::Nats;
+pub(crate) use self::peer::Peer;
 use crate::harness::{Cluster, Ports, leader};
 
 const LONG: Duration = Duration::from_secs(60);

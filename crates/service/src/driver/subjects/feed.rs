@@ -235,7 +235,7 @@ impl From<&Failure> for NotStored {
         let (code, err_code) = match (failure.code, failure.happened) {
             (Code::NotFound, Happened::No) => (404, 10059),
             (Code::TooLarge, Happened::No) => (400, 10054),
-            _ if failure.message == OTHER_STREAM => (400, 10060),
+            _ if failure.message == OTHER_STREAM => return Self(400, 10060, OTHER_STREAM.into()),
             (Code::Unsupported, Happened::No) => (400, 10003),
             (_, Happened::No) => (503, 10077),
             _ => (503, 10008),
@@ -259,8 +259,9 @@ impl From<Rejected> for NotStored {
             Rejected::TooLarge => Self(400, 10054, "message size exceeds maximum allowed".into()),
             Rejected::Rollup => Self(500, 10111, "rollup not permitted".into()),
             Rejected::Unsupported => {
-                let text = "message not stored: a rollup removes at most 10000 messages, and a \
-                            condition on a subject needs a stream created through JetStream's API";
+                let text = "message not stored: a rollup removes at most 10000 messages and 64 MiB, \
+                            and a condition on a subject needs a stream created through \
+                            JetStream's API";
                 Self(400, 10003, text.into())
             }
         }

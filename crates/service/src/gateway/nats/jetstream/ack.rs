@@ -2,6 +2,7 @@
 
 use atoll_client::Message;
 use atoll_client::pull::{Sent, Verdict};
+use atoll_text::quantity::duration;
 use serde::Deserialize;
 
 use super::json::{NANOS_PER_MS, millis};
@@ -47,12 +48,19 @@ impl<'a> Ack<'a> {
             [b'+', b'T', b'E', b'R', b'M', ..] => Verdict::Term,
             [b'-', b'N', b'A', b'K', options @ ..] => {
                 // As in nats-server, options that can't be read mean no delay.
-                let options = serde_json::from_slice::<NakOptions>(options);
-                Verdict::Nak { delay_ms: options.map_or(0, |it| millis(it.delay)) }
+                Verdict::Nak { delay_ms: delay_ms(options).unwrap_or(0) }
             }
             _ => return None,
         };
         Some(Self { stream, consumer, offset, verdict, next })
+    }
+}
+
+/// Reads JSON, or a duration such as `1m30s`.
+fn delay_ms(options: &[u8]) -> Option<u64> {
+    match serde_json::from_slice::<NakOptions>(options) {
+        Ok(options) => Some(millis(options.delay)),
+        Err(_) => Some(duration(str::from_utf8(options).ok()?).ok()?.as_millis() as u64),
     }
 }
 
@@ -71,6 +79,7 @@ mod tests {
             ("+WPI", Verdict::Progress),
             ("+TERM too old", Verdict::Term),
             ("-NAK", Verdict::Nak { delay_ms: 0 }),
+            ("-NAK 1m30s", Verdict::Nak { delay_ms: 90_000 }),
             (r#"-NAK {"delay":1500000}"#, Verdict::Nak { delay_ms: 2 }),
         ] {
             assert_eq!(read(body), Some((7, verdict)), "{body}");

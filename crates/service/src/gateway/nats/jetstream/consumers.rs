@@ -73,7 +73,8 @@ pub(super) async fn create(
     if config.is_push() {
         check_deliver_subject(call, &stream, &config.deliver_subject).await?;
     }
-    if stream_config.retention == Retention::WorkQueue {
+    let is_work_queue = stream_config.retention == Retention::WorkQueue;
+    if is_work_queue {
         check_work_queue(&stream, &config).await?;
     }
     let consumer = Consumer::new(stream, &config.name);
@@ -97,6 +98,16 @@ pub(super) async fn create(
         };
         match put {
             Ok(()) => {
+                // Another consumer may have been created since the first check.
+                if is_work_queue
+                    && replaces.is_none()
+                    && let Err(error) = check_work_queue(&consumer.stream, &config).await
+                {
+                    if error.code == 400 {
+                        consumer.stream.delete_consumer(consumer.name).await?;
+                    }
+                    return Err(error);
+                }
                 let info = describe(call, &consumer, consumer.load().await?).await?;
                 return Ok((consumer, config, info));
             }
@@ -171,7 +182,9 @@ async fn check_work_queue(stream: &Stream, config: &ConsumerConfig) -> ApiResult
     let shares =
         |it: &PullInfo| it.options.filters.is_empty() || it.options.filters.iter().any(overlaps);
     let rule = |is_broken, err_code, text| (is_broken, 400, err_code, text);
+    let pulls_without_acks = !config.is_push() && config.ack_policy == AckPolicy::None;
     first_broken(&[
+        rule(pulls_without_acks, 10084, "consumer in pull mode requires ack policy"),
         rule(
             config.ack_policy != AckPolicy::Explicit,
             10098,
@@ -294,7 +307,7 @@ async fn describe(call: &Call<'_>, consumer: &Consumer, mut state: ConsumerState
         "created": format_time(Some(Timestamp(created))),
         "config": config,
         "delivered": position(delivered),
-        "ack_floor": position(if info.floor.0 == 0 { (0, 0) } else { info.floor }),
+        "ack_floor": position(if info.floor.0 == 0 && info.unacked == 0 { (0, 0) } else { info.floor }),
         "num_ack_pending": info.unacked,
         "num_redelivered": info.redelivered,
         "num_waiting": waiting,

@@ -143,6 +143,7 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> ApiResult {
     first_broken(&[
         (is_denied, 500, 10057, "message delete not permitted"),
         (seq >= described.next, 500, 10057, "stream store EOF"),
+        (seq < described.first, 500, 10057, "no message found"),
     ])?;
     match remove(&stream, &None, seq, seq + 1).await? {
         0 => Err(ApiError::new(400, 10043, format!("sequence {seq} not found"))),

@@ -8,7 +8,7 @@ use atoll_base::ClusterFormat;
 use atoll_client::Action;
 use atoll_client::pull::VERDICTS_MAX;
 use serde_json::json;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::super::client::NatsClient;
 use super::ack::Ack;
@@ -29,6 +29,10 @@ use crate::rpc::access::Stage;
 const PUSHING_MAX: usize = 1000;
 /// A call that has waited so long is refused: its client has given up.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Calls that may search a whole stream and are safe to interrupt, and how long they may take.
+const SEARCHES: [&str; 4] =
+    ["$JS.API.CONSUMER.", "$JS.API.DIRECT.", "$JS.API.STREAM.INFO.", "$JS.API.STREAM.MSG.GET."];
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an ordered consumer outlives its subscription. Some clients delete it themselves, and
 /// report an error if it is gone.
 const UNSUBSCRIBED_IDLE_MS: u64 = 2000;
@@ -71,7 +75,7 @@ impl Session {
                 expire_soon(consumer, DISCONNECTED_IDLE_MS).await;
             }
         };
-        let _ = Box::pin(tokio::time::timeout(QUEUE_TIMEOUT, expire)).await;
+        let _ = Box::pin(timeout(QUEUE_TIMEOUT, expire)).await;
     }
 
     async fn serve(&mut self, requests: Vec<&Request>) {
@@ -88,7 +92,11 @@ impl Session {
                         continue;
                     }
                     self.settle(std::mem::take(&mut acks)).await;
-                    self.on_call(envelope, body).await;
+                    if !SEARCHES.iter().any(|it| subject.starts_with(it)) {
+                        self.on_call(envelope, body).await;
+                    } else if timeout(SEARCH_TIMEOUT, self.on_call(envelope, body)).await.is_err() {
+                        self.inbox(envelope).inspect(|it| it.status(503));
+                    }
                     self.client.outbox.flush();
                 }
                 // Faster than the node's lookup, which also needs a response of every shard.

@@ -96,12 +96,11 @@ pub(super) async fn create(call: &Call<'_>, name: &str) -> ApiResult {
         found.subjects.clone_from(&config.subjects);
     }
     if found != config {
-        let text = "stream name already in use with a different configuration";
-        return Err(ApiError::new(400, 10058, text));
+        return Err(name_in_use());
     }
     if lacks_subjects {
         call.check_subjects()?;
-        if let Err(error) = claim(&stream, &config.subjects).await {
+        if let Err(error) = claim(&stream, &config.subjects, false).await {
             let is_refused = error.code != 503 && is_new;
             if is_refused && subjects_of(&call.catalog().await?, &stream).is_empty() {
                 stream.delete().await?;
@@ -133,7 +132,7 @@ pub(super) async fn update(call: &Call<'_>, name: &str) -> ApiResult {
     }
     stream.pull_command(config.update(old.created)).await.map_err(not_configured)?;
     if changes_subjects {
-        claim(&stream, &config.subjects).await?;
+        claim(&stream, &config.subjects, true).await?;
     }
     describe(name, &stream.describe().await?, &patterns)
 }
@@ -145,6 +144,10 @@ fn not_configured(failure: Failure) -> ApiError {
         }
         _ => failure.into(),
     }
+}
+
+fn name_in_use() -> ApiError {
+    ApiError::new(400, 10058, "stream name already in use with a different configuration")
 }
 
 fn overlap() -> ApiError {
@@ -162,9 +165,10 @@ fn check_overlap(catalog: &Catalog, stream: &Stream, patterns: &[Pattern]) -> Ap
     }
 }
 
-async fn claim(stream: &Stream, subjects: &[String]) -> ApiResult<()> {
-    stream.claim_subjects(subjects).await.map_err(|failure| match failure.code {
+async fn claim(stream: &Stream, subjects: &[String], replaces: bool) -> ApiResult<()> {
+    stream.claim_subjects(subjects, replaces).await.map_err(|failure| match failure.code {
         Code::AlreadyExists => overlap(),
+        Code::PreconditionFailed => name_in_use(),
         _ => not_configured(failure),
     })
 }
