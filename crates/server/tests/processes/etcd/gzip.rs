@@ -7,6 +7,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::json;
+use tokio::task::JoinSet;
 use tonic::codegen::http;
 use tonic::{Code, Status};
 
@@ -102,4 +103,28 @@ async fn gzip_requests_are_served_within_the_limits_of_their_content() {
     check_calls(&at, token, Code::OutOfRange).await;
     let denied = call(&at, token, "KV/Put", compressed(&put("other", ""))).await;
     assert_eq!(denied.0, Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gzip_and_json_requests_share_a_small_budget_and_return_it() {
+    let _turn = Turn::among_others();
+    let mut cluster = Cluster::start(1, &["--request-memory-bytes=4MiB"]).await;
+    let (at, value) = (cluster.client_address(1), "v".repeat(1 << 19));
+    let (gzip, body) = (compressed(&put("key", &value)), json!({ "key": "YQ==", "value": value }));
+    for at_once in [16, 1] {
+        let mut calls = JoinSet::new();
+        for _ in 0..at_once {
+            let (to, body) = (at.clone(), body.clone());
+            calls.spawn_blocking(move || match json::call(&to, "kv/put", &body) {
+                (200, _) => Code::Ok,
+                (_, error) => Code::from_i32(error["code"].as_i64().expect("a code") as i32),
+            });
+            let (to, gzip) = (at.clone(), gzip.clone());
+            calls.spawn(async move { call(&to, "", "KV/Put", gzip).await.0 });
+        }
+        for code in calls.join_all().await {
+            assert!(code == Code::Ok || (at_once > 1 && code == Code::ResourceExhausted), "{code}");
+        }
+    }
+    cluster.check_sound();
 }
