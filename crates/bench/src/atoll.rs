@@ -58,7 +58,7 @@ impl Atoll {
         })
     }
 
-    fn client_ports(&self) -> Vec<u16> {
+    pub(crate) fn client_ports(&self) -> Vec<u16> {
         self.ports.iter().map(|[client, ..]| *client).collect()
     }
 

@@ -22,7 +22,7 @@ const LEASE_TTL_S: i64 = 600;
 pub(crate) struct Etcd {
     binary: PathBuf,
     version: String,
-    client_ports: Vec<u16>,
+    pub(crate) client_ports: Vec<u16>,
     peer_ports: Vec<u16>,
     servers: Vec<Server>,
 }

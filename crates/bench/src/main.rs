@@ -17,6 +17,7 @@ mod atoll;
 mod etcd;
 mod fanout;
 mod grpc;
+mod kubernetes;
 mod load;
 mod messages;
 mod plan;
@@ -91,6 +92,18 @@ enum Task {
         #[arg(long, env = "NATS_BIN", default_value = "nats-server")]
         peer: PathBuf,
     },
+    /// Measures creates and lists through kube-apiserver, on etcd and on Atoll.
+    Kubernetes {
+        /// The atoll binary; defaults to the one next to this program.
+        #[arg(long, env = "ATOLL_BIN")]
+        binary: Option<PathBuf>,
+        /// The etcd program.
+        #[arg(long, env = "ETCD_BIN", default_value = "etcd")]
+        peer: PathBuf,
+        /// The kube-apiserver program.
+        #[arg(long, default_value = "kube-apiserver")]
+        apiserver: PathBuf,
+    },
     /// Kills servers and measures restart time and write unavailability.
     Recovery {
         /// The system to measure.
@@ -144,6 +157,9 @@ async fn main() -> Result<()> {
         }
         Task::Messages { binary, peer } => {
             rows::run(messages::measure(binary.as_deref(), peer, &cli.plan)).await
+        }
+        Task::Kubernetes { binary, peer, apiserver } => {
+            rows::run(kubernetes::measure(apiserver, binary.as_deref(), peer, &cli.plan)).await
         }
         Task::Recovery { target: Peer::Atoll } => {
             let binary = std::env::var_os("ATOLL_BIN").map(PathBuf::from);

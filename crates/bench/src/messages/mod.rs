@@ -1,7 +1,7 @@
 //! Publish-subscribe and streams beside nats-server with JetStream, three servers each.
 //!
-//! Both get the same NATS client, except for consumers: Atoll's use its library. Both streams have
-//! three copies and sync to disk (`sync_interval: always`), and acks of consumers are confirmed.
+//! Both get the same NATS client and calls; Atoll's workers are also measured with its library. Both
+//! streams have three copies and sync to disk (`sync_interval: always`), and acks are confirmed.
 
 mod nats;
 mod subjects;
@@ -11,7 +11,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use atoll_client::StreamOptions;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -32,8 +31,8 @@ const STREAM: &str = "events";
 const PREFETCH: u64 = 1000;
 /// 500 a second, where latency is measured.
 const PACE: Duration = Duration::from_millis(2);
-const CONSUME: &str = "stream consume with ack";
-const END_TO_END: &str = "stream publish to consumer at 500/s";
+/// Messages of one pull request. Two requests are open at a time.
+const BATCH: u64 = 250;
 
 pub(crate) async fn measure(binary: Option<&Path>, peer: &Path, plan: &PlanArgs) -> Result<()> {
     let folder = tempfile::tempdir_in(&plan.folder)?;
@@ -41,37 +40,62 @@ pub(crate) async fn measure(binary: Option<&Path>, peer: &Path, plan: &PlanArgs)
     measure_nats(peer, folder.path(), plan).await
 }
 
-/// The rows that need only the NATS client. Returns how many messages the stream has at least.
-async fn publish(ports: &[u16], rows: Rows<'_>) -> Result<u64> {
+/// The rows of the NATS client. Returns how many messages the stream has at least.
+async fn measure_clients(ports: &[u16], mut rows: Rows<'_>) -> Result<u64> {
     subjects::measure(ports, rows).await?;
     let mut backlog = 0;
     for clients in [1, 64, 1000] {
         let load = format!("stream publish, {clients} clients");
         backlog += subjects::requests(ports, STREAM, clients, &load, rows).await?;
     }
+
+    let mut worker = consumer(ports[0], "latest", "new", true).await?;
+    let mut nats = Nats::connect(ports[0]).await?;
+    let end_to_end = async move || {
+        nats.publish(STREAM, "", PAYLOAD);
+        nats.flush().await?;
+        let (reply, _) = worker.next().await?;
+        worker.publish(&reply.context("a delivery has a reply subject")?, "", "+ACK");
+        worker.flush().await.map(|()| Did::One)
+    };
+    rows.pace = Some(PACE);
+    rows.measure("stream publish to consumer at 500/s", [end_to_end]).await?;
+
+    (rows.pace, rows.warmup) = (None, Duration::ZERO);
+    for (name, is_push) in [("push", true), ("pull", false)] {
+        let mut worker = consumer(ports[0], name, "all", is_push).await?;
+        let next = format!("$JS.API.CONSUMER.MSG.NEXT.{STREAM}.{name}");
+        let (inbox, mut backlog, mut asked) = (worker.inbox.clone(), 0..backlog, 0);
+        let consume = async move || loop {
+            while !is_push && asked <= BATCH {
+                worker.publish(&next, name, &BATCH.to_string());
+                asked += BATCH;
+            }
+            let (Some(reply), _) = worker.next().await? else { return Ok(count_ack(&mut backlog)) };
+            worker.publish(&reply, &inbox, "+ACK");
+            asked -= u64::from(!is_push);
+        };
+        rows.measure(&format!("{name} consumer with acks"), [consume]).await?;
+    }
     Ok(backlog)
+}
+
+async fn create_stream(port: u16) -> Result<()> {
+    let config = json!({ "name": STREAM, "num_replicas": 3, "storage": "file" }).to_string();
+    let (mut nats, subject) =
+        (Nats::connect(port).await?, format!("$JS.API.STREAM.CREATE.{STREAM}"));
+    timeout(Duration::from_secs(5), nats.request(&subject, &config)).await?
 }
 
 async fn measure_atoll(binary: Option<&Path>, folder: &Path, plan: &PlanArgs) -> Result<()> {
     let (mut atoll, ports) = (Atoll::new(binary)?, process::free_ports(3)?);
     atoll.nats_ports.clone_from(&ports);
     atoll.start(folder).await?;
-    let stream = atoll.library().await?.stream(STREAM);
-    stream.create_with_subjects(StreamOptions::default(), &[STREAM]).await?;
+    create_stream(ports[0]).await?;
     let mut rows = Rows::new("atoll", atoll.servers(), plan);
-    let mut backlog = 0..publish(&ports, rows).await?;
+    let mut backlog = 0..measure_clients(&ports, rows).await?;
 
-    let (mut worker, mut nats) =
-        (stream.consumer("new").start().await?, Nats::connect(ports[0]).await?);
-    let end_to_end = async move || {
-        nats.publish(STREAM, "", PAYLOAD);
-        nats.flush().await?;
-        tokio::spawn(worker.next().await.context("the worker ended")??.ack());
-        Ok(Did::One)
-    };
-    rows.pace = Some(PACE);
-    rows.measure(END_TO_END, [end_to_end]).await?;
-
+    let stream = atoll.library().await?.stream(STREAM);
     let mut worker = stream.consumer("all").from(1).prefetch(PREFETCH).start().await?;
     let mut acks = JoinSet::<Result<(), atoll_client::Failure>>::new();
     let consume = async move || loop {
@@ -80,8 +104,8 @@ async fn measure_atoll(binary: Option<&Path>, folder: &Path, plan: &PlanArgs) ->
             next = worker.next() => drop(acks.spawn(next.context("the worker ended")??.ack())),
         }
     };
-    (rows.pace, rows.warmup) = (None, Duration::ZERO);
-    rows.measure(CONSUME, [consume]).await?;
+    rows.warmup = Duration::ZERO;
+    rows.measure("worker of the library with acks", [consume]).await?;
     atoll.stop().await
 }
 
@@ -106,49 +130,20 @@ async fn measure_nats(peer: &Path, folder: &Path, plan: &PlanArgs) -> Result<()>
         command.arg("-c").arg(file);
         commands.push(command);
     }
-    let create = async || {
-        let config = json!({ "name": STREAM, "num_replicas": 3, "storage": "file" }).to_string();
-        let (mut nats, subject) =
-            (Nats::connect(ports[0]).await?, format!("$JS.API.STREAM.CREATE.{STREAM}"));
-        timeout(Duration::from_secs(2), nats.request(&subject, &config)).await?
-    };
-    let servers = target::start_all(commands, folder, create)
+    let servers = target::start_all(commands, folder, async || create_stream(ports[0]).await)
         .await
         .context("nats-server must be 2.10 or later")?;
-    let mut rows = Rows::new("nats-server", &servers, plan);
-    let mut backlog = 0..publish(ports, rows).await?;
-
-    let (mut worker, mut nats) =
-        (push_consumer(ports[0], "new").await?, Nats::connect(ports[0]).await?);
-    let end_to_end = async move || {
-        nats.publish(STREAM, "", PAYLOAD);
-        nats.flush().await?;
-        let (reply, _) = worker.next().await?;
-        worker.publish(&reply.context("a delivery has a reply subject")?, "", "+ACK");
-        worker.flush().await.map(|()| Did::One)
-    };
-    rows.pace = Some(PACE);
-    rows.measure(END_TO_END, [end_to_end]).await?;
-
-    let mut worker = push_consumer(ports[0], "all").await?;
-    let consume = async move || {
-        while let (Some(reply), _) = worker.next().await? {
-            worker.publish(&reply, &worker.inbox.clone(), "+ACK");
-        }
-        Ok(count_ack(&mut backlog))
-    };
-    (rows.pace, rows.warmup) = (None, Duration::ZERO);
-    rows.measure(CONSUME, [consume]).await?;
+    measure_clients(ports, Rows::new("nats-server", &servers, plan)).await?;
     process::stop_all(servers).await
 }
 
-/// A durable consumer of JetStream, named after where it begins: `all` or `new`.
-async fn push_consumer(port: u16, name: &str) -> Result<Nats> {
+/// Creates a durable consumer, and returns a connection that is subscribed to its name.
+async fn consumer(port: u16, name: &str, deliver_policy: &str, is_push: bool) -> Result<Nats> {
     let worker = Nats::subscribed(port, name).await?;
     let config = json!({
         "durable_name": name,
-        "deliver_subject": name,
-        "deliver_policy": name,
+        "deliver_subject": if is_push { name } else { "" },
+        "deliver_policy": deliver_policy,
         "ack_policy": "explicit",
         "max_ack_pending": PREFETCH,
     });
