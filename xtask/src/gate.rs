@@ -19,6 +19,8 @@ pub(crate) enum Step {
     Format,
     /// Rules on the whole tree.
     Tidy,
+    /// Ruff on all Python files, and mypy on those that are not tests.
+    Python,
     /// Clippy on every target, warnings denied.
     Clippy,
     /// Clippy on the code behind features.
@@ -49,6 +51,7 @@ pub(crate) enum Step {
 pub(crate) const ALL: &[Step] = &[
     Step::Format,
     Step::Tidy,
+    Step::Python,
     Step::Clippy,
     Step::ClippyFeatures,
     Step::MinimalClient,
@@ -91,6 +94,7 @@ impl Step {
         match self {
             Self::Format => "format",
             Self::Tidy => "tidy",
+            Self::Python => "Python",
             Self::Clippy => "clippy",
             Self::MinimalClient => "client without default features",
             Self::Test => "test",
@@ -110,6 +114,7 @@ impl Step {
         match self {
             Self::Format => cargo(root, &["fmt", "--all", "--check"]),
             Self::Tidy => check_tidy(root),
+            Self::Python => check_python(root),
             Self::Clippy => cargo(
                 root,
                 &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"],
@@ -169,6 +174,7 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
 const PEERS: &[&str] = &[
     "etcd",
     "etcdctl",
+    "nats-server",
     "chromedriver",
     "dpkg-deb",
     "fakeroot",
@@ -193,6 +199,23 @@ fn check_tidy(root: &Path) -> Result<Outcome> {
         1 => Outcome::Failed("1 finding".into()),
         n => Outcome::Failed(format!("{n} findings")),
     })
+}
+
+fn check_python(root: &Path) -> Result<Outcome> {
+    for (program, args) in [
+        ("ruff", "format --check --no-cache"),
+        ("ruff", "check --no-cache"),
+        ("mypy", "--strict --cache-dir=target/mypy examples"),
+    ] {
+        if !is_on_path(program) && std::env::var_os("CI").is_none() {
+            println!("NOT CHECKED with {program}, which is not on the path");
+        } else if let failed @ Outcome::Failed(_) =
+            status(Command::new(program).args(args.split(' ')).current_dir(root))?
+        {
+            return Ok(failed);
+        }
+    }
+    Ok(Outcome::Passed)
 }
 
 fn minimal_client(root: &Path) -> Result<Outcome> {
@@ -263,6 +286,7 @@ fn status(command: &mut Command) -> Result<Outcome> {
         Outcome::Passed
     } else {
         let args: Vec<_> = command.get_args().map(|a| a.to_string_lossy()).collect();
-        Outcome::Failed(format!("`cargo {}` ended with {status}", args.join(" ")))
+        let program = Path::new(command.get_program()).file_name().unwrap_or_default().display();
+        Outcome::Failed(format!("`{program} {}` ended with {status}", args.join(" ")))
     })
 }

@@ -23,7 +23,7 @@ usage: cargo x <task>
 tasks:
   check   the gate: everything up to `torture`, cheapest first; stops at the first failure
   tidy    dependencies between crates and modules, the released API, lints, links in documents
-  lint    formatting and clippy, warnings denied; the dependencies of the minimal client
+  lint    formatting, clippy, ruff and mypy; the dependencies of the minimal client
   test    unit and integration tests (cargo nextest when it is installed), then doc tests
   doc     rustdoc of the workspace, warnings denied
   walk    one minute of the consensus core's random walk
@@ -34,7 +34,7 @@ tasks:
   torture real processes under load with kills, power loss, pauses and partitions:
           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
   dist    the distribution build, with profile-guided optimization; takes some minutes
-  clients applications of etcd against Atoll; installs them with micromamba and pip
+  clients applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
   help    this text";
 
 fn main() -> ExitCode {
@@ -62,6 +62,7 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
             &root,
             &[
                 gate::Step::Format,
+                gate::Step::Python,
                 gate::Step::Clippy,
                 gate::Step::ClippyFeatures,
                 gate::Step::MinimalClient,

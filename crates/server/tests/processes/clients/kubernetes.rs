@@ -20,8 +20,7 @@ struct ApiServer {
 }
 
 fn binary(name: &str) -> PathBuf {
-    let folder = std::env::var_os("ATOLL_CLIENTS_BIN").expect("cargo x clients sets it");
-    Path::new(&folder).join(name)
+    super::installed("ATOLL_CLIENTS_BIN").join(name)
 }
 
 impl ApiServer {

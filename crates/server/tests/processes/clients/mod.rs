@@ -3,3 +3,12 @@
 mod kubernetes;
 mod nats;
 mod patroni;
+mod traefik;
+
+use std::path::PathBuf;
+
+/// The path that `cargo x clients` has put into a variable.
+fn installed(variable: &str) -> PathBuf {
+    let path = std::env::var_os(variable);
+    path.unwrap_or_else(|| panic!("{variable} is not set: run `cargo x clients`")).into()
+}

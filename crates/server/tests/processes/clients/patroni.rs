@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,6 +9,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::installed;
 use crate::harness::{Cluster, Ports, ProcessGroup, Turn, eventually, http_get, http_json};
 
 const LONG: Duration = Duration::from_secs(180);
@@ -17,11 +17,6 @@ const LONG: Duration = Duration::from_secs(180);
 const TTL: Duration = Duration::from_secs(20);
 /// PostgreSQL does not run as root, so root runs it as this user and group.
 const NOBODY: u32 = 65534;
-
-fn installed(variable: &str) -> PathBuf {
-    let path = std::env::var_os(variable);
-    path.unwrap_or_else(|| panic!("{variable} is not set: run `cargo x clients`")).into()
-}
 
 /// Returns the output of a command that succeeds, or its errors.
 fn output(command: &mut Command) -> Result<String, String> {
