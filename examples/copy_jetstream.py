@@ -118,9 +118,11 @@ async def skip_copied(target: Client, consumer: Json) -> None:
     await subscription.unsubscribe()
 
 
-def done_until(consumer: Json) -> int:
+def done_until(consumer: Json, retention: str) -> int:
     """The sequence up to which a consumer needs no message."""
-    position = "ack_floor" if consumer["num_ack_pending"] else "delivered"
+    # An interest stream also keeps the messages that have used up their deliveries.
+    lags = consumer["ack_floor"]["consumer_seq"] < consumer["delivered"]["consumer_seq"]
+    position = "ack_floor" if consumer["num_ack_pending"] or (lags and retention == "interest") else "delivered"
     return int(consumer[position]["stream_seq"])
 
 
@@ -151,9 +153,10 @@ async def copy_stream(source: Client, target: Client, stream: str) -> None:
         raise CopyError(f"stream {stream} has been used in the target: delete it there first")
     consumers = await create_consumers(source, target, stream)
     # All that is left in a work queue is unacknowledged.
-    behind = [] if config["retention"] == "workqueue" else sorted(consumers, key=done_until)
+    retention = config["retention"]
+    behind = [] if retention == "workqueue" else sorted(consumers, key=lambda it: done_until(it, retention))
     async for message in messages(source, stream):
-        while behind and done_until(behind[0]) < message["seq"]:
+        while behind and done_until(behind[0], retention) < message["seq"]:
             await skip_copied(target, behind.pop(0))
         await publish(target, stream, message)
     for it in behind:

@@ -30,8 +30,13 @@ const PUSHING_MAX: usize = 1000;
 /// A call that has waited so long is refused: its client has given up.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Calls that may search a whole stream and are safe to interrupt, and how long they may take.
-const SEARCHES: [&str; 4] =
-    ["$JS.API.CONSUMER.", "$JS.API.DIRECT.", "$JS.API.STREAM.INFO.", "$JS.API.STREAM.MSG.GET."];
+const SEARCHES: [&str; 5] = [
+    "$JS.API.CONSUMER.INFO.",
+    "$JS.API.CONSUMER.LIST.",
+    "$JS.API.DIRECT.",
+    "$JS.API.STREAM.INFO.",
+    "$JS.API.STREAM.MSG.GET.",
+];
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an ordered consumer outlives its subscription. Some clients delete it themselves, and
 /// report an error if it is gone.
