@@ -17,8 +17,8 @@ use atoll_wire::peer_v1::SubjectsFrame;
 use atoll_wire::subjects::{MessageParts, write_frame, write_message};
 use foldhash::fast::RandomState;
 
-use super::direct::LOOKUP_SUBJECT;
 use super::feed::{Feed, NotStored};
+use super::lookups::LOOKUP_SUBJECT;
 use super::subscription::{Delivered, Subscriber, Subscription};
 use super::{Counters, Subjects};
 

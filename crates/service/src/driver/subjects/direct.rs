@@ -9,10 +9,8 @@ use atoll_transport::outbox::Appended;
 use atoll_wire::subjects::{MessageParts, write_message};
 
 use super::Subjects;
+use super::lookups::LOOKUP_SUBJECT;
 use super::subscription::{Delivered, Subscription};
-
-/// Marks a peer's message whose payload is a subject to look up. No client can publish to it.
-pub(super) const LOOKUP_SUBJECT: &str = "look up";
 
 impl Subjects {
     /// Returns the subscriptions of this node that match a subject.
