@@ -149,7 +149,7 @@ impl Torture {
         let new = self.cluster.prepare_node();
         println!("node {new} replaces node {old}, folder {folder:?}");
         intercept(new, &mut self.cluster, &mut self.links, self.preload.as_ref()).await;
-        self.carry_out(&Step { at: Duration::ZERO, fault: Fault::Start(new) }, rng);
+        self.carry_out(&Step { at: Duration::ZERO, fault: Fault::Start(new) }, rng).await;
         self.cluster.node_ready(new).await;
         self.members.push(new);
         if folder == Folder::Wiped {
@@ -195,7 +195,7 @@ impl Torture {
             })
             .await;
             println!("{step}");
-            self.carry_out(&step, rng);
+            self.carry_out(&step, rng).await;
         }
         let before = Instant::now();
         self.cluster.ready().await;
@@ -205,7 +205,7 @@ impl Torture {
         self.cluster.check_sound();
     }
 
-    fn carry_out(&mut self, step: &Step, rng: &mut Rng) {
+    async fn carry_out(&mut self, step: &Step, rng: &mut Rng) {
         if let Some(name) = step.fault.name() {
             *self.tally.entry(name).or_default() += 1;
         }
@@ -220,6 +220,12 @@ impl Torture {
             Fault::Start(node) => {
                 self.cluster.start_node(*node);
                 self.links.started(*node, self.cluster.node(*node).id());
+                if self.preload.is_some() {
+                    // The next step may kill it at once.
+                    let journal = unsynced::journal(&self.cluster.data(*node));
+                    let exists = async || journal.metadata().map_err(|error| error.to_string());
+                    eventually("its journal is created", LONG, exists).await;
+                }
             }
             Fault::Pause(node) => self.cluster.send(*node, Signal::Stop),
             Fault::Resume(node) => self.cluster.send(*node, Signal::Continue),

@@ -71,7 +71,7 @@ pub(super) struct Lost {
     pub(super) files: u64,
 }
 
-fn journal(data: &Path) -> PathBuf {
+pub(super) fn journal(data: &Path) -> PathBuf {
     data.with_extension("unsynced")
 }
 
