@@ -136,6 +136,8 @@ async def create_consumers(source: Client, target: Client, stream: str) -> list[
         if it["config"].get("opt_start_seq", 1) != 1:
             print(f"{stream}: consumer {it['name']} now has opt_start_seq 1; change that in its application")
             it["config"]["opt_start_seq"] = 1
+        if it["num_ack_pending"] and not it["ack_floor"]["stream_seq"] and it["config"]["deliver_policy"] != "all":
+            print(f"{stream}: consumer {it['name']} reports no position, and begins at the first message")
         # Other consumers, or an application, may use its own deliver subject.
         it["inbox"] = target.new_inbox()
         await put_consumer(target, it, {"deliver_subject": it["inbox"]} if "deliver_subject" in it["config"] else {})

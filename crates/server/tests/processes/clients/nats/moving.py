@@ -21,7 +21,8 @@ async def fill(js):
     await js.add_consumer("NEWS", durable_name="slow")
     for n in range(1, 601):
         if n == 591:
-            await js.add_consumer("LOG", durable_name="late", deliver_policy=api.DeliverPolicy.NEW)
+            for name in ["late", "unsure"]:
+                await js.add_consumer("LOG", durable_name=name, deliver_policy=api.DeliverPolicy.NEW)
         await js.publish(f"log.{n % 2}", b"%d" % n, headers={"Trace": f"a: {n}"})
     await js.delete_msg("LOG", 7)
     for n in range(1, 6):
@@ -32,7 +33,7 @@ async def fill(js):
         taken = await worker.fetch(count + 1)
         for message in taken[:count]:
             await message.ack_sync()
-    await (await js.pull_subscribe_bind("late", "LOG")).fetch(1)
+    await (await js.pull_subscribe_bind("unsure", "LOG")).fetch(1)
     await js.add_consumer("LOG", durable_name="pushed", deliver_subject="push")
     pushed = await js.subscribe("log.>", durable="pushed", manual_ack=True)
     for _ in range(5):
@@ -52,7 +53,7 @@ async def check(js):
     last = await js.get_last_msg("LOG", "log.0")
     assert (last.data, last.headers) == (b"600", {"Trace": "a: 600"}), last
     left = {"LOG.late": 10, "LOG.odd": 9, "LOG.pushed": 594, "JOBS.worker": 3, "NEWS.fast": 2}
-    left |= {"NEWS.slow": 6, "NEWS.also": 6}
+    left |= {"NEWS.slow": 6, "NEWS.also": 6, "LOG.unsure": 599}
     for names, count in left.items():
         info = await js.consumer_info(*names.split("."))
         assert info.num_pending + info.num_ack_pending == count, info
@@ -65,7 +66,8 @@ async def main():
     peer, atoll = [(await nats.connect(url)).jetstream() for url in [PEER, ATOLL]]
     await fill(peer)
     done = copy(PEER, ATOLL)
-    assert done.returncode == 0 and "LOG: 599 messages, 3 consumers" in done.stdout, done
+    assert done.returncode == 0 and "LOG: 599 messages, 4 consumers" in done.stdout, done
+    assert "unsure reports no position" in done.stdout, done
     await check(atoll)
     assert "delete it there first" in copy(PEER, ATOLL).stderr
     for stream in await peer.streams_info():
