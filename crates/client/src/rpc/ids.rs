@@ -42,7 +42,8 @@ impl Drop for CommandIdGuard {
     }
 }
 
-/// Random bits from the operating system, by way of the standard library's hash keys.
+/// Random bits from the operating system, by way of the standard library's hash keys. A forked
+/// process inherits those, so its id is mixed in.
 pub(crate) fn random() -> u64 {
     let mut hasher = RandomState::new().build_hasher();
     hasher.write_u32(std::process::id());

@@ -1,8 +1,6 @@
 //! The connection for publish-subscribe that all clones of a client share.
 
 use std::collections::BTreeMap;
-use std::collections::hash_map::RandomState;
-use std::hash::{BuildHasher, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -23,6 +21,7 @@ use tonic::Streaming;
 use super::mailbox::Mailbox;
 use super::message::SubjectMessage;
 use crate::rpc::call::Inner;
+use crate::rpc::ids::random;
 
 /// Capacity of the send queue. Publishers wait when it is full.
 const FRAMES_QUEUED: usize = 1024;
@@ -84,11 +83,10 @@ impl Drop for SubjectConnection {
 
 impl SubjectConnection {
     pub(crate) fn new(inner: Arc<Inner>, addresses: Vec<String>) -> Self {
-        let random = RandomState::new().build_hasher().finish();
         let shared = Shared {
             inner,
             addresses,
-            inbox: format!("_INBOX.{random:016x}"),
+            inbox: format!("_INBOX.{:016x}", random()),
             state: Mutex::new(State { last_number: INBOX, ..State::default() }),
             link: watch::Sender::new(LinkState::Down(None)),
         };
