@@ -34,6 +34,18 @@ pub struct LoadedKeyspace {
 }
 
 impl Client {
+    /// Renames a keyspace, unless the new name is in use.
+    ///
+    /// # Errors
+    /// `AlreadyExists`; otherwise as [`Client::rename_keyspaces`].
+    pub async fn rename_keyspace(&self, old: &str, new: &str) -> Result<(), Failure> {
+        let plan = |catalog: &Catalog| match catalog.keyspace(new) {
+            Some(_) => Err(Failure::new(Code::AlreadyExists, format!("keyspace {new} exists"))),
+            None => plan::rename_keyspaces(catalog, &[(old.into(), new.into())]).map(Some),
+        };
+        self.change_if_needed(plan, self.default_deadline()).await
+    }
+
     /// As [`Client::rename_keyspaces`], and replaces the subjects of their streams in the same
     /// transaction.
     ///
