@@ -35,10 +35,7 @@ pub(crate) struct Atoll {
 impl Atoll {
     /// A cluster that is not started yet. `binary` defaults to the `atoll` next to this program.
     pub(crate) fn new(binary: Option<&Path>) -> Result<Self> {
-        let binary = match binary {
-            Some(binary) => binary.to_owned(),
-            None => std::env::current_exe()?.with_file_name("atoll"),
-        };
+        let binary = self::binary(binary)?;
         let output = Command::new(&binary).arg("--version").output().with_context(|| {
             format!(
                 "cannot start {}: build it with `cargo build --release --bin atoll`, or name one \
@@ -76,21 +73,11 @@ impl Target for Atoll {
     }
 
     fn command(&self, node: usize, folder: &Path) -> Command {
-        let [client, peer, http] = self.ports[node];
         let list = self.ports.iter().zip(1..);
         let list: Vec<_> =
             list.map(|([c, p, h], id)| format!("{id}=127.0.0.1:{c}/{p}/{h}")).collect();
-        let mut command = Command::new(&self.binary);
-        command
-            .arg("serve")
-            .arg(format!("--node-id={}", node + 1))
-            .arg(format!("--data={}", folder.join(format!("n{node}")).display()))
-            .arg(format!("--listen=127.0.0.1:{client}"))
-            .arg(format!("--peer-listen=127.0.0.1:{peer}"))
-            .arg(format!("--http-listen=127.0.0.1:{http}"))
-            .arg(format!("--bootstrap={}", list.join(",")))
-            .args(self.nats_ports.get(node).map(|port| format!("--nats-listen=127.0.0.1:{port}")))
-            .arg("--log=warn");
+        let mut command = serve(&self.binary, node, self.ports[node], folder, &list.join(","));
+        command.args(self.nats_ports.get(node).map(|it| format!("--nats-listen=127.0.0.1:{it}")));
         command
     }
 
@@ -163,6 +150,35 @@ impl Target for AtollEtcd {
     async fn connect(&self, count: usize, route: Route) -> Result<Vec<etcd::Client>> {
         etcd::connect(&self.0.client_ports(), count, route).await
     }
+}
+
+/// The binary that was named, or else the `atoll` next to this program.
+pub(crate) fn binary(named: Option<&Path>) -> Result<PathBuf> {
+    Ok(match named {
+        Some(binary) => binary.to_owned(),
+        None => std::env::current_exe()?.with_file_name("atoll"),
+    })
+}
+
+/// The command that runs the node with this index on data below `folder`.
+pub(crate) fn serve(
+    binary: &Path,
+    node: usize,
+    [client, peer, http]: [u16; PORTS],
+    folder: &Path,
+    bootstrap: &str,
+) -> Command {
+    let mut command = Command::new(binary);
+    command
+        .arg("serve")
+        .arg(format!("--node-id={}", node + 1))
+        .arg(format!("--data={}", folder.join(format!("n{node}")).display()))
+        .arg(format!("--listen=127.0.0.1:{client}"))
+        .arg(format!("--peer-listen=127.0.0.1:{peer}"))
+        .arg(format!("--http-listen=127.0.0.1:{http}"))
+        .arg(format!("--bootstrap={bootstrap}"))
+        .arg("--log=warn");
+    command
 }
 
 fn addresses(ports: &[u16]) -> Vec<String> {

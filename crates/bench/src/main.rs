@@ -5,7 +5,7 @@
 //! is the interface that [`mod@etcd`] and [`mod@atoll`] implement, and [`mod@grpc`] the client for
 //! etcd's API. [`process`] runs the servers and reads their resource use, [`seen`] collects
 //! latencies and [`report`] prints them. [`versus`] compares systems; [`recovery`] kills servers
-//! and measures the time to recover.
+//! and measures the time to recover; [`scale`] runs larger clusters.
 //!
 //! Servers and load generator share the host, so the generator is kept cheap: one thread, closed
 //! loops, few connections. The report shows the CPU use of the generator, the servers and other
@@ -25,6 +25,7 @@ mod process;
 mod recovery;
 mod report;
 mod rows;
+mod scale;
 mod security;
 mod seen;
 mod target;
@@ -46,7 +47,7 @@ use arguments::PlanArgs;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
-#[command(about = "Measures a cluster of three servers on this machine")]
+#[command(about = "Measures clusters of servers on this machine")]
 struct Cli {
     #[command(subcommand)]
     task: Task,
@@ -120,6 +121,8 @@ enum Task {
         #[arg(long, env = "ATOLL_BIN")]
         binary: Option<PathBuf>,
     },
+    /// Measures how capacity, idle cost and balance change with the numbers of nodes and shards.
+    Scale(scale::ScaleArgs),
     /// Measures the cost of connections to a running node, and of a permission check.
     Security(security::SecurityArgs),
     /// Shows two JSON reports side by side.
@@ -177,6 +180,7 @@ async fn main() -> Result<()> {
             }
             Ok(())
         }
+        Task::Scale(args) => args.run(&cli.plan).await,
         Task::Security(args) => args.run().await,
         Task::Compare { base, other } => {
             println!("{}", read(base)?.comparison(&read(other)?));

@@ -1,5 +1,6 @@
 //! Starts and stops server processes, and reads their CPU and memory use from the kernel.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -54,6 +55,17 @@ impl Server {
     /// CPU time of all its threads, user and system.
     pub(crate) fn cpu(&self) -> Result<Duration> {
         cpu_of(&self.child.id().to_string())
+    }
+
+    /// CPU time of each running thread. It is exact, while [`Server::cpu`] counts ticks.
+    pub(crate) fn thread_cpu(&self) -> BTreeMap<u32, Duration> {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
+        let read = |thread: fs::DirEntry| {
+            let text = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            let nanos = text.split(' ').next()?.parse().ok()?;
+            Some((thread.file_name().to_str()?.parse().ok()?, Duration::from_nanos(nanos)))
+        };
+        threads.into_iter().flatten().flatten().filter_map(read).collect()
     }
 
     /// Resident memory in bytes.

@@ -172,12 +172,15 @@ pub(crate) async fn start_all(
 }
 
 /// Where a server's output goes.
-fn log_file(folder: &Path, server: usize) -> PathBuf {
+pub(crate) fn log_file(folder: &Path, server: usize) -> PathBuf {
     folder.join(format!("server-{server}.log"))
 }
 
 /// Polls until the probe succeeds; fails when a server exits or on timeout.
-async fn wait_until_ready(servers: &mut [Server], ask: impl AsyncFn() -> Result<()>) -> Result<()> {
+pub(crate) async fn wait_until_ready(
+    servers: &mut [Server],
+    ask: impl AsyncFn() -> Result<()>,
+) -> Result<()> {
     let deadline = Instant::now() + START_MAX;
     loop {
         for server in &mut *servers {
