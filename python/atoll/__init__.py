@@ -1,0 +1,85 @@
+"""The client of Atoll. This is its blocking form; `atoll.aio` has the same classes for asyncio.
+
+db = atoll.connect("127.0.0.1:7400")
+orders = db.keyspace("default")
+orders.put("order/17", "paid", ttl=60)
+"""
+
+from . import aio
+from ._dev import DevCluster, dev
+from .blocking import (
+    Cache,
+    Client,
+    Delivery,
+    Election,
+    HeldLock,
+    Job,
+    Keyspace,
+    Leader,
+    Lease,
+    Reader,
+    Scan,
+    Semaphore,
+    Snapshot,
+    Stream,
+    Subscription,
+    Transaction,
+    Watch,
+    Worker,
+    connect,
+)
+from .errors import (
+    AlreadyExists,
+    Compacted,
+    Conflict,
+    Error,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    Timeout,
+    Unavailable,
+)
+from .values import CacheStats, Entry, Event, Message, Published, SnapshotPart, SubjectMessage
+
+__all__ = [
+    "AlreadyExists",
+    "Cache",
+    "CacheStats",
+    "Client",
+    "Compacted",
+    "Conflict",
+    "Delivery",
+    "DevCluster",
+    "Election",
+    "Entry",
+    "Error",
+    "Event",
+    "HeldLock",
+    "InvalidArgument",
+    "Job",
+    "Keyspace",
+    "Leader",
+    "Lease",
+    "Message",
+    "NotFound",
+    "PermissionDenied",
+    "PreconditionFailed",
+    "Published",
+    "Reader",
+    "Scan",
+    "Semaphore",
+    "Snapshot",
+    "SnapshotPart",
+    "Stream",
+    "SubjectMessage",
+    "Subscription",
+    "Timeout",
+    "Transaction",
+    "Unavailable",
+    "Watch",
+    "Worker",
+    "aio",
+    "connect",
+    "dev",
+]

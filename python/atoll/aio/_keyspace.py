@@ -1,0 +1,279 @@
+"""Keys and values."""
+
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Mapping
+
+from .. import _native
+from ..values import CacheStats, Data, Entry, Event, Seconds, SnapshotPart
+from ._feed import Feed, Resource
+from ._locks import Election, HeldLock, Lease, Semaphore
+from ._run import Opening, opening, run
+from ._streams import Stream
+
+
+class Keyspace:
+    """A named set of keys, locks and streams.
+
+    A write takes effect once, also if it is retried. A range is the keys that begin with `prefix`, from `start` up to
+    but excluding `end`; each of the three is optional.
+    """
+
+    def __init__(self, native: _native.Keyspace, name: str) -> None:
+        self._native = native
+        self.name = name
+        self._guards: tuple[HeldLock, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"<Keyspace {self.name}>"
+
+    def with_timeout(self, timeout: Seconds) -> "Keyspace":
+        """Returns the keyspace with another limit for each call."""
+        return self._derive(self._native.with_timeout(timeout))
+
+    def guarded_by(self, held: HeldLock) -> "Keyspace":
+        """Returns the keyspace with fenced writes, which raise PreconditionFailed if `held` is out of date.
+
+        In the lock's shard, and in a transaction, the lock must still be held. In other shards a write is refused
+        once a later holder has written the key.
+        """
+        return self._derive(self._native.guarded_by(held._native), held)
+
+    def _derive(self, native: _native.Keyspace, *guards: HeldLock) -> "Keyspace":
+        derived = Keyspace(native, self.name)
+        derived._guards = self._guards + guards
+        return derived
+
+    async def get(self, key: Data, *, max_age: Seconds | None = None) -> bytes | None:
+        """Returns the value, or None. With `max_age`, any replica that is no older may respond."""
+        return await run(self._native.get(key) if max_age is None else self._native.get_stale(key, max_age))
+
+    async def entry(self, key: Data) -> Entry | None:
+        """Returns the value with its revisions, or None."""
+        found = await run(self._native.entry(key))
+        return None if found is None else Entry(*found)
+
+    async def put(self, key: Data, value: Data, *, ttl: Seconds | None = None, lease: Lease | None = None) -> None:
+        """Sets a key. It is deleted after `ttl`, or when `lease` ends."""
+        await run(self._native.put(key, value, ttl, None if lease is None else lease._native))
+
+    async def put_many(self, pairs: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]) -> None:
+        """Sets many keys with few requests. Unlike a transaction, it may fail in part."""
+        items = pairs.items() if isinstance(pairs, Mapping) else pairs
+        await run(self._native.put_many([(key, value) for key, value in items]))
+
+    async def delete(self, key: Data) -> bool:
+        """Deletes a key, and returns whether it existed."""
+        return await run(self._native.delete(key))
+
+    async def delete_range(
+        self, prefix: Data | None = None, *, start: Data | None = None, end: Data | None = None
+    ) -> int:
+        """Deletes a range, shard by shard, and returns the number of keys. All keys have the prefix ""."""
+        return await run(self._native.delete_range(stated_range(prefix, start, end)))
+
+    def scan(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> "Scan":
+        """Returns a range in key order. Shards are read at different moments, unlike in a snapshot."""
+        return Scan(self._native.scan((prefix, start, end), dict(limit=limit, reverse=reverse, keys_only=keys_only)))
+
+    def watch(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        position: str | None = None,
+    ) -> "Opening[Watch]":
+        """Receives all later changes of a range, or those after the `position` of an earlier watch of it."""
+        return opening(self._native.watch((prefix, start, end), position), lambda started: Watch(*started))
+
+    async def add(self, key: Data, amount: int = 1) -> None:
+        """Adds to a counter of a leaderless keyspace. Concurrent additions all count."""
+        await run(self._native.add(key, amount))
+
+    async def counter(self, key: Data) -> int:
+        """Returns a counter; 0 if it was never changed."""
+        return await run(self._native.counter(key))
+
+    async def insert(self, key: Data, element: Data) -> None:
+        """Adds an element to a set of a leaderless keyspace."""
+        await run(self._native.insert(key, element))
+
+    async def remove(self, key: Data, element: Data) -> bool:
+        """Removes an element from a set, and returns whether the replica had it."""
+        return await run(self._native.remove(key, element))
+
+    async def elements(self, key: Data) -> set[bytes]:
+        """Returns a set."""
+        return set(await run(self._native.elements(key)))
+
+    def lease(self, ttl: Seconds = 15, *, key: Data | None = None) -> Opening[Lease]:
+        """Grants a lease, which is renewed until it is closed or this process ends.
+
+        With `key` it is valid in that key's shard only. Without, it is valid for all keys, but in a keyspace that was
+        created with `split` only for those of the first shard.
+        """
+        return opening(self._native.grant_lease(ttl, key), Lease)
+
+    def lock(
+        self, name: Data, *, shared: bool = False, wait: Seconds | None = None, ttl: Seconds = 15
+    ) -> Opening[HeldLock]:
+        """Waits for a lock in a fair queue, and raises Timeout after `wait`.
+
+        The cluster releases it if this process does not respond for `ttl`. It is not reentrant.
+        """
+        return opening(self._native.lock((name, wait, ttl), shared), HeldLock)
+
+    def semaphore(self, name: Data) -> Semaphore:
+        """Returns a semaphore, without a request."""
+        return Semaphore(self._native, name)
+
+    def election(self, name: Data) -> Election:
+        """Returns an election, without a request."""
+        return Election(self._native, name)
+
+    def stream(self, name: Data) -> Stream:
+        """Returns a stream, without a request."""
+        if self._guards:
+            raise ValueError("a guard covers keys only: publish in a transaction with `guarded_by`")
+        return Stream(self._native.stream(name), self.name, name)
+
+
+def stated_range(
+    prefix: Data | None, start: Data | None, end: Data | None
+) -> tuple[Data | None, Data | None, Data | None]:
+    """A range to delete: a missing argument must not mean all keys."""
+    if prefix is None and start is None and end is None:
+        raise ValueError('give a prefix, a start or an end; the prefix "" deletes all keys')
+    return prefix, start, end
+
+
+class Scan:
+    """A range of entries, which is read page by page each time that it is iterated.
+
+    It is also an Arrow stream, which pyarrow, pandas, Polars and DuckDB read, with the columns key, value and revision.
+    """
+
+    def __init__(self, native: _native.Scan, *, text: bool = False) -> None:
+        self._native = native
+        self._text = text
+
+    async def __aiter__(self) -> AsyncIterator[Entry]:
+        pages = self._native.pages()
+        while (page := await run(pages.next(None))) is not None:
+            for entry in page:
+                yield Entry(*entry)
+
+    async def count(self) -> int:
+        """Counts the keys without fetching them, and without the scan's limit."""
+        return await run(self._native.count())
+
+    def as_text(self) -> "Scan":
+        """Returns the scan with strings instead of bytes in Arrow. Data that is not UTF-8 is then an error."""
+        return Scan(self._native, text=True)
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self._native.arrow_stream(self._text)
+
+
+class Watch(Feed[Event]):
+    """The changes of a range: those of one key in order, none missing, also through failures of nodes.
+
+    Attributes:
+        position: Where a new watch continues. Events that arrived together advance it after the last of them, so
+            the new watch may repeat some.
+    """
+
+    def __init__(self, position: str, cursor: "_native.Cursor[_native._Changes]") -> None:
+        super().__init__(cursor)
+        self.position = self._position_after = position
+        self._events: deque[Event] = deque()
+
+    async def next(self, timeout: Seconds | None = None) -> Event | None:
+        while not self._events:
+            self.position = self._position_after
+            if (changes := await run(self._cursor.next(timeout))) is None:
+                return None
+            self._events.extend(Event(*event) for event in changes[0])
+            self._position_after = changes[1]
+        if len(self._events) == 1:
+            self.position = self._position_after
+        return self._events.popleft()
+
+
+class Snapshot(Resource):
+    """Keyspaces at one moment. The cluster keeps the history for it until it is closed and its scans are gone."""
+
+    def __init__(self, native: _native.Snapshot) -> None:
+        self._open: _native.Snapshot | None = native
+
+    @property
+    def _native(self) -> _native.Snapshot:
+        if self._open is None:
+            raise RuntimeError("the snapshot is closed")
+        return self._open
+
+    @property
+    def parts(self) -> list[SnapshotPart]:
+        """One part for each shard: the ranges by which to divide work, and the argument of `Client.resume_snapshot`."""
+        return [SnapshotPart(*part) for part in self._native.parts()]
+
+    async def get(self, keyspace: Keyspace | str, key: Data) -> bytes | None:
+        """Returns the value that the key had."""
+        return await run(self._native.get(name_of(keyspace), key))
+
+    def scan(
+        self,
+        keyspace: Keyspace | str,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> Scan:
+        """Returns a range as it was."""
+        return Scan(
+            self._native.scan(
+                name_of(keyspace), (prefix, start, end), dict(limit=limit, reverse=reverse, keys_only=keys_only)
+            )
+        )
+
+    async def close(self) -> None:
+        self._open = None
+
+
+def name_of(keyspace: Keyspace | str) -> str:
+    return keyspace if isinstance(keyspace, str) else keyspace.name
+
+
+class Cache:
+    """A keyspace with a cache in this process, which the cluster invalidates."""
+
+    def __init__(self, native: _native.Cache) -> None:
+        self._native = native
+
+    @property
+    def stats(self) -> CacheStats:
+        return CacheStats(*self._native.stats())
+
+    async def get(self, key: Data) -> bytes | None:
+        """Returns the value, or None."""
+        return await run(self._native.get(key))
+
+    async def put(self, key: Data, value: Data) -> None:
+        """Sets a key in the cluster. The next get sees it."""
+        await run(self._native.put(key, value))
+
+    async def delete(self, key: Data) -> bool:
+        """Deletes a key in the cluster, and returns whether it existed."""
+        return await run(self._native.delete(key))

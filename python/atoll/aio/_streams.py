@@ -1,0 +1,142 @@
+"""Durable streams and work queues."""
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from .. import _native
+from ..values import Data, Message, Published, Seconds
+from ._feed import Feed
+from ._run import Opening, opening, run
+
+
+class Stream:
+    """A durable sequence of messages."""
+
+    def __init__(self, native: _native.Stream, keyspace: str, name: Data) -> None:
+        self._native = native
+        self.keyspace = keyspace
+        self.name = name
+
+    async def create(
+        self,
+        *,
+        work: bool = False,
+        max_age: Seconds | None = None,
+        max_bytes: int | None = None,
+        max_messages: int | None = None,
+        subjects: Sequence[str] = (),
+    ) -> None:
+        """Creates the stream, unless it exists with these options.
+
+        Args:
+            work: Keeps a message until it is acknowledged, and refuses new ones at the limits. Otherwise the oldest
+                are removed.
+            subjects: Patterns of the subjects whose messages are appended.
+        """
+        limits = {"max_age": max_age, "max_bytes": max_bytes, "max_messages": max_messages}
+        await run(self._native.create({"work": work, "subjects": subjects, **limits}))
+
+    async def delete(self) -> None:
+        """Deletes the stream with its messages and consumers."""
+        await run(self._native.delete())
+
+    async def publish(
+        self,
+        body: Data,
+        *,
+        key: Data = "",
+        id: Data | None = None,
+        headers: Mapping[str, Data] | None = None,
+        delay: Seconds = 0,
+    ) -> Published:
+        """Appends a message durably. A recent `id` is not appended again; consumers get the message after `delay`."""
+        return Published(*await run(self._native.publish((body, key, id, list((headers or {}).items()), delay))))
+
+    async def count(self) -> int:
+        """Returns the number of messages."""
+        return await run(self._native.count())
+
+    async def redrive(self, limit: int | None = None) -> int:
+        """Moves dead letters back into the stream, and returns their number."""
+        return await run(self._native.redrive(limit))
+
+    def read(self, start: int | None = None, *, follow: bool = False) -> "Reader":
+        """Returns the messages from the offset `start` on. With `follow` it waits for new ones."""
+        return Reader(self._native.read(start, follow))
+
+    def consume(
+        self,
+        consumer: Data,
+        *,
+        prefetch: int = 16,
+        start: int | None = None,
+        by_key: bool = False,
+        tries: int | None = None,
+        hold: Seconds | None = None,
+        ttl: Seconds = 15,
+    ) -> "Opening[Worker]":
+        """Joins a consumer, which is created if need be. Each message goes to one of its workers.
+
+        Args:
+            prefetch: The most unacknowledged messages of this worker.
+            start: The first offset of a new consumer; by default the start of a work stream and the end of others.
+            by_key: Messages of one key are processed one at a time, in order.
+            tries: The failures after which a message becomes a dead letter: 5 by default, 0 for no limit.
+            hold: The time after which an unacknowledged message counts as failed.
+            ttl: The time after which other workers get the messages of one that does not respond.
+        """
+        options = {"prefetch": prefetch, "start": start, "by_key": by_key, "tries": tries, "hold": hold, "ttl": ttl}
+        return opening(self._native.consume(consumer, options), Worker)
+
+
+class Reader(Feed[Message]):
+    """The messages of a stream, in order.
+
+    Attributes:
+        skipped: The number of messages that were removed before they were read. The logger "atoll" warns of them.
+    """
+
+    skipped = 0
+
+    async def next(self, timeout: Seconds | None = None) -> Message | None:
+        if (item := await run(self._cursor.next(timeout))) is None:
+            return None
+        if item[1] > self.skipped:
+            logging.getLogger("atoll").warning("%s messages were removed before they were read", item[1] - self.skipped)
+            self.skipped = item[1]
+        return Message(*item[0])
+
+
+class Delivery:
+    """A message that this worker has. If it is garbage collected without an ack, that counts as a failure.
+
+    Attributes:
+        failures: How often it has failed before.
+    """
+
+    def __init__(self, message: Message, failures: int, native: _native.Delivery, worker: "Worker") -> None:
+        self._native = native
+        # Collecting the worker would give the message to another one.
+        self._worker = worker
+        self.message = message
+        self.failures = failures
+
+    @property
+    def body(self) -> bytes:
+        return self.message.body
+
+    async def ack(self) -> None:
+        """Marks the message as done. `Transaction.ack` does so together with writes."""
+        await run(self._native.ack())
+
+    async def nak(self, delay: Seconds | None = None) -> None:
+        """Reports a failure. The message comes again after `delay`, or after a time that doubles with each failure."""
+        await run(self._native.nak(delay))
+
+
+class Worker(Feed[Delivery]):
+    """A member of a consumer. When it is closed, other workers get its unacknowledged messages."""
+
+    async def next(self, timeout: Seconds | None = None) -> Delivery | None:
+        delivery = await run(self._cursor.next(timeout))
+        return None if delivery is None else Delivery(Message(*delivery[0]), delivery[1], delivery[2], self)

@@ -1,0 +1,90 @@
+"""The argument of a transaction's function."""
+
+from collections.abc import Mapping
+
+from .. import _native
+from ..values import Data, Seconds
+from ._keyspace import Keyspace, name_of, stated_range
+from ._locks import HeldLock, Lease
+from ._run import run
+from ._streams import Delivery, Stream
+
+
+class Transaction:
+    """One attempt of `Client.transaction`, over any strict keyspaces.
+
+    Writes are buffered until the commit, and reads see them. Writing to a keyspace from `guarded_by` makes the whole
+    transaction depend on its locks.
+    """
+
+    def __init__(self, native: _native.Transaction) -> None:
+        self._open: _native.Transaction | None = native
+        self._guards: set[HeldLock] = set()
+
+    @property
+    def _native(self) -> _native.Transaction:
+        if self._open is None:
+            raise RuntimeError("the transaction has ended: use it only inside its function")
+        return self._open
+
+    def _to_write(self, keyspace: Keyspace | str) -> str:
+        for held in () if isinstance(keyspace, str) else keyspace._guards:
+            self.guarded_by(held)
+        return name_of(keyspace)
+
+    async def get(self, keyspace: Keyspace | str, key: Data) -> bytes | None:
+        """Returns the value, or None."""
+        return await run(self._native.get(name_of(keyspace), key))
+
+    async def scan(
+        self,
+        keyspace: Keyspace | str,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+    ) -> dict[bytes, bytes]:
+        """Returns a range of at most 100,000 keys and 64 MiB. A key that is added to it meanwhile is a conflict."""
+        return await run(self._native.range(name_of(keyspace), (prefix, start, end)))
+
+    def put(self, keyspace: Keyspace | str, key: Data, value: Data, *, lease: Lease | None = None) -> None:
+        """Sets a key."""
+        self._native.put(self._to_write(keyspace), key, value, None if lease is None else lease._native)
+
+    def delete(self, keyspace: Keyspace | str, key: Data) -> None:
+        """Deletes a key."""
+        self._native.delete(self._to_write(keyspace), key)
+
+    def delete_range(
+        self,
+        keyspace: Keyspace | str,
+        prefix: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+    ) -> None:
+        """Deletes a range."""
+        self._native.delete_range(self._to_write(keyspace), stated_range(prefix, start, end))
+
+    def publish(
+        self,
+        stream: Stream,
+        body: Data,
+        *,
+        key: Data = "",
+        id: Data | None = None,
+        headers: Mapping[str, Data] | None = None,
+        delay: Seconds = 0,
+    ) -> None:
+        """Appends a message, as `Stream.publish` does."""
+        self._native.publish(stream.keyspace, stream.name, (body, key, id, list((headers or {}).items()), delay))
+
+    def ack(self, delivery: Delivery) -> None:
+        """Acknowledges a message. If another worker has it by then, the transaction raises PreconditionFailed."""
+        self._native.ack(delivery._native)
+
+    def guarded_by(self, held: HeldLock) -> None:
+        """Makes the writes conditional: they raise PreconditionFailed if the lock is not held at the commit."""
+        if held not in self._guards:
+            self._native.guarded_by(held._native)
+            self._guards.add(held)

@@ -1,0 +1,32 @@
+# Generated from atoll/aio by generate.py. Do not edit.
+"""The blocking client."""
+
+from ._client import Client, connect
+from ._jobs import Job
+from ._keyspace import Cache, Keyspace, Scan, Snapshot, Watch
+from ._locks import Election, HeldLock, Leader, Lease, Semaphore
+from ._streams import Delivery, Reader, Stream, Worker
+from ._subjects import Subscription
+from ._transaction import Transaction
+
+__all__ = [
+    "Cache",
+    "Client",
+    "Delivery",
+    "Election",
+    "HeldLock",
+    "Job",
+    "Keyspace",
+    "Leader",
+    "Lease",
+    "Reader",
+    "Scan",
+    "Semaphore",
+    "Snapshot",
+    "Stream",
+    "Subscription",
+    "Transaction",
+    "Watch",
+    "Worker",
+    "connect",
+]

@@ -1,0 +1,222 @@
+# Generated from atoll/aio by generate.py. Do not edit.
+"""The client of a cluster."""
+
+import inspect
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Literal, TypeVar, cast
+
+from .. import _native
+from ..errors import Error
+from ..values import Data, Seconds, SnapshotPart, SubjectMessage
+from ._feed import Resource
+from ._jobs import Job
+from ._keyspace import Cache, Keyspace, Snapshot
+from ._run import opening, resolve, run
+from ._subjects import Subscription
+from ._transaction import Transaction
+
+T = TypeVar("T")
+
+
+def connect(
+    endpoints: str | Sequence[str] | None = None,
+    *,
+    timeout: Seconds = 10,
+    tls_dir: str | os.PathLike[str] | None = None,
+    user: str | None = None,
+    password: str | None = None,
+) -> "Client":
+    """Connects to a cluster through any of its nodes.
+
+    Arguments that are missing come from ATOLL_ENDPOINTS, ATOLL_TLS_DIR, ATOLL_USER and ATOLL_PASSWORD_FILE.
+
+    Args:
+        endpoints: "host:port", several separated by commas, or a list. By default 127.0.0.1:7400.
+        timeout: The limit of each call, with its retries.
+        tls_dir: A folder with ca.crt, and with tls.crt and tls.key for a client certificate.
+    """
+    if endpoints is None:
+        endpoints = os.environ.get("ATOLL_ENDPOINTS") or "127.0.0.1:7400"
+    seeds = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+    user, login = user or os.environ.get("ATOLL_USER"), None
+    if user:
+        if password is None and (path := os.environ.get("ATOLL_PASSWORD_FILE")):
+            password = Path(path).read_text(encoding="utf-8-sig").rstrip("\r\n")
+        if password is None:
+            raise ValueError(f"user {user} needs a password, or ATOLL_PASSWORD_FILE")
+        login = (user, password)
+    elif password is not None:
+        raise ValueError("a password needs a user")
+    return opening(_native.connect(seeds, timeout, tls_dir or os.environ.get("ATOLL_TLS_DIR") or None, login), Client)
+
+
+class Client(Resource):
+    """A connection to all nodes of a cluster. Threads and tasks may share it; a forked process needs its own."""
+
+    def __init__(self, native: _native.Client) -> None:
+        self._open: _native.Client | None = native
+        self._has_published = False
+
+    @property
+    def _native(self) -> _native.Client:
+        if self._open is None:
+            raise RuntimeError("the client is closed")
+        return self._open
+
+    def close(self) -> None:
+        """Flushes, and releases this client's locks and messages.
+
+        Keyspaces and other objects that were made from it stay usable, and the connections end with the last of them.
+        """
+        native, self._open = self._open, None
+        if native is not None:
+            try:
+                if self._has_published:
+                    run(native.flush())
+            finally:
+                run(native.close())
+
+    def keyspace(self, name: str = "default", *, copies: Literal["one", "quorum", "all"] | None = None) -> Keyspace:
+        """Returns a keyspace without a request. `copies` is how many replicas of a leaderless one must respond."""
+        return Keyspace(self._native.keyspace(name, copies), name)
+
+    def create_keyspace(
+        self,
+        name: str,
+        *,
+        protocol: Literal["raft", "primary-backup", "leaderless"] = "raft",
+        replicas: int | None = None,
+        shards: int | None = None,
+        split: Sequence[Data] = (),
+    ) -> Keyspace:
+        """Creates a keyspace with a number of `shards`, or with shards that start at the keys in `split`."""
+        run(self._native.create_keyspace(name, protocol, replicas, shards, split))
+        return self.keyspace(name)
+
+    def drop_keyspace(self, name: str) -> None:
+        """Deletes a keyspace with all its data."""
+        run(self._native.drop_keyspace(name))
+
+    def rename_keyspace(self, old: str, new: str, *, replace: bool = False) -> None:
+        """Renames a keyspace. With `replace`, one that has the new name is dropped in the same step."""
+        run(self._native.rename_keyspace(old, new, replace))
+
+    def keyspaces(self) -> list[str]:
+        """Returns the names of all keyspaces, in order."""
+        return run(self._native.keyspaces())
+
+    def transaction(self, function: Callable[[Transaction], T]) -> T:
+        """Calls `function`, commits its reads and writes atomically, and returns its result.
+
+        After a conflict the function is called again, so it must have no other effects. If it raises, nothing is
+        written.
+        """
+        attempts = self._native.transaction()
+        result: T | None = None
+        error: Exception | None = None
+        while True:
+            try:
+                native = run(attempts.next(error is None))
+            except Error as failure:
+                raise failure from error
+            if native is None:
+                break
+            transaction = Transaction(native)
+            try:
+                result, error = _finished(resolve(function(transaction))), None
+            except Exception as raised:
+                # Inconsistent reads may be the cause; then there is another attempt.
+                error = raised
+            finally:
+                transaction._open = None
+        if error is not None:
+            raise error
+        return cast(T, result)
+
+    def snapshot(self, *keyspaces: str) -> Snapshot:
+        """Takes a view of these keyspaces at one moment, while writes continue."""
+        return opening(self._native.snapshot(keyspaces), Snapshot)
+
+    def resume_snapshot(self, parts: Iterable[SnapshotPart]) -> Snapshot:
+        """Opens a snapshot, for example in another process, from all its `parts` or all of some keyspaces."""
+        ordered = sorted(parts, key=lambda part: (part.keyspace, part.start))
+        starts = {(part.keyspace, part.start) for part in ordered}
+        needed = {(part.keyspace, key) for part in ordered for key in (b"", part.end) if key is not None}
+        if missing := sorted(needed - starts):
+            raise ValueError("the part of keyspace {} that starts at {!r} is missing".format(*missing[0]))
+        return opening(self._native.resume_snapshot(ordered), Snapshot)
+
+    def cache(
+        self, keyspace: str = "default", *, prefix: Data = "", max_age: Seconds = 1, memory: int = 64 << 20
+    ) -> Cache:
+        """Caches the keys with `prefix` in `memory` bytes. Even during faults no get is older than `max_age`."""
+        return Cache(run(self._native.cache(keyspace, prefix, max_age, memory)))
+
+    def publish(
+        self, subject: str, body: Data, *, headers: Mapping[str, str] | None = None, reply: str | None = None
+    ) -> None:
+        """Sends a message to the present subscribers, at most once. `flush` waits until it has left."""
+        self._has_published = True
+        run(self._native.publish(subject, body, list((headers or {}).items()), reply))
+
+    def request(
+        self, subject: str, body: Data, *, headers: Mapping[str, str] | None = None, timeout: Seconds | None = None
+    ) -> SubjectMessage:
+        """Publishes a message and returns the first response."""
+        return SubjectMessage(*run(self._native.request(subject, body, list((headers or {}).items()), timeout)))
+
+    def subscribe(self, pattern: str, *, queue: str | None = None) -> Subscription:
+        """Receives the subjects that match: `*` is one token, `>` the rest. In a `queue` one member gets each."""
+        return opening(self._native.subscribe(pattern, queue), Subscription)
+
+    def flush(self) -> None:
+        """Waits until the node has forwarded all messages of `publish`."""
+        run(self._native.flush())
+
+    def submit_job(
+        self,
+        function: str | None = None,
+        *,
+        input: str | os.PathLike[str] | Sequence[str | os.PathLike[str]],
+        output: str | os.PathLike[str] | None = None,
+        map: str | None = None,
+        reduce: str | None = None,
+        parts: int | None = None,
+        skip_bad: int = 0,
+        options: Mapping[str, str] | None = None,
+    ) -> Job:
+        """Starts a MapReduce job, as `atoll job run` does: a built-in `function`, or the commands `map` and `reduce`.
+
+        Args:
+            input: Files, folders, patterns or "keyspace:NAME".
+            output: A folder or "keyspace:NAME". Without it, `Job.lines` reads the output.
+            options: Flags of `atoll job run` for tables, such as {"key": "customer"}.
+        """
+        inputs = [input] if isinstance(input, str | os.PathLike) else input
+        spec = {
+            "function": function,
+            "map": map,
+            "reduce": reduce,
+            "inputs": [os.fspath(one) for one in inputs],
+            "output": None if output is None else os.fspath(output),
+            "parts": parts,
+            "skip_bad": skip_bad,
+            "options": list((options or {}).items()),
+        }
+        return Job(run(self._native.submit_job(spec)))
+
+    def job(self, id: int) -> Job:
+        """Returns a job that was submitted earlier."""
+        return Job(self._native.job(id))
+
+
+def _finished(result: T) -> T:
+    """Refuses the result of a function that has not run its body, and so has written nothing."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the transaction's coroutine would not run: it needs atoll.aio, and must be awaited")
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the transaction's generator would not run: return a list")
+    return result

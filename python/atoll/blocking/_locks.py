@@ -1,0 +1,107 @@
+# Generated from atoll/aio by generate.py. Do not edit.
+"""Locks, semaphores, elections and leases."""
+
+from collections.abc import Iterator
+from typing import Self
+
+from .. import _native
+from ..values import Data, Seconds
+from ._feed import Resource
+from ._run import opening, run
+
+
+class HeldLock(Resource):
+    """A lock, or permits of a semaphore. It is renewed until it is released or garbage collected.
+
+    A paused process can lose it unawares. Let the cluster check it with `guarded_by`, or give other systems `token`.
+    """
+
+    def __init__(self, native: _native.Held) -> None:
+        self._native = native
+        self._is_used = False
+
+    def __enter__(self) -> Self:
+        if self._is_used:
+            raise RuntimeError("this is one acquisition of a lock: acquire it again for each `with`")
+        self._is_used = True
+        return self
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is higher than that of every earlier holder."""
+        return self._native.token()
+
+    @property
+    def valid_for(self) -> float:
+        """The seconds for which it is certain to be held; 0 once it is lost or released."""
+        return self._native.valid_for()
+
+    def release(self) -> None:
+        """Lets the next waiter in. Later calls do nothing."""
+        self._is_used = True
+        run(self._native.release())
+
+    def close(self) -> None:
+        self.release()
+
+
+class Leader(HeldLock):
+    """The leadership of an election; releasing it resigns."""
+
+    def proclaim(self, value: Data) -> None:
+        """Changes the value that observers see."""
+        run(self._native.proclaim(value))
+
+
+class Semaphore:
+    """A number of permits, which are granted in the order of the requests."""
+
+    def __init__(self, keyspace: _native.Keyspace, name: Data) -> None:
+        self._keyspace = keyspace
+        self.name = name
+
+    def set_limit(self, permits: int) -> None:
+        """Creates the semaphore or changes its limit."""
+        run(self._keyspace.set_semaphore_limit(self.name, permits))
+
+    def acquire(self, permits: int = 1, *, wait: Seconds | None = None, ttl: Seconds = 15) -> HeldLock:
+        """Waits for permits, as `Keyspace.lock` does for a lock."""
+        return opening(self._keyspace.acquire_permits((self.name, wait, ttl), permits), HeldLock)
+
+
+class Election:
+    """Chooses one leader among its candidates."""
+
+    def __init__(self, keyspace: _native.Keyspace, name: Data) -> None:
+        self._keyspace = keyspace
+        self.name = name
+
+    def campaign(self, value: Data, *, wait: Seconds | None = None, ttl: Seconds = 15) -> Leader:
+        """Waits until this client leads, and shows `value` to observers."""
+        return opening(self._keyspace.campaign((self.name, wait, ttl), value), Leader)
+
+    def leader(self) -> bytes | None:
+        """Returns the leader's value, or None."""
+        return run(self._keyspace.leader(self.name))
+
+    def observe(self) -> Iterator[bytes | None]:
+        """Yields the leader's value now and after each change. A slow reader skips to the latest."""
+        leaders = self._keyspace.observe(self.name)
+        while (change := run(leaders.next(None))) is not None:
+            yield change[0]
+
+
+class Lease(Resource):
+    """Keys that are put with it are deleted when it is closed or garbage collected, or this process ends."""
+
+    def __init__(self, native: _native.Lease) -> None:
+        self._native = native
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it may have expired."""
+        return self._native.is_lost()
+
+    def close(self) -> None:
+        """Deletes its keys."""
+        run(self._native.revoke())

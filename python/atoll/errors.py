@@ -1,0 +1,94 @@
+"""The exceptions of calls to a cluster."""
+
+from typing import Literal
+
+
+class Error(Exception):
+    """A call has failed, after the retries that its timeout allowed.
+
+    Attributes:
+        message: The cause.
+        code: A stable name of the cause, such as "not_found".
+        happened: Whether the call took effect. After "maybe", read before you write again.
+        retry: Whether the same call can succeed: "now", "after" `retry_after` seconds, or "never".
+    """
+
+    def __init__(
+        self,
+        message: str,
+        code: str,
+        happened: Literal["no", "maybe", "yes"],
+        retry: Literal["now", "after", "never"],
+        retry_after: float | None,
+    ) -> None:
+        super().__init__(message, code, happened, retry, retry_after)
+        self.message = message
+        self.code = code
+        self.happened = happened
+        self.retry = retry
+        self.retry_after = retry_after
+
+    def __str__(self) -> str:
+        retry = f"after {self.retry_after} s" if self.retry == "after" else self.retry
+        return f"{self.message} (code {self.code}; happened: {self.happened}; retry: {retry})"
+
+
+class InvalidArgument(Error):
+    """An argument is malformed, too large, or not supported by the keyspace's protocol."""
+
+
+class NotFound(Error):
+    """A keyspace, stream, lease or job does not exist."""
+
+
+class AlreadyExists(Error):
+    """The name is in use."""
+
+
+class PreconditionFailed(Error):
+    """A lock is no longer held, another worker has the message, or a job has failed."""
+
+
+class Compacted(Error):
+    """The history that a watch or snapshot needs was removed."""
+
+
+class Conflict(Error):
+    """A transaction conflicted with others until its timeout."""
+
+
+class PermissionDenied(Error):
+    """The login failed, or the user lacks a permission."""
+
+
+class Unavailable(Error):
+    """The cluster cannot serve the call at present."""
+
+
+class Timeout(Error):
+    """A call, or the wait for a lock, has taken too long."""
+
+
+_CLASSES: dict[str, type[Error]] = {
+    **dict.fromkeys(["invalid_argument", "too_large", "unsupported", "future_revision"], InvalidArgument),
+    **dict.fromkeys(["unauthenticated", "permission_denied"], PermissionDenied),
+    **dict.fromkeys(["not_leader", "no_leader", "stale_epoch", "unreachable", "shutting_down"], Unavailable),
+    **dict.fromkeys(["overloaded", "disk_full", "damaged"], Unavailable),
+    "not_found": NotFound,
+    "already_exists": AlreadyExists,
+    "precondition_failed": PreconditionFailed,
+    "compacted": Compacted,
+    "conflict": Conflict,
+    "deadline_exceeded": Timeout,
+}
+
+
+def _create(
+    message: str,
+    code: str,
+    happened: Literal["no", "maybe", "yes"],
+    retry: Literal["now", "after", "never"],
+    retry_after: float | None,
+) -> Error:
+    """Called by the native module."""
+    return _CLASSES.get(code, Error)(message, code, happened, retry, retry_after)

@@ -1,0 +1,75 @@
+"""Arguments and results that the blocking and the asyncio API share."""
+
+from datetime import timedelta
+from typing import NamedTuple, TypeAlias
+
+Data: TypeAlias = str | bytes | bytearray | memoryview
+"""A key, value or name. Text is stored as UTF-8; results are always bytes."""
+
+Seconds: TypeAlias = float | timedelta
+
+
+class Entry(NamedTuple):
+    """A key with its value. Revisions count the changes of the key's shard."""
+
+    key: bytes
+    value: bytes
+    revision: int
+    create_revision: int
+    version: int
+
+
+class Event(NamedTuple):
+    """A change of a key. `value` is None if it was deleted, `previous` if it was created."""
+
+    key: bytes
+    value: bytes | None
+    previous: bytes | None
+    revision: int
+
+
+class Message(NamedTuple):
+    """A message of a stream. `time` is when it was appended, in seconds since 1970."""
+
+    body: bytes
+    key: bytes
+    offset: int
+    time: float
+    subject: bytes
+    headers: list[tuple[bytes, bytes]]
+
+
+class Published(NamedTuple):
+    """Where a message is. `duplicate` says that the stream already had one with its id."""
+
+    offset: int
+    duplicate: bool
+
+
+class SubjectMessage(NamedTuple):
+    """A message of publish-subscribe. A response to it is published to `reply`."""
+
+    subject: str
+    body: bytes
+    reply: str | None
+    headers: list[tuple[str, str]]
+
+
+class SnapshotPart(NamedTuple):
+    """The keys that were one shard when a snapshot was taken."""
+
+    keyspace: str
+    shard: int
+    start: bytes
+    end: bytes | None
+    revision: int
+
+
+class CacheStats(NamedTuple):
+    """The counters of a cache since its start, and the bytes that it holds."""
+
+    hits: int
+    misses: int
+    invalidated: int
+    evicted: int
+    bytes: int

@@ -1,0 +1,211 @@
+//! The connection, keyspace administration, subjects and snapshots.
+
+use std::path::PathBuf;
+
+use atoll_client::{
+    Bytes, Code, Copies, Failure, JobId, KeyRange, KeyspaceSpec, Options, Protocol, Revision,
+    Secret, ShardId, SnapshotPart, Tls,
+};
+use pyo3::prelude::*;
+
+use crate::call::Call;
+use crate::convert::{Data, Range, Seconds, choose, exception, set};
+use crate::cursor::{Cursor, Source, subject_message};
+use crate::jobs::{Job, JobSpec};
+use crate::keyspace::{Cache, Keyspace, Scan, ScanOptions};
+use crate::process::Owned;
+use crate::transaction::Attempts;
+
+/// Keyspace, shard, start, end and revision.
+type Part<B> = (String, u64, B, Option<B>, u64);
+
+#[pyclass(frozen)]
+pub(crate) struct Client(Owned<atoll_client::Client>);
+
+#[pyclass(frozen)]
+pub(crate) struct Snapshot(Owned<atoll_client::Snapshot>);
+
+#[pyfunction]
+pub(crate) fn connect(
+    py: Python<'_>,
+    endpoints: Vec<String>,
+    timeout: Seconds,
+    tls_dir: Option<PathBuf>,
+    login: Option<(String, String)>,
+) -> PyResult<Call> {
+    let options = Options { timeout: timeout.0, ..Options::default() };
+    let process = Owned::start(py)?;
+    let owner = process.with(());
+    process.call(|()| async move {
+        let tls = tls_dir.map(|folder| Tls::load(&folder)).transpose();
+        let tls = tls.map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
+        let builder =
+            atoll_client::Client::builder().addresses(endpoints).options(options).tls(tls);
+        let builder = set(builder, login, |it, (user, word)| it.login(user, Secret::new(word)));
+        Ok(Client(owner.with(builder.connect().await?)))
+    })
+}
+
+#[pymethods]
+impl Client {
+    fn close(&self) -> PyResult<Call> {
+        self.0.call(|client| async move {
+            client.close().await;
+            Ok(())
+        })
+    }
+
+    fn keyspace(&self, name: &str, copies: Option<&str>) -> PyResult<Keyspace> {
+        let choices = [("one", Copies::One), ("quorum", Copies::Quorum), ("all", Copies::All)];
+        let copies = copies.map(|copies| choose("copies", copies, &choices)).transpose()?;
+        Ok(Keyspace(self.0.with(set(self.0.get()?.keyspace(name), copies, |it, n| it.copies(n)))))
+    }
+
+    fn create_keyspace(
+        &self,
+        name: &str,
+        protocol: &str,
+        replicas: Option<u32>,
+        shards: Option<u32>,
+        split: Vec<Data>,
+    ) -> PyResult<Call> {
+        let choices: Vec<_> = Protocol::ALL.iter().map(|it| (it.name(), *it)).collect();
+        let protocol = choose("protocol", protocol, &choices)?;
+        let split_keys = split.into_iter().map(Bytes::from).collect();
+        let spec =
+            KeyspaceSpec { protocol, replicas, shards, split_keys, ..KeyspaceSpec::new(name) };
+        self.0.call(|client| async move { client.create_keyspace(&spec).await.map(drop) })
+    }
+
+    fn drop_keyspace(&self, name: String) -> PyResult<Call> {
+        self.0.call(|client| async move { client.drop_keyspace(&name).await })
+    }
+
+    fn rename_keyspace(&self, old: String, new: String, replace: bool) -> PyResult<Call> {
+        self.0.call(|client| async move {
+            match replace {
+                true => client.rename_keyspaces(&[(old, new)]).await,
+                false => client.rename_keyspace(&old, &new).await,
+            }
+        })
+    }
+
+    fn keyspaces(&self) -> PyResult<Call> {
+        self.0.call(|client| async move {
+            Ok(client.keyspaces().await?.into_iter().map(|it| it.keyspace.name).collect::<Vec<_>>())
+        })
+    }
+
+    fn transaction(&self) -> PyResult<Attempts> {
+        Attempts::new(&self.0)
+    }
+
+    fn snapshot(&self, keyspaces: Vec<String>) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|it| async move { Ok(Snapshot(owner.with(it.snapshot(keyspaces).await?))) })
+    }
+
+    fn resume_snapshot(&self, parts: Vec<Part<Data>>) -> PyResult<Call> {
+        let part = |(keyspace, shard, start, end, revision): Part<Data>| SnapshotPart {
+            keyspace,
+            shard: ShardId(shard),
+            range: KeyRange { start: start.0, end: end.map(Bytes::from) },
+            revision: Revision(revision),
+        };
+        let (parts, owner) = (parts.into_iter().map(part).collect(), self.0.with(()));
+        self.0.call(|it| async move { Ok(Snapshot(owner.with(it.resume_snapshot(parts).await?))) })
+    }
+
+    fn cache(
+        &self,
+        keyspace: &str,
+        prefix: Data,
+        max_age: Seconds,
+        bytes: usize,
+    ) -> PyResult<Call> {
+        let (keyspace, owner) = (keyspace.to_owned(), self.0.with(()));
+        self.0.call(|client| async move {
+            let cache = client.cached(&keyspace).prefix(prefix).max_age(max_age.0).memory(bytes);
+            Ok(Cache(owner.with(cache.start().await?)))
+        })
+    }
+
+    fn publish(
+        &self,
+        subject: String,
+        body: Data,
+        headers: Vec<(String, String)>,
+        reply: Option<String>,
+    ) -> PyResult<Call> {
+        self.0.call(|client| async move {
+            let publish = set(client.publish(subject, body), reply, |it, reply| it.reply(reply));
+            headers.into_iter().fold(publish, |it, (name, value)| it.header(name, value)).await
+        })
+    }
+
+    fn request(
+        &self,
+        subject: String,
+        body: Data,
+        headers: Vec<(String, String)>,
+        timeout: Option<Seconds>,
+    ) -> PyResult<Call> {
+        self.0.call(|client| async move {
+            let request =
+                set(client.request(subject, body), timeout, |it, time| it.timeout(time.0));
+            let request =
+                headers.into_iter().fold(request, |it, (name, text)| it.header(name, text));
+            request.await.map(subject_message)
+        })
+    }
+
+    fn subscribe(&self, pattern: String, queue: Option<String>) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|client| async move {
+            let subscription = set(client.subscribe(pattern), queue, |it, queue| it.queue(queue));
+            Ok(Cursor::new(&owner, Source::Subscription(subscription.start().await?)))
+        })
+    }
+
+    fn flush(&self) -> PyResult<Call> {
+        self.0.call(|client| async move { client.flush().await })
+    }
+
+    fn submit_job(&self, spec: JobSpec) -> PyResult<Call> {
+        let (job, owner) = (spec.into_job()?, self.0.with(()));
+        self.0.call(|client| async move { Ok(Job::new(&owner, client.jobs().run(job).await?)) })
+    }
+
+    fn job(&self, id: u64) -> PyResult<Job> {
+        Ok(Job::new(&self.0, self.0.get()?.jobs().get(JobId(id))))
+    }
+}
+
+#[pymethods]
+impl Snapshot {
+    fn parts(&self) -> PyResult<Vec<Part<Bytes>>> {
+        let part = |it: &SnapshotPart| {
+            let KeyRange { start, end } = it.range.clone();
+            (it.keyspace.clone(), it.shard.0, start, end, it.revision.0)
+        };
+        Ok(self.0.get()?.parts().map(part).collect())
+    }
+
+    fn get(&self, keyspace: String, key: Data) -> PyResult<Call> {
+        self.0.call(|snapshot| async move {
+            Ok(snapshot.keyspace(&keyspace)?.get(key).await?.map(|kv| kv.value))
+        })
+    }
+
+    fn scan(
+        &self,
+        py: Python<'_>,
+        keyspace: &str,
+        range: Range<'_>,
+        options: ScanOptions,
+    ) -> PyResult<Scan> {
+        let keyspace = self.0.get()?.keyspace(keyspace).map_err(|it| exception(py, it))?;
+        let keys = range.keys()?;
+        Ok(Scan::new(&self.0, options, move || keyspace.scan(keys.clone())))
+    }
+}

@@ -1,0 +1,142 @@
+//! Everything that Python iterates over.
+
+use std::sync::Arc;
+
+use atoll_client::{
+    Bytes, Consumer, Event, EventKind, Failure, MessageReader, Observation, Received, Scan,
+    SubjectMessage, Subscription, Watch,
+};
+use pyo3::prelude::*;
+use tokio::sync::{Mutex, watch};
+
+use crate::call::{Call, Output};
+use crate::convert::Seconds;
+use crate::jobs::JobOutput;
+use crate::keyspace::entry;
+use crate::process::Owned;
+use crate::streams::{Delivery, message};
+
+/// A source of items, which another thread or task may close while it is read.
+#[pyclass(frozen, generic)]
+pub(crate) struct Cursor(Owned<Arc<Shared>>);
+
+struct Shared {
+    source: Mutex<Option<Box<Source>>>,
+    is_closed: watch::Sender<bool>,
+}
+
+#[allow(clippy::large_enum_variant, reason = "it is boxed as a whole")]
+pub(crate) enum Source {
+    Scan(Scan),
+    Watch(Watch),
+    Election(Observation),
+    Messages(MessageReader),
+    Consumer(Consumer),
+    Subscription(Subscription),
+    JobOutput(JobOutput),
+}
+
+impl Cursor {
+    pub(crate) fn new<T>(owner: &Owned<T>, source: Source) -> Self {
+        let source = Mutex::new(Some(Box::new(source)));
+        Self(owner.with(Arc::new(Shared { source, is_closed: watch::Sender::new(false) })))
+    }
+}
+
+#[pymethods]
+impl Cursor {
+    /// The next item; `None` at the end, after `close`, and after `timeout`.
+    fn next(&self, timeout: Option<Seconds>) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|shared| async move {
+            let next = async {
+                match &mut *shared.source.lock().await {
+                    Some(source) => source.next(owner).await,
+                    None => Ok(None),
+                }
+            };
+            let timed_out = async {
+                match timeout {
+                    Some(timeout) => tokio::time::sleep(timeout.0).await,
+                    None => std::future::pending().await,
+                }
+            };
+            let mut is_closed = shared.is_closed.subscribe();
+            let item = tokio::select! {
+                biased;
+                _ = is_closed.wait_for(|it| *it) => None,
+                item = next => Some(item),
+                () = timed_out => Some(Ok(None)),
+            };
+            match item {
+                Some(item) => item,
+                None => shared.close().await.map(|()| None),
+            }
+        })
+    }
+
+    fn close(&self) -> PyResult<Call> {
+        self.0.call(|shared| async move { shared.close().await })
+    }
+}
+
+impl Shared {
+    /// Leaves the source to a reader that has it, and does not wait for that: in a signal handler,
+    /// the reader is further up the same stack.
+    async fn close(&self) -> Result<(), Failure> {
+        self.is_closed.send_replace(true);
+        let source = self.source.try_lock().ok().and_then(|mut source| source.take());
+        match source.map(|source| *source) {
+            Some(Source::Consumer(consumer)) => consumer.close().await,
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Source {
+    /// Cancel safe: yes.
+    async fn next(&mut self, owner: Owned<()>) -> Result<Option<Output>, Failure> {
+        Ok(match self {
+            Self::Scan(scan) => {
+                let page = scan.next_page().await?;
+                page.map(|it| Output::new(it.kvs.into_iter().map(entry).collect::<Vec<_>>()))
+            }
+            Self::Watch(watch) => watch.next().await.transpose()?.map(|changes| {
+                let events: Vec<_> = changes.events.into_iter().map(event).collect();
+                Output::new((events, watch.position().to_string()))
+            }),
+            Self::Election(leaders) => {
+                Some(Output::new((leaders.next().await?.map(|it| it.value),)))
+            }
+            Self::Messages(reader) => {
+                let next = reader.next().await.transpose()?;
+                next.map(|it| Output::new((message(it), reader.skipped())))
+            }
+            Self::Consumer(consumer) => consumer.next().await.transpose()?.map(|mut delivery| {
+                let (message, failures) = (message(delivery.take_message()), delivery.failures());
+                Output::new((message, failures, Delivery::new(&owner, delivery)))
+            }),
+            Self::Subscription(subscription) => Some(match subscription.next().await? {
+                Received::Message(it) => Output::new((subject_message(it), 0)),
+                Received::Lost(count) => Output::new((None::<u8>, count)),
+            }),
+            Self::JobOutput(output) => output.next().await?.map(Output::new),
+        })
+    }
+}
+
+/// The fields of `atoll.Event`.
+fn event(event: Event) -> (Bytes, Option<Bytes>, Option<Bytes>, u64) {
+    let value = match event.kind {
+        EventKind::Put(record) => Some(record.value),
+        EventKind::Delete => None,
+    };
+    (event.key, value, event.previous.map(|it| it.value), event.revision.0)
+}
+
+/// The fields of `atoll.SubjectMessage`.
+pub(crate) fn subject_message(
+    it: SubjectMessage,
+) -> (String, Bytes, Option<String>, Vec<(String, String)>) {
+    (it.subject, it.payload, Some(it.reply).filter(|reply| !reply.is_empty()), it.headers)
+}

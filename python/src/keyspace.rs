@@ -1,0 +1,236 @@
+//! Keys and values, scans, watches, counters, sets and the cache.
+
+use std::sync::Arc;
+
+use atoll_client::{
+    Bytes, Cached, Code, Failure, KeyValue, LeaseId, Previous, PutOp, WatchPosition,
+};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::PyCapsule;
+
+use crate::call::Call;
+use crate::convert::{Data, Range, Seconds, set};
+use crate::cursor::{Cursor, Source};
+use crate::locks::{self, Claim, Held, Lease};
+use crate::process::Owned;
+use crate::streams::Stream;
+
+#[pyclass(frozen)]
+pub(crate) struct Keyspace(pub(crate) Owned<atoll_client::Keyspace>);
+
+#[pyclass(frozen)]
+pub(crate) struct Cache(pub(crate) Owned<Cached>);
+
+/// A range that can be read many times.
+#[pyclass(frozen)]
+pub(crate) struct Scan(Owned<Arc<dyn Fn() -> atoll_client::Scan + Send + Sync>>);
+
+#[derive(FromPyObject, Clone, Copy)]
+#[pyo3(from_item_all)]
+pub(crate) struct ScanOptions {
+    limit: Option<u64>,
+    reverse: bool,
+    keys_only: bool,
+}
+
+/// The fields of `atoll.Entry`.
+pub(crate) fn entry(kv: KeyValue) -> (Bytes, Bytes, u64, u64, u64) {
+    (kv.key, kv.value, kv.mod_revision.0, kv.create_revision.0, kv.version)
+}
+
+#[pymethods]
+impl Keyspace {
+    fn guarded_by(&self, held: &Held) -> PyResult<Self> {
+        Ok(Self(self.0.with(self.0.get()?.clone().guarded_by(held.guard.clone()))))
+    }
+
+    fn with_timeout(&self, timeout: Seconds) -> PyResult<Self> {
+        Ok(Self(self.0.with(self.0.get()?.clone().with_timeout(timeout.0))))
+    }
+
+    fn get(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.get(key).await?.map(|kv| kv.value)) })
+    }
+
+    fn get_stale(&self, key: Data, max_age: Seconds) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            Ok(it.get_stale(key, Some(max_age.0)).await?.kv.map(|kv| kv.value))
+        })
+    }
+
+    fn entry(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.get(key).await?.map(entry)) })
+    }
+
+    fn put(
+        &self,
+        key: Data,
+        value: Data,
+        ttl: Option<Seconds>,
+        lease: Option<&Lease>,
+    ) -> PyResult<Call> {
+        let lease: Option<LeaseId> = lease.map(|lease| lease.id);
+        if ttl.is_some() && lease.is_some() {
+            return Err(PyValueError::new_err("a key has a ttl or a lease, not both"));
+        }
+        if ttl.is_some_and(|ttl| ttl.0.is_zero()) {
+            return Err(PyValueError::new_err("the ttl is 0; None means that a key stays"));
+        }
+        self.0.call(|it| async move {
+            let put = PutOp { key: key.0, value: value.0, lease, ..PutOp::default() };
+            match ttl {
+                Some(ttl) => it.put_op_with_ttl(put, ttl.0).await.map(drop),
+                None => it.put_with(put).await.map(drop),
+            }
+        })
+    }
+
+    fn put_many(&self, pairs: Vec<(Data, Data)>) -> PyResult<Call> {
+        self.0.call(|it| async move {
+            let batch = pairs.into_iter().fold(it.batch(), |all, (key, value)| all.put(key, value));
+            batch.commit().await.map(drop)
+        })
+    }
+
+    fn delete(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete(key).await })
+    }
+
+    fn delete_range(&self, range: Range<'_>) -> PyResult<Call> {
+        let keys = range.keys()?;
+        self.0.call(|it| async move {
+            match keys.is_empty() {
+                true => Ok(0),
+                false => Ok(it.delete_range(keys, Previous::Drop).await?.count),
+            }
+        })
+    }
+
+    fn scan(&self, range: Range<'_>, options: ScanOptions) -> PyResult<Scan> {
+        let (keyspace, keys) = (self.0.get()?.clone(), range.keys()?);
+        Ok(Scan::new(&self.0, options, move || keyspace.scan(keys.clone())))
+    }
+
+    fn watch(&self, range: Range<'_>, position: Option<String>) -> PyResult<Call> {
+        let (keys, owner) = (range.keys()?, self.0.with(()));
+        if keys.is_empty() {
+            return Err(PyValueError::new_err("the range to watch is empty"));
+        }
+        self.0.call(|it| async move {
+            let position = position.map(|text| text.parse::<WatchPosition>()).transpose();
+            let position =
+                position.map_err(|error| Failure::new(Code::InvalidArgument, error.to_string()))?;
+            let watch = set(it.watch(keys).with_previous(), position, |it, at| it.resume(at));
+            let watch = watch.start().await?;
+            Ok((watch.position().to_string(), Cursor::new(&owner, Source::Watch(watch))))
+        })
+    }
+
+    fn add(&self, key: Data, amount: i64) -> PyResult<Call> {
+        self.0.call(|it| async move { it.add(key, amount).await.map(drop) })
+    }
+
+    fn counter(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.counter(key).await })
+    }
+
+    fn insert(&self, key: Data, element: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.insert(key, element).await.map(drop) })
+    }
+
+    fn remove(&self, key: Data, element: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.remove(key, element).await })
+    }
+
+    fn elements(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.elements(key).await })
+    }
+
+    fn grant_lease(&self, ttl: Seconds, key: Option<Data>) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0
+            .call(|it| Lease::grant(owner, key.map_or(it.leases(), |key| it.leases_for(key)), ttl))
+    }
+
+    fn lock(&self, claim: Claim, shared: bool) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|it| locks::lock(owner, it, claim, shared))
+    }
+
+    fn acquire_permits(&self, claim: Claim, permits: u64) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|it| locks::acquire_permits(owner, it, claim, permits))
+    }
+
+    fn set_semaphore_limit(&self, name: Data, permits: u64) -> PyResult<Call> {
+        self.0.call(|it| async move { it.semaphore(name).set_limit(permits).await })
+    }
+
+    fn campaign(&self, claim: Claim, value: Data) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|it| locks::campaign(owner, it, claim, value))
+    }
+
+    fn leader(&self, name: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.election(name).leader().await?.map(|it| it.value)) })
+    }
+
+    fn observe(&self, name: Data) -> PyResult<Cursor> {
+        Ok(Cursor::new(&self.0, Source::Election(self.0.get()?.election(name).observe())))
+    }
+
+    fn stream(&self, name: Data) -> PyResult<Stream> {
+        Ok(Stream(self.0.with(self.0.get()?.stream(name))))
+    }
+}
+
+impl Scan {
+    pub(crate) fn new<T>(
+        owner: &Owned<T>,
+        ScanOptions { limit, reverse, keys_only }: ScanOptions,
+        start: impl Fn() -> atoll_client::Scan + Send + Sync + 'static,
+    ) -> Self {
+        Self(owner.with(Arc::new(move || {
+            let scan = set(start(), limit, |it, limit| it.limit(limit));
+            let scan = if reverse { scan.descending() } else { scan };
+            if keys_only { scan.keys_only() } else { scan }
+        })))
+    }
+}
+
+#[pymethods]
+impl Scan {
+    fn pages(&self) -> PyResult<Cursor> {
+        Ok(Cursor::new(&self.0, Source::Scan(self.0.get()?())))
+    }
+
+    fn count(&self) -> PyResult<Call> {
+        self.0.call(|start| start().count())
+    }
+
+    fn arrow_stream<'py>(&self, py: Python<'py>, text: bool) -> PyResult<Bound<'py, PyCapsule>> {
+        let stream = crate::arrow::stream(&self.0, self.0.get()?(), text);
+        PyCapsule::new_with_value(py, stream, c"arrow_array_stream")
+    }
+}
+
+#[pymethods]
+impl Cache {
+    fn get(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.get(key.0).await?.map(|kv| kv.value)) })
+    }
+
+    fn put(&self, key: Data, value: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.put(key, value).await.map(drop) })
+    }
+
+    fn delete(&self, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete(key).await })
+    }
+
+    fn stats(&self) -> PyResult<(u64, u64, u64, u64, u64)> {
+        let stats = self.0.get()?.stats();
+        Ok((stats.hits, stats.misses, stats.invalidated, stats.evicted, stats.bytes))
+    }
+}

@@ -1,0 +1,33 @@
+//! `atoll._native`: the Rust client for the Python package, whose classes wrap the ones here.
+//!
+//! A method that waits returns a [`call::Call`], a future that has not started. The blocking API
+//! polls it on the caller's thread and the asyncio API on the event loop's, so an interrupted call
+//! is a dropped future, as in Rust. One background thread per process serves the connections, and
+//! never takes the GIL. [`process`] makes objects safe to inherit through `fork`.
+
+mod arrow;
+mod call;
+mod client;
+mod convert;
+mod cursor;
+mod jobs;
+mod keyspace;
+mod locks;
+mod process;
+mod streams;
+mod transaction;
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::{
+        call::{Call, Wakeups},
+        client::{Client, Snapshot, connect},
+        cursor::Cursor,
+        jobs::Job,
+        keyspace::{Cache, Keyspace, Scan},
+        locks::{Held, Lease},
+        streams::{Delivery, Stream},
+        transaction::{Attempts, Transaction},
+    };
+}

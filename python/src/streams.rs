@@ -1,0 +1,141 @@
+//! Streams and their consumers.
+
+use std::sync::{Arc, Mutex};
+
+use atoll_client::{Bytes, Failure, Header, Message, NewMessage, Retention, StreamOptions};
+use pyo3::prelude::*;
+
+use crate::call::Call;
+use crate::convert::{Data, Seconds, ended, set};
+use crate::cursor::{Cursor, Source};
+use crate::process::{Owned, lock};
+
+#[pyclass(frozen)]
+pub(crate) struct Stream(pub(crate) Owned<atoll_client::Stream>);
+
+/// A delivery, until it is acknowledged or reported as failed.
+#[pyclass(frozen)]
+pub(crate) struct Delivery(pub(crate) Owned<Arc<Mutex<Option<atoll_client::Delivery>>>>);
+
+/// The arguments of a publish.
+pub(crate) struct Publish(pub(crate) NewMessage);
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct CreateOptions {
+    work: bool,
+    max_age: Option<Seconds>,
+    max_bytes: Option<u64>,
+    max_messages: Option<u64>,
+    subjects: Vec<String>,
+}
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+pub(crate) struct ConsumeOptions {
+    prefetch: u64,
+    start: Option<u64>,
+    by_key: bool,
+    tries: Option<u64>,
+    hold: Option<Seconds>,
+    ttl: Seconds,
+}
+
+impl FromPyObject<'_, '_> for Publish {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        type Arguments = (Data, Data, Option<Data>, Vec<(Data, Data)>, Seconds);
+        let (body, key, id, headers, delay): Arguments = value.extract()?;
+        Ok(Self(NewMessage {
+            subject: Bytes::new(),
+            key: key.0,
+            id: id.map(Bytes::from),
+            headers: headers.into_iter().map(|(name, value)| (name.0, value.0)).collect(),
+            body: body.0,
+            delay_ms: delay.millis(),
+        }))
+    }
+}
+
+/// The fields of `atoll.Message`.
+pub(crate) fn message(it: Message) -> (Bytes, Bytes, u64, f64, Bytes, Vec<Header>) {
+    (it.body, it.key, it.offset, it.appended_at.0 as f64 / 1e3, it.subject, it.headers)
+}
+
+#[pymethods]
+impl Stream {
+    fn create(&self, given: CreateOptions) -> PyResult<Call> {
+        let options = StreamOptions {
+            retention: if given.work { Retention::Work } else { Retention::Limits },
+            max_age_ms: given.max_age.map(Seconds::millis),
+            max_bytes: given.max_bytes.unwrap_or(StreamOptions::default().max_bytes),
+            max_messages: given.max_messages,
+        };
+        self.0.call(|it| async move { it.create_with_subjects(options, &given.subjects).await })
+    }
+
+    fn delete(&self) -> PyResult<Call> {
+        self.0.call(|it| async move { it.delete().await })
+    }
+
+    fn publish(&self, message: Publish) -> PyResult<Call> {
+        self.0.call(
+            |it| async move { it.publish(message.0).await.map(|it| (it.offset, it.duplicate)) },
+        )
+    }
+
+    fn count(&self) -> PyResult<Call> {
+        self.0.call(|it| async move { Ok(it.status().await?.messages) })
+    }
+
+    fn redrive(&self, limit: Option<u64>) -> PyResult<Call> {
+        self.0.call(|it| async move { it.redrive(limit).await })
+    }
+
+    fn read(&self, start: Option<u64>, follow: bool) -> PyResult<Cursor> {
+        let read = set(self.0.get()?.read(), start, |it, offset| it.from(offset));
+        let read = if follow { read.follow() } else { read };
+        Ok(Cursor::new(&self.0, Source::Messages(read.start())))
+    }
+
+    fn consume(&self, name: Data, options: ConsumeOptions) -> PyResult<Call> {
+        let ConsumeOptions { prefetch, start, by_key, tries, hold, ttl } = options;
+        let owner = self.0.with(());
+        self.0.call(|stream| async move {
+            let worker = stream.consumer(name).prefetch(prefetch).ttl(ttl.0);
+            let worker = set(worker, start, |it, offset| it.from(offset));
+            let worker = set(worker, tries, |it, tries| it.tries(tries));
+            let worker = set(worker, hold, |it, hold| it.hold(hold.0));
+            let worker = if by_key { worker.by_key() } else { worker };
+            Ok(Cursor::new(&owner, Source::Consumer(worker.start().await?)))
+        })
+    }
+}
+
+impl Delivery {
+    pub(crate) fn new(owner: &Owned<()>, delivery: atoll_client::Delivery) -> Self {
+        Self(owner.with(Arc::new(Mutex::new(Some(delivery)))))
+    }
+}
+
+#[pymethods]
+impl Delivery {
+    fn ack(&self) -> PyResult<Call> {
+        self.0.call(|slot| async move {
+            let delivery = lock(&slot).take().ok_or_else(settled)?;
+            delivery.ack().await
+        })
+    }
+
+    fn nak(&self, delay: Option<Seconds>) -> PyResult<Call> {
+        self.0.call(|slot| async move {
+            let delivery = lock(&slot).take().ok_or_else(settled)?;
+            delivery.nak(delay.map(|it| it.0)).await
+        })
+    }
+}
+
+pub(crate) fn settled() -> Failure {
+    ended("ack or nak was already called for this message")
+}

@@ -1,0 +1,119 @@
+//! Runs the client's retry loop for a function that Python calls.
+//!
+//! The client's closure passes each attempt to Python and waits to be told how the function ended.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use atoll_client::{Client, Code, Failure, Happened};
+use pyo3::prelude::*;
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use crate::call::Call;
+use crate::convert::{Data, Range, exception};
+use crate::locks::{Held, Lease};
+use crate::process::{Owned, lock};
+use crate::streams::{Delivery, Publish, settled};
+
+#[pyclass(frozen)]
+pub(crate) struct Attempts(Owned<Arc<Mutex<State>>>);
+
+#[pyclass(frozen)]
+pub(crate) struct Transaction(Owned<atoll_client::Transaction>);
+
+struct State {
+    retries: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
+    started: mpsc::Receiver<(atoll_client::Transaction, oneshot::Sender<()>)>,
+    /// Commits the current attempt; dropping it reports that the function raised.
+    commit: Option<oneshot::Sender<()>>,
+}
+
+/// Stands for the function's exception, which Python keeps.
+fn raised() -> Failure {
+    Failure::new(Code::Internal, "the function raised an exception").with_happened(Happened::No)
+}
+
+impl Attempts {
+    pub(crate) fn new(owner: &Owned<Client>) -> PyResult<Self> {
+        let (client, (start, started)) = (owner.get()?.clone(), mpsc::channel(1));
+        let attempt = move |transaction| {
+            let (commit, committed) = oneshot::channel();
+            // The previous attempt was received before it ended, so there is room.
+            let _ = start.try_send((transaction, commit));
+            async { committed.await.map_err(|_| raised()) }
+        };
+        let retries = Box::pin(async move { client.transaction(attempt).await });
+        Ok(Self(owner.with(Arc::new(Mutex::new(State { retries, started, commit: None })))))
+    }
+}
+
+#[pymethods]
+impl Attempts {
+    /// Ends the current attempt, if there is one. Returns the next, or `None` if this one counts.
+    fn next(&self, has_succeeded: bool) -> PyResult<Call> {
+        let owner = self.0.with(());
+        self.0.call(|state| async move {
+            let State { retries, started, commit } = &mut *state.lock().await;
+            if let Some(commit) = commit.take().filter(|_| has_succeeded) {
+                let _ = commit.send(());
+            }
+            tokio::select! {
+                biased;
+                result = retries => match result {
+                    Err(failure) if failure != raised() => Err(failure),
+                    _ => Ok(None),
+                },
+                Some((transaction, next)) = started.recv() => {
+                    *commit = Some(next);
+                    Ok(Some(Transaction(owner.with(transaction))))
+                }
+            }
+        })
+    }
+}
+
+#[pymethods]
+impl Transaction {
+    fn get(&self, keyspace: String, key: Data) -> PyResult<Call> {
+        self.0.call(|it| async move { it.get(&keyspace, key).await })
+    }
+
+    fn range(&self, keyspace: String, range: Range<'_>) -> PyResult<Call> {
+        let keys = range.keys()?;
+        self.0.call(|it| async move { it.range(&keyspace, keys).await })
+    }
+
+    fn put(&self, keyspace: &str, key: Data, value: Data, lease: Option<&Lease>) -> PyResult<()> {
+        match lease {
+            Some(lease) => self.0.get()?.put_with_lease(keyspace, key, value, lease.id),
+            None => self.0.get()?.put(keyspace, key, value),
+        }
+        Ok(())
+    }
+
+    fn delete(&self, keyspace: &str, key: Data) -> PyResult<()> {
+        self.0.get()?.delete(keyspace, key);
+        Ok(())
+    }
+
+    fn delete_range(&self, keyspace: &str, range: Range<'_>) -> PyResult<()> {
+        self.0.get()?.delete_range(keyspace, range.keys()?);
+        Ok(())
+    }
+
+    fn publish(&self, keyspace: &str, stream: Data, message: Publish) -> PyResult<()> {
+        self.0.get()?.publish(keyspace, stream, message.0);
+        Ok(())
+    }
+
+    fn ack(&self, py: Python<'_>, delivery: &Delivery) -> PyResult<()> {
+        let transaction = self.0.get()?;
+        let acknowledged = lock(delivery.0.get()?).as_ref().map(|it| transaction.ack(it));
+        acknowledged.ok_or_else(|| exception(py, settled()))
+    }
+
+    fn guarded_by(&self, held: &Held) -> PyResult<()> {
+        self.0.get()?.guarded_by(held.guard.clone());
+        Ok(())
+    }
+}

@@ -1,0 +1,139 @@
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import atoll
+
+
+def test_lock_excludes_and_fences(keys):
+    with keys.lock("report") as held:
+        guarded = keys.guarded_by(held)
+        guarded.put("a", "1")
+        assert held.valid_for > 0
+        with pytest.raises(atoll.Timeout):
+            keys.lock("report", wait=0)
+    assert held.valid_for == 0
+    with pytest.raises(RuntimeError, match="acquire it again"), held:
+        pass
+    with pytest.raises(ValueError, match="keys only"):
+        guarded.stream("jobs")
+    with keys.lock("report", wait=5) as second:
+        assert second.token > held.token
+        keys.guarded_by(second).put("a", "2")
+        for key in ("a", "same shard as the lock"):
+            with pytest.raises(atoll.PreconditionFailed):
+                guarded.put(key, "3")
+
+
+def test_semaphore_and_election(keys):
+    semaphore = keys.semaphore("slots")
+    semaphore.set_limit(3)
+    with semaphore.acquire(2), pytest.raises(atoll.Timeout):
+        semaphore.acquire(2, wait=0.05)
+    election = keys.election("primary")
+    changes = election.observe()
+    assert next(changes) is None
+    with election.campaign("one") as leader:
+        assert next(changes) == b"one"
+        leader.proclaim("two")
+        assert election.leader() == b"two"
+    assert election.leader() is None
+
+
+def test_conflicting_transactions_are_repeated(db, keys):
+    def transfer(tx):
+        tx.put(keys, "a", str(int(tx.get(keys, "a") or 0) - 1))
+        tx.put(keys, "z", str(moved := int(tx.get(keys, "z") or 0) + 1))
+        return moved
+
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(lambda _: db.transaction(transfer), range(40))) == list(range(1, 41))
+    assert db.transaction(lambda tx: tx.scan(keys)) == {b"a": b"-40", b"z": b"40"}
+
+
+def test_exception_writes_nothing_and_is_raised_only_after_consistent_reads(db, keys):
+    keys.put_many({"a": "1", "z": "1"})
+    seen = []
+
+    def check(tx):
+        first = tx.get(keys, "a")
+        if not seen:
+            keys.put_many({"a": "2", "z": "2"})
+        seen.append((first, tx.get(keys, "z")))
+        tx.put(keys, "b", "written")
+        raise KeyError(len(seen))
+
+    with pytest.raises(KeyError, match="2"):
+        db.transaction(check)
+    assert (seen, keys.get("b")) == ([(b"1", b"2"), (b"2", b"2")], None)
+
+
+def test_writes_that_would_be_dropped_raise(db, keys):
+    async def never_awaited(tx):
+        tx.put(keys, "a", "1")
+
+    def never_iterated(tx):
+        yield tx.put(keys, "a", "1")
+
+    for function in (never_awaited, never_iterated):
+        with pytest.raises(TypeError, match="would not run"):
+            db.transaction(function)
+    with pytest.raises(RuntimeError, match="has ended"):
+        db.transaction(lambda tx: tx).put(keys, "a", "1")
+
+
+def test_ack_writes_and_lock_are_one_transaction(db, keys):
+    jobs = keys.stream("jobs")
+    jobs.create(work=True)
+    assert [jobs.publish("17", id="once", headers={"a": "b"}).duplicate for _ in range(2)] == [False, True]
+    with keys.lock("report") as lost:
+        pass
+    with jobs.consume("mailer") as worker, keys.lock("report") as held:
+        job = worker.next()
+        assert (job.body, job.message.headers) == (b"17", [(b"a", b"b")])
+        for stale in (
+            lambda tx: (tx.put(keys.guarded_by(lost), "sent", "no"), tx.ack(job)),
+            lambda tx: (tx.guarded_by(lost), tx.put(keys, "sent", "no"), tx.ack(job)),
+        ):
+            with pytest.raises(atoll.PreconditionFailed):
+                db.transaction(stale)
+        assert (keys.get("sent"), jobs.count()) == (None, 1)
+        db.transaction(lambda tx: (tx.guarded_by(held), tx.put(keys, "sent", "yes"), tx.ack(job)))
+    assert (keys.get("sent"), jobs.count()) == (b"yes", 0)
+
+
+def test_failed_message_comes_again_and_then_is_a_dead_letter(keys):
+    jobs = keys.stream("jobs")
+    jobs.create(work=True)
+    jobs.publish("bad")
+    with jobs.consume("mailer", tries=2) as worker:
+        for failures in range(2):
+            job = worker.next()
+            assert job.failures == failures
+            job.nak(delay=0)
+        with pytest.raises(atoll.PreconditionFailed, match="already"):
+            job.ack()
+        assert [message.body for message in keys.stream("jobs.dead").read()] == [b"bad"]
+        assert jobs.redrive() == 1
+        worker.next().ack()
+
+
+def test_reader_counts_removed_messages(keys):
+    log = keys.stream("log")
+    log.create(max_messages=2)
+    log.publish("1")
+    reader = log.read(follow=True)
+    assert reader.next().offset == 1
+    for _ in range(5):
+        log.publish("later")
+    assert (reader.next().offset, reader.skipped) == (5, 3)
+
+
+def test_subjects(db, name):
+    with db.subscribe(f"{name}.*") as requests, ThreadPoolExecutor(1) as threads:
+        response = threads.submit(db.request, f"{name}.echo", "ping", headers={"a": "b"})
+        request = requests.next()
+        assert (request.subject, request.body, request.headers) == (f"{name}.echo", b"ping", [("a", "b")])
+        db.publish(request.reply, "pong")
+        db.flush()
+        assert response.result().body == b"pong"
