@@ -1,7 +1,9 @@
-//! Runs cargo.
+//! Runs cargo and other programs.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
 
 /// The cargo that runs us, so that a toolchain override reaches the steps too.
 pub(crate) fn command(root: &Path, args: &[&str]) -> Command {
@@ -9,4 +11,17 @@ pub(crate) fn command(root: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root).args(args).stdin(Stdio::null());
     command
+}
+
+/// Whether a program is installed.
+pub(crate) fn is_on_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+}
+
+/// Runs a program, which must succeed.
+pub(crate) fn require(command: &mut Command) -> Result<()> {
+    let status = command.status().with_context(|| format!("cannot start {command:?}"))?;
+    ensure!(status.success(), "{command:?} ended with {status}");
+    Ok(())
 }

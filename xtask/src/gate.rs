@@ -1,13 +1,19 @@
-//! The gate: named steps, cheapest first, each printed with its time; the first failure stops it.
+//! The gate: named steps, each printed with its time; the first failure stops it.
+//!
+//! The tests with real processes mostly wait, so the steps that mostly compile run beside them, at
+//! the lowest priority.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use crate::cargo::command;
+use crate::cargo::{command, is_on_path};
+use crate::python;
+use crate::releases;
 use crate::tidy;
 use crate::torture;
 use crate::tree::Tree;
@@ -27,6 +33,8 @@ pub(crate) enum Step {
     ClippyFeatures,
     /// The client without its default features: what it depends on, and clippy.
     MinimalClient,
+    /// Compiles the tests, and the binary `atoll` that they run.
+    BuildTests,
     /// Unit and integration tests.
     Test,
     /// Doc tests, which nextest does not run.
@@ -41,30 +49,33 @@ pub(crate) enum Step {
     InjectedBugs,
     /// Jobs with WebAssembly functions.
     Wasm,
-    /// Rolling upgrades from the releases, which are built from the repository's history.
+    /// Builds the releases from the repository's history.
+    BuildReleases,
+    /// Rolling upgrades from the releases.
     Upgrade,
+    /// Lints the Python package, builds its wheel and installs that.
+    BuildWheel,
+    /// The tests of the installed wheel.
+    TestWheel,
+    /// The wheel's data source in a Spark cluster; needs Java.
+    Spark,
     /// Two minutes of real processes under faults.
     Torture,
 }
 
-/// The gate, in its order.
-pub(crate) const ALL: &[Step] = &[
-    Step::Format,
-    Step::Tidy,
-    Step::Python,
-    Step::Clippy,
+const FIRST: &[Step] = &[Step::Format, Step::Tidy, Step::Python, Step::Clippy, Step::BuildTests];
+const FOREGROUND: &[Step] = &[Step::Test, Step::DocTest, Step::Simulate];
+/// Starts with steps in other build folders, since the test runner first locks that of the tests.
+pub(crate) const BACKGROUND: &[Step] = &[
+    Step::InjectedBugs,
+    Step::BuildReleases,
+    Step::BuildWheel,
     Step::ClippyFeatures,
     Step::MinimalClient,
-    Step::Test,
-    Step::DocTest,
     Step::Doc,
-    Step::Walk,
-    Step::Simulate,
-    Step::InjectedBugs,
     Step::Wasm,
-    Step::Upgrade,
-    Step::Torture,
 ];
+const LAST: &[Step] = &[Step::TestWheel, Step::Walk, Step::Upgrade, Step::Torture];
 
 /// How long the random walk takes.
 const WALK_SECONDS: &str = "60";
@@ -97,6 +108,11 @@ impl Step {
             Self::Python => "Python",
             Self::Clippy => "clippy",
             Self::MinimalClient => "client without default features",
+            Self::BuildTests => "build of the tests",
+            Self::BuildReleases => "build of the releases",
+            Self::BuildWheel => "build of the Python package",
+            Self::TestWheel => "tests of the Python package",
+            Self::Spark => "Spark",
             Self::Test => "test",
             Self::DocTest => "doc tests",
             Self::Doc => "docs",
@@ -119,6 +135,17 @@ impl Step {
                 root,
                 &["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"],
             ),
+            Self::BuildTests => cargo_line(root, "test --workspace --locked --no-run --quiet"),
+            Self::BuildReleases => releases::build(root).map(|()| Outcome::Passed),
+            Self::BuildWheel | Self::TestWheel if !python::is_possible() => {
+                println!("NOT CHECKED: it needs python3, 3.11 or later, with venv");
+                Ok(Outcome::Passed)
+            }
+            Self::BuildWheel => python::build(root).map(|()| Outcome::Passed),
+            Self::TestWheel => {
+                python::test(root, "--ignore=test_spark.py").map(|()| Outcome::Passed)
+            }
+            Self::Spark => python::test(root, "test_spark.py").map(|()| Outcome::Passed),
             Self::Test if has_nextest(root) => {
                 cargo(root, &["nextest", "run", "--workspace", "--locked", "--no-fail-fast"])
             }
@@ -145,14 +172,35 @@ impl Step {
     }
 }
 
-/// Runs the steps; `false` when one of them failed, after naming it.
+/// Runs all steps; `false` when one of them failed, after naming it.
+pub(crate) fn check(root: &Path) -> Result<bool> {
+    let (begin, xtask) = (Instant::now(), std::env::current_exe()?);
+    if !run(root, FIRST)? {
+        return Ok(false);
+    }
+    let path = xtask.with_file_name("background.log");
+    let log = File::create(&path)?;
+    let mut background = Command::new("nice");
+    background.args(["-n", "19"]).arg(xtask).arg("background").stdin(Stdio::null());
+    let mut background =
+        background.stdout(log.try_clone()?).stderr(log).spawn().context("cannot start nice")?;
+    let foreground = run(root, FOREGROUND);
+    println!("== waiting for the steps that write to {}", path.display());
+    let background = background.wait()?;
+    print!("{}", String::from_utf8_lossy(&std::fs::read(path)?));
+    let has_passed = foreground? && background.success() && run(root, LAST)?;
+    let seconds = begin.elapsed().as_secs_f64();
+    println!("== {} in {seconds:.1} s", if has_passed { "all steps passed" } else { "FAILED" });
+    Ok(has_passed)
+}
+
+/// Runs some steps; `false` when one of them failed, after naming it.
 pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
-    let begin = Instant::now();
-    for (at, step) in steps.iter().enumerate() {
+    for step in steps {
         let name = step.name();
-        println!("== {name} ({}/{})", at + 1, steps.len());
+        println!("== {name}");
         let start = Instant::now();
-        let outcome = step.run(root).with_context(|| format!("step `{name}` could not run"))?;
+        let outcome = step.run(root).with_context(|| format!("step `{name}` failed"))?;
         let seconds = start.elapsed().as_secs_f64();
         match outcome {
             Outcome::Passed => println!("== {name}: ok in {seconds:.1} s\n"),
@@ -166,7 +214,6 @@ pub(crate) fn run(root: &Path, steps: &[Step]) -> Result<bool> {
     for program in PEERS.iter().filter(|program| is_tested && !is_on_path(program)) {
         println!("== NOT CHECKED against {program}, which is not on the path");
     }
-    println!("== all steps passed in {:.1} s", begin.elapsed().as_secs_f64());
     Ok(true)
 }
 
@@ -182,11 +229,6 @@ const PEERS: &[&str] = &[
     "promtool",
     "kubernetes-validate",
 ];
-
-fn is_on_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
-}
 
 fn check_tidy(root: &Path) -> Result<Outcome> {
     let tree = Tree::load(root)?;
@@ -205,7 +247,7 @@ fn check_python(root: &Path) -> Result<Outcome> {
     for (program, args) in [
         ("ruff", "format --check --no-cache"),
         ("ruff", "check --no-cache"),
-        ("mypy", "--strict --cache-dir=target/mypy examples"),
+        ("mypy", "--strict --cache-dir=target/mypy examples python/atoll"),
     ] {
         if !is_on_path(program) && std::env::var_os("CI").is_none() {
             println!("NOT CHECKED with {program}, which is not on the path");
@@ -247,12 +289,14 @@ fn walk(root: &Path) -> Result<Outcome> {
 /// and the build, so the two outputs are equal byte for byte; anything timed belongs on standard
 /// error.
 fn simulate(root: &Path) -> Result<Outcome> {
-    let build = cargo(root, &["build", "--quiet", "--locked", "--bin", "atoll"])?;
+    // The binary of the tests: `cargo run` would compile most crates again, with other features.
+    let build = cargo_line(root, "test --workspace --locked --no-run --quiet --test processes")?;
     if matches!(build, Outcome::Failed(_)) {
         return Ok(build);
     }
+    let binary = std::env::current_exe()?.with_file_name("atoll");
     let atoll = |args: &[&str]| {
-        let mut run = command(root, &["run", "--quiet", "--locked", "--bin", "atoll", "--"]);
+        let mut run = Command::new(&binary);
         run.args(args).stderr(Stdio::inherit()).output().context("cannot start atoll")
     };
     let (first, second) = (atoll(&["sim", "--seed", "1"])?, atoll(&["sim", "--seed", "1"])?);

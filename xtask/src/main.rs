@@ -8,6 +8,8 @@ mod clients;
 mod dist;
 mod gate;
 mod modules;
+mod python;
+mod releases;
 mod tidy;
 mod torture;
 mod tree;
@@ -21,7 +23,7 @@ const HELP: &str = "\
 usage: cargo x <task>
 
 tasks:
-  check   the gate: everything up to `torture`, cheapest first; stops at the first failure
+  check   the gate: everything up to `torture`; stops at the first failure
   tidy    dependencies between crates and modules, the released API, lints, links in documents
   lint    formatting, clippy, ruff and mypy; the dependencies of the minimal client
   test    unit and integration tests (cargo nextest when it is installed), then doc tests
@@ -30,10 +32,14 @@ tasks:
   sim     simulator smoke run: one seed twice, the two traces compared
   bugs    bugs injected into the product, which the checkers must catch
   wasm    jobs with WebAssembly functions
+  python  the Python package: lints, its wheel, and the tests of that; installs packages with pip
   upgrade rolling upgrades from each release, built from the repository's history
   torture real processes under load with kills, power loss, pauses and partitions:
           [--seconds 120] [--seed 1] [--nodes 3 or 5; without it 3, then 5]
+  background
+          the steps that `check` runs beside the tests, at a low priority
   dist    the distribution build, with profile-guided optimization; takes some minutes
+  spark   the Python package's data source in a local Spark cluster; needs Java 17
   clients applications of etcd and NATS against Atoll; installs them with micromamba, pip and npm
   help    this text";
 
@@ -56,7 +62,8 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
         bail!("this task takes no options, but was given {option}");
     }
     match task {
-        Some("check") => gate::run(&root, gate::ALL),
+        Some("check") => gate::check(&root),
+        Some("background") => gate::run(&root, gate::BACKGROUND),
         Some("tidy") => gate::run(&root, &[gate::Step::Tidy]),
         Some("lint") => gate::run(
             &root,
@@ -74,7 +81,14 @@ fn run(task: Option<&str>, options: &[String]) -> Result<bool> {
         Some("sim") => gate::run(&root, &[gate::Step::Simulate]),
         Some("bugs") => gate::run(&root, &[gate::Step::InjectedBugs]),
         Some("wasm") => gate::run(&root, &[gate::Step::Wasm]),
-        Some("upgrade") => gate::run(&root, &[gate::Step::Upgrade]),
+        Some("upgrade") => gate::run(&root, &[gate::Step::BuildReleases, gate::Step::Upgrade]),
+        Some("python") => gate::run(
+            &root,
+            &[gate::Step::BuildTests, gate::Step::BuildWheel, gate::Step::TestWheel],
+        ),
+        Some("spark") => {
+            gate::run(&root, &[gate::Step::BuildTests, gate::Step::BuildWheel, gate::Step::Spark])
+        }
         Some("clients") => clients::run(&root),
         Some("torture") => torture::run(&root, torture::Options::parse(options)?),
         Some("dist") => dist::run(&root),

@@ -19,10 +19,6 @@ const EXPORTS: [(&str, &str); 2] = [
     ("orders", "0c9e230b55c1714d198f4cee33fd80b11428107251aa4f0ccf3ca45e6d93136c"),
 ];
 
-fn run(command: &mut Command) {
-    assert!(command.status().expect("the program starts").success(), "{command:?}");
-}
-
 /// Unpacks an archive of `tests/data` into `folder`, without its top folder.
 pub(crate) fn unpack(name: &str, folder: &Path) {
     let path = format!("{}/tests/data/{name}.tar.zst", env!("CARGO_MANIFEST_DIR"));
@@ -188,29 +184,17 @@ async fn upgrade(cluster: &Cluster) {
     done(cluster, &["cluster", "check", "--no-repair", "--timeout=60"]).await;
 }
 
-/// The binary of a release. It is built from the repository's history once, and kept in the folder
-/// `ATOLL_TEST_RELEASES` or under `target`.
+/// The binary of a release, in the folder `ATOLL_TEST_RELEASES` or under `target`.
 fn release(commit: &str) -> PathBuf {
     let folder = std::env::var_os("ATOLL_TEST_RELEASES");
     let folder = PathBuf::from(folder.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into()));
-    let (binary, clone) = (folder.join(format!("atoll-{commit}")), folder.join("releases"));
-    if binary.exists() {
-        return binary;
-    }
-    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-    run(Command::new("git").args(["init", "--quiet"]).arg(&clone));
-    run(Command::new("git").args(["fetch", "--quiet", repository, "HEAD"]).current_dir(&clone));
-    run(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&clone));
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(["build", "--quiet", "--locked", "--bin=atoll", "--target-dir=target"]);
-    let quickest = ["debug=false", "incremental=false", "package.'*'.opt-level=0"];
-    run(cargo.args(quickest.map(|it| format!("--config=profile.dev.{it}"))).current_dir(&clone));
-    std::fs::rename(clone.join("target/debug/atoll"), &binary).expect("the binary was built");
+    let binary = folder.join(format!("atoll-{commit}"));
+    assert!(binary.exists(), "{} is missing: `cargo x upgrade` builds it", binary.display());
     binary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "builds the releases; `cargo x upgrade`, a step of the gate, runs it"]
+#[ignore = "needs the releases; `cargo x upgrade`, a step of the gate, runs it"]
 async fn rolling_upgrade_under_load_loses_nothing() {
     for (commit, format) in RELEASES {
         println!("from {commit}");
