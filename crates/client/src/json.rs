@@ -2,6 +2,7 @@
 
 use atoll_cluster::ReplicaStatus;
 use atoll_cluster::job::{JobId, JobState};
+use atoll_cluster::usage::ClusterUsage;
 use serde_json::{Value, json};
 
 use crate::admin::ClusterStatus;
@@ -9,13 +10,14 @@ use crate::admin::ClusterStatus;
 /// Describes the cluster as `atoll cluster status --output json` and the console show it.
 #[must_use]
 pub fn status_json(status: &ClusterStatus) -> Value {
+    let lag = status.lags();
     let nodes: Vec<Value> = status
         .nodes
         .iter()
         .map(|n| {
             let (replicas, error) = match &n.replicas {
                 Ok(replicas) => {
-                    let replica = |r| replica_json(r, status.lag(r));
+                    let replica = |r| replica_json(r, lag(r));
                     (replicas.iter().map(replica).collect(), Value::Null)
                 }
                 Err(failure) => (Vec::new(), json!(failure.message)),
@@ -43,6 +45,15 @@ pub fn status_json(status: &ClusterStatus) -> Value {
         })
         .collect();
     json!({ "cluster_id": format!("{:016x}", status.cluster_id), "nodes": nodes })
+}
+
+/// Adds `load` and `bytes` to the nodes of [`status_json`]; they are null where unknown.
+pub fn add_usage(status: &mut Value, usage: &ClusterUsage) {
+    for node in status["nodes"].as_array_mut().into_iter().flatten() {
+        let usage = node["id"].as_u64().and_then(|id| usage.nodes.get(&atoll_base::NodeId(id)));
+        node["load"] = json!(usage.map(|it| it.load));
+        node["bytes"] = json!(usage.map(|it| it.bytes));
+    }
 }
 
 fn replica_json(r: &ReplicaStatus, lag: Option<u64>) -> Value {

@@ -83,7 +83,7 @@ pub use atoll_cluster::auth::{
     Action, Auth, AuthChange, AuthMode, Password, Permission, ROOT, RoleRecord, Secret, UserRecord,
 };
 pub use atoll_cluster::balance::{
-    BalanceSettings, KeyspacePolicy, MoveStatus, NodeMode, NodePolicy, Pin,
+    BalanceSettings, HotShard, KeyspacePolicy, MoveStatus, NodeMode, NodePolicy, Pin,
 };
 pub use atoll_cluster::catalog::{KeyspaceRecord, NodeRecord};
 pub use atoll_cluster::job::{JobId, JobState, Phase, ResultLocation, Task};
@@ -91,6 +91,7 @@ pub use atoll_cluster::leaderless::Copies;
 pub use atoll_cluster::plan::KeyspaceSpec;
 pub use atoll_cluster::retry::RetryPolicy;
 pub use atoll_cluster::scrub::{CheckFinding, CheckOutcome, CheckReport};
+pub use atoll_cluster::usage::{ClusterUsage, NodeUsage, ShardUsage, Traffic};
 pub use atoll_cluster::{
     Consistency, Descriptor, FollowerStatus, Include, KeepAliveResponse, LeaseStatus, Merge,
     Protocol, ReplicaMember, ReplicaStatus, ShardOptions,

@@ -7,6 +7,7 @@
 //! - [`auth`]: users, roles, and the permission that each request needs.
 //! - [`plan`], [`placement`]: changes of the catalog, as transactions.
 //! - [`balance`]: which replicas move and which shards split or merge.
+//! - [`usage`]: the bytes and the load of shards and nodes.
 //! - [`operation`]: commands that take several steps, such as adding a node.
 //! - [`scrub`]: how replicas are compared and repaired.
 //! - [`job`]: MapReduce jobs, as records and as steps of nodes.
@@ -21,6 +22,7 @@ pub mod balance;
 pub mod cache;
 pub mod call;
 pub mod catalog;
+mod copysets;
 pub mod descriptor;
 pub mod job;
 pub mod leaderless;
@@ -36,6 +38,7 @@ pub mod snapshot;
 pub mod stream;
 pub mod subjects;
 pub mod txn;
+pub mod usage;
 
 pub use answer_form::AnswerForm;
 pub use catalog::Catalog;

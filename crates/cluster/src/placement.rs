@@ -6,7 +6,8 @@
 //! property test of `plan` checks both.
 //!
 //! Two rules come before load: draining, lost and manually managed nodes are used last, and the
-//! replicas of a shard go to different zones.
+//! replicas of a shard go to different zones. A shard of up to three replicas goes to one copyset,
+//! unless that would make even counts uneven.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ use atoll_base::NodeId;
 
 use crate::catalog::Catalog;
 use crate::catalog::balance::{BalanceRecords, NodeMode};
+use crate::copysets::{self, CORE, Zone};
 
 /// The load of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -52,29 +54,67 @@ pub fn place(
     loads: &mut BTreeMap<NodeId, Load>,
 ) -> Vec<Vec<NodeId>> {
     assert!(loads.len() >= replicas, "{replicas} replicas on {} nodes", loads.len());
-    (0..shards).map(|_| place_one(replicas, policies, loads)).collect()
+    let mut zones = copysets::zones(policies, loads.keys().copied());
+    let candidate = |(&id, &load): (&NodeId, &Load)| {
+        let policy = policies.node(id);
+        let is_avoided = policy.mode != NodeMode::Automatic;
+        Candidate { id, load, zone: zones[&id], is_lost: policy.is_lost, is_avoided }
+    };
+    let mut nodes: Vec<Candidate> = loads.iter().map(candidate).collect();
+    for node in nodes.iter().filter(|it| it.is_lost || it.is_avoided) {
+        zones.remove(&node.id);
+    }
+    let position = |id: &NodeId| nodes.partition_point(|it| it.id < *id);
+    let sets = copysets::divide(policies, &zones);
+    let sets = sets.values().filter(|set| sets.len() > 1 && replicas <= CORE.min(set.len()));
+    let sets: Vec<Vec<usize>> = sets.map(|set| set.iter().map(position).collect()).collect();
+    let places = (0..shards).map(|_| place_one(replicas, &sets, &mut nodes)).collect();
+    loads.extend(nodes.iter().map(|it| (it.id, it.load)));
+    places
 }
 
-fn place_one(
+struct Candidate {
+    id: NodeId,
+    load: Load,
+    zone: Zone,
+    is_lost: bool,
+    is_avoided: bool,
+}
+
+/// `sets` has the positions in `nodes` of the members of each copyset.
+fn place_one(replicas: usize, sets: &[Vec<usize>], nodes: &mut [Candidate]) -> Vec<NodeId> {
+    let sum = |chosen: &[usize], of: fn(Load) -> u64| -> u64 {
+        chosen.iter().map(|i| of(nodes[*i].load)).sum()
+    };
+    let within = sets.iter().map(|set| choose(replicas, set.iter().copied(), nodes));
+    let within = within.min_by_key(|it| (sum(it, |it| it.replicas), sum(it, |it| it.leaders)));
+    let anywhere = choose(replicas, 0..nodes.len(), nodes);
+    let counts = || nodes.iter().map(|it| it.load.replicas);
+    let is_even = counts().max() <= counts().min().map(|least| least + 1);
+    let stays_even = |it: &Vec<_>| sum(it, |it| it.replicas) <= sum(&anywhere, |it| it.replicas);
+    let mut chosen = within.filter(|it| !is_even || stays_even(it)).unwrap_or(anywhere);
+    chosen.sort_by_key(|i| (nodes[*i].load.leaders, nodes[*i].load.replicas, *i));
+    for (place, i) in chosen.iter().enumerate() {
+        nodes[*i].load.replicas += 1;
+        nodes[*i].load.leaders += u64::from(place == 0);
+    }
+    chosen.into_iter().map(|i| nodes[i].id).collect()
+}
+
+/// The best `replicas` of these positions in `nodes`.
+fn choose(
     replicas: usize,
-    policies: &BalanceRecords,
-    loads: &mut BTreeMap<NodeId, Load>,
-) -> Vec<NodeId> {
-    let mut nodes: Vec<NodeId> = Vec::new();
+    among: impl Iterator<Item = usize> + Clone,
+    nodes: &[Candidate],
+) -> Vec<usize> {
+    let mut chosen: Vec<usize> = Vec::new();
     for _ in 0..replicas {
-        let best = loads.iter().filter(|(id, _)| !nodes.contains(id)).min_by_key(|(id, load)| {
-            let policy = policies.node(**id);
-            let is_avoided = policy.mode != NodeMode::Automatic;
-            let zone_peers = nodes.iter().filter(|n| policies.share_zone(**n, **id)).count();
-            (policy.is_lost, is_avoided, zone_peers, load.replicas, load.leaders)
+        let best = among.clone().filter(|i| !chosen.contains(i)).min_by_key(|i| {
+            let Candidate { load, zone, is_lost, is_avoided, .. } = nodes[*i];
+            let zone_peers = chosen.iter().filter(|other| nodes[**other].zone == zone).count();
+            (is_lost, is_avoided, zone_peers, load.replicas, load.leaders, *i)
         });
-        nodes.extend(best.map(|(id, _)| *id));
+        chosen.extend(best);
     }
-    nodes.sort_by_key(|n| (loads[n].leaders, loads[n].replicas, *n));
-    for (place, node) in nodes.iter().enumerate() {
-        let load = loads.get_mut(node).expect("the nodes are the keys of the loads");
-        load.replicas += 1;
-        load.leaders += u64::from(place == 0);
-    }
-    nodes
+    chosen
 }

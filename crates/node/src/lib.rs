@@ -60,6 +60,7 @@ mod error_text;
 pub mod input;
 pub mod lane;
 mod leaderless;
+mod meter;
 pub mod offline;
 pub mod output;
 mod pending_request;

@@ -165,6 +165,8 @@ pub const ALL: &[&str] = &[
     "power was lost between a snapshot and the start of its log",
     "the balancer merged two shards",
     "the balancer moved a replica off a draining node",
+    "the balancer relieved a busy node",
+    "the balancer relieved a full node",
     "the balancer replaced a replica of a lost node",
     "the balancer split a shard",
     "the first write of a segment was torn",

@@ -28,6 +28,8 @@ pub(crate) struct Mix {
     pub(crate) leaderless: Option<usize>,
     /// Whether the balancer is on. The planner carries out operations either way.
     pub(crate) balances: bool,
+    /// Whether most requests go to two shards, and the balancer measures load and bytes.
+    pub(crate) is_skewed: bool,
     /// Whether the scratch keyspace uses Raft even if the other shards are primary-backup shards.
     pub(crate) has_raft_scratch: bool,
     /// Whether replicas are retired only at the end of the run.
@@ -52,6 +54,7 @@ impl Mix {
             (Some(script), _) => {
                 script.apply(shape, settings);
                 (mix.balances, mix.retires_late) = (script.drains.is_some(), script.is_late);
+                mix.is_skewed = script.is_skewed;
                 mix.leaderless = script.has_leaderless.then_some(shape.replicas);
             }
             (None, Focus::Any) => mix.draw(options, shape, &mut rng),

@@ -61,6 +61,7 @@ scripts! {
     engines_lost_on_a_majority,
     first_snapshot_with_a_full_disk,
     keyspace_dropped_and_power_lost,
+    load_and_bytes_balanced,
     log_damaged_twice,
     lost_node_replaced,
     power_lost_after_first_member_change,

@@ -12,6 +12,7 @@ pub(crate) mod primary_backup;
 pub(crate) mod split;
 pub(crate) mod upgrade;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened, NodeId, ShardId};
@@ -73,6 +74,15 @@ impl ClusterStatus {
         let leads = all.filter(|r| r.shard == replica.shard && r.state == "leader");
         let leader = leads.max_by_key(|r| r.term)?;
         Some(leader.commit_index.0.saturating_sub(replica.applied_index.0))
+    }
+
+    /// [`ClusterStatus::lag`] for many replicas: it finds all leaders once.
+    pub fn lags(&self) -> impl Fn(&ReplicaStatus) -> Option<u64> + use<> {
+        let all = self.nodes.iter().filter_map(|n| n.replicas.as_ref().ok()).flatten();
+        let mut leaders: Vec<_> = all.filter(|r| r.state == "leader").collect();
+        leaders.sort_by_key(|r| r.term);
+        let commits: BTreeMap<_, _> = leaders.iter().map(|r| (r.shard, r.commit_index)).collect();
+        move |it| Some(commits.get(&it.shard)?.0.saturating_sub(it.applied_index.0))
     }
 }
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::rights::is_internal;
 use super::{Action, LeaseCheck, LeaseUse, Level, Rights};
+use crate::scrub::ScrubRequest;
 use crate::{Catalog, Include, LeaderlessRequest, RequestBody, StreamQuery};
 
 /// How much of a key a refusal shows.
@@ -91,6 +92,7 @@ impl Check<'_> {
             RequestBody::CancelWatch { .. }
             | RequestBody::WatchCredit { .. }
             | RequestBody::Status
+            | RequestBody::Scrub(ScrubRequest::Usage | ScrubRequest::UsageAndTraffic)
             | RequestBody::Revision { .. } => Ok(()),
             _ => self.root(),
         }

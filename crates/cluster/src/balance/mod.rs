@@ -8,8 +8,8 @@
 //!
 //! The node that leads shard 1 runs the [`Planner`] in rounds. In order of priority it continues
 //! open moves, replaces replicas of draining and lost nodes, adds missing replicas, splits, merges,
-//! spreads replicas over zones, and evens out replicas and then leaders. Equal inputs give equal
-//! actions.
+//! spreads replicas over zones, evens out bytes and load, keeps each shard in one copyset, and
+//! evens out replicas and then leaders. Equal inputs give equal actions.
 //!
 //! - BALANCE-1 A move adds a replica before it removes one.
 //! - BALANCE-2 All progress is in the catalog. The planner holds only timers, so a new planner
@@ -17,6 +17,10 @@
 //! - BALANCE-3 A node receives at most [`COPIES_PER_NODE_MAX`] new replicas at once.
 //! - BALANCE-4 Without changes of nodes, data and load, planning comes to an end.
 
+mod gauge;
+mod homes;
+mod hot;
+mod hotspots;
 mod moves;
 mod planner;
 mod progress;
@@ -29,8 +33,9 @@ mod tests;
 mod timers;
 mod view;
 
+pub use hot::{HotShard, hot_shards};
 pub use planner::Planner;
-pub use progress::{MoveStatus, progress};
+pub use progress::{MoveStatus, progress, transfers_since};
 pub use report::{LaneReport, NodeReport, ReplicaReport, Reports, ShardSize, WAITING_FOR_RESIZE};
 pub use resize::{SPREAD_KEYS_MIN, spread_splits};
 pub use round::{Action, COPIES_PER_NODE_MAX, SplitAt};

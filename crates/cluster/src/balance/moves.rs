@@ -114,7 +114,7 @@ impl Round<'_> {
             }
             // The group is waiting to swap the votes, and needs a node that responds.
             Some(from) => {
-                let other = || self.view.targets(shard, Some(failed)).first().copied();
+                let other = || self.view.targets(shard, Some(failed)).next();
                 undo.to = Some(from).filter(|from| self.view.is_up(*from)).or_else(other);
                 let Some(to) = undo.to else { return };
                 members::replace(catalog, id, failed, to)
@@ -167,8 +167,8 @@ impl Round<'_> {
                 continue;
             }
             let (from, is_drain) = (Some(member.node), self.view.is_draining(member.node));
-            let mut targets = self.view.targets(shard, from).into_iter();
-            let to = targets.find(|to| member.role.votes() && (is_drain || self.is_steady(*to)));
+            let is_able = |to: &NodeId| member.role.votes() && (is_drain || self.is_steady(*to));
+            let to = self.view.targets(shard, from).find(is_able);
             if to.is_some() || is_drain && self.view.is_spare(shard, member.node) {
                 let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
                 self.start_move(shard, Move { from, to, reason });
@@ -204,11 +204,11 @@ impl Round<'_> {
             {
                 continue;
             }
-            let mut targets = self.view.targets(shard, None);
-            targets.retain(|to| self.is_steady(*to));
             // Two votes are less available than one, so the third must be possible too.
             let needed = if votes(shard) == 1 && shard.protocol == Protocol::Raft { 2 } else { 1 };
-            if targets.len() >= needed {
+            let targets = self.view.targets(shard, None).filter(|to| self.is_steady(*to));
+            let targets: Vec<NodeId> = targets.take(needed).collect();
+            if targets.len() == needed {
                 let to = targets.first().copied();
                 self.start_move(shard, Move { from: None, to, reason: MoveReason::Repair });
             }

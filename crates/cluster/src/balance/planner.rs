@@ -7,13 +7,18 @@ use atoll_base::{ClusterFormat, ShardId, Time};
 
 use super::report::Reports;
 use super::round::{Action, Round};
-use super::timers::{Condition, Rates, Timers};
+use super::timers::{Condition, Hotspots, Rates, Timers};
 use super::view::View;
 use crate::catalog::Catalog;
 use crate::plan;
+use crate::usage::{ClusterUsage, ShardUsage};
 
-/// Splits and merges in progress at once.
+/// Splits and merges in progress at once; a larger cluster has one for every two nodes.
 const RESIZES_MAX: usize = 4;
+/// Leader transfers that one round starts; a larger cluster has one for each node.
+const TRANSFERS_MAX: usize = 8;
+/// A replica that is deleted takes its rates with it. The others need this long to make up for it.
+const RATES_RECOVER: Duration = Duration::from_secs(15);
 /// The pause after a split or merge has failed. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
@@ -24,6 +29,10 @@ pub struct Planner {
     etcd_keyspace: String,
     timers: Timers,
     rates: Rates,
+    usage: ClusterUsage,
+    hotspots: Hotspots,
+    /// When shards were last seen at the end of a move.
+    moved_at: BTreeMap<ShardId, Time>,
     /// The shards of each split and merge that has not returned.
     resizes: Vec<[ShardId; 2]>,
     /// When a shard's split or merge last failed, and the pause after that.
@@ -44,7 +53,15 @@ impl Planner {
         if catalog.format() < ClusterFormat::V2 {
             return Vec::new();
         }
-        let view = View::new(catalog, reports);
+        let is_current = catalog.format() >= ClusterFormat::V3;
+        let usage = if is_current { &self.usage } else { ClusterUsage::UNKNOWN };
+        let view = View::with_usage(catalog, reports, usage);
+        let nodes = view.nodes.len();
+        let ending = catalog.balance().moves().filter(|(shard, it)| {
+            it.from.and_then(|from| catalog.live_shard(*shard)?.role_of(from)).is_none()
+        });
+        self.moved_at.extend(ending.map(|(shard, _)| (shard, now)));
+        self.moved_at.retain(|_, at| now.since(*at) < RATES_RECOVER);
         self.timers.begin_round(now);
         self.rates.update(now, &view);
         self.backoffs.retain(|_, (at, _)| now.since(*at) < 2 * BACKOFF_MAX);
@@ -53,7 +70,10 @@ impl Planner {
         let mut round = Round {
             view,
             settings: catalog.balance().settings(),
+            now,
             timers: &mut self.timers,
+            hotspots: &mut self.hotspots,
+            transfers_left: TRANSFERS_MAX.max(nodes),
             etcd_keyspace: &self.etcd_keyspace,
             taken: self.resizes.iter().flatten().copied().collect(),
             actions: plan::balance::delete_orphans(catalog)
@@ -68,11 +88,24 @@ impl Planner {
         round.taken.extend(plan::operation::shards_in_use(catalog));
         if round.settings.enabled {
             round.repair();
-            round.resize(&self.rates, &paused, RESIZES_MAX.saturating_sub(self.resizes.len()));
+            let slots = RESIZES_MAX.max(nodes / 2).saturating_sub(self.resizes.len());
+            round.resize(&self.rates, &paused, slots);
             round.rebalance();
         }
         self.resizes.extend(round.actions.iter().filter_map(resized));
         round.actions
+    }
+
+    /// Takes the usage for the next rounds. Without it, nodes are balanced by counts only.
+    pub fn on_usage(&mut self, mut usage: ClusterUsage) {
+        for (id, new) in &mut usage.shards {
+            let Some(old) = self.usage.shards.get(id) else { continue };
+            // A new leader has yet to count.
+            let bytes = new.bytes.or(old.bytes);
+            let has_dipped = self.moved_at.contains_key(id) && new.load() < old.load();
+            *new = ShardUsage { bytes, ..if has_dipped { *old } else { *new } };
+        }
+        self.usage = usage;
     }
 
     /// A split or merge has ended.

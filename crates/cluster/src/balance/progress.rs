@@ -1,6 +1,6 @@
 //! The progress of moves, splits and merges, derived from the catalog and the reports.
 
-use atoll_base::{NodeId, Role, ShardId};
+use atoll_base::{NodeId, Revision, Role, ShardId};
 
 use super::report::Reports;
 use super::view::View;
@@ -54,8 +54,25 @@ pub fn progress(catalog: &Catalog, reports: &Reports) -> Vec<MoveStatus> {
     view.shards().filter_map(status).collect()
 }
 
+/// The leader transfers that have evened out load after a revision of the catalog. They take too
+/// little time to be seen in progress.
+#[must_use]
+pub fn transfers_since(catalog: &Catalog, known: Revision) -> Vec<MoveStatus> {
+    let steps = catalog.balance().steps().filter(|(_, it, at)| it.transfers > 0 && *at > known);
+    let statuses = steps.filter_map(|(shard, it, _)| {
+        let change = format!("leader from node {} to {} ({})", it.from, it.to, it.reason()?);
+        let state = "done".to_owned();
+        Some(MoveStatus { shard, change, state, is_started: true, ..MoveStatus::default() })
+    });
+    statuses.collect()
+}
+
 fn moving(view: &View<'_>, shard: &Descriptor, open: Move) -> MoveStatus {
-    let mut status = MoveStatus { is_started: true, ..describe(shard, open) };
+    let step = view.catalog.balance().steps.get(shard.shard.0).filter(|it| {
+        open == Move { from: Some(it.from), to: Some(it.to), reason: MoveReason::Rebalance }
+    });
+    let reason = step.and_then(|it| it.reason());
+    let mut status = MoveStatus { is_started: true, ..describe(shard, open, reason) };
     let is_member = |node: Option<NodeId>| node.and_then(|node| shard.role_of(node)).is_some();
     status.state = match open.to {
         _ if !view.is_available(shard) => unavailable(view, shard),
@@ -100,23 +117,27 @@ fn pending(view: &View<'_>, shard: &Descriptor) -> Option<MoveStatus> {
     let is_spare = is_drain && view.is_spare(shard, from);
     let state = if !is_drain && !view.catalog.balance().settings().enabled {
         "waits for `cluster balance on`"
-    } else if !is_spare && view.targets(shard, Some(from)).is_empty() {
+    } else if !is_spare && view.targets(shard, Some(from)).next().is_none() {
         "waits for a node to join"
     } else {
         "queued"
     };
     let reason = if is_drain { MoveReason::Drain } else { MoveReason::Lost };
-    let status = describe(shard, Move { from: Some(from), to: None, reason });
+    let status = describe(shard, Move { from: Some(from), to: None, reason }, None);
     Some(MoveStatus { state: or_waiting(view, shard, state), ..status })
 }
 
-fn describe(shard: &Descriptor, Move { from, to, reason }: Move) -> MoveStatus {
+fn describe(
+    shard: &Descriptor,
+    Move { from, to, reason }: Move,
+    cause: Option<String>,
+) -> MoveStatus {
     let nodes = match (from, to) {
         (Some(from), Some(to)) => format!("from node {from} to {to}"),
         (Some(from), None) => format!("off node {from}"),
         (None, to) => format!("to node {}", to.unwrap_or_default()),
     };
-    let change = format!("replica {nodes} ({})", reason.name());
+    let change = format!("replica {nodes} ({})", cause.as_deref().unwrap_or(reason.name()));
     MoveStatus { shard: shard.shard, change, from, to, ..MoveStatus::default() }
 }
 

@@ -1,51 +1,51 @@
-//! Spreads replicas over zones, then evens out the replicas and leaders of nodes.
+//! The order of the aims of rebalancing, and the steps that even out zones and counts.
 //!
-//! Each step lowers one of three sums and raises no earlier one: pairs of votes that share a zone,
-//! squares of the nodes' replica counts, squares of their leader counts (BALANCE-4).
+//! | aim | steps |
+//! |---|---|
+//! | zones | move a replica that shares a zone with another one |
+//! | bytes, then load | `hotspots` |
+//! | copysets | `homes`: keep each shard in one, and even out their replicas |
+//! | counts | move replicas within a copyset, then leaders |
+//!
+//! No step for counts leaves its target above the band and above what its source had. It lowers
+//! one of three sums of squares and raises no earlier one: replicas of copysets, replicas of nodes,
+//! leaders (BALANCE-4).
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
-use atoll_base::{KeyspaceId, NodeId, ShardId};
+use atoll_base::NodeId;
 
+use super::homes::{Homes, Placed};
 use super::round::Round;
 use super::view::{Counts, NodeView};
 use crate::catalog::balance::{Move, MoveReason, Pin};
-use crate::descriptor::{Descriptor, Protocol, voters, votes};
-use crate::plan::members;
+use crate::catalog::rebalance::Metric;
+use crate::descriptor::{Descriptor, Protocol, voters};
 use crate::routing::first_voter;
 
-/// Leader transfers that one round starts.
-const TRANSFERS_MAX: usize = 8;
-
-/// A shard, the node that has too much, and the node that has too little.
-type Step<'a> = (&'a Descriptor, NodeId, NodeId);
+/// After this many nodes of a zone have found no replica to take, a round skips the others.
+const FAILURES_PER_ZONE_MAX: usize = 5;
 
 impl<'a> Round<'a> {
     pub(super) fn rebalance(&mut self) {
         let records = self.view.catalog.balance();
-        let unpinned = self.view.shards().filter(|d| records.shard(d.shard).pin == Pin::None);
-        let mut shards: Vec<_> = unpinned.filter(|d| self.view.is_healthy(d)).collect();
-        for shard in &shards {
+        for shard in self.view.shards().filter(|d| records.shard(d.shard).pin == Pin::None) {
             self.spread_over_zones(shard);
         }
-        shards.retain(|shard| !self.stays_in_place(shard));
-        while let Some((shard, from, to)) = self.next_replica(&shards) {
-            let reason = MoveReason::Rebalance;
-            self.start_move(shard, Move { from: Some(from), to: Some(to), reason });
+        self.record_copysets();
+        self.end_rests();
+        self.find_hotspots();
+        let mut homes = self.homes();
+        self.gather(&homes, |step| step.is_some());
+        for metric in Metric::ALL {
+            self.relieve_copysets(&mut homes, metric);
+            self.relieve_nodes(&homes, metric);
         }
-        shards.retain(|shard| shard.protocol != Protocol::Leaderless);
-        for _ in 0..TRANSFERS_MAX {
-            let Some(step) = self.next_leader(&shards) else { return };
-            self.transfer_leader(step);
-        }
-    }
-
-    /// The catalog and etcd's keyspace move only for safety. Neither does the only replica of
-    /// `default` move to a second node: a client would then need both nodes.
-    fn stays_in_place(&self, shard: &Descriptor) -> bool {
-        shard.shard == ShardId::SYSTEM
-            || self.view.catalog.keyspace_name(shard.keyspace) == Some(self.etcd_keyspace)
-            || shard.keyspace == KeyspaceId::DEFAULT && votes(shard) == 1
+        self.even_out_copysets(&mut homes);
+        self.gather(&homes, |step| step.is_none());
+        self.even_out_replicas(&homes);
+        self.even_out_leaders(&homes);
     }
 
     fn spread_over_zones(&mut self, shard: &Descriptor) {
@@ -54,66 +54,103 @@ impl<'a> Round<'a> {
         let rank = |id| (view.zone_peers(shard, id, Some(id)), view.nodes[&id].replicas.total, id);
         let Some((peers @ 1.., _, from)) = movable.map(rank).max() else { return };
         let from = Some(from);
-        let to = view.targets(shard, from).into_iter().find(|to| self.is_steady(*to));
+        if view.zone_peers_min(shard, from) >= peers || !view.is_healthy(shard) {
+            return;
+        }
+        let to = view.targets(shard, from).find(|to| self.is_steady(*to));
         if self.is_free(shard) && to.is_some_and(|to| view.zone_peers(shard, to, from) < peers) {
             self.start_move(shard, Move { from, to, reason: MoveReason::Zone });
         }
     }
 
-    fn next_replica(&self, shards: &[&'a Descriptor]) -> Option<Step<'a>> {
-        let view = &self.view;
-        let mut targets = self.underloaded(|node| &node.replicas);
-        targets.retain(|to| self.can_receive(*to));
-        targets.into_iter().find_map(|to| {
-            let shards = shards.iter().filter(|d| view.can_hold(d, to));
-            let steps = shards.flat_map(|d| voters(d).map(move |from| (*d, from, to)));
-            let steps = steps.filter(|&(d, from, _)| {
-                view.zone_peers(d, to, Some(from)) <= view.zone_peers(d, from, Some(from))
-            });
-            self.best(steps, |node| &node.replicas)
-        })
-    }
-
-    fn next_leader(&self, shards: &[&'a Descriptor]) -> Option<Step<'a>> {
-        let mut targets = self.underloaded(|node| &node.leaders);
-        // Replicas that are still to come bring leaders with them.
-        targets.retain(|to| self.view.nodes[to].copies == 0);
-        targets.into_iter().find_map(|to| {
-            let shards = shards.iter().filter(|d| voters(d).any(|node| node == to));
-            self.best(shards.filter_map(|d| Some((*d, first_voter(d)?, to))), |node| &node.leaders)
-        })
-    }
-
-    fn transfer_leader(&mut self, (shard, from, to): Step<'_>) {
-        self.taken.insert(shard.shard);
-        let Ok(Some(txn)) = members::prefer(self.view.catalog, shard.shard, to) else { return };
-        for (id, count) in [(from, -1), (to, 1)] {
-            self.view.nodes.entry(id).and_modify(|node| node.leaders.add(shard.keyspace, count));
+    fn even_out_replicas(&mut self, homes: &Homes<'a>) {
+        let mut failures = BTreeMap::new();
+        loop {
+            let (started, targets) = (self.actions.len(), self.emptiest(homes, |it| &it.replicas));
+            for &to in &targets {
+                let node = &self.view.nodes[&to];
+                let failed: &mut usize = failures.entry(node.policy.zone.clone()).or_default();
+                if !self.is_steady(to) || !self.can_receive(to) || self.is_full() {
+                    continue;
+                }
+                // Only shards outside of copysets make a search long.
+                let is_mate = |from: &NodeId| self.view.nodes[from].copyset == node.copyset;
+                let may_search = *failed < FAILURES_PER_ZONE_MAX && homes.has_wide_shards;
+                let has_more =
+                    |from: &NodeId| self.view.nodes[from].replicas.total >= node.replicas.total + 2;
+                let mut sources = targets.iter().rev().copied().filter(has_more).peekable();
+                let has_sources = sources.peek().is_some();
+                let mut sources = sources.filter(|from| may_search || is_mate(from));
+                match sources.find_map(|from| Some((self.next_replica(homes, from, to)?, from))) {
+                    Some((shard, from)) => {
+                        let reason = MoveReason::Rebalance;
+                        self.start_move(shard, Move { from: Some(from), to: Some(to), reason });
+                    }
+                    None => *failed += usize::from(has_sources),
+                }
+            }
+            if self.actions.len() == started {
+                return;
+            }
         }
-        self.change(shard, txn);
     }
 
-    /// The nodes that have at least two fewer than another, emptiest first.
-    fn underloaded(&self, counts: fn(&NodeView) -> &Counts) -> Vec<NodeId> {
-        let nodes = self.view.nodes.iter().filter(|(_, node)| node.is_automatic());
-        let mut nodes: Vec<_> = nodes.map(|(id, node)| (counts(node).total, *id)).collect();
-        nodes.sort_unstable();
-        let most = nodes.last().map_or(0, |(count, _)| *count);
-        nodes.retain(|(count, id)| count + 2 <= most && self.is_steady(*id));
-        nodes.into_iter().map(|(_, id)| id).collect()
+    /// A shard of the keyspace that the two nodes share least evenly.
+    fn next_replica(&self, homes: &Homes<'a>, from: NodeId, to: NodeId) -> Option<&'a Descriptor> {
+        let (source, target) = (&self.view.nodes[&from], &self.view.nodes[&to]);
+        let may_move = |it: &&Placed<'a>| {
+            self.may_move(it, from, to)
+                && self.view.is_counted(it.shard)
+                && self.step_of(it.shard).is_none()
+                && self.keeps_bands((from, to), self.view.moved_by(it.shard, from))
+        };
+        let shards = homes.on(from).iter().filter(may_move).map(|it| it.shard);
+        shards.min_by_key(|d| target.replicas.of(d.keyspace) - source.replicas.of(d.keyspace))
     }
 
-    /// The step from the fullest node, for the keyspace that is spread least evenly.
-    fn best(
-        &self,
-        steps: impl Iterator<Item = Step<'a>>,
-        counts: fn(&NodeView) -> &Counts,
-    ) -> Option<Step<'a>> {
-        let gain = |&(shard, from, to): &Step<'_>| {
-            let (from, to) = (counts(&self.view.nodes[&from]), counts(&self.view.nodes[&to]));
+    fn even_out_leaders(&mut self, homes: &Homes<'a>) {
+        loop {
+            let started = self.actions.len();
+            for to in self.emptiest(homes, |it| &it.leaders) {
+                // Replicas that are still to come bring leaders with them.
+                let is_ready = self.is_steady(to) && self.view.nodes[&to].copies == 0;
+                if is_ready
+                    && self.transfers_left > 0
+                    && let Some((shard, from)) = self.next_leader(homes, to)
+                {
+                    self.transfer_leader(shard, from, to);
+                }
+            }
+            if self.actions.len() == started {
+                return;
+            }
+        }
+    }
+
+    /// A shard of the node with the most leaders, of the keyspace that is spread least evenly.
+    fn next_leader(&self, homes: &Homes<'a>, to: NodeId) -> Option<(&'a Descriptor, NodeId)> {
+        let gain = |&(shard, from): &(&Descriptor, NodeId)| {
+            let (from, to) = (&self.view.nodes[&from].leaders, &self.view.nodes[&to].leaders);
             (from.total - to.total, from.of(shard.keyspace) - to.of(shard.keyspace))
         };
-        let steps = steps.filter(|(d, from, _)| self.is_free(d) && self.view.is_automatic(*from));
-        steps.filter(|step| gain(step).0 >= 2).min_by_key(|step| Reverse(gain(step)))
+        let shards = homes.on(to).iter().filter(|it| it.shard.protocol != Protocol::Leaderless);
+        let steps = shards.filter_map(|it| Some((it.shard, first_voter(it.shard)?)));
+        let steps = steps.filter(|step @ &(shard, from)| {
+            self.view.is_automatic(from)
+                && gain(step) >= (1, 2)
+                && self.is_free(shard)
+                && self.step_of(shard).is_none_or(|it| it.transfers == 0)
+                && self.keeps_bands((from, to), self.view.cost(shard).leader)
+        });
+        steps.min_by_key(|step| Reverse(gain(step)))
+    }
+
+    /// The nodes whose counts are final, those with the fewest first.
+    fn emptiest(&self, homes: &Homes<'_>, counts: fn(&NodeView) -> &Counts) -> Vec<NodeId> {
+        let nodes = self.view.nodes.iter().filter(|(_, it)| it.is_automatic());
+        let nodes = nodes.filter(|(_, it)| !homes.is_changing(it.copyset));
+        let mut nodes: Vec<_> = nodes.map(|(id, node)| (counts(node).total, *id)).collect();
+        nodes.sort_unstable();
+        nodes.into_iter().map(|(_, id)| id).collect()
     }
 }

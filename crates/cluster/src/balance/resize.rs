@@ -20,6 +20,9 @@ use crate::plan;
 
 /// Neighbours merge when together they are under this fraction of the limits for splits.
 const MERGE_DIVISOR: u64 = 8;
+/// A shard that would overload any node splits at this fraction of `split_load`. It is above the
+/// fraction for merges, so the parts stay apart.
+pub(super) const OVERSIZED_DIVISOR: u64 = 4;
 /// A keyspace is spread once it has this many keys for each shard of its target.
 pub const SPREAD_KEYS_MIN: u64 = 16;
 /// How long a keyspace must be uneven: the first keys of a burst are a poor sample.
@@ -48,6 +51,8 @@ fn splits_left(catalog: &Catalog) -> usize {
 /// How the keys of a keyspace are distributed over its shards.
 struct Spread {
     keys: Vec<u64>,
+    /// The position of the last of the largest shards.
+    largest: Option<usize>,
     target: usize,
     /// Keys per shard in an even distribution; 0 without a target.
     share: u64,
@@ -59,7 +64,8 @@ impl Spread {
         let shards = view.catalog.shards_in(keyspace, b"", None);
         let keys: Vec<u64> = shards.map(|d| Some(view.size(d)?.keys)).collect::<Option<_>>()?;
         let share = keys.iter().sum::<u64>().checked_div(target.into()).unwrap_or(0);
-        Some(Self { keys, target: target as usize, share })
+        let largest = (0..keys.len()).max_by_key(|i| keys[*i]);
+        Some(Self { keys, largest, target: target as usize, share })
     }
 
     /// Where shard `i` should split so that both parts are multiples of a share.
@@ -72,8 +78,7 @@ impl Spread {
         if parts >= 2 && shards < self.target || keys >= 2 * self.share - self.share / 4 {
             return Some(keys * (parts / 2) / parts);
         }
-        let largest = || (0..shards).max_by_key(|i| self.keys[*i]);
-        (shards < self.target && largest() == Some(i)).then_some(keys / 2)
+        (shards < self.target && self.largest == Some(i)).then_some(keys / 2)
     }
 
     /// Whether shard `i` and the one before it fit into a share.
@@ -138,7 +143,9 @@ impl Round<'_> {
 
     fn split_point(&mut self, d: &Descriptor, rates: &Rates, rank: Option<u64>) -> Option<SplitAt> {
         let (id, settings) = (d.shard, self.settings);
-        let is_hot = rates.of(id) > settings.split_load
+        let is_busy = rates.of(id) > settings.split_load
+            || rates.of(id) > settings.split_load / OVERSIZED_DIVISOR && self.view.is_oversized(d);
+        let is_hot = is_busy
             && !self.taken.contains(&id)
             && self.timers.observe(Condition::Hot(id)) >= settings.split_after;
         if let Some(rank) = rank {

@@ -3,19 +3,22 @@
 use std::collections::BTreeSet;
 
 use atoll_api::TxnOp;
-use atoll_base::{Epoch, NodeId, ShardId};
+use atoll_base::{Epoch, NodeId, ShardId, Time};
 use bytes::Bytes;
 
-use super::timers::{Condition, Timers};
+use super::gauge::Amounts;
+use super::timers::{Condition, Hotspots, Timers};
 use super::view::View;
 use crate::catalog::balance::{BalanceSettings, Move};
+use crate::catalog::rebalance::Step;
 use crate::descriptor::Descriptor;
 use crate::plan;
 
 /// Replicas that are copied to one node at once.
 pub const COPIES_PER_NODE_MAX: usize = 2;
-/// A round with this many actions starts nothing more.
+/// A round with this many actions, or this many for each node, starts nothing more.
 const ACTIONS_MAX: usize = 64;
+const ACTIONS_PER_NODE_MAX: usize = 4;
 
 /// One step for the caller to execute. Any may fail or be dropped: the next round plans again.
 /// [`Action::step`] checks its preconditions.
@@ -78,7 +81,11 @@ pub enum SplitAt {
 pub(super) struct Round<'a> {
     pub(super) view: View<'a>,
     pub(super) settings: BalanceSettings,
+    pub(super) now: Time,
     pub(super) timers: &'a mut Timers,
+    pub(super) hotspots: &'a mut Hotspots,
+    /// Leader transfers that this round may still start.
+    pub(super) transfers_left: usize,
     /// The keyspace behind etcd's API.
     pub(super) etcd_keyspace: &'a str,
     /// Shards for which this round starts nothing more.
@@ -88,7 +95,7 @@ pub(super) struct Round<'a> {
 
 impl Round<'_> {
     pub(super) fn is_full(&self) -> bool {
-        self.actions.len() >= ACTIONS_MAX
+        self.actions.len() >= ACTIONS_MAX.max(ACTIONS_PER_NODE_MAX * self.view.nodes.len())
     }
 
     /// Whether something new may start for the shard.
@@ -111,15 +118,52 @@ impl Round<'_> {
         self.actions.push(Action::Change { shard: shard.shard, epoch: shard.epoch, txn });
     }
 
-    /// Starts a move, unless its target is busy or the shard's protocol refuses it.
-    pub(super) fn start_move(&mut self, shard: &Descriptor, it: Move) {
+    /// Starts a move and returns true, unless its target is busy or the protocol refuses it.
+    pub(super) fn start_move(&mut self, shard: &Descriptor, it: Move) -> bool {
         self.taken.insert(shard.shard);
-        if it.to.is_none_or(|to| self.can_receive(to))
-            && let Ok(Some(txn)) = plan::balance::start_move(self.view.catalog, shard, it)
-        {
-            self.view.count(shard, None, -1);
-            self.view.count(shard, Some(it), 1);
-            self.change(shard, txn);
+        if it.to.is_some_and(|to| !self.can_receive(to)) {
+            return false;
         }
+        let Ok(Some(txn)) = plan::balance::start_move(self.view.catalog, shard, it) else {
+            return false;
+        };
+        self.view.count(shard, None, -1);
+        self.view.count(shard, Some(it), 1);
+        self.change(shard, txn);
+        true
+    }
+
+    /// Starts a leader transfer. Returns whether it did.
+    pub(super) fn transfer_leader(&mut self, shard: &Descriptor, from: NodeId, to: NodeId) -> bool {
+        self.taken.insert(shard.shard);
+        let Ok(Some(txn)) = plan::members::prefer(self.view.catalog, shard.shard, to) else {
+            return false;
+        };
+        self.view.count_leader(shard, from, -1);
+        self.view.count_leader(shard, to, 1);
+        self.transfers_left -= 1;
+        self.change(shard, txn);
+        true
+    }
+
+    pub(super) fn step_of(&self, shard: &Descriptor) -> Option<Step> {
+        self.view.catalog.balance().steps.get(shard.shard.0).copied()
+    }
+
+    /// Makes the change that was just started also replace the record of the shard's last step.
+    pub(super) fn record_step(&mut self, shard: &Descriptor, step: Option<Step>) {
+        if let Some(Action::Change { txn, .. }) = self.actions.last_mut() {
+            plan::balance::set_step(self.view.catalog, shard.shard, step, txn);
+        }
+        if let Some(Step { cause: Some(metric), from, to, .. }) = step {
+            let sets = [from, to].into_iter().filter_map(|node| self.view.copyset(node));
+            self.hotspots.stepped_at.extend(sets.map(|set| ((metric, set), self.now)));
+        }
+    }
+
+    /// Whether a step for counts may shift these amounts between two nodes.
+    pub(super) fn keeps_bands(&self, (from, to): (NodeId, NodeId), amounts: Amounts) -> bool {
+        let gauges = self.view.nodes[&to].gauges.iter().zip(&self.view.nodes[&from].gauges);
+        gauges.zip(amounts).all(|((to, from), amount)| to.has_room(amount, from))
     }
 }

@@ -1,6 +1,7 @@
 //! The planner against a model of a cluster whose groups follow the catalog one round later.
 
 mod operations;
+mod scale;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use crate::descriptor::{voters, votes};
 use crate::operation::{Goal, MemberGoal, Operation, OperationPlanner};
 use crate::plan::tests::{carry_out, cluster};
 use crate::plan::{self, KeyspaceSpec, balance, members};
+use crate::usage::ReplicaUsage;
 use crate::{Catalog, Descriptor, Protocol, placement};
 
 const ROUND: Duration = Duration::from_secs(5);
@@ -39,6 +41,11 @@ struct Model {
     /// Requests per second to its first shard.
     load: u64,
     requests: u64,
+    /// What each shard's leader measures. Nothing is reported while this is empty.
+    usage: BTreeMap<ShardId, ReplicaUsage>,
+    /// The disk of each node, by id.
+    capacities: Vec<u64>,
+    is_counting: bool,
     log: Vec<Action>,
 }
 
@@ -135,13 +142,20 @@ impl Model {
     }
 
     fn rounds(&mut self, count: usize) {
+        self.rounds_of(ROUND, count);
+    }
+
+    fn rounds_of(&mut self, time: Duration, count: usize) {
         for _ in 0..count {
-            self.now = self.now.after(ROUND);
-            self.requests += self.load * ROUND.as_secs();
+            self.now = self.now.after(time);
+            self.requests += self.load * time.as_secs();
             let before = self.shards();
             self.follow_catalog();
             let then = before.iter().filter_map(|d| plan::in_sync::first_record(d, 1)).collect();
             self.apply(|_| Ok(Some(TxnOp { then, ..TxnOp::default() })));
+            if !self.usage.is_empty() {
+                self.planner.on_usage(self.measure());
+            }
             for action in self.planner.plan(self.now, &self.catalog, &self.reports()) {
                 self.execute(&action);
                 self.planner.on_resized(self.now, &action, &Ok::<(), ()>(()));

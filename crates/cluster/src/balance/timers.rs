@@ -1,11 +1,12 @@
 //! What the planner keeps between rounds: how long conditions have held, and request counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_base::{NodeId, ShardId, Time};
+use atoll_base::{NodeId, Revision, ShardId, Time};
 
 use super::view::View;
+use crate::catalog::rebalance::{CopysetId, Metric};
 
 /// Rates are measured over at least this long, however short rounds are.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
@@ -19,6 +20,17 @@ pub(super) enum Condition {
     Hot(ShardId),
     Uneven(ShardId),
     Cold(ShardId, ShardId),
+    Above(Metric, NodeId),
+    /// Since the step that was recorded at this revision.
+    Resting(ShardId, Revision),
+}
+
+/// The nodes that the balancer is relieving.
+#[derive(Default, Debug)]
+pub(super) struct Hotspots {
+    pub(super) nodes: BTreeSet<(Metric, NodeId)>,
+    /// When steps have lately changed the usage of copysets.
+    pub(super) stepped_at: BTreeMap<(Metric, CopysetId), Time>,
 }
 
 /// Since when each condition holds. One that a round does not observe starts over.

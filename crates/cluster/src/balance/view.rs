@@ -2,22 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_base::{KeyspaceId, NodeId, Role, ShardId};
+use atoll_base::{ClusterFormat, KeyspaceId, NodeId, Role, ShardId};
 
+use super::gauge::{Amounts, BAND, Cost, Gauge};
 use super::report::{ReplicaReport, Reports, ShardSize};
 use crate::catalog::Catalog;
 use crate::catalog::balance::{Move, NodeMode, NodePolicy};
+use crate::catalog::rebalance::{CopysetId, Metric};
+use crate::copysets::{self, CORE, Copysets, Zone};
 use crate::descriptor::{Descriptor, Protocol, voters, votes};
 use crate::routing::first_voter;
+use crate::usage::{ClusterUsage, NodeUsage};
 
 /// The keyspaces that a cluster begins with, and their votes once it has enough nodes.
 const BUILT_IN: [KeyspaceId; 2] = [KeyspaceId::SYSTEM, KeyspaceId::DEFAULT];
 const BUILT_IN_VOTES: usize = 3;
+/// A disk gets a smaller share of the bytes if it has less than this multiple of their mean.
+const AMPLE_DISK_FACTOR: u64 = 4;
 
 /// One node.
 #[derive(Default)]
 pub(super) struct NodeView {
     pub(super) policy: NodePolicy,
+    pub(super) zone: Zone,
+    /// `None` unless it may get replicas.
+    pub(super) copyset: Option<CopysetId>,
+    pub(super) gauges: [Gauge; 2],
     pub(super) replicas: Counts,
     pub(super) leaders: Counts,
     /// Replicas that are being copied to it.
@@ -57,6 +67,12 @@ pub(super) struct View<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) reports: &'a Reports,
     pub(super) nodes: BTreeMap<NodeId, NodeView>,
+    pub(super) copysets: Copysets,
+    /// The zones of the nodes in copysets.
+    pub(super) zones: BTreeSet<Zone>,
+    /// Whether the reports are complete enough to act on, for each metric.
+    pub(super) is_measured: [bool; 2],
+    usage: &'a ClusterUsage,
     leaders: BTreeMap<ShardId, &'a ReplicaReport>,
     resizing: BTreeSet<ShardId>,
 }
@@ -69,17 +85,32 @@ pub fn replacement(
     shard: &Descriptor,
     from: NodeId,
 ) -> Option<NodeId> {
-    View::new(catalog, reports).targets(shard, Some(from)).first().copied()
+    View::new(catalog, reports).targets(shard, Some(from)).next()
 }
 
 impl<'a> View<'a> {
     pub(super) fn new(catalog: &'a Catalog, reports: &'a Reports) -> Self {
-        let node = |id| NodeView { policy: catalog.balance().node(id), ..NodeView::default() };
+        Self::with_usage(catalog, reports, ClusterUsage::UNKNOWN)
+    }
+
+    pub(super) fn with_usage(
+        catalog: &'a Catalog,
+        reports: &'a Reports,
+        usage: &'a ClusterUsage,
+    ) -> Self {
+        let node = |(id, zone)| {
+            (id, NodeView { policy: catalog.balance().node(id), zone, ..NodeView::default() })
+        };
+        let zones = copysets::zones(catalog.balance(), catalog.nodes().map(|it| it.id));
         let replicas = reports.values().flat_map(|report| report.replicas.values());
         let mut view = Self {
             catalog,
             reports,
-            nodes: catalog.nodes().map(|it| (it.id, node(it.id))).collect(),
+            nodes: zones.into_iter().map(node).collect(),
+            copysets: Copysets::new(),
+            zones: BTreeSet::new(),
+            is_measured: [false; 2],
+            usage,
             leaders: replicas.filter(|it| it.is_leader).map(|it| (it.shard, it)).collect(),
             resizing: BTreeSet::new(),
         };
@@ -90,7 +121,65 @@ impl<'a> View<'a> {
             }
             view.resizing.extend(shard.merge.map(|_| shard.shard));
         }
+        view.divide_nodes();
+        Metric::ALL.into_iter().for_each(|metric| view.divide_usage(metric));
         view
+    }
+
+    /// Before format 3 copysets can't be recorded, so all nodes are in one.
+    fn divide_nodes(&mut self) {
+        let able = self.nodes.iter().filter(|(id, it)| it.is_automatic() && !self.is_lost(**id));
+        let zones: BTreeMap<NodeId, Zone> = able.map(|(id, it)| (*id, it.zone)).collect();
+        self.copysets = match self.catalog.format() >= ClusterFormat::V3 {
+            true => copysets::divide(self.catalog.balance(), &zones),
+            false => [(CopysetId::default(), zones.keys().copied().collect())].into(),
+        };
+        for (set, id) in
+            self.copysets.iter().flat_map(|(set, all)| all.iter().map(move |id| (set, id)))
+        {
+            self.nodes.entry(*id).and_modify(|node| node.copyset = Some(*set));
+        }
+        self.zones = zones.into_values().collect();
+    }
+
+    /// Gives each node its share of the usage of all: by its disk, or by its lanes.
+    fn divide_usage(&mut self, metric: Metric) {
+        let (usage, settings) = (self.usage, self.catalog.balance().settings());
+        let ids: Vec<NodeId> = self.copysets.values().flatten().copied().collect();
+        let used: i64 = ids.iter().map(|id| self.gauge(*id, metric).used).sum();
+        // Disks count as equal while an even share fills little of them.
+        let ample = (used as u64 / ids.len().max(1) as u64).saturating_mul(AMPLE_DISK_FACTOR);
+        let reported = |id: &NodeId| {
+            let of =
+                |it: &NodeUsage| [it.capacity_bytes.min(ample), it.lanes.into()][metric as usize];
+            usage.nodes.get(id).map(of).filter(|it| *it > 0).map(|it| it as f64)
+        };
+        let known: Vec<f64> = ids.iter().filter_map(reported).collect();
+        let typical = (known.iter().sum::<f64>() / known.len().max(1) as f64).max(1.0);
+        let weight = |id: &NodeId| reported(id).unwrap_or(typical);
+        let mean = used as f64 / ids.iter().map(weight).sum::<f64>();
+        for (id, node) in self.nodes.iter_mut().filter(|(_, it)| it.copyset.is_some()) {
+            let gauge = &mut node.gauges[metric as usize];
+            gauge.fair = mean * weight(id);
+            gauge.floor = match metric {
+                Metric::Bytes => settings.rebalance_size as f64,
+                Metric::Load => settings.rebalance_load as f64 * weight(id),
+            };
+        }
+        let uncounted = self.shards().filter(|d| metric == Metric::Bytes && !self.is_counted(d));
+        let partial: BTreeSet<NodeId> = uncounted.flat_map(voters).collect();
+        for id in &partial {
+            self.nodes.entry(*id).and_modify(|it| it.gauges[metric as usize].is_partial = true);
+        }
+        self.is_measured[metric as usize] = partial.is_empty()
+            && ids.iter().all(|id| usage.nodes.contains_key(id) || !self.is_up(*id));
+    }
+
+    /// False while the bytes of the shard are unknown and will be known soon.
+    pub(super) fn is_counted(&self, shard: &Descriptor) -> bool {
+        self.usage.nodes.is_empty()
+            || self.usage.shards.get(&shard.shard).is_some_and(|it| it.bytes.is_some())
+            || !self.is_available(shard)
     }
 
     /// Adds a shard, as it is after `open`, to the loads; with a `sign` of -1, subtracts it.
@@ -102,20 +191,94 @@ impl<'a> View<'a> {
         let arrives = to.map(|to| (to, if is_witness { Role::Witness } else { Role::Voter }));
         let leader = first_voter(shard).filter(|_| shard.protocol != Protocol::Leaderless);
         let leader = if leader.is_some() && leader == from { to } else { leader };
+        let cost = self.cost(shard).replica;
+        leader.into_iter().for_each(|id| self.count_leader(shard, id, sign));
         for (id, role) in stays.map(|m| (m.node, m.role)).chain(arrives) {
             let Some(node) = self.nodes.get_mut(&id) else { continue };
             match role {
-                Role::Voter => node.replicas.add(shard.keyspace, sign),
+                Role::Voter => {
+                    node.replicas.add(shard.keyspace, sign);
+                    node.gauges.iter_mut().zip(cost).for_each(|(it, cost)| it.used += sign * cost);
+                }
                 Role::Witness => node.has_witness = true,
                 Role::Learner => node.has_learner = true,
-            }
-            if leader == Some(id) {
-                node.leaders.add(shard.keyspace, sign);
             }
             // Only Raft promotes a learner after the copy; the others may do so before.
             let is_copied = shard.protocol == Protocol::Raft && role_of(to) == Some(Role::Voter);
             node.copies += usize::from(to == Some(id) && !is_copied);
         }
+    }
+
+    pub(super) fn count_leader(&mut self, shard: &Descriptor, id: NodeId, sign: i64) {
+        let cost = self.cost(shard).leader;
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.leaders.add(shard.keyspace, sign);
+        node.gauges.iter_mut().zip(cost).for_each(|(it, cost)| it.used += sign * cost);
+    }
+
+    pub(super) fn cost(&self, shard: &Descriptor) -> Cost {
+        self.usage.shards.get(&shard.shard).map_or_else(Cost::default, |it| Cost {
+            replica: [it.bytes.unwrap_or(0) as i64, it.replica_load as i64],
+            leader: [0, it.leader_load as i64],
+        })
+    }
+
+    /// The usage of a voter after the open move. Leadership moves with a replica.
+    pub(super) fn moved_by(&self, shard: &Descriptor, node: NodeId) -> Amounts {
+        let (Cost { replica, leader }, first) = (self.cost(shard), first_voter(shard));
+        let open = self.catalog.balance().move_of(shard.shard).filter(|it| it.from == first);
+        let leads = i64::from(open.map_or(first, |it| it.to) == Some(node));
+        [0, 1].map(|i| replica[i] + leads * leader[i])
+    }
+
+    /// The usage of all voters.
+    pub(super) fn total_cost(&self, shard: &Descriptor) -> Amounts {
+        let (Cost { replica, leader }, count) = (self.cost(shard), voters(shard).count() as i64);
+        [0, 1].map(|i| count * replica[i] + leader[i])
+    }
+
+    pub(super) fn gauge(&self, node: NodeId, metric: Metric) -> Gauge {
+        self.nodes.get(&node).map_or_else(Gauge::default, |it| it.gauges[metric as usize])
+    }
+
+    /// Whether the shard has over half of a node's share of the load, and overloads its leader.
+    pub(super) fn is_oversized(&self, shard: &Descriptor) -> bool {
+        first_voter(shard).is_some_and(|id| {
+            let (gauge, own) = (self.gauge(id, Metric::Load), self.moved_by(shard, id));
+            self.is_measured[Metric::Load as usize]
+                && gauge.is_above(BAND)
+                && own[Metric::Load as usize] as f64 > gauge.fair / 2.0
+        })
+    }
+
+    pub(super) fn copyset(&self, node: NodeId) -> Option<CopysetId> {
+        self.nodes.get(&node)?.copyset
+    }
+
+    /// The voters after the open move.
+    pub(super) fn final_voters(&self, shard: &Descriptor) -> Vec<NodeId> {
+        let open = self.catalog.balance().move_of(shard.shard);
+        let (from, to) = open.map_or((None, None), |it| (it.from, it.to));
+        let to = to.filter(|to| shard.role_of(*to) != Some(Role::Witness));
+        voters(shard).filter(|id| ![from, to].contains(&Some(*id))).chain(to).collect()
+    }
+
+    /// The copyset that the shard's last step led to, or else the one with most of its voters.
+    pub(super) fn home(&self, shard: &Descriptor) -> Option<CopysetId> {
+        let nodes = self.final_voters(shard);
+        let step = self.catalog.balance().steps.get(shard.shard.0);
+        let chosen = step.filter(|it| nodes.contains(&it.to)).and_then(|it| self.copyset(it.to));
+        let sets = || nodes.iter().filter_map(|id| self.copyset(*id));
+        let most = || sets().max_by_key(|set| (sets().filter(|it| it == set).count(), *set));
+        chosen.or_else(most).filter(|_| nodes.len() <= CORE)
+    }
+
+    /// The catalog and etcd's keyspace move only for safety. Neither does the only replica of
+    /// `default` move to a second node: a client would then need both nodes.
+    pub(super) fn stays_in_place(&self, shard: &Descriptor, etcd_keyspace: &str) -> bool {
+        shard.shard == ShardId::SYSTEM
+            || self.catalog.keyspace_name(shard.keyspace) == Some(etcd_keyspace)
+            || shard.keyspace == KeyspaceId::DEFAULT && votes(shard) == 1
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = &'a Descriptor> + use<'a> {
@@ -210,36 +373,62 @@ impl<'a> View<'a> {
         node: NodeId,
         without: Option<NodeId>,
     ) -> usize {
+        self.nodes.get(&node).map_or(0, |it| self.votes_in(shard, it.zone, without))
+    }
+
+    /// The fewest zone peers that a new replica could have in a copyset.
+    pub(super) fn zone_peers_min(&self, shard: &Descriptor, without: Option<NodeId>) -> usize {
+        // One of any zones beyond the number of members has none.
+        let zones = self.zones.iter().take(shard.members.len() + 1);
+        zones.map(|zone| self.votes_in(shard, *zone, without)).min().unwrap_or(0)
+    }
+
+    fn votes_in(&self, shard: &Descriptor, zone: Zone, without: Option<NodeId>) -> usize {
         let others = shard.members.iter().filter(|m| m.role.votes() && Some(m.node) != without);
-        others.filter(|m| self.catalog.balance().share_zone(m.node, node)).count()
+        others.filter(|m| self.nodes.get(&m.node).is_some_and(|it| it.zone == zone)).count()
+    }
+
+    pub(super) fn has_space(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|it| !it.is_disk_low)
     }
 
     /// Whether the node is up, has space, and has nothing of the shard.
     pub(super) fn can_hold(&self, shard: &Descriptor, node: NodeId) -> bool {
-        self.reports.get(&node).is_some_and(|it| !it.is_disk_low)
-            && shard.role_of(node).is_none()
-            && self.replica(shard, node).is_none()
+        shard.role_of(node).is_none() && self.has_space(node) && self.replica(shard, node).is_none()
     }
 
-    /// The nodes that can take the place of `from`, best first.
-    pub(super) fn targets(&self, shard: &Descriptor, from: Option<NodeId>) -> Vec<NodeId> {
+    /// Whether `to` can hold the replica of `from`, with no more votes of the shard in its zone.
+    pub(super) fn can_move(&self, shard: &Descriptor, from: NodeId, to: NodeId) -> bool {
+        self.can_hold(shard, to)
+            && self.zone_peers(shard, to, Some(from)) <= self.zone_peers(shard, from, Some(from))
+    }
+
+    /// The nodes that can take the place of `from`, best first: by zone, then those of the shard's
+    /// home, then by their replicas. Nodes outside the home are ranked only if they are read.
+    pub(super) fn targets(
+        &self,
+        shard: &Descriptor,
+        from: Option<NodeId>,
+    ) -> impl Iterator<Item = NodeId> {
         let is_witness = from.and_then(|from| shard.role_of(from)) == Some(Role::Witness);
-        let fits = |id: NodeId, node: &NodeView| {
-            node.is_automatic() || is_witness && node.has_witness && !self.is_draining(id)
-        };
-        let able =
-            self.nodes.iter().filter(|(id, it)| fits(**id, it) && self.can_hold(shard, **id));
-        let mut ranked: Vec<_> = able
-            .map(|(id, NodeView { replicas, .. })| {
-                (
-                    self.zone_peers(shard, *id, from),
-                    replicas.total,
-                    replicas.of(shard.keyspace),
-                    *id,
-                )
+        let home = self.home(shard).filter(|_| !is_witness);
+        let rank = move |id: &NodeId| {
+            let node = &self.nodes[id];
+            let fits =
+                node.is_automatic() || is_witness && node.has_witness && !self.is_draining(*id);
+            (fits && self.can_hold(shard, *id)).then(|| {
+                let is_away = home.is_none() || node.copyset != home;
+                let counts = (node.replicas.total, node.replicas.of(shard.keyspace));
+                (self.zone_peers(shard, *id, from), is_away, counts, *id)
             })
-            .collect();
-        ranked.sort_unstable();
-        ranked.into_iter().map(|(.., id)| id).collect()
+        };
+        let peers_min = self.zone_peers_min(shard, from);
+        let near = home.iter().flat_map(|home| &self.copysets[home]).filter_map(rank);
+        let near: BTreeSet<_> = near.filter(|it| it.0 == peers_min).collect();
+        let far = std::iter::once_with(move || {
+            let others = self.nodes.keys().filter_map(rank).filter(|it| it.0 != peers_min || it.1);
+            others.collect::<BTreeSet<_>>()
+        });
+        near.into_iter().chain(far.flatten()).map(|(.., id)| id)
     }
 }

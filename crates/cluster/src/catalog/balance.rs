@@ -11,6 +11,7 @@ use atoll_base::{KeyspaceId, NodeId, Revision, ShardId};
 use bytes::Bytes;
 
 use super::operation::Operation;
+use super::rebalance::{CopysetId, Limits, Step};
 pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
 
@@ -32,10 +33,33 @@ pub struct BalanceSettings {
     pub replace_after: Duration,
     /// How long a node must respond before it gets replicas and leaders, except from a drain.
     pub join_delay: Duration,
+    /// Bytes per second of the snapshots that one node sends; 0: no limit. Format 3, as the rest.
+    pub move_rate: u64,
+    /// A node with at most this much [load](crate::usage) per lane is not relieved.
+    pub rebalance_load: u64,
+    /// Nor is one with at most this many bytes.
+    pub rebalance_size: u64,
+    /// How long a node must have more than its share of load or bytes.
+    pub rebalance_after: Duration,
+}
+
+impl BalanceSettings {
+    /// The part that has a record of its own.
+    pub(crate) fn limits(self) -> Limits {
+        let Self { move_rate, rebalance_load, rebalance_size, rebalance_after, .. } = self;
+        Limits { move_rate, rebalance_load, rebalance_size, rebalance_after }
+    }
+
+    pub(crate) fn with(self, limits: Limits) -> Self {
+        let Limits { move_rate, rebalance_load, rebalance_size, rebalance_after } = limits;
+        Self { move_rate, rebalance_load, rebalance_size, rebalance_after, ..self }
+    }
 }
 
 impl Default for BalanceSettings {
     fn default() -> Self {
+        let Limits { move_rate, rebalance_load, rebalance_size, rebalance_after } =
+            Limits::default();
         Self {
             enabled: true,
             split_size: 512 << 20,
@@ -44,6 +68,10 @@ impl Default for BalanceSettings {
             merge_after: Duration::from_secs(600),
             replace_after: Duration::from_secs(600),
             join_delay: Duration::from_secs(10),
+            move_rate,
+            rebalance_load,
+            rebalance_size,
+            rebalance_after,
         }
     }
 }
@@ -116,7 +144,7 @@ pub enum MoveReason {
     Repair = 2,
     /// It shares a zone with another replica.
     Zone = 3,
-    /// Its node has more replicas than another.
+    /// Its node has more replicas, bytes or load than another, or is outside the shard's copyset.
     Rebalance = 4,
     /// Shards that merge need the same members.
     Merge = 5,
@@ -220,13 +248,17 @@ pub struct BalanceRecords {
     pub(crate) shards: Table<ShardPolicy>,
     pub(crate) moves: Table<Move>,
     pub(crate) operations: Table<Operation>,
+    pub(crate) limits: Table<Limits>,
+    pub(crate) copysets: Table<CopysetId>,
+    pub(crate) steps: Table<Step>,
 }
 
 impl BalanceRecords {
     /// The settings in force.
     #[must_use]
     pub fn settings(&self) -> BalanceSettings {
-        self.settings.get(0).copied().unwrap_or_default()
+        let limits = self.limits.get(0).copied().unwrap_or_default();
+        self.settings.get(0).copied().unwrap_or_default().with(limits)
     }
 
     /// The policy of a node.
@@ -265,6 +297,11 @@ impl BalanceRecords {
         self.moves.iter().map(|(id, it)| (ShardId(id), *it))
     }
 
+    /// The last steps of shards, with the revisions of their records.
+    pub(crate) fn steps(&self) -> impl Iterator<Item = (ShardId, Step, Revision)> {
+        self.steps.0.iter().map(|(id, at)| (ShardId(*id), at.record.0, at.revision))
+    }
+
     /// The record of an operation.
     #[must_use]
     pub fn operation(&self, id: u64) -> Option<&Operation> {
@@ -296,6 +333,9 @@ impl BalanceRecords {
             ShardPolicy::KIND => self.shards.set(id, value, at),
             Move::KIND => self.moves.set(id, value, at),
             Operation::KIND => self.operations.set(id, value, at),
+            Limits::KIND => self.limits.set(id, value, at),
+            CopysetId::KIND => self.copysets.set(id, value, at),
+            Step::KIND => self.steps.set(id, value, at),
             _ => Ok(()),
         };
         result.map_err(|source| RecordError::Value { key: key.escape_ascii().to_string(), source })
@@ -326,6 +366,7 @@ impl Kind for BalanceSettings {
             merge_after: Duration::from_millis(r.varint("merge after")?),
             replace_after: Duration::from_millis(r.varint("replace after")?),
             join_delay: Duration::from_millis(r.varint("join delay")?),
+            ..Self::default()
         })
     }
 }
@@ -395,6 +436,7 @@ mod tests {
 
     use super::*;
     use crate::catalog::operation::{Goal, MemberGoal, Stage};
+    use crate::catalog::rebalance::Metric;
 
     fn golden<T: Kind + std::fmt::Debug>(value: &T, bytes: &[u8]) {
         let mut table = Table::<T>::default();
@@ -420,6 +462,13 @@ mod tests {
         golden(&ShardPolicy { pin: Pin::Members, is_mergeable: true }, &[1, 2, 1]);
         for (number, reason) in (0..).zip(MoveReason::ALL) {
             golden(&Move { from: None, to: Some(NodeId(4)), reason }, &[1, 0, 4, number]);
+        }
+        golden(&Limits::default(), b"\x01\0\xf4\x03\x80\x80\x80\x08\xa0\x9c\x01");
+        golden(&CopysetId(5), &[1, 5]);
+        let (from, to) = (NodeId(2), NodeId(4));
+        for (number, cause) in (0..).zip([None, Some(Metric::Bytes), Some(Metric::Load)]) {
+            let step = Step { cause, percent: 120, from, to, has_moved: true, transfers: 2 };
+            golden(&step, &[1, number, 120, 2, 4, 1, 2]);
         }
         let (wait, key) = (Duration::from_millis(9), || "m".into());
         let mut it = Operation::new(Goal::Split("a".to_owned(), key()), wait);

@@ -25,6 +25,7 @@ pub mod check;
 mod founding;
 mod in_sync;
 pub(crate) mod operation;
+pub(crate) mod rebalance;
 mod record;
 mod stream_subjects;
 #[cfg(test)]

@@ -10,10 +10,14 @@ use super::{SHARDS_MAX, members, set, unchanged};
 use crate::catalog::balance::{
     BalanceSettings, KeyspacePolicy, Kind, Move, NodePolicy, Pin, ShardPolicy, Table,
 };
+use crate::catalog::rebalance::{Limits, Step};
 use crate::catalog::{Catalog, RecordKey};
+use crate::copysets::Copysets;
 use crate::descriptor::Descriptor;
 
 const SPLIT_SIZE_MIN: u64 = 64 << 10;
+const MOVE_RATE_MIN: u64 = 256 << 10;
+const REBALANCE_AFTER_MIN: Duration = Duration::from_millis(100);
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(1);
 /// Records of one kind that one transaction cleans up.
 const BATCH_MAX: usize = 32;
@@ -33,8 +37,20 @@ pub fn update_settings(catalog: &Catalog, change: impl FnOnce(&mut BalanceSettin
         "split load is 0 requests per second, minimum 1".to_owned()
     } else if new.replace_after < REPLACE_AFTER_MIN {
         format!("replace-after is {:?}, minimum {REPLACE_AFTER_MIN:?}", new.replace_after)
+    } else if (1..MOVE_RATE_MIN).contains(&new.move_rate) {
+        let rate = new.move_rate;
+        format!("move rate is {rate} bytes per second, minimum {MOVE_RATE_MIN}, or 0 for no limit")
+    } else if new.rebalance_after < REBALANCE_AFTER_MIN {
+        format!("rebalance-after is {:?}, minimum {REBALANCE_AFTER_MIN:?}", new.rebalance_after)
     } else {
-        return update(catalog, &catalog.balance().settings, 0, |it| *it = new);
+        let records = catalog.balance();
+        let mut txn =
+            update(catalog, &records.settings, 0, |it| *it = new.with(Limits::default()))?;
+        if new.limits() != records.settings().limits() {
+            catalog.format().require(ClusterFormat::V3, "limits on moves, load and bytes")?;
+            set(txn.get_or_insert_default(), &records.limits, 0, Some(&new.limits()));
+        }
+        return Ok(txn);
     };
     Err(Failure::new(Code::InvalidArgument, refusal))
 }
@@ -149,7 +165,9 @@ pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
     if let Some(to) = it.to {
         // The target's policy is compared either way: a drain and this step exclude each other.
         let nodes = &catalog.balance().nodes;
-        if catalog.descriptors().any(|d| !d.dropped && d.role_of(to).is_some()) {
+        if nodes.get(to.0).is_some_and(|it| it.is_auto_filled)
+            || catalog.descriptors().any(|d| !d.dropped && d.role_of(to).is_some())
+        {
             txn.compares.push(compare(nodes.key(to.0), nodes.revision(to.0)));
         } else {
             let policy = NodePolicy { is_auto_filled: true, ..catalog.balance().node(to) };
@@ -163,6 +181,33 @@ pub fn start_move(catalog: &Catalog, shard: &Descriptor, it: Move) -> Planned {
 pub(crate) fn with_move(catalog: &Catalog, shard: ShardId, it: Move, mut txn: TxnOp) -> TxnOp {
     set(&mut txn, &catalog.balance().moves, shard.0, Some(&it));
     txn
+}
+
+/// Makes a change of a shard replace the record of its last step.
+pub(crate) fn set_step(catalog: &Catalog, shard: ShardId, step: Option<Step>, txn: &mut TxnOp) {
+    let steps = &catalog.balance().steps;
+    if step.as_ref() != steps.get(shard.0) {
+        set(txn, steps, shard.0, step.as_ref());
+    }
+}
+
+/// Plans to delete the records of the last steps of a batch of these shards.
+pub(crate) fn delete_steps(catalog: &Catalog, shards: &[ShardId]) -> Option<TxnOp> {
+    let mut txn = TxnOp::default();
+    shards.iter().take(BATCH_MAX).for_each(|shard| set_step(catalog, *shard, None, &mut txn));
+    (!txn.then.is_empty()).then_some(txn)
+}
+
+/// Plans to record a batch of the copysets that have changed, each of them whole.
+pub(crate) fn record_copysets(catalog: &Catalog, copysets: &Copysets) -> Option<TxnOp> {
+    let (table, mut txn) = (&catalog.balance().copysets, TxnOp::default());
+    for (id, nodes) in copysets {
+        if txn.then.len() < BATCH_MAX {
+            let changed = nodes.iter().filter(|node| table.get(node.0) != Some(id));
+            changed.take(BATCH_MAX).for_each(|node| set(&mut txn, table, node.0, Some(id)));
+        }
+    }
+    (!txn.then.is_empty()).then_some(txn)
 }
 
 /// Plans to delete the record of a move, unless the shard has changed.
@@ -189,6 +234,10 @@ pub(crate) fn delete_orphans(catalog: &Catalog) -> Option<TxnOp> {
     });
     sweep(&mut txn, &records.shards, is_live);
     sweep(&mut txn, &records.moves, is_live);
+    if txn.then.is_empty() {
+        sweep(&mut txn, &records.copysets, |id| catalog.node(NodeId(id)).is_some());
+        sweep(&mut txn, &records.steps, is_live);
+    }
     (!txn.then.is_empty()).then_some(txn)
 }
 

@@ -17,6 +17,7 @@
 //! The marker is that of CockroachDB's and TiKV's consistency checks.
 
 mod report;
+pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 
@@ -24,6 +25,7 @@ use atoll_api::KeyRange;
 use atoll_base::{KeyspaceId, LogIndex, NodeId, VersionVector};
 
 pub use report::{CheckFinding, CheckOutcome, CheckReport, REPORT_KEY};
+use usage::LaneUsage;
 
 /// The writes that a replica has applied.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -34,7 +36,7 @@ pub struct ScrubPosition {
     pub updates: VersionVector,
 }
 
-/// A step of a check. The number is the caller's random id for it.
+/// A step of a check, or a measurement. The number is the caller's random id for the check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScrubRequest {
     /// Takes a read view of the replica.
@@ -49,6 +51,10 @@ pub enum ScrubRequest {
     VerifyFiles(u64),
     /// Restarts the node with a new engine, if this lane has found a damaged file.
     ReplaceEngine,
+    /// Measures the replicas of the lane that the shard id maps to. The shard need not exist.
+    Usage,
+    /// The same, with the lane's requests of the last minutes.
+    UsageAndTraffic,
 }
 
 /// The result of a step.
@@ -64,6 +70,8 @@ pub enum ScrubResponse {
     Damaged(String, Option<KeyspaceId>),
     /// All files are verified, or the repair has begun.
     Done,
+    /// The bytes and the load of a lane's replicas.
+    Usage(Box<LaneUsage>),
 }
 
 /// The hash that is right (SCRUB-2): that of `trusted`, or of most of the shard's `copies`.

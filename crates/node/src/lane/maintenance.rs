@@ -119,6 +119,9 @@ impl Lane {
     }
 }
 
+/// The log is kept for a snapshot of which more than this is sent.
+const LARGE_SNAPSHOT_BYTES: u64 = 1 << 20;
+
 impl Replica {
     /// Compacts the log, at most through `persisted`. Returns the new first index if it changed.
     fn compact_log(&mut self, persisted: LogIndex, turn: &mut TurnContext) -> Option<LogIndex> {
@@ -138,6 +141,9 @@ impl Replica {
             let reach = LogIndex(self.persisted.0.saturating_sub(keep.saturating_mul(4))).next();
             let behind = self.group.core().progress().iter().map(|(_, p)| p.matched.next()).min();
             first = first.min(behind.unwrap_or(first)).max(reach);
+            // A large snapshot may be slow, and would have to be sent again without these entries.
+            let large = self.outgoing.values().filter(|it| it.sent_bytes > LARGE_SNAPSHOT_BYTES);
+            first = large.map(|it| it.index.next()).fold(first, LogIndex::min);
         }
         first = first.max(self.pinned_through.min(self.persisted).next());
         let before = self.group.first_index();

@@ -2,11 +2,14 @@
 
 use atoll_cluster::ResponseBody;
 use atoll_cluster::balance::{LaneReport, ReplicaReport, ShardSize};
+use atoll_cluster::usage::LaneUsage;
+use atoll_state_machine::StateMachine;
 
 use crate::lane::Lane;
+use crate::meter::{COUNT_BYTES, COUNT_PAUSE};
 use crate::pending_request::PendingRequest;
 use crate::strict::replica::{Replica, ReplicaState};
-use crate::strict::usage::{COUNT_BYTES, COUNT_PAUSE, SizeCount};
+use crate::strict::usage::SizeCount;
 
 impl Lane {
     pub(crate) fn report(&mut self, request: PendingRequest) {
@@ -30,7 +33,24 @@ impl Lane {
         self.turn.answer(request, ResponseBody::Report(report));
     }
 
-    /// Continues to count the keys of leaders. Called after the turn's engine write.
+    /// Measures all replicas. The shell adds what it knows: the disk, and the times of requests.
+    pub(crate) fn usage(&mut self) -> LaneUsage {
+        let (mut lane, unmeasured) = (LaneUsage::default(), &mut self.reporting.unmeasured);
+        (lane.node, lane.lanes) = (self.turn.config.node, self.turn.config.lanes);
+        unmeasured.clear();
+        lane.replicas = self.leaderless.usage(self.turn.now, unmeasured);
+        for (&shard, replica) in &mut self.replicas {
+            let mut usage = replica.load.meter.measure(shard, self.turn.now);
+            usage.is_leader = replica.leads();
+            usage.bytes = replica.counted().and_then(|(count, state)| count.stored_bytes(state));
+            unmeasured.extend((usage.is_leader && usage.bytes.is_none()).then_some(shard));
+            lane.replicas.push(usage);
+        }
+        lane
+    }
+
+    /// Continues to count the keys of leaders, then history and leaderless rows. Called
+    /// after the turn's engine write.
     pub(crate) fn count_sizes(&mut self) {
         if self.reporting.next_deadline().is_none_or(|at| at > self.turn.now) {
             return;
@@ -42,6 +62,16 @@ impl Lane {
             match replica.and_then(|it| it.count_page(self.turn.engine.as_ref())) {
                 Some(cost) => spent += cost,
                 None => drop(self.reporting.uncounted.pop()),
+            }
+        }
+        while let Some(&shard) = self.reporting.unmeasured.last().filter(|_| spent < COUNT_BYTES) {
+            let cost = match self.replicas.get_mut(&shard).and_then(Replica::counted) {
+                Some((count, state)) => count.count_history(state, self.turn.engine.as_ref()),
+                None => self.leaderless.count_page(shard, &self.turn),
+            };
+            match cost {
+                Some(cost) => spent += cost,
+                None => drop(self.reporting.unmeasured.pop()),
             }
         }
     }
@@ -65,6 +95,13 @@ impl Replica {
 
     fn size(&self) -> Option<ShardSize> {
         self.size.as_ref().filter(|it| it.is_current(&self.held.range, self.revision()))?.size()
+    }
+
+    /// The count of its keys, if that is complete and current, and the state that it describes.
+    fn counted(&mut self) -> Option<(&mut SizeCount, &StateMachine)> {
+        self.size()?;
+        let ReplicaState::Serving(state_machine) = &self.condition else { return None };
+        Some((self.size.as_mut()?, state_machine))
     }
 
     /// The cost of the page; `None` when the state cannot be read.

@@ -182,12 +182,14 @@ pub(crate) struct Reporting {
     pub(crate) is_disk_low: bool,
     /// Leaders whose size the last report lacked.
     pub(crate) uncounted: Vec<ShardId>,
+    /// Replicas whose history or rows the last measurement lacked.
+    pub(crate) unmeasured: Vec<ShardId>,
     pub(crate) count_at: Time,
 }
 
 impl Reporting {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        (!self.uncounted.is_empty()).then_some(self.count_at)
+        (!self.uncounted.is_empty() || !self.unmeasured.is_empty()).then_some(self.count_at)
     }
 }
 

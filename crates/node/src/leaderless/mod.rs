@@ -21,6 +21,7 @@ mod running;
 mod scrub;
 mod snapshot;
 pub(crate) mod state;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};

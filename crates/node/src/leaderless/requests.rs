@@ -54,6 +54,7 @@ impl Running {
             let text = format!("shard {} has too many bytes waiting for the disk", self.shard);
             return Err(Failure::new(Code::Overloaded, text));
         }
+        self.meter.local_reads += u64::from(!op.is_write());
         let (op, expiry) = match op {
             LeaderlessOp::ExpiringWrite(writes, expiry) => {
                 (LeaderlessOp::Write(writes), Some(expiry))

@@ -9,8 +9,9 @@ use atoll_replica::{ExchangeBody, ExchangeMessage, SyncState};
 use atoll_state_machine::versions::{Lifecycle, VersionState};
 use atoll_state_machine::{UpdatePlace, VersionStore};
 
-use super::state::{Requests, Snapshots, VersionExpiry, members_of, random};
+use super::state::{Requests, RowBytes, Snapshots, VersionExpiry, members_of, random};
 use crate::error_text::text_of;
+use crate::meter::Meter;
 use crate::turn::TurnContext;
 
 /// The log retains this multiple of `log_keep_entries` for a lagging replica.
@@ -25,6 +26,8 @@ pub(crate) struct Running {
     pub(super) requests: Requests,
     pub(super) expiry: VersionExpiry,
     pub(super) snapshots: Snapshots,
+    pub(super) meter: Meter,
+    pub(super) size: RowBytes,
     /// Since when the entries up to this index have pinned a segment.
     pub(super) pinned: Option<(Time, LogIndex)>,
 }
@@ -53,6 +56,8 @@ impl Running {
             requests: Requests::default(),
             expiry: VersionExpiry::default(),
             snapshots,
+            meter: Meter::default(),
+            size: RowBytes::default(),
             pinned: None,
         }
     }
@@ -92,10 +97,14 @@ impl Running {
             let place = UpdatePlace { index: entry.index, origin, number, before: &before };
             let replaced = batch.apply(place, body).map_err(|e| text_of(&e))?;
             if origin == self.group.id() {
+                self.meter.writes += replaced.len() as u64;
+                self.meter.written_bytes += entry.payload.len() as u64;
                 self.requests.applied(number, replaced);
             }
         }
-        turn.applied.append(batch.finish());
+        let writes = batch.finish();
+        self.size.changed += writes.byte_size() as u64;
+        turn.applied.append(writes);
         self.group.applied(turn.now, entries, &mut turn.sink);
         Ok(())
     }

@@ -19,7 +19,7 @@ use atoll_state_machine::versions::{Area, RowChunk, VersionState};
 use bytes::Bytes;
 
 use super::running::Running;
-use super::state::{Fetch, Incoming, Outgoing, random};
+use super::state::{Fetch, Incoming, Outgoing, RowBytes, random};
 use crate::error_text::text_of;
 use crate::turn::TurnContext;
 
@@ -141,6 +141,7 @@ impl Running {
     pub(super) fn finish_snapshot(&mut self) {
         if self.snapshots.is_merged() {
             self.group.resume(&self.store.state().has);
+            self.size = RowBytes::default();
             self.snapshots.incoming = Incoming::Idle;
         }
     }

@@ -11,6 +11,7 @@ use atoll_state_machine::{Expiry, VersionStore};
 use atoll_storage::ReadView;
 use bytes::Bytes;
 
+use crate::meter::SpanCount;
 use crate::pending_request::PendingRequest;
 use crate::turn::TurnContext;
 
@@ -24,6 +25,16 @@ pub(super) fn members_of(descriptor: &Descriptor) -> Members {
     let nodes = |role| descriptor.members.iter().filter(move |m| m.role == role).map(|m| m.node);
     let (voters, learners) = (nodes(Role::Voter).collect(), nodes(Role::Learner).collect());
     Members { epoch: descriptor.epoch, voters, learners }
+}
+
+/// The bytes of a replica's rows.
+#[derive(Default)]
+pub(super) struct RowBytes {
+    /// When the last count ended, and its result.
+    pub(super) counted: Option<(Time, u64)>,
+    /// The bytes that were written to the engine since it began.
+    pub(super) changed: u64,
+    pub(super) count: Option<SpanCount>,
 }
 
 /// The expiry timer of a replica.

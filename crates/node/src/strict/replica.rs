@@ -266,6 +266,7 @@ impl Replica {
         payloads: Vec<Bytes>,
         turn: &mut TurnContext,
     ) -> Result<(Term, LogIndex), Failure> {
+        self.load.meter.written_bytes += payloads.iter().map(|it| it.len() as u64).sum::<u64>();
         self.group.step(turn.now, Input::Propose(payloads), &mut turn.sink);
         let shard = self.shard();
         let outcome = self.group.output().proposal.take();

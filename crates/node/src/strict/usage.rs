@@ -2,25 +2,22 @@
 //!
 //! A leader counts its keys once, page by page, and keeps the count exact from the events that it
 //! applies. A change without events, such as a snapshot, split or merge, starts a new count.
+//!
+//! History is counted once too, and then estimated: it grows by the versions that events replace,
+//! and a compaction removes the same share of its bytes as of its revisions.
 
 use std::collections::VecDeque;
-use std::time::Duration;
 
 use atoll_base::{Failure, Revision, Rng};
-use atoll_cluster::RequestBody;
 use atoll_cluster::balance::ShardSize;
+use atoll_cluster::{Consistency, RequestBody};
 use atoll_state_machine::{
     Event, EventKind, IntentOp, KeyRange, Op, RangeQuery, StateMachine, TxnOp, TxnStep,
 };
-use atoll_storage::Engine;
+use atoll_storage::{Engine, Tree};
 use bytes::Bytes;
 
-/// A lane counts this many bytes, then pauses: at most 25 MiB per second.
-pub(crate) const COUNT_BYTES: u64 = 256 << 10;
-pub(crate) const COUNT_PAUSE: Duration = Duration::from_millis(10);
-/// The fixed cost of a page and of a key, charged against `COUNT_BYTES`.
-const PAGE_COST: u64 = 4 << 10;
-const KEY_COST: u64 = 64;
+use crate::meter::{COUNT_BYTES, KEY_COST, Meter, PAGE_COST, SpanCount};
 
 /// Requests between two samples, at most. The gap is random, so periodic clients are sampled fairly.
 const SAMPLE_GAP_MAX: u64 = 64;
@@ -35,11 +32,14 @@ pub(crate) struct SizeCount {
     /// The first key that is not counted yet; `None` when all are.
     next: Option<Bytes>,
     size: ShardSize,
+    /// The bytes of old versions, and the compact revision that they are for.
+    history: Option<(SpanCount, Revision)>,
 }
 
 impl SizeCount {
     pub(crate) fn new(range: KeyRange, revision: Revision) -> Self {
-        Self { next: Some(range.start.clone()), range, revision, size: ShardSize::default() }
+        let (next, size) = (Some(range.start.clone()), ShardSize::default());
+        Self { next, range, revision, size, history: None }
     }
 
     /// Whether the count has seen every change up to this state.
@@ -49,6 +49,33 @@ impl SizeCount {
 
     pub(crate) fn size(&self) -> Option<ShardSize> {
         self.next.is_none().then_some(self.size)
+    }
+
+    /// The bytes of keys, values, history and messages, once they are counted.
+    pub(crate) fn stored_bytes(&mut self, state_machine: &StateMachine) -> Option<u64> {
+        let (current, new) = (self.size()?.bytes, state_machine.compact_revision());
+        let (history, compacted) = self.history.as_mut().filter(|(it, _)| it.is_done())?;
+        if new > *compacted {
+            let retained = |from: Revision| u128::from(self.revision.0.saturating_sub(from.0));
+            let bytes = u128::from(history.bytes) * retained(new) / retained(*compacted).max(1);
+            (history.bytes, *compacted) = (bytes as u64, new);
+        }
+        Some(current + history.bytes + state_machine.stream_bytes())
+    }
+
+    /// Counts one more page of history and returns its cost; `None` when there is no more.
+    pub(crate) fn count_history(
+        &mut self,
+        state_machine: &StateMachine,
+        engine: &dyn Engine,
+    ) -> Option<u64> {
+        let (history, _) = self.history.get_or_insert_with(|| {
+            let (shard, keyspace) = (state_machine.shard(), state_machine.keyspace());
+            let mut spans = StateMachine::spans(shard, keyspace, self.range.clone()).into_iter();
+            let span = spans.find(|(tree, _)| *tree == Tree::History(keyspace));
+            (SpanCount::new(span), state_machine.compact_revision())
+        });
+        history.count_page(engine)
     }
 
     pub(crate) fn on_applied(&mut self, events: &[Event]) {
@@ -66,6 +93,9 @@ impl SizeCount {
             }
             if let Some(old) = &event.previous {
                 let bytes = (event.key.len() + old.value.len()) as u64;
+                if let Some((history, _)) = self.history.as_mut().filter(|(it, _)| it.is_done()) {
+                    history.bytes += bytes;
+                }
                 self.size.keys = self.size.keys.saturating_sub(1);
                 self.size.bytes = self.size.bytes.saturating_sub(bytes);
             }
@@ -99,19 +129,46 @@ impl SizeCount {
 /// A count of requests, and a sample of their latest keys.
 #[derive(Default)]
 pub(crate) struct LoadSample {
+    /// Those for keys, which a split can spread.
     pub(crate) requests: u64,
+    pub(crate) meter: Meter,
     next_sample: u64,
     keys: VecDeque<Bytes>,
 }
 
 impl LoadSample {
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
+        self.measure(body);
         match body {
             RequestBody::Get { key, .. } => self.count(key),
             RequestBody::Range { query, .. } | RequestBody::ExpiringRange { query, .. } => {
                 self.count(&query.start)
             }
             RequestBody::Command(command) => first_key(&command.op).map_or((), |it| self.count(it)),
+            _ => {}
+        }
+    }
+
+    fn measure(&mut self, body: &RequestBody) {
+        use RequestBody::{
+            Check, ExpiringRange, Get, KeepAlive, Lease, Lock, Locks, Range, Stream,
+        };
+        match body {
+            RequestBody::Command(command) => self.meter.writes += steps(&command.op).max(1) as u64,
+            Get { consistency, .. }
+            | Range { consistency, .. }
+            | ExpiringRange { consistency, .. } => match consistency {
+                Consistency::Linearizable => self.meter.reads += 1,
+                Consistency::Stale { .. } => self.meter.local_reads += 1,
+            },
+            Stream(_)
+            | KeepAlive { .. }
+            | Lease { .. }
+            | Lock { .. }
+            | Locks { .. }
+            | Check { .. } => {
+                self.meter.reads += 1;
+            }
             _ => {}
         }
     }
@@ -143,6 +200,17 @@ impl LoadSample {
         keys.sort_unstable();
         let has_hot_key = keys.chunk_by(|a, b| a == b).any(|same| same.len() >= SAMPLES / 2);
         (!has_hot_key).then(|| keys[SAMPLES / 2].clone())
+    }
+}
+
+fn steps(op: &Op) -> usize {
+    match op {
+        Op::Txn(txn)
+        | Op::Intent(IntentOp::Prepare { part: txn, .. } | IntentOp::Commit { part: txn, .. }) => {
+            txn.then.len()
+        }
+        Op::Guarded(guarded) => steps(&guarded.op),
+        _ => 1,
     }
 }
 

@@ -14,6 +14,8 @@ use atoll_cluster::balance::{Action, NodeReport, Planner, Reports, SplitAt};
 use atoll_cluster::operation::{
     ActionStep, Operation, OperationPlanner, Query, Request, Response, Step, unfinished,
 };
+use atoll_cluster::scrub::{ScrubRequest, ScrubResponse};
+use atoll_cluster::usage::{ClusterUsage, LaneUsage};
 use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody};
 use atoll_state_machine::{KeyEnd, Op, RangeQuery, Reply, TxnOp};
 use bytes::Bytes;
@@ -58,7 +60,7 @@ struct Task {
 
 enum Work {
     /// Collects the reports for a round.
-    Round(Reports),
+    Round(Reports, Vec<LaneUsage>),
     /// Collects what an action of the round needs.
     Prepare(Action, Vec<Response>),
     /// Waits for the last call of an action.
@@ -151,10 +153,15 @@ impl Controller {
         }
         let now = ctx.fabric.now();
         if self.next_round.take_if(|at| *at <= now).is_some() {
-            let id = self.spawn(Work::Round(Reports::new()), ctx);
+            let id = self.spawn(Work::Round(Reports::new(), Vec::new()), ctx);
             let lane = NodeReport::default().next_lane().expect("a node has a lane");
             for node in ctx.record.catalog.clone().nodes() {
                 self.ask(id, (lane, Some(node.id), Query::Report), ctx);
+                for i in (0..ctx.shell.shape.lanes).filter(|_| ctx.shell.mix.is_skewed) {
+                    let (lane, body) =
+                        (ShardId(lane.0 + u64::from(i)), RequestBody::Scrub(ScrubRequest::Usage));
+                    self.send(id, None, RetryingCall::new(lane, body, TIMEOUT).to(node.id));
+                }
             }
             self.advance(id, ctx);
             let stale = self.retires.get(self.rng.below(4 * RETIRES_MAX as u64) as usize);
@@ -226,14 +233,17 @@ impl Controller {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         task.open_calls -= 1;
         match (&mut task.work, request, response) {
-            (Work::Round(reports), Some((_, Some(node), _)), Ok(ResponseBody::Report(lane))) => {
+            (Work::Round(_, lanes), _, Ok(ResponseBody::Scrub(ScrubResponse::Usage(lane)))) => {
+                lanes.push(*lane);
+            }
+            (Work::Round(reports, _), Some((_, Some(node), _)), Ok(ResponseBody::Report(lane))) => {
                 let report = reports.entry(node).or_default();
                 report.add(lane);
                 if let Some(lane) = report.next_lane() {
                     self.ask(id, (lane, Some(node), Query::Report), ctx);
                 }
             }
-            (Work::Round(reports), Some((_, Some(node), _)), _) => drop(reports.remove(&node)),
+            (Work::Round(reports, _), Some((_, Some(node), _)), _) => drop(reports.remove(&node)),
             (Work::Prepare(_, responses), _, response) => responses.push(response),
             (Work::Operate(planner, _), Some(request), response) => {
                 planner.on_response(request, response);
@@ -254,7 +264,10 @@ impl Controller {
         let Some(task) = self.tasks.get_mut(&id).filter(|it| it.open_calls == 0) else { return };
         let catalog = task.catalog.clone();
         match std::mem::replace(&mut task.work, Work::Execute) {
-            Work::Round(reports) => self.plan(&catalog, &reports, ctx),
+            Work::Round(reports, lanes) => {
+                self.planner.on_usage(ClusterUsage::new(&catalog, &lanes));
+                self.plan(&catalog, &reports, ctx);
+            }
             Work::Prepare(action, responses) => self.execute(id, action, &responses, ctx),
             Work::Execute => {}
             Work::Operate(mut planner, action) => {

@@ -62,7 +62,10 @@ impl Client {
     }
 
     fn new_job(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
-        let shards = ctx.shell.user_shards();
+        let mut shards = ctx.shell.user_shards();
+        if ctx.shell.mix.is_skewed && self.rng.chance(9, 10) {
+            shards.truncate(2);
+        }
         let shard = *self.rng.pick(&shards).expect("a run has user shards");
         let timeout = Duration::from_millis(self.rng.range(TIMEOUT_MS.0, TIMEOUT_MS.1));
         let (job, body) = self.choose(shard, ctx);

@@ -145,6 +145,9 @@ impl Operator {
             it.enabled = mix.balances && !ctx.record.is_balanced;
             (it.join_delay, it.replace_after) = (ms(300), ms(1_000));
             (it.split_after, it.merge_after) = (ms(100), ms(200));
+            if mix.is_skewed {
+                (it.rebalance_load, it.rebalance_size, it.rebalance_after) = (10, 1_000, ms(500));
+            }
         });
         let due = self.drains.iter().filter(|(at, _)| *at <= ctx.fabric.now());
         let drains = due

@@ -27,6 +27,8 @@
 //!   directly` only writes the descriptor, without an operation.
 //! * `operator balance`: the balancer is on, and with `set reshapes 1` it splits and merges shards.
 //!   `operator T drain node N` adds a drain to that.
+//! * `operator skew`: the balancer also evens out load and bytes, and most requests go to the first
+//!   two shards.
 //! * `operator late`: replicas are retired only at the end of the run.
 //! * `at T [on MOMENT [after T] [within T]] FAULT for T`: a fault and how long it lasts. A moment
 //!   is `vote`, `lead`, `announce`, `install`, `change`, `removal` or `boot`.
@@ -130,6 +132,8 @@ pub struct Script {
     pub(crate) operating: Operating,
     /// Replicas are retired only at the end of the run.
     pub(crate) is_late: bool,
+    /// The load is uneven, and the balancer measures it.
+    pub(crate) is_skewed: bool,
     /// Set when the balancer is on: the nodes that are drained, and when.
     pub(crate) drains: Option<Vec<(Time, NodeId)>>,
     /// Whether the run has a leaderless keyspace.

@@ -127,9 +127,13 @@ fn setting(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
 }
 
 fn operator(script: &mut Script, words: &mut Words<'_>) -> Read<()> {
-    match words.next("`random`, `balance`, `late` or a time")? {
+    match words.next("`random`, `balance`, `skew`, `late` or a time")? {
         "random" => script.operating = Operating::Random,
         "balance" => _ = script.drains.get_or_insert_default(),
+        "skew" => {
+            script.drains.get_or_insert_default();
+            script.is_skewed = true;
+        }
         "late" => script.is_late = true,
         time => timed_change(script, words.size()?.time(time)?, words)?,
     }

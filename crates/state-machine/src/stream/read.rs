@@ -48,6 +48,12 @@ impl StateMachine {
         self.streams.streams.iter().filter(|(_, s)| !s.is_deleted).map(|(name, _)| name)
     }
 
+    /// The bytes of the messages of all streams of the shard.
+    #[must_use]
+    pub fn stream_bytes(&self) -> u64 {
+        self.streams.streams.values().filter(|it| !it.is_deleted).map(|it| it.bytes).sum()
+    }
+
     /// Reads messages from offset `from`, or from the first retained one: at most `limit` and about
     /// `bytes_max` bytes, but at least one if any exists. `birth` comes from an earlier page.
     ///

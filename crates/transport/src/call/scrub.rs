@@ -1,8 +1,9 @@
 //! Steps of a check of files and replicas.
 
 use atoll_api::KeyRange;
-use atoll_base::{Failure, KeyspaceId, LogIndex, VersionVector};
+use atoll_base::{Failure, KeyspaceId, LogIndex, NodeId, ShardId, VersionVector};
 use atoll_cluster::scrub::{ScrubPosition, ScrubRequest, ScrubResponse};
+use atoll_cluster::usage::{LaneUsage, ReplicaUsage, Traffic};
 use atoll_wire::v1 as pb;
 use pb::scrub_request::{Empty, Read, Step};
 use pb::scrub_response::{Damaged, Hash, State};
@@ -19,6 +20,8 @@ pub(super) fn encode_request(request: ScrubRequest) -> pb::ScrubRequest {
         }
         ScrubRequest::VerifyFiles(check) => Step::VerifyFiles(check),
         ScrubRequest::ReplaceEngine => Step::ReplaceEngine(Empty {}),
+        ScrubRequest::Usage => Step::Usage(false),
+        ScrubRequest::UsageAndTraffic => Step::Usage(true),
     };
     pb::ScrubRequest { step: Some(step) }
 }
@@ -33,6 +36,8 @@ pub(super) fn decode_request(wire: pb::ScrubRequest) -> Result<ScrubRequest, Fai
         }
         Step::VerifyFiles(check) => ScrubRequest::VerifyFiles(check),
         Step::ReplaceEngine(Empty {}) => ScrubRequest::ReplaceEngine,
+        Step::Usage(false) => ScrubRequest::Usage,
+        Step::Usage(true) => ScrubRequest::UsageAndTraffic,
     })
 }
 
@@ -46,6 +51,7 @@ pub(super) fn encode_response(response: ScrubResponse) -> pb::ScrubResponse {
         ScrubResponse::Damaged(file, keyspace) => {
             Some(State::Damaged(Damaged { file, keyspace_id: keyspace.map(|id| id.0) }))
         }
+        ScrubResponse::Usage(usage) => Some(State::Usage(encode_usage(*usage))),
         ScrubResponse::Done => None,
     };
     pb::ScrubResponse { state }
@@ -60,8 +66,50 @@ pub(super) fn decode_response(wire: pb::ScrubResponse) -> Result<ScrubResponse, 
             ScrubResponse::Hash(it.hash, KeyRange { start, end })
         }
         Some(State::Damaged(it)) => ScrubResponse::Damaged(it.file, it.keyspace_id.map(KeyspaceId)),
+        Some(State::Usage(it)) => ScrubResponse::Usage(Box::new(decode_usage(it))),
         None => ScrubResponse::Done,
     })
+}
+
+fn encode_usage(lane: LaneUsage) -> pb::LaneUsage {
+    let replica = |it: ReplicaUsage| pb::lane_usage::Replica {
+        shard: it.shard.0,
+        leader: it.is_leader,
+        reads: it.reads,
+        local_reads: it.local_reads,
+        writes: it.writes,
+        written_bytes: it.written_bytes,
+        bytes: it.bytes,
+    };
+    let traffic = |Traffic { interval, micros, requests, .. }: Traffic| pb::lane_usage::Traffic {
+        interval,
+        micros,
+        requests,
+    };
+    pb::LaneUsage {
+        node: lane.node.0,
+        lanes: lane.lanes.into(),
+        capacity_bytes: lane.capacity_bytes,
+        replicas: lane.replicas.into_iter().map(replica).collect(),
+        traffic: lane.traffic.into_iter().flatten().map(traffic).collect(),
+    }
+}
+
+fn decode_usage(wire: pb::LaneUsage) -> LaneUsage {
+    let replica = |wire: pb::lane_usage::Replica| {
+        let mut it = ReplicaUsage::default();
+        (it.shard, it.is_leader, it.bytes) = (ShardId(wire.shard), wire.leader, wire.bytes);
+        (it.reads, it.local_reads) = (wire.reads, wire.local_reads);
+        (it.writes, it.written_bytes) = (wire.writes, wire.written_bytes);
+        it
+    };
+    let traffic = wire.traffic.iter().map(|it| Traffic::new(it.interval, it.micros, it.requests));
+    let mut lane = LaneUsage::default();
+    (lane.node, lane.capacity_bytes) = (NodeId(wire.node), wire.capacity_bytes);
+    lane.lanes = u16::try_from(wire.lanes).unwrap_or(u16::MAX);
+    lane.traffic = (!wire.traffic.is_empty()).then(|| traffic.collect());
+    lane.replicas = wire.replicas.into_iter().map(replica).collect();
+    lane
 }
 
 fn encode_position(at: &ScrubPosition) -> pb::ScrubPosition {

@@ -1,21 +1,22 @@
 //! Commands for the balancer: its settings, drains, and spreading a keyspace.
 //!
-//! `moves` follows its progress, and `runner` executes its plans on the node that leads the catalog.
+//! `moves` follows its progress, `usage` collects the reports of nodes, and `runner` executes its
+//! plans on the node that leads the catalog.
 
 mod moves;
 mod runner;
+mod usage;
 
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId};
 use atoll_cluster::balance::{
-    Action, BalanceSettings, KeyspacePolicy, NodeMode, NodeReport, Reports, SplitAt, spread_splits,
+    Action, BalanceSettings, KeyspacePolicy, NodeMode, SplitAt, spread_splits,
 };
 use atoll_cluster::operation::ActionStep;
 use atoll_cluster::plan::balance;
-use atoll_cluster::{Catalog, Descriptor, RequestBody, ResponseBody};
+use atoll_cluster::{Catalog, Descriptor};
 use bytes::Bytes;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use moves::{Drain, MoveFeed};
@@ -24,8 +25,6 @@ pub use runner::Balancer;
 use crate::client::Client;
 use crate::rpc::keys::Keys;
 
-/// A node that takes longer to report counts as down.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause while leaders measure their shards.
 const MEASURE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -167,27 +166,6 @@ impl Client {
     async fn set_mode(&self, node: NodeId, mode: NodeMode) -> Result<(), Failure> {
         let plan = |catalog: &Catalog| balance::update_node(catalog, node, |it| it.mode = mode);
         self.change_if_needed(plan, self.default_deadline()).await
-    }
-
-    /// The reports of all nodes that respond.
-    pub(crate) async fn reports(&self) -> Reports {
-        let mut requests = JoinSet::new();
-        for node in self.known_nodes() {
-            let client = self.clone();
-            requests.spawn(async move { Some((node.id, client.report(node.id).await?)) });
-        }
-        requests.join_all().await.into_iter().flatten().collect()
-    }
-
-    async fn report(&self, node: NodeId) -> Option<NodeReport> {
-        let (mut report, deadline) = (NodeReport::default(), Instant::now() + REPORT_TIMEOUT);
-        while let Some(lane) = report.next_lane() {
-            match self.inner().call_node(lane, node, RequestBody::Report, deadline).await {
-                Ok(ResponseBody::Report(lane)) if lane.node == node => report.add(lane),
-                _ => return None,
-            }
-        }
-        Some(report)
     }
 
     /// Waits until the catalog is newer than `known`, at most for `limit`.

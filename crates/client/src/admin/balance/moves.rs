@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Failure, NodeId, Revision, ShardId};
 use atoll_cluster::Catalog;
-use atoll_cluster::balance::{MoveStatus, NodeMode, Reports, progress};
+use atoll_cluster::balance::{MoveStatus, NodeMode, Reports, progress, transfers_since};
 use tokio::time::Instant;
 
 use crate::client::Client;
@@ -81,14 +81,19 @@ impl MoveFeed {
         if !current.is_empty() {
             current = progress(&map.catalog, &self.client.reports().await);
         }
-        self.revision = map.catalog.revision();
+        let known = std::mem::replace(&mut self.revision, map.catalog.revision());
+        let transfers = (known > Revision::ZERO).then(|| transfers_since(&map.catalog, known));
         let open = current.iter().map(|it| (it.shard, it.clone())).collect();
         let before = std::mem::replace(&mut self.open, open);
         current.retain(|it| before.get(&it.shard) != Some(it));
         let ended = before.into_values().filter(|old| {
             old.is_started && self.open.get(&old.shard).is_none_or(|new| new.change != old.change)
         });
-        ended.map(|old| old.ended(&map.catalog)).chain(current).collect()
+        ended
+            .map(|old| old.ended(&map.catalog))
+            .chain(transfers.into_iter().flatten())
+            .chain(current)
+            .collect()
     }
 }
 

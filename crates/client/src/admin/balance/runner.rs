@@ -15,6 +15,11 @@ use crate::client::Client;
 /// The pause between rounds doubles from the first value to the second while nothing changes.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// A round reads all shards. After one without work, changes of the catalog start the next no
+/// sooner than this for each shard.
+const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(500);
+/// Usage is measured at most this often, however short rounds are.
+const USAGE_PAUSE: Duration = Duration::from_millis(1500);
 
 /// The balancer of a cluster. The node that leads the catalog runs it; applications do not.
 #[doc(hidden)]
@@ -22,6 +27,7 @@ pub struct Balancer {
     client: Client,
     planner: Planner,
     started: Instant,
+    measure_at: Instant,
     /// Splits and merges, which may take longer than a round.
     resizes: JoinSet<(Action, Result<(), Failure>)>,
 }
@@ -31,7 +37,8 @@ impl Balancer {
     #[must_use]
     pub fn new(client: Client, etcd_keyspace: &str) -> Self {
         let planner = Planner::new(etcd_keyspace);
-        Self { client, planner, started: Instant::now(), resizes: JoinSet::new() }
+        let started = Instant::now();
+        Self { client, planner, started, measure_at: started, resizes: JoinSet::new() }
     }
 
     /// Runs until it is dropped. Cancel safe: yes.
@@ -43,21 +50,33 @@ impl Balancer {
         let mut pause = PAUSE_MIN;
         loop {
             let revision = self.client.inner().map.load().catalog.revision();
-            self.round().await;
-            tokio::time::sleep(PAUSE_MIN).await;
-            self.client.catalog_change(revision, pause - PAUSE_MIN).await;
+            let least = self.round().await.clamp(PAUSE_MIN, PAUSE_MAX);
+            tokio::time::sleep(least).await;
+            self.client.catalog_change(revision, pause.saturating_sub(least)).await;
             let has_changed = self.client.inner().map.load().catalog.revision() > revision;
             pause = if has_changed { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
         }
     }
 
-    async fn round(&mut self) {
+    /// Returns the least time until the next round.
+    async fn round(&mut self) -> Duration {
         // The watched catalog may lag, which compare-and-set detects. A read would wake its group.
         let map = self.client.inner().map.load_full();
-        let reports = self.client.reports().await;
+        let is_due = Instant::now() >= self.measure_at;
+        // Before format 3 this fails without a request.
+        let usage = async { if is_due { Some(self.client.usage().await) } else { None } };
+        let (reports, usage) = tokio::join!(self.client.reports(), usage);
+        if let Some(usage) = usage {
+            self.measure_at = Instant::now() + USAGE_PAUSE;
+            self.planner.on_usage(usage.unwrap_or_default());
+        }
         let now = Time::ZERO.after(self.started.elapsed());
         let mut steps = JoinSet::new();
-        for action in self.planner.plan(now, &map.catalog, &reports) {
+        let actions = self.planner.plan(now, &map.catalog, &reports);
+        let is_idle = actions.is_empty()
+            && self.resizes.is_empty()
+            && map.catalog.balance().moves().next().is_none();
+        for action in actions {
             let is_resize = matches!(action, Action::Split { .. } | Action::Merge { .. });
             let tasks = if is_resize { &mut self.resizes } else { &mut steps };
             let client = self.client.clone();
@@ -90,6 +109,8 @@ impl Balancer {
                 );
             }
         }
+        let shards = if is_idle { map.catalog.descriptors().count() as u32 } else { 0 };
+        IDLE_PAUSE_PER_SHARD * shards
     }
 }
 

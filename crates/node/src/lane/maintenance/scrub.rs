@@ -48,6 +48,11 @@ impl Lane {
             ScrubRequest::Rebuild(range) => {
                 self.guarded(shard, |it, turn| it.rebuild(&range, turn)).ok_or_else(no_state)?
             }
+            ScrubRequest::Usage | ScrubRequest::UsageAndTraffic => {
+                let mut usage = self.usage();
+                usage.traffic = (request == ScrubRequest::UsageAndTraffic).then(Vec::new);
+                Ok(ScrubResponse::Usage(Box::new(usage)))
+            }
             ScrubRequest::VerifyFiles(id) => self.verify_files(id),
             ScrubRequest::ReplaceEngine => {
                 self.turn.scrubs.replace_engine = self.turn.scrubs.damaged_file.clone();

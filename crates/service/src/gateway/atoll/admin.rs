@@ -105,6 +105,20 @@ fn encode_moves(moves: Vec<MoveStatus>) -> pb::MovesResponse {
     pb::MovesResponse { moves: moves.into_iter().map(encode).collect() }
 }
 
+fn encode_hot_shard(it: atoll_client::HotShard) -> pb::usage_response::Shard {
+    pb::usage_response::Shard {
+        id: it.shard.0,
+        keyspace: it.keyspace,
+        leader: it.usage.leader.unwrap_or_default().0,
+        load: it.usage.load(),
+        reads: it.usage.reads,
+        writes: it.usage.writes,
+        written_bytes: it.usage.written_bytes,
+        bytes: it.usage.bytes,
+        reason: it.reason,
+    }
+}
+
 impl Services {
     /// This node's own status.
     async fn own_status(&self) -> Result<NodeStatus, Failure> {
@@ -265,6 +279,11 @@ impl admin_server::Admin for Services {
             it.merge_after = new.merge_after_ms.map_or(it.merge_after, Duration::from_millis);
             it.replace_after = new.replace_after_ms.map_or(it.replace_after, Duration::from_millis);
             it.join_delay = new.join_delay_ms.map_or(it.join_delay, Duration::from_millis);
+            it.move_rate = new.move_rate.unwrap_or(it.move_rate);
+            it.rebalance_load = new.rebalance_load.unwrap_or(it.rebalance_load);
+            it.rebalance_size = new.rebalance_size.unwrap_or(it.rebalance_size);
+            it.rebalance_after =
+                new.rebalance_after_ms.map_or(it.rebalance_after, Duration::from_millis);
         });
         let settings = update.await.map_err(refused)?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).ok();
@@ -276,7 +295,26 @@ impl admin_server::Admin for Services {
             merge_after_ms: millis(settings.merge_after),
             replace_after_ms: millis(settings.replace_after),
             join_delay_ms: millis(settings.join_delay),
+            move_rate: Some(settings.move_rate),
+            rebalance_load: Some(settings.rebalance_load),
+            rebalance_size: Some(settings.rebalance_size),
+            rebalance_after_ms: millis(settings.rebalance_after),
         }))
+    }
+
+    async fn usage(&self, request: Request<pb::UsageRequest>) -> RpcResult<pb::UsageResponse> {
+        let nodes = self.client.usage().await.map_err(refused)?.nodes.into_iter();
+        let nodes = nodes.map(|(id, it)| pb::usage_response::Node {
+            id: id.0,
+            load: it.load,
+            bytes: it.bytes,
+        });
+        let hot = match request.into_inner().hot_shards {
+            0 => Vec::new(),
+            count => self.client.hot_shards(count as usize).await.map_err(refused)?,
+        };
+        let hot_shards = hot.into_iter().map(encode_hot_shard).collect();
+        Ok(Response::new(pb::UsageResponse { nodes: nodes.collect(), hot_shards }))
     }
 
     async fn balance_keyspace(

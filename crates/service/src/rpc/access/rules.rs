@@ -128,7 +128,7 @@ fn admin(method: &str) -> Option<Need> {
         "ChangePassword" => USER,
         "CreateKeyspace" | "DropKeyspace" | "TransferLeader" | "ChangeMembers" => ROOT,
         "Drain" | "Balance" | "BalanceKeyspace" | "Split" | "Merge" | "CheckCluster" => ROOT,
-        "CancelOperation" => ROOT,
+        "CancelOperation" | "Usage" => ROOT,
         // The service also checks changes of users.
         "ChangeCatalog" => ROOT,
         _ => return None,
