@@ -1,7 +1,9 @@
-//! A node's part in balancing: it publishes its zone and its disk space, and runs the balancer
-//! and the operations while it leads shard 1.
+//! A node's part in balancing: it publishes its zone and its disk space, paces its snapshots, and
+//! runs the balancer and the operations while it leads shard 1.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use atoll_base::ClusterFormat;
@@ -23,6 +25,8 @@ pub(crate) async fn balance(config: NodeConfig, ctx: Arc<NodeContext>, client: C
     tokio::join!(
         publish_zone(&config.zone, &ctx, &client),
         watch_disk(&ctx),
+        follow_moves(&ctx),
+        ctx.snapshots.run(|to, chunk| ctx.links.send(to, vec![chunk])),
         run_while_leading(&config, &ctx, &client),
     );
 }
@@ -56,12 +60,33 @@ async fn publish_zone(zone: &str, ctx: &NodeContext, client: &Client) {
     }
 }
 
+/// Keeps the move rate and the metrics of moves equal to the catalog.
+async fn follow_moves(ctx: &NodeContext) {
+    let (mut readiness, mut incoming) = (ctx.catalog.readiness(), BTreeSet::new());
+    loop {
+        let (rate, moves): (u64, Vec<_>) =
+            ctx.catalog.with(|c| (c.balance().settings().move_rate, c.balance().moves().collect()));
+        ctx.snapshots.rate.store(rate, Relaxed);
+        let arriving = moves.iter().filter(|(_, it)| it.to == Some(ctx.node));
+        let before = std::mem::replace(&mut incoming, arriving.map(|(shard, _)| *shard).collect());
+        let outgoing = moves.iter().filter(|(_, it)| it.from == Some(ctx.node)).count();
+        ctx.metrics.moves.inc_by(incoming.difference(&before).count() as u64);
+        ctx.metrics.moves_incoming.set(incoming.len() as i64);
+        ctx.metrics.moves_outgoing.set(outgoing as i64);
+        if readiness.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Notifies the lanes while less than a fifth of the space that this node can use is free.
 async fn watch_disk(ctx: &NodeContext) {
     let mut was_low = false;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let is_low = ctx.metrics.disk_free.get() < ctx.disk_used_bytes() / 4;
+        let (free, used) = (ctx.metrics.disk_free.get(), ctx.disk_used_bytes());
+        ctx.disk_capacity.store(free.saturating_add(used), Relaxed);
+        let is_low = free < used / 4;
         if std::mem::replace(&mut was_low, is_low) != is_low {
             ctx.lanes.broadcast(|| Input::DiskLow(is_low));
         }

@@ -52,6 +52,11 @@ pub(crate) struct Metrics {
     pub(crate) callers: Gauge<i64, AtomicI64>,
     /// Shards that this node leads.
     pub(crate) leader_replicas: Gauge<i64, AtomicI64>,
+    /// Open moves to this node, and away from it.
+    pub(crate) moves_incoming: Gauge<i64, AtomicI64>,
+    pub(crate) moves_outgoing: Gauge<i64, AtomicI64>,
+    /// Moves to this node that have begun.
+    pub(crate) moves: Counter,
     /// Free bytes of the disk.
     pub(crate) disk_free: Gauge<u64, AtomicU64>,
     /// Segments of the log in use.
@@ -108,6 +113,9 @@ impl Metrics {
             peer_dropped: add(r, "peer_dropped", "Peer messages dropped at a full lane queue"),
             callers: add(r, "callers", "Open sessions and in-process callers"),
             leader_replicas: add(r, "leader_replicas", "Shards led by this node"),
+            moves_incoming: add(r, "moves_incoming", "Replicas that are moving to this node"),
+            moves_outgoing: add(r, "moves_outgoing", "Replicas that are moving off this node"),
+            moves: add(r, "moves", "Moves of replicas to this node that have begun"),
             disk_free: add(r, "disk_free_bytes", "Free bytes of the disk"),
             log_segments: add(r, "log_segments", "Log segments in use"),
             etcd_writes_pending: Gauge::default(),

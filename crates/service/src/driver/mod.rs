@@ -79,6 +79,7 @@ mod replica_stats;
 mod request_budget;
 mod response_router;
 mod settle;
+mod snapshot_pacer;
 mod stream_stats;
 mod subjects;
 mod threads;

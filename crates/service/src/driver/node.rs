@@ -389,6 +389,8 @@ pub(super) fn ctx(
         subjects,
         pause: Pause::default(),
         stream_stats: StreamStats::default(),
+        snapshots: Default::default(),
+        disk_capacity: Default::default(),
         stopping: AtomicBool::new(false),
         bootstrap_check_pending: watch::Sender::new(false),
         damaged_file: Default::default(),

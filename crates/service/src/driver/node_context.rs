@@ -1,7 +1,7 @@
 //! State shared by the threads and tasks of one node.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LaneId, NodeId, ShardId, Time};
@@ -26,6 +26,7 @@ use super::replica_stats::ReplicaStats;
 use super::request_budget::RequestBudget;
 use super::response_router::{Attached, ResponseRouter};
 use super::settle::Reports;
+use super::snapshot_pacer::SnapshotPacer;
 use super::stream_stats::StreamStats;
 use super::subjects::Subjects;
 use super::work::{LogJob, MaintenanceJob};
@@ -57,6 +58,9 @@ pub(crate) struct NodeContext {
     pub(crate) subjects: Arc<Subjects>,
     pub(crate) pause: Pause,
     pub(crate) stream_stats: StreamStats,
+    pub(crate) snapshots: SnapshotPacer,
+    /// Free disk space plus this node's files, in bytes; 0 until it is known.
+    pub(super) disk_capacity: AtomicU64,
     pub(super) stopping: AtomicBool,
     /// The bootstrap check has not passed yet.
     pub(super) bootstrap_check_pending: tokio::sync::watch::Sender<bool>,

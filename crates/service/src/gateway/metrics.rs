@@ -28,6 +28,7 @@ impl Collector for NodeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let Some(ctx) = self.ctx.upgrade() else { return Ok(()) };
         let link = ctx.links.stats().totals();
+        let snapshot_bytes = ctx.snapshots.sent_bytes.load(Ordering::Relaxed);
         let counters = [
             ("link_frames_sent", "Frames sent to peers", link.frames_sent),
             ("link_messages_sent", "Messages sent to peers", link.messages_sent),
@@ -38,6 +39,7 @@ impl Collector for NodeCollector {
             ("link_dropped_large", "Messages too large to send", link.dropped_too_large),
             ("link_unreadable", "Messages of peers that can't be read", link.unreadable),
             ("link_connects", "Connections opened to peers", link.connects),
+            ("snapshot_sent_bytes", "Bytes of snapshots sent", snapshot_bytes),
         ];
         let subjects = &ctx.subjects.counters;
         let subjects = [
@@ -64,6 +66,7 @@ impl Collector for NodeCollector {
                 counter.metric_type(),
             )?)?;
         }
+        let delayed = ctx.snapshots.waiting() as u64;
         let gauges = [
             (
                 "engine_disk_bytes",
@@ -72,6 +75,7 @@ impl Collector for NodeCollector {
             ),
             ("engine_memory_bytes", "Bytes of the engine's caches", ctx.engine.memory_bytes()),
             ("process_memory_bytes", "Resident memory", resident_bytes()),
+            ("snapshots_delayed", "Snapshots that wait for the move rate", delayed),
             (
                 "subjects_subscriptions",
                 "Subscriptions of clients",

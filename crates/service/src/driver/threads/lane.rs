@@ -1,13 +1,17 @@
 //! The thread of a lane.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use atoll_base::LaneId;
+use atoll_cluster::scrub::ScrubResponse;
+use atoll_cluster::{ResponseBody, ShardResponse};
 use atoll_node::{Lane, Output};
 use atoll_transport::fatal::AbortOnPanic;
 
 use super::running::Running;
+use super::traffic::TrafficLog;
 use crate::driver::clock::Clock;
 use crate::driver::mailbox::Taken;
 use crate::driver::metrics::observe;
@@ -23,6 +27,7 @@ pub(crate) fn start(lane: Lane, id: LaneId, ctx: Arc<NodeContext>) -> std::io::R
 fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
     let _guard = AbortOnPanic("a lane");
     let (inputs, output) = (&mut Vec::new(), &mut Output::default());
+    let mut traffic = TrafficLog::default();
     loop {
         let timeout = lane.next_deadline().map(|at| at.since(ctx.now()));
         let taken = ctx.lanes.mailbox(id).take(inputs, timeout);
@@ -40,7 +45,11 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
             Taken::Closed => return,
         }
         let began = Instant::now();
-        lane.step(ctx.clock.now(), Clock::wall(), inputs, output);
+        if let Taken::Items(waited) = taken {
+            traffic.on_inputs(inputs, began.checked_sub(waited).unwrap_or(began));
+        }
+        let wall = Clock::wall();
+        lane.step(ctx.clock.now(), wall, inputs, output);
         let stepped = Instant::now();
         if lane.apply() {
             observe(&ctx.metrics.apply, stepped.elapsed());
@@ -49,8 +58,20 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
+        traffic.on_responses(&output.answers, turned, wall);
+        complete_usage(&mut output.answers, &traffic, ctx);
         process_output(output, id, ctx);
         observe(&ctx.metrics.lane_output, turned.elapsed());
+    }
+}
+
+/// Adds to the lane's measurements what only the shell knows.
+fn complete_usage(responses: &mut [ShardResponse], traffic: &TrafficLog, ctx: &NodeContext) {
+    for response in responses {
+        if let Ok(ResponseBody::Scrub(ScrubResponse::Usage(usage))) = &mut response.body {
+            usage.capacity_bytes = ctx.disk_capacity.load(Relaxed);
+            usage.traffic = usage.traffic.take().map(|_| traffic.recent(Clock::wall()));
+        }
     }
 }
 
@@ -64,7 +85,8 @@ fn process_output(output: &mut Output, lane: LaneId, ctx: &NodeContext) {
         }
         output.answers.clear();
     }
-    for (to, messages) in std::mem::take(&mut output.messages) {
+    for (to, mut messages) in std::mem::take(&mut output.messages) {
+        ctx.snapshots.hold(to, &mut messages);
         ctx.links.send(to, messages);
     }
     if let Some(write) = output.write.take() {

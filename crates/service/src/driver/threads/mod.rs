@@ -4,5 +4,6 @@ pub(super) mod lane;
 pub(super) mod log;
 pub(super) mod maintenance;
 mod running;
+mod traffic;
 
 pub(super) use running::Running;
