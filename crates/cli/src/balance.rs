@@ -1,9 +1,9 @@
-//! `cluster balance`, `cluster drain` and `cluster moves`.
+//! `cluster balance`, `cluster drain`, `cluster hot` and `cluster moves`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use atoll_client::{BalanceSettings, Client, MoveStatus, NodeId, Pin, ShardId};
+use atoll_client::{BalanceSettings, Client, HotShard, MoveStatus, NodeId, Pin, ShardId};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
@@ -59,6 +59,27 @@ struct Limits {
     /// Wait this long before moving replicas to a node that joined or restarted
     #[arg(long, value_parser = duration, value_name = "TIME")]
     join_delay: Option<Duration>,
+    /// Bytes of snapshots that a node may send per second, for example 50MiB; 0: no limit
+    #[arg(long, value_parser = bytes, value_name = "SIZE")]
+    move_rate: Option<u64>,
+    /// Take no load off a node that has at most this much per lane; a read counts 1
+    #[arg(long, value_name = "LOAD")]
+    rebalance_load: Option<u64>,
+    /// Take no bytes off a node that has at most this many
+    #[arg(long, value_parser = bytes, value_name = "SIZE")]
+    rebalance_size: Option<u64>,
+    /// Time that a node must exceed its share of load or bytes before shards leave it
+    #[arg(long, value_parser = duration, value_name = "TIME")]
+    rebalance_after: Option<Duration>,
+}
+
+#[derive(Args)]
+pub(crate) struct HotArgs {
+    #[command(flatten)]
+    connect: ConnectArgs,
+    /// Show this many shards
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    limit: usize,
 }
 
 #[derive(Args)]
@@ -108,6 +129,10 @@ impl BalanceArgs {
                 "merge_after_ms": millis(settings.merge_after),
                 "replace_after_ms": millis(settings.replace_after),
                 "join_delay_ms": millis(settings.join_delay),
+                "move_rate": settings.move_rate,
+                "rebalance_load": settings.rebalance_load,
+                "rebalance_size": settings.rebalance_size,
+                "rebalance_after_ms": millis(settings.rebalance_after),
                 "pinned_shards": pinned,
             }));
         }
@@ -120,6 +145,11 @@ impl BalanceArgs {
         rows.add_row(["replace-after", &age(settings.replace_after)]);
         rows.add_row(["join-delay", &age(settings.join_delay)]);
         rows.add_row(["pinned shards", &pinned.len().to_string()]);
+        let rate = (settings.move_rate > 0).then(|| format!("{}/s", size(settings.move_rate)));
+        rows.add_row(["move-rate", rate.as_deref().unwrap_or("no limit")]);
+        rows.add_row(["rebalance-load", &format!("{} per lane", settings.rebalance_load)]);
+        rows.add_row(["rebalance-size", &size(settings.rebalance_size)]);
+        rows.add_row(["rebalance-after", &age(settings.rebalance_after)]);
         print_line(rows)
     }
 
@@ -132,6 +162,10 @@ impl BalanceArgs {
         it.merge_after = new.merge_after.unwrap_or(it.merge_after);
         it.replace_after = new.replace_after.unwrap_or(it.replace_after);
         it.join_delay = new.join_delay.unwrap_or(it.join_delay);
+        it.move_rate = new.move_rate.unwrap_or(it.move_rate);
+        it.rebalance_load = new.rebalance_load.unwrap_or(it.rebalance_load);
+        it.rebalance_size = new.rebalance_size.unwrap_or(it.rebalance_size);
+        it.rebalance_after = new.rebalance_after.unwrap_or(it.rebalance_after);
     }
 
     async fn run_for_keyspace(&self, client: &Client, name: &str) -> Result<(), Problem> {
@@ -171,6 +205,41 @@ impl DrainArgs {
         };
         let object = json!({ "node": node, "draining": !self.cancel, "replicas": replicas });
         self.connect.output.print_or_note(object, format!("node {node} {text}"))
+    }
+}
+
+impl HotArgs {
+    pub(crate) async fn run(self) -> Result<(), Problem> {
+        let shards = self.connect.client().await?.hot_shards(self.limit).await?;
+        if self.connect.output == Format::Json {
+            return print_line(serde_json::Value::from_iter(shards.iter().map(|it| {
+                json!({
+                    "shard": it.shard.0,
+                    "keyspace": it.keyspace,
+                    "leader": it.usage.leader.map(|node| node.0),
+                    "load": it.usage.load(),
+                    "reads": it.usage.reads,
+                    "writes": it.usage.writes,
+                    "written_bytes": it.usage.written_bytes,
+                    "bytes": it.usage.bytes,
+                    "reason": it.reason,
+                })
+            })));
+        }
+        if shards.is_empty() {
+            note!("no shard has load");
+            return Ok(());
+        }
+        let mut rows =
+            table(["shard", "keyspace", "leader", "load", "reads/s", "writes/s", "data", "reason"]);
+        for HotShard { shard, keyspace, usage, reason, .. } in shards {
+            let leader = usage.leader.map(|node| node.to_string()).unwrap_or_default();
+            let [load, reads, writes] =
+                [usage.load(), usage.reads, usage.writes].map(|n| n.to_string());
+            let data = usage.bytes.map_or_else(|| "?".to_owned(), size);
+            rows.add_row([shard.to_string(), keyspace, leader, load, reads, writes, data, reason]);
+        }
+        print_line(rows)
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::connect::ConnectArgs;
 use super::exit::{Ended, Problem};
 use super::output::{Format, note, print_line, table};
-use crate::balance::{BalanceArgs, DrainArgs, MovesArgs};
+use crate::balance::{BalanceArgs, DrainArgs, HotArgs, MovesArgs};
 use crate::cluster_status::{self, Width};
 
 /// `atoll cluster`.
@@ -42,6 +42,8 @@ enum ClusterCommand {
     Drain(DrainArgs),
     /// Show the moves, splits and merges in progress
     Moves(MovesArgs),
+    /// Show the busiest shards, and why each stays where it is
+    Hot(HotArgs),
     /// List the changes of members, splits and merges that run or have run, or cancel one
     Operations {
         #[command(flatten)]
@@ -100,20 +102,28 @@ impl ClusterArgs {
         match self.command {
             ClusterCommand::Status { connect, wide } => {
                 let client = connect.client().await?;
-                let (status, catalog) = (client.cluster_status().await?, client.catalog());
+                let (status, usage) = tokio::join!(client.cluster_status(), client.usage());
+                // There is none before format 3.
+                let (status, usage, catalog) =
+                    (status?, usage.unwrap_or_default(), client.catalog());
                 let width = if wide { Width::Wide } else { Width::Narrow };
                 match connect.output {
-                    Format::Json => print_line(cluster_status::json(&status, &catalog))?,
-                    Format::Table => cluster_status::print(&status, &catalog, width)?,
+                    Format::Json => print_line(cluster_status::json(&status, &usage, &catalog))?,
+                    Format::Table => cluster_status::print(&status, &usage, &catalog, width)?,
                 }
             }
             ClusterCommand::Check(args) => return args.run().await,
             ClusterCommand::Balance(args) => args.run().await?,
             ClusterCommand::Drain(args) => args.run().await?,
             ClusterCommand::Moves(args) => args.run().await?,
+            ClusterCommand::Hot(args) => args.run().await?,
             ClusterCommand::Operations { connect, cancel } => operations(connect, cancel).await?,
             ClusterCommand::Upgrade(connect) => {
-                let format = connect.client().await?.upgrade_cluster().await?;
+                let client = connect.client().await?;
+                let (format, catalog) = (client.upgrade_cluster().await?, client.catalog());
+                if catalog.nodes().count() >= 6 && catalog.balance().settings().move_rate == 0 {
+                    note!("replicas may now move: atoll cluster balance --move-rate limits that");
+                }
                 let text = format!("the cluster has format {format}");
                 connect.output.print_or_note(json!({ "format": format.0 }), text)?;
             }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_client::{ClusterStatus, NodeMode, NodeStatus, ReplicaStatus};
+use atoll_client::{ClusterStatus, ClusterUsage, NodeMode, NodeStatus, ReplicaStatus};
 use atoll_cluster::Catalog;
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde_json::{Value, json};
 
 use crate::exit::Problem;
 use crate::output::{print_line, table};
-use atoll_client::json::status_json;
+use atoll_client::json::{add_usage, status_json};
 
 const COLUMNS: u16 = 80;
 
@@ -20,9 +20,10 @@ pub(crate) enum Width {
     Wide,
 }
 
-/// The status with each node's placement policy.
-pub(crate) fn json(status: &ClusterStatus, catalog: &Catalog) -> Value {
+/// The status with each node's usage and placement policy.
+pub(crate) fn json(status: &ClusterStatus, usage: &ClusterUsage, catalog: &Catalog) -> Value {
     let mut value = status_json(status);
+    add_usage(&mut value, usage);
     for (i, node) in status.nodes.iter().enumerate() {
         let (policy, object) = (catalog.balance().node(node.node.id), &mut value["nodes"][i]);
         object["zone"] = json!(policy.zone);
@@ -38,6 +39,7 @@ pub(crate) fn json(status: &ClusterStatus, catalog: &Catalog) -> Value {
 
 pub(crate) fn print(
     status: &ClusterStatus,
+    usage: &ClusterUsage,
     catalog: &Catalog,
     width: Width,
 ) -> Result<(), Problem> {
@@ -56,6 +58,7 @@ pub(crate) fn print(
         table(["node", "clients", "peers", "state", "leads", "disk", "free", "memory", "up"]);
     nodes.add_rows(status.nodes.iter().map(node_row));
     print_line(fit(nodes, width, 2))?;
+    usage_lines(usage).iter().try_for_each(print_line)?;
     notes(status, catalog).iter().try_for_each(|note| print_line(wrap(note)))?;
     let mut shards = table([
         "shard", "keyspace", "node", "state", "term", "commit", "applied", "lag", "revision",
@@ -63,6 +66,7 @@ pub(crate) fn print(
     let mut replicas: Vec<&ReplicaStatus> =
         status.nodes.iter().filter_map(|n| n.replicas.as_ref().ok()).flatten().collect();
     replicas.sort_by_key(|r| (r.shard, r.node));
+    let lag = status.lags();
     for r in replicas {
         let keyspace = catalog.live_shard(r.shard).and_then(|d| catalog.keyspace_name(d.keyspace));
         shards.add_row([
@@ -73,7 +77,7 @@ pub(crate) fn print(
             r.term.to_string(),
             r.commit_index.to_string(),
             r.applied_index.to_string(),
-            status.lag(r).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
+            lag(r).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
             r.revision.to_string(),
         ]);
     }
@@ -113,6 +117,23 @@ fn fit(mut table: Table, width: Width, optional: usize) -> Table {
         }
     }
     table
+}
+
+/// The load and the bytes of each node. The table has no room for them.
+fn usage_lines(usage: &ClusterUsage) -> Vec<String> {
+    let nodes = usage.nodes.values();
+    let (load, bytes) = nodes.fold((0, 0), |sum, it| (sum.0 + it.load, sum.1 + it.bytes));
+    let times = |part: u64, sum: u64| match sum {
+        0 => String::new(),
+        _ => {
+            format!(" ({:.1} times the mean)", part as f64 * usage.nodes.len() as f64 / sum as f64)
+        }
+    };
+    let lines = usage.nodes.iter().map(|(id, it)| {
+        let (load, bytes) = (times(it.load, load), times(it.bytes, bytes));
+        wrap(&format!("node {id}: load {}{load}, data {}{bytes}", it.load, size(it.bytes)))
+    });
+    lines.collect()
 }
 
 /// Notes printed below the node table, for details too long or too rare for a column.

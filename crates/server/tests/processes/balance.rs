@@ -68,7 +68,7 @@ async fn check_values(keyspaces: &[Keyspace]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_protocols_move_to_new_nodes() {
     let _turn = Turn::alone();
-    let (mut cluster, client) = start(3, &["off"]).await;
+    let (mut cluster, client) = start(3, &["off", "--move-rate=1MiB"]).await;
     let keyspaces = other_protocols(&cluster, &client).await;
     for old in 1..=3 {
         cluster.join_node(&client).await;
@@ -221,6 +221,70 @@ async fn busy_shard_splits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bytes_include_history_messages_and_leaderless_rows() {
+    let _turn = Turn::among_others();
+    let (cluster, client) = start(1, &[]).await;
+    let has = async |name: &str, expected: std::ops::Range<u64>| {
+        let shard = client.describe_keyspace(name).await.expect("it exists").shards[0].shard;
+        eventually("the bytes are counted", LONG, async || {
+            let usage = client.usage().await.map_err(|f| f.to_string())?;
+            let bytes = usage.shards.get(&shard).and_then(|it| it.bytes);
+            bytes.filter(|it| expected.contains(it)).ok_or(format!("{usage:?}"))
+        })
+        .await;
+    };
+    fill(&client, "default", 100, 1000).await;
+    fill(&client, "default", 100, 1000).await;
+    has("default", 200_000..210_000).await;
+    fill(&client, "default", 100, 1000).await;
+    done(&cluster, &["stream", "create", "mail"]).await;
+    let message = atoll_client::NewMessage { body: vec![7; 50_000].into(), ..Default::default() };
+    client.keyspace("default").stream("mail").publish(message).await.expect("a message");
+    has("default", 350_000..360_000).await;
+    client.keyspace("default").compact(0).await.expect("history is compacted");
+    has("default", 150_000..160_000).await;
+    done(&cluster, &["keyspace", "create", "l", "--protocol=leaderless", "--shards=1"]).await;
+    client.keyspace("l").put("k", vec![7; 30_000]).await.expect("a put");
+    has("l", 30_000..31_000).await;
+    assert!(done(&cluster, &["cluster", "status"]).await.contains("node 1: load "));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hot_shards_of_one_node_get_other_leaders() {
+    let _turn = Turn::among_others();
+    let (cluster, client) = start(3, &["off", "--rebalance-load=1", "--rebalance-after=1s"]).await;
+    done(&cluster, &["keyspace", "create", "t", "--split=b,c,d,e,f,g,h,i"]).await;
+    let mut shards = client.describe_keyspace("t").await.expect("it exists").shards;
+    shards.retain(|d| d.members[0].node == NodeId(3));
+    let read = async || {
+        for shard in shards.iter().cycle().take(30) {
+            client.keyspace("t").get([&shard.start[..], b"0"].concat()).await.expect("a get");
+        }
+    };
+    eventually("the load is reported", LONG, async || {
+        read().await;
+        let said = done(&cluster, &["cluster", "hot"]).await;
+        said.contains("times the mean load; balancing is off").then_some(()).ok_or(said)
+    })
+    .await;
+    let mut feed = client.follow_moves();
+    let step = async { feed.next().await.remove(0).change };
+    let spread = async {
+        client.balance(|it| it.enabled = true).await.expect("the settings change");
+        eventually("each node has load", LONG, async || {
+            read().await;
+            let (usage, traffic) = client.usage_and_traffic().await.map_err(|f| f.to_string())?;
+            let leaders: BTreeSet<_> =
+                shards.iter().map(|d| usage.shards[&d.shard].leader).collect();
+            (leaders.len() == 3 && !traffic.is_empty()).then_some(()).ok_or(format!("{usage:?}"))
+        })
+        .await;
+    };
+    let (step, ()) = tokio::join!(within("a step", LONG, step), spread);
+    assert!(step.starts_with("leader from node 3") && step.contains("(load: "), "{step}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn text_keys_spread_over_requested_shards() {
     let _turn = Turn::among_others();
     let (cluster, client) = start(1, &["off", "--split-after=0s"]).await;
@@ -247,6 +311,8 @@ async fn grpc_and_cli_share_settings_and_refusals() {
     done(&cluster, &["cluster", "balance", "off", "--keyspace=default"]).await;
     let policy = pb::KeyspacePolicy { keyspace: "default".to_owned(), ..Default::default() };
     assert_eq!(admin.balance_keyspace(policy).await.unwrap().get_ref().auto_split, Some(false));
+    let usage = admin.usage(pb::UsageRequest { hot_shards: 1 }).await.unwrap().into_inner();
+    assert_eq!(usage.nodes[0].id, 1);
     let mut moves = admin.moves(pb::MovesRequest { follow: true }).await.unwrap().into_inner();
     let drain = admin.drain(pb::DrainRequest { node: 1, cancel: false }).await.unwrap();
     assert_eq!(drain.get_ref().remaining_replicas, 2);
@@ -256,6 +322,7 @@ async fn grpc_and_cli_share_settings_and_refusals() {
         ("cluster add 1", "node 1 is draining"),
         ("cluster drain 9", "node 9 is not in the cluster"),
         ("cluster balance --split-size=1KiB", "1024 bytes, minimum 65536"),
+        ("cluster balance --move-rate=1KiB", "1024 bytes per second, minimum 262144"),
         ("cluster balance on --keyspace=system", "keyspace system keeps its shards"),
         ("keyspace create big --shards=257", "1 to 256"),
     ] {
