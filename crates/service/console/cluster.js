@@ -1,9 +1,14 @@
 // The Cluster tab: nodes, shards and leader changes, and in `atoll dev` the buttons for faults.
 
 import { request } from './api.js';
-import { byId, element, size } from './dom.js';
+import { byId, element, setText, size } from './dom.js';
+import { count, showPlots } from './plots.js';
 
 const EVENTS_MAX = 100;
+const CHANGES_MAX = 8; // more changes of leaders at once are one event
+const COLUMNS_MAX = 7; // more nodes get small cards and no column each
+const ROWS_MAX = 40;
+const BAND = 1.15;     // a larger multiple of the mean is highlighted
 const ACTIONS = {
   running: ['stop', 'pause', 'isolate'],
   paused: ['resume', 'stop'],
@@ -15,6 +20,7 @@ const cards = new Map();     // node: its card's elements
 const leaders = new Map();   // shard: { node, term } or, without a leader, { since }
 const revisions = new Map(); // shard: { revision, at, rate }
 let isDev = true;            // until /api/dev is not found
+let table = { nodes: [], shards: [] };
 
 function note(text) {
   const list = byId('events');
@@ -37,17 +43,39 @@ function card(id) {
   const item = element('li');
   const title = element('h3', `Node ${id} `);
   const parts = {
-    item, state: element('span', '', 'state'), facts: element('p'), address: element('p'),
+    item, state: element('span', '', 'state'), facts: element('p'), address: element('p', '', 'address'),
+    load: element('p'), bytes: element('p'),
     buttons: element('div', '', 'buttons'), shown: '',
   };
   title.append(parts.state);
-  item.append(title, parts.facts, parts.address, parts.buttons);
+  item.append(title, parts.load, parts.bytes, parts.facts, parts.address, parts.buttons);
   byId('nodes').append(item);
   cards.set(id, parts);
   return parts;
 }
 
+// Shows the load or the bytes of each node as a bar, of which the longest is full. Values up to
+// `floor`, the balancer's default, are not highlighted.
+function showUsage(nodes, field, floor, format) {
+  const values = nodes.map((node) => node[field]).filter((value) => value !== null);
+  const mean = values.reduce((sum, value) => sum + value, 0) / values.length;
+  const most = Math.max(1, ...values);
+  for (const { id, [field]: value } of nodes) {
+    const line = card(id)[field];
+    line.hidden = value === null;
+    if (line.hidden) continue;
+    const bar = element('span');
+    bar.style.width = `${100 * value / most}%`;
+    line.className = value > Math.max(floor, BAND * mean) ? 'usage above' : 'usage';
+    line.title = mean ? `${(value / mean).toFixed(1)} times the mean` : '';
+    line.replaceChildren(format(value), element('span', bar, 'bar'));
+  }
+}
+
 function showNodes(nodes, states) {
+  const isMany = byId('nodes').classList.toggle('many', nodes.length > COLUMNS_MAX);
+  showUsage(nodes, 'load', 500, (load) => `load ${count(load)}`);
+  showUsage(nodes, 'bytes', 16 << 20, (bytes) => `data ${size(bytes)}`);
   for (const node of nodes) {
     const parts = card(node.id);
     const state = states.get(node.id) ?? (node.error ? 'not reached' : 'running');
@@ -55,9 +83,12 @@ function showNodes(nodes, states) {
     parts.item.classList.toggle('down', state !== 'running');
     const leads = node.replicas.filter((r) => r.state === 'leader').length;
     const isUp = node.facts && !node.error;
-    parts.facts.textContent = isUp
-      ? `up ${age(node.facts.uptime_ms)}, leads ${leads} of ${node.replicas.length} shards, disk ${size(node.facts.disk_used_bytes)}`
+    const share = `leads ${leads} of ${node.replicas.length}`;
+    const facts = isUp
+      ? `up ${age(node.facts.uptime_ms)}, ${share} shards, disk ${size(node.facts.disk_used_bytes)}`
       : states.has(node.id) ? '' : node.error;
+    parts.facts.textContent = !isMany ? facts : isUp ? share : '';
+    parts.item.title = isMany ? `${facts ?? ''}\nclients ${node.client_address}` : '';
     parts.address.textContent = `clients ${node.client_address}`;
     showButtons(node.id, parts, states.get(node.id));
   }
@@ -93,28 +124,25 @@ async function act(id, action) {
 }
 
 // The replica that leads: an old leader that was cut off may still think so, in an older term.
-function leaderOf(nodes, shard) {
+function leaderOf(replicas) {
   let leader;
-  for (const node of nodes) {
-    const replica = node.replicas.find((r) => r.shard === shard && r.state === 'leader');
-    if (replica && (!leader || replica.term > leader.term)) {
-      leader = { node: node.id, term: replica.term, revision: replica.revision };
-    }
+  for (const [node, { state, term, revision }] of replicas) {
+    if (state === 'leader' && (!leader || term > leader.term)) leader = { node, term, revision };
   }
   return leader;
 }
 
+// Returns the text of an event if the shard has another leader than before.
 function follow(shard, leader) {
   const before = leaders.get(shard);
   if (!leader) {
     if (!before || before.node) leaders.set(shard, { since: performance.now(), node: 0 });
-    return;
-  }
-  if (before && before.node !== leader.node) {
-    const took = before.node ? '' : `, after ${Math.round(performance.now() - before.since)} ms without a leader`;
-    note(`shard ${shard}: node ${leader.node} leads in term ${leader.term}${took}`);
+    return null;
   }
   leaders.set(shard, leader);
+  if (!before || before.node === leader.node) return null;
+  const took = before.node ? '' : `, after ${Math.round(performance.now() - before.since)} ms without a leader`;
+  return `shard ${shard}: node ${leader.node} leads in term ${leader.term}${took}`;
 }
 
 function rateOf(shard, leader) {
@@ -133,43 +161,88 @@ function rateOf(shard, leader) {
   return before.rate;
 }
 
-function showShards(nodes, keyspaces) {
-  const columns = ['Keyspace', 'Shard', 'From key', ...nodes.map((n) => `Node ${n.id}`), 'Writes/s'];
-  byId('columns').replaceChildren(...columns.map((text) => {
-    const head = element('th', text, text === 'Writes/s' ? 'number' : '');
+// Joins each shard with what the nodes say about it, and notes the changes of leaders.
+function shardsOf(nodes, keyspaces) {
+  const shards = keyspaces.flatMap(({ name, protocol, shards: all }) => all.map((shard) => (
+    { ...shard, keyspace: name, needsLeader: protocol !== 'leaderless', replicas: new Map() })));
+  const ofId = new Map(shards.map((shard) => [shard.shard, shard]));
+  for (const node of nodes) {
+    for (const replica of node.replicas) ofId.get(replica.shard)?.replicas.set(node.id, replica);
+  }
+  for (const shard of shards) {
+    shard.leader = leaderOf(shard.replicas);
+    shard.rate = rateOf(shard.shard, shard.leader);
+    shard.lacksLeader = shard.needsLeader && !shard.leader;
+  }
+  const changes = shards.map((shard) => follow(shard.shard, shard.leader)).filter(Boolean);
+  if (changes.length > CHANGES_MAX) note(`${changes.length} shards have a new leader`);
+  else changes.forEach(note);
+  return shards;
+}
+
+// All shards if they are few, else those that match the filter and most need a look.
+function selectShards(shards) {
+  byId('shard-search').hidden = shards.length <= ROWS_MAX;
+  if (shards.length <= ROWS_MAX) return shards;
+  const text = byId('shard-filter').value.trim();
+  const node = Number(text.match(/^node *(\d+)$/i)?.[1]);
+  const found = shards.filter((shard) => (
+    shard.keyspace.includes(text) || String(shard.shard) === text || shard.nodes.includes(node)));
+  const isCut = found.length > ROWS_MAX;
+  if (isCut) found.sort((a, b) => b.lacksLeader - a.lacksLeader || b.load - a.load);
+  const order = isCut ? ': those without a leader, then the busiest' : '';
+  setText('shard-count', `${Math.min(found.length, ROWS_MAX)} of ${found.length} shards${order}`);
+  return found.slice(0, ROWS_MAX);
+}
+
+function showShards() {
+  const { nodes, shards } = table;
+  const isMany = nodes.length > COLUMNS_MAX;
+  const places = isMany ? ['Leader', 'Other replicas'] : nodes.map((n) => `Node ${n.id}`);
+  const numbers = ['Load', 'Data', 'Writes/s'];
+  byId('columns').replaceChildren(...['Keyspace', 'Shard', 'From key', ...places, ...numbers].map((text) => {
+    const head = element('th', text, numbers.includes(text) ? 'number' : '');
     head.scope = 'col';
     return head;
   }));
-  let writes = 0;
-  let withoutLeader = 0;
-  const rows = [];
-  for (const keyspace of keyspaces) {
-    keyspace.shards.forEach((shard, at) => {
-      const leader = leaderOf(nodes, shard.shard);
-      const needsLeader = keyspace.protocol !== 'leaderless';
-      follow(shard.shard, leader);
-      if (needsLeader && !leader) withoutLeader += 1;
-      const rate = rateOf(shard.shard, leader);
-      if (keyspace.name !== 'system') writes += rate;
-      const row = element('tr');
-      row.append(element('td', at ? '' : keyspace.name), element('td', shard.shard), element('td', shard.from, 'key'));
-      for (const node of nodes) row.append(replicaCell(node, shard, leader));
-      row.append(element('td', needsLeader ? Math.round(rate) : '', 'number'));
-      rows.push(row);
-    });
-  }
-  byId('shards').replaceChildren(...rows);
-  return { writes, withoutLeader };
+  byId('shards').replaceChildren(...selectShards(shards).map((shard, at, shown) => {
+    const row = element('tr');
+    const keyspace = shown[at - 1]?.keyspace === shard.keyspace ? '' : shard.keyspace;
+    row.append(
+      element('td', keyspace), element('td', shard.shard), element('td', shard.from, 'key'),
+      ...isMany ? memberCells(shard) : nodes.map((node) => replicaCell(node.id, shard)),
+      element('td', shard.load === null ? '' : count(shard.load), 'number'),
+      element('td', shard.bytes === null ? '' : size(shard.bytes), 'number'),
+      element('td', shard.needsLeader ? Math.round(shard.rate) : '', 'number'),
+    );
+    return row;
+  }));
 }
 
-function replicaCell(node, shard, leader) {
-  if (!shard.nodes.includes(node.id)) return element('td');
-  const replica = node.replicas.find((r) => r.shard === shard.shard);
-  if (!replica) return element('td', 'not reached', 'missing');
-  const leads = leader?.node === node.id;
-  const behind = !leads && replica.lag > 0 ? `, ${replica.lag} behind` : '';
-  const state = replica.state === 'leader' && !leads ? 'old leader' : replica.state;
-  return element('td', state + behind, leads ? 'leader' : '');
+function stateOf(node, { replicas, leader }) {
+  const replica = replicas.get(node);
+  if (!replica) return 'not reached';
+  if (leader?.node === node) return 'leader';
+  const state = replica.state === 'leader' ? 'old leader' : replica.state;
+  return replica.lag > 0 ? `${state}, ${replica.lag} behind` : state;
+}
+
+function replicaCell(node, shard) {
+  if (!shard.nodes.includes(node)) return element('td');
+  const state = stateOf(node, shard);
+  return element('td', state, { leader: 'leader', 'not reached': 'missing' }[state]);
+}
+
+function memberCells(shard) {
+  const others = shard.nodes.filter((node) => node !== shard.leader?.node).map((node) => {
+    const state = stateOf(node, shard);
+    return state === 'follower' || state === 'leaderless' ? node : `${node} (${state})`;
+  });
+  const isMissing = shard.nodes.some((node) => !shard.replicas.has(node));
+  return [
+    shard.lacksLeader ? element('td', 'none', 'missing') : element('td', shard.leader?.node, 'leader'),
+    element('td', others.join(', '), isMissing ? 'missing' : ''),
+  ];
 }
 
 async function devStates() {
@@ -181,9 +254,13 @@ async function devStates() {
   return new Map();
 }
 
-export async function showCluster({ cluster: { nodes }, keyspaces }) {
+export async function showCluster({ cluster: { nodes }, keyspaces, traffic, unmeasured }) {
+  showPlots(traffic, unmeasured);
   showNodes(nodes, await devStates());
-  const { writes, withoutLeader } = showShards(nodes, keyspaces);
+  table = { nodes, shards: shardsOf(nodes, keyspaces) };
+  showShards();
+  const writes = table.shards.reduce((sum, it) => sum + (it.keyspace === 'system' ? 0 : it.rate), 0);
+  const withoutLeader = table.shards.filter((shard) => shard.lacksLeader).length;
   const up = nodes.filter((n) => !n.error).length;
   const shards = `${withoutLeader} ${withoutLeader > 1 ? 'shards have' : 'shard has'} no leader`;
   byId('summary').textContent = [
@@ -192,3 +269,5 @@ export async function showCluster({ cluster: { nodes }, keyspaces }) {
     withoutLeader ? shards : 'no shard lacks a leader',
   ].join(' · ');
 }
+
+byId('shard-filter').addEventListener('input', showShards);

@@ -18,6 +18,8 @@ async fn stopped_leader_is_replaced_on_the_map() {
     page.open(&format!("http://{}/", dev.console));
     page.shows("#shards", "leaderless").await;
     page.shows("#summary", "no shard lacks a leader").await;
+    page.shows("#nodes", "data ").await;
+    page.shows("#plots", "p99").await;
     let old = leader(&dev.client().await, atoll_client::ShardId(2)).await;
     page.press_on(&format!("[aria-label='stop node {old}']"), ENTER).await;
     page.shows("#events", "shard 2: node").await;

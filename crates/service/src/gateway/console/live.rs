@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use atoll_client::json::status_json;
-use atoll_client::{Client, Code, KeyspaceInfo};
+use atoll_client::json::{add_usage, status_json};
+use atoll_client::{Client, ClusterUsage, Code, KeyspaceInfo, Traffic};
+use atoll_cluster::usage::TRAFFIC_INTERVAL_SECONDS;
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -30,6 +31,8 @@ const READS_MAX: usize = 8;
 const VIEW_LIFE: Duration = Duration::from_secs(280);
 /// How long a sample may take.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The intervals that the plots show: five minutes.
+const PLOT_POINTS: u64 = 60;
 
 /// Samples of the cluster's state, taken by one task while there are subscribers.
 pub(crate) struct Live {
@@ -132,28 +135,72 @@ impl Live {
     }
 
     async fn sample(&self) -> Value {
-        let status = tokio::time::timeout(SAMPLE_TIMEOUT, self.client.cluster_status()).await;
-        let cluster = match status {
-            Ok(Ok(status)) => status_json(&status),
-            Ok(Err(failure)) => return json!({ "error": failure.message }),
+        let all =
+            async { tokio::join!(self.client.cluster_status(), self.client.usage_and_traffic()) };
+        let (mut cluster, measured) = match tokio::time::timeout(SAMPLE_TIMEOUT, all).await {
+            Ok((Ok(status), measured)) => (status_json(&status), measured),
+            Ok((Err(failure), _)) => return json!({ "error": failure.message }),
             Err(_) => return json!({ "error": "no node reported the state of the cluster" }),
         };
-        let keyspaces: Vec<Value> =
-            self.client.known_keyspaces().iter().map(keyspace_json).collect();
-        json!({ "cluster": cluster, "keyspaces": keyspaces })
+        let unmeasured = measured.as_ref().err().map(|failure| failure.message.clone());
+        let (usage, traffic) = measured.unwrap_or_default();
+        add_usage(&mut cluster, &usage);
+        let keyspaces = self.client.known_keyspaces();
+        let keyspaces: Vec<Value> = keyspaces.iter().map(|it| keyspace_json(it, &usage)).collect();
+        let seconds = std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+        let traffic = traffic_json(&traffic, seconds / TRAFFIC_INTERVAL_SECONDS);
+        json!({
+            "cluster": cluster,
+            "keyspaces": keyspaces,
+            "traffic": traffic,
+            "unmeasured": unmeasured,
+        })
     }
 }
 
-fn keyspace_json(info: &KeyspaceInfo) -> Value {
+/// Requests per second and their 99th percentile, for each interval before `current`.
+fn traffic_json(traffic: &[Traffic], current: u64) -> Value {
+    let point = |interval: u64| {
+        let from = traffic.partition_point(|it| it.interval < interval);
+        let counts = || traffic[from..].iter().take_while(|it| it.interval == interval);
+        let total = counts().fold(0.0, |sum, it| sum + it.requests as f64);
+        let mut faster = 0.0;
+        let p99 = counts().find(|it| {
+            faster += it.requests as f64;
+            faster >= 0.99 * total
+        });
+        let rate = total / TRAFFIC_INTERVAL_SECONDS as f64;
+        json!({ "requests": rate, "p99_ms": p99.map(|it| it.micros as f64 / 1000.0) })
+    };
+    (current.saturating_sub(PLOT_POINTS)..current).map(point).collect()
+}
+
+fn keyspace_json(info: &KeyspaceInfo, usage: &ClusterUsage) -> Value {
     let shard = |shard: &atoll_client::Descriptor| {
         let nodes: Vec<u64> = shard.members.iter().map(|m| m.node.0).collect();
+        let usage = usage.shards.get(&shard.shard);
         json!({
             "shard": shard.shard.0,
             "from": escape(&shard.start),
             "to": shard.end.as_deref().map(escape),
             "nodes": nodes,
+            "load": usage.map(|it| it.load()),
+            "bytes": usage.and_then(|it| it.bytes),
         })
     };
     let shards: Vec<Value> = info.shards.iter().map(shard).collect();
     json!({ "name": info.keyspace.name, "protocol": info.keyspace.protocol.name(), "shards": shards })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plot_has_the_rate_and_p99_of_each_finished_interval() {
+        let counts = [(98, 500, 985), (98, 2_000, 10), (98, 90_000, 5), (100, 500, 1)];
+        let points = traffic_json(&counts.map(|(at, micros, n)| Traffic::new(at, micros, n)), 100);
+        assert_eq!(points[58], json!({ "requests": 200.0, "p99_ms": 2.0 }));
+        assert_eq!((&points[59]["p99_ms"], &points[60]), (&Value::Null, &Value::Null));
+    }
 }

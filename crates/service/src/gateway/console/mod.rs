@@ -49,6 +49,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/console/keys.js", SCRIPT, include_str!("../../../console/keys.js")),
     ("/console/lists.js", SCRIPT, include_str!("../../../console/lists.js")),
     ("/console/main.js", SCRIPT, include_str!("../../../console/main.js")),
+    ("/console/plots.js", SCRIPT, include_str!("../../../console/plots.js")),
     ("/console/watch.js", SCRIPT, include_str!("../../../console/watch.js")),
 ];
 
