@@ -113,7 +113,7 @@ struct CreateArgs {
     /// Minimum number of in-sync replicas of a primary-backup shard [default: 1]
     #[arg(long, value_name = "N")]
     min_in_sync: Option<u32>,
-    /// Number of shards, 1 to 256; boundaries are derived from the data [default: 1, or 16 for a
+    /// Number of shards, 1 to 4096; boundaries are derived from the data [default: 1, or 16 for a
     /// leaderless keyspace]
     #[arg(long)]
     shards: Option<u32>,

@@ -25,8 +25,6 @@ use crate::{
 const HIDDEN: &str = "atoll.restore.";
 /// Covers what the original wrote after the backup, even if this machine's clock is behind.
 const REVISION_GAP: u64 = 1_000_000_000;
-/// Maximum number of shards of a new keyspace.
-const SHARDS_MAX: usize = 256;
 /// Concurrent puts of keys that expire, per shard.
 const PUTS_AT_ONCE: usize = 128;
 /// As many of the longest keys are 1 MiB.
@@ -62,15 +60,15 @@ pub(super) async fn restore(
         transfer.note("continuing the interrupted restore");
     }
     let replaced = check_existing(client, manifest, existing).await?;
+    let specs = specs(transfer, manifest, &prefix)?;
     let ranges = manifest.keyspaces.iter().flat_map(|saved| &saved.ranges);
     let highest = ranges.map(|range| range.revision).fold(manifest.taken_at, u64::max);
     let revision = Revision(highest.max(replaced.0).saturating_add(REVISION_GAP));
     transfer.report(Progress::Total(manifest.bytes()));
     let mut loaded = Vec::new();
-    for (number, saved) in manifest.keyspaces.iter().enumerate() {
+    for (saved, spec) in manifest.keyspaces.iter().zip(specs) {
         transfer.report(Progress::Keyspace(&saved.name));
-        let hidden = format!("{prefix}{number}");
-        let (spec, keyspace) = (spec(transfer, saved, &hidden)?, client.keyspace(&hidden));
+        let (hidden, keyspace) = (spec.name.clone(), client.keyspace(&spec.name));
         let mut exists = started.contains(&hidden);
         if exists && (spec.protocol.is_hashed() || !saved.leases.is_empty()) {
             // Additions to counters cannot be repeated, and leases may have ended.
@@ -185,6 +183,24 @@ async fn check_existing(
     Ok(highest)
 }
 
+/// The hidden keyspaces, if the cluster has room for their shards.
+fn specs(
+    transfer: &Backup,
+    manifest: &Manifest,
+    prefix: &str,
+) -> Result<Vec<KeyspaceSpec>, BackupError> {
+    let (mut specs, mut shards, mut names) = (Vec::new(), 0, Vec::new());
+    for (number, saved) in manifest.keyspaces.iter().enumerate() {
+        let spec = spec(transfer, saved, &format!("{prefix}{number}"))?;
+        shards += spec.shards.map_or(spec.split_keys.len() + 1, |count| count as usize);
+        names.push(saved.name.as_str());
+        specs.push(spec);
+    }
+    plan::check_room(&transfer.client.catalog(), shards, &names)
+        .map_err(|full| BackupError::Refused(format!("restore refused: {}", full.message)))?;
+    Ok(specs)
+}
+
 /// The saved options and shard bounds, with fewer replicas on fewer nodes.
 fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<KeyspaceSpec, BackupError> {
     let mut spec = KeyspaceSpec::new(name);
@@ -206,9 +222,11 @@ fn spec(transfer: &Backup, saved: &SavedKeyspace, name: &str) -> Result<Keyspace
     let is_even = spec.protocol == Protocol::Raft && replicas.is_multiple_of(2);
     spec.replicas = Some(replicas - u32::from(is_even));
     spec.shards = spec.protocol.is_hashed().then_some(saved.shards);
-    let ranges = saved.ranges.iter().step_by(saved.ranges.len().div_ceil(SHARDS_MAX).max(1));
-    spec.split_keys =
-        ranges.map(|range| range.start.0.clone()).filter(|key| !key.is_empty()).collect();
+    let starts = saved.ranges.iter().map(|range| range.start.0.clone());
+    let starts: Vec<_> = starts.filter(|key| !key.is_empty()).collect();
+    if let Some(fewer) = spec.split_at_most(&starts) {
+        transfer.note(format!("{}: restored with {fewer}", saved.name));
+    }
     spec.options.history_revisions = saved.history_revisions;
     spec.options.lease_reads = saved.lease_reads;
     Ok(spec)

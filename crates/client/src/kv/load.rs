@@ -8,11 +8,15 @@ use atoll_base::{Code, Failure, Revision};
 use atoll_cluster::subjects::Pattern;
 use atoll_cluster::{Catalog, plan};
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 
 use super::keyspace::Keyspace;
 use crate::client::Client;
 use crate::rpc::call::Where;
 use crate::rpc::keys::Keys;
+
+/// Concurrent requests of a call that goes to every shard.
+const SHARDS_AT_ONCE: usize = 64;
 
 /// Fills a new strict keyspace faster than puts do, without history and watch events. Any other
 /// write to a shard ends its loading, and the shards must not be split or merged meanwhile.
@@ -94,8 +98,9 @@ impl Keyspace {
             started => started,
         };
         let loader = Loader { keyspace: self.clone(), revision };
-        for shard in self.shards(&Keys::all(), self.deadline()).await? {
-            loader.send(&shard.start, LoadData::Pairs(Vec::new())).await?;
+        for some in self.shards(&Keys::all(), self.deadline()).await?.chunks(SHARDS_AT_ONCE) {
+            try_join_all(some.iter().map(|it| loader.send(&it.start, LoadData::Pairs(Vec::new()))))
+                .await?;
         }
         Ok(loader)
     }
@@ -106,8 +111,9 @@ impl Keyspace {
     /// As [`Keyspace::get`].
     pub async fn highest_revision(&self) -> Result<Revision, Failure> {
         let mut highest = Revision(1);
-        for shard in self.shards(&Keys::all(), self.deadline()).await? {
-            highest = highest.max(self.shard_revision(&shard, self.deadline()).await?);
+        for some in self.shards(&Keys::all(), self.deadline()).await?.chunks(SHARDS_AT_ONCE) {
+            let all = try_join_all(some.iter().map(|it| self.shard_revision(it, self.deadline())));
+            highest = all.await?.into_iter().fold(highest, Ord::max);
         }
         Ok(highest)
     }

@@ -20,7 +20,7 @@ const PREFIXES: [&str; 8] =
 /// Puts of these records are valid whatever the other records are.
 const INDEPENDENT: [&str; 3] = ["balance/", "in_sync/", "subjects/"];
 /// The prefixes of the keyspaces that jobs and restores fill.
-const TEMPORARY: [&str; 2] = ["atoll.job.", "atoll.restore."];
+pub(crate) const TEMPORARY: [&str; 2] = ["atoll.job.", "atoll.restore."];
 const USE_COMMANDS: &str =
     "keyspace system holds the catalog; change it with atoll keyspace, cluster, user or role";
 

@@ -6,6 +6,7 @@ use atoll_base::{
 };
 use bytes::Bytes;
 
+use super::shards::{check_room, check_room_in, count_shards, is_temporary};
 use super::spec::{KeyspaceSpec, validate_name};
 use super::txn::change;
 use super::{delete, join, not_bootstrapped, put, unchanged};
@@ -31,8 +32,8 @@ pub struct CreatePlan {
 /// Plans a new keyspace.
 ///
 /// # Errors
-/// `InvalidArgument` for a specification that cannot be met, `AlreadyExists`, and `NoLeader`
-/// (retry) while the catalog has no records yet.
+/// `InvalidArgument` for a specification that cannot be met, `AlreadyExists`, as [`check_room`],
+/// and `NoLeader` (retry) while the catalog has no records yet.
 pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreatePlan, Failure> {
     validate_name(&spec.name)?;
     if let Some(existing) = catalog.keyspace(&spec.name) {
@@ -51,6 +52,7 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
         return Err(spec.refuse("a leaderless keyspace has neither lease reads nor history"));
     }
     let starts = spec.starts()?;
+    check_room_in(catalog, &spec.name, starts.len())?;
     let mut loads = placement::loads(catalog);
     let replicas = spec.replicas_on(loads.len())?;
     let places = placement::place(starts.len(), replicas as usize, catalog.balance(), &mut loads);
@@ -161,7 +163,7 @@ fn drop_shards(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
 ///
 /// # Errors
 /// `NotFound` for a keyspace that does not exist, `InvalidArgument` for a bad name, and
-/// `PreconditionFailed` for the cluster's catalog.
+/// `PreconditionFailed` for the cluster's catalog and as [`check_room`].
 pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result<TxnOp, Failure> {
     let mut txn = TxnOp::default();
     for (from, to) in names {
@@ -182,5 +184,8 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             drop_shards(catalog, replaced.record.id, &mut txn);
         }
     }
+    let is_published = |name: &str| is_temporary(name) && names.iter().any(|it| it.0 == name);
+    let replaced: Vec<&str> = names.iter().map(|(_, to)| to.as_str()).collect();
+    check_room(catalog, count_shards(catalog, is_published), &replaced)?;
     Ok(txn)
 }

@@ -24,7 +24,9 @@ use atoll_base::{Code, Failure, Happened};
 pub use bootstrap::{BootstrapNode, bootstrap, bootstrap_with_founding};
 pub use change::Change;
 pub use keyspace::{CreatePlan, create_keyspace, drop_keyspace, rename_keyspaces};
-pub use shards::{SHARDS_OF_CLUSTER_MAX, SplitPlan, finish_split, split, split_waits_for};
+pub use shards::{
+    SHARDS_OF_CLUSTER_MAX, SplitPlan, check_room, finish_split, split, split_waits_for,
+};
 pub use spec::{KeyspaceSpec, NAME_BYTES_MAX, SHARDS_MAX, can_split, validate_name};
 use txn::{delete, join, put, set, unchanged, write};
 pub use upgrade::{add_founding, upgrade};

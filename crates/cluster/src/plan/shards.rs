@@ -5,12 +5,13 @@
 //! parent's `child` field once a quorum has the child on disk. Neither shard changes in between.
 
 use atoll_api::{CHILD_START, TxnOp};
-use atoll_base::{ClusterFormat, Code, Failure, NodeId, Retry, ShardId};
+use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, NodeId, Retry, ShardId};
 use bytes::Bytes;
 
 use super::spec::{SPLIT_KEY_BYTES_MAX, can_split};
 use super::txn::change;
 use super::{not_bootstrapped, put, unchanged};
+use crate::catalog::check::TEMPORARY;
 use crate::catalog::{Catalog, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, Protocol};
 use crate::request::ReplicaStatus;
@@ -166,4 +167,46 @@ fn check_shard_count(catalog: &Catalog) -> Result<(), Failure> {
         return Err(Failure::new(Code::PreconditionFailed, text));
     }
     Ok(())
+}
+
+/// Checks that the cluster has room for `added` shards after it has dropped the keyspaces
+/// `replaced`.
+///
+/// The keyspaces that jobs and restores fill count only once they have their names, so a restore
+/// can replace keyspaces in a full cluster.
+///
+/// # Errors
+/// `PreconditionFailed` naming the limit.
+pub fn check_room(catalog: &Catalog, added: usize, replaced: &[&str]) -> Result<(), Failure> {
+    let freed = count_shards(catalog, |name| replaced.contains(&name));
+    let kept = count_shards(catalog, |name| !is_temporary(name) && !replaced.contains(&name));
+    if added <= freed { Ok(()) } else { check_total(kept + added, "") }
+}
+
+/// As [`check_room`] for a new keyspace. Temporary ones have the same limit among themselves.
+pub(super) fn check_room_in(catalog: &Catalog, name: &str, added: usize) -> Result<(), Failure> {
+    if !is_temporary(name) {
+        return check_room(catalog, added, &[]);
+    }
+    check_total(count_shards(catalog, is_temporary) + added, " for unfinished jobs and restores")
+}
+
+pub(super) fn is_temporary(keyspace: &str) -> bool {
+    TEMPORARY.iter().any(|prefix| keyspace.starts_with(prefix))
+}
+
+/// The live shards of some keyspaces.
+pub(super) fn count_shards(catalog: &Catalog, is_counted: impl Fn(&str) -> bool) -> usize {
+    let name = |id: KeyspaceId| catalog.keyspace_name(id);
+    let counted = catalog.keyspaces().filter(|it| name(it.id).is_some_and(&is_counted));
+    counted.map(|it| catalog.shards_in(it.id, b"", None).count()).sum()
+}
+
+fn check_total(shards: usize, which: &str) -> Result<(), Failure> {
+    if shards <= SHARDS_OF_CLUSTER_MAX {
+        return Ok(());
+    }
+    let text =
+        format!("the cluster would have {shards} shards{which}, limit {SHARDS_OF_CLUSTER_MAX}");
+    Err(Failure::new(Code::PreconditionFailed, text))
 }

@@ -8,7 +8,7 @@ use crate::descriptor::{Protocol, ShardOptions};
 /// Bytes in a keyspace's name.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Shards that a keyspace can be created with.
-pub const SHARDS_MAX: u32 = 256;
+pub const SHARDS_MAX: u32 = 4096;
 /// The default shard count of a keyspace partitioned by hash.
 const HASHED_SHARDS: u64 = 16;
 /// The maximum replicas of a leaderless shard.
@@ -30,8 +30,8 @@ pub struct KeyspaceSpec {
     /// Copies of each shard, with raft an odd number; `None`: 3, or 1 where there are fewer than
     /// three nodes, and 2 with primary-backup.
     pub replicas: Option<u32>,
-    /// How many shards, 1 to 256; `None`: one more than there are split keys, and 16 where keys are
-    /// divided by hash.
+    /// How many shards, 1 to 4,096; `None`: one more than there are split keys, and 16 where keys
+    /// are divided by hash.
     pub shards: Option<u32>,
     /// Where shards begin, ascending; none: they are spaced evenly over the first bytes of keys.
     pub split_keys: Vec<Bytes>,
@@ -51,6 +51,24 @@ impl KeyspaceSpec {
             split_keys: Vec::new(),
             options: ShardOptions::default(),
         }
+    }
+
+    /// Sets the split keys to all of `keys`, or to every n-th if a new keyspace can't have so many
+    /// or so long ones. Then it returns a sentence that names the limits.
+    pub fn split_at_most(&mut self, keys: &[Bytes]) -> Option<String> {
+        let every = |step: usize| keys.iter().skip(step - 1).step_by(step);
+        let mut step = (keys.len() + 1).div_ceil(SHARDS_MAX as usize);
+        while every(step).map(Bytes::len).sum::<usize>() > SPLIT_KEYS_BYTES_MAX {
+            step += 1;
+        }
+        self.split_keys = every(step).cloned().collect();
+        let (kept, all) = (self.split_keys.len() + 1, keys.len() + 1);
+        (kept < all).then(|| {
+            format!(
+                "{kept} shards instead of {all}: a new keyspace has at most {SHARDS_MAX}, and \
+                 {SPLIT_KEYS_BYTES_MAX} bytes of split keys"
+            )
+        })
     }
 
     /// Refuses a protocol that nodes of an older build can't read.

@@ -139,8 +139,8 @@ fn what_cannot_be_met_is_refused_by_name() {
     assert!(refused(&|s| s.name = "a".repeat(65)).contains("has 65"));
     assert!(refused(&|s| s.replicas = Some(2)).contains("odd"));
     assert!(refused(&|s| s.replicas = Some(5)).contains("has 3 nodes"));
-    assert!(refused(&|s| s.shards = Some(0)).contains("1 to 256"));
-    assert!(refused(&|s| s.shards = Some(257)).contains("1 to 256"));
+    assert!(refused(&|s| s.shards = Some(0)).contains("1 to 4096"));
+    assert!(refused(&|s| s.shards = Some(4097)).contains("1 to 4096"));
     let keys = |keys: &[&str]| keys.iter().map(|k| Bytes::from((*k).to_owned())).collect();
     assert!(refused(&|s| s.split_keys = keys(&["b", "a"])).contains("\"a\" follows \"b\""));
     assert!(refused(&|s| s.split_keys = keys(&[""])).contains("ascend"));
@@ -411,4 +411,33 @@ fn largest_keyspace_is_dropped_in_one_transaction() {
     assert!(txn.then.iter().all(|it| !matches!(it, TxnStep::Put(put) if put.value.len() > 64)));
     assert!(carry_out(&mut catalog, &txn, &mut present));
     assert_eq!(catalog.descriptors().filter(|d| !d.dropped).count(), 2);
+}
+
+#[test]
+fn split_keys_are_kept_up_to_the_limits_of_a_new_keyspace() {
+    let (catalog, _) = cluster(3);
+    for (count, bytes, shards) in [(4095, 4, 4096), (4096, 4, 2049), (1024, 4096, 257), (0, 4, 1)] {
+        let key = |n: u32| Bytes::from(n.to_be_bytes().repeat(bytes / 4));
+        let mut spec = KeyspaceSpec::new("a");
+        let note = spec.split_at_most(&(1..=count).map(key).collect::<Vec<_>>());
+        assert_eq!(note.is_some_and(|it| it.contains("at most 4096")), shards <= count as usize);
+        assert_eq!(create_keyspace(&catalog, &spec).unwrap().shards.len(), shards);
+    }
+}
+
+#[test]
+fn restore_needs_room_only_for_what_remains() {
+    let (mut catalog, mut present) = cluster(3);
+    let spec = |name, shards| KeyspaceSpec { shards: Some(shards), ..KeyspaceSpec::new(name) };
+    for (name, shards) in [("a", 4096), ("b", 4096), ("c", 1806), ("atoll.restore.1", 1807)] {
+        let txn = create_keyspace(&catalog, &spec(name, shards)).unwrap().txn;
+        assert!(carry_out(&mut catalog, &txn, &mut present));
+    }
+    let over = "the cluster would have 10001 shards, limit 10000";
+    assert_eq!(create_keyspace(&catalog, &spec("d", 1)).unwrap_err().message, over);
+    let publish =
+        |name: &str| rename_keyspaces(&catalog, &[("atoll.restore.1".into(), name.into())]);
+    assert_eq!(publish("c").unwrap_err().message, over);
+    assert!(publish("b").is_ok());
+    assert!(check_room(&catalog, 1806, &["c"]).is_ok() && check_room(&catalog, 1, &[]).is_err());
 }

@@ -324,7 +324,7 @@ async fn grpc_and_cli_share_settings_and_refusals() {
         ("cluster balance --split-size=1KiB", "1024 bytes, minimum 65536"),
         ("cluster balance --move-rate=1KiB", "1024 bytes per second, minimum 262144"),
         ("cluster balance on --keyspace=system", "keyspace system keeps its shards"),
-        ("keyspace create big --shards=257", "1 to 256"),
+        ("keyspace create big --shards=4097", "1 to 4096"),
     ] {
         let (code, said) = cluster.run(&args.split(' ').collect::<Vec<_>>()).await;
         assert!(code != 0 && said.contains(words), "{args}: {said}");

@@ -17,8 +17,6 @@ use super::results::TaskResult;
 
 /// Bytes per `load`: a shard serves no other request while it applies one.
 const LOAD_BYTES: u64 = 256 << 10;
-/// Shards that a keyspace can be created with.
-const SHARDS_MAX: usize = 256;
 
 pub(super) fn into_file(
     parts: &[TaskResult],
@@ -47,8 +45,9 @@ pub(super) fn into_keyspace(
     progress: &Progress,
 ) -> Result<PartSummary, JobError> {
     let mut spec = KeyspaceSpec::new(name);
-    let step = (cuts.len() + 1).div_ceil(SHARDS_MAX);
-    spec.split_keys = cuts.iter().skip(step - 1).step_by(step).cloned().collect();
+    if let Some(fewer) = spec.split_at_most(cuts) {
+        tracing::warn!(keyspace = name, "the output of a job gets {fewer}");
+    }
     runtime.block_on(client.create_keyspace(&spec)).map_err(refused)?;
     let loader = runtime.block_on(client.keyspace(name).loader(Revision(3))).map_err(refused)?;
     let load = |pairs| runtime.block_on(loader.load(LoadData::Pairs(pairs))).map_err(refused);
