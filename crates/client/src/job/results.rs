@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_base::{Code, Failure, NodeId, Retry};
 use atoll_cluster::job::{JobId, ResultLocation};
 use atoll_transport::stub::v1::jobs_client::JobsClient;
-use atoll_wire::v1::JobFetchRequest;
+use atoll_wire::v1::{JobFetchRequest, JobLoadRequest};
 use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -65,6 +65,29 @@ impl JobResults {
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Sends `Jobs.Load` to a node, once. Returns the offset to continue from.
+    #[doc(hidden)]
+    pub async fn load(
+        &self,
+        node: NodeId,
+        request: JobLoadRequest,
+    ) -> Result<Option<u64>, Failure> {
+        let call = async {
+            let channel = self.channel(node).await?;
+            let credentials = self.client.inner().links.credentials();
+            let call = credentials.call(&channel, |token| async {
+                JobsClient::new(channel.clone()).load(token.request(request.clone())).await
+            });
+            Ok(call.await?.into_inner().next)
+        };
+        // The node's own requests may each take one timeout.
+        let timeout = 3 * self.client.inner().options.timeout;
+        tokio::time::timeout(timeout, call).await.unwrap_or_else(|_| {
+            let text = format!("node {node} did not load its part within {timeout:?}");
+            Err(Failure::new(Code::DeadlineExceeded, text))
+        })
     }
 
     async fn call(&self, node: NodeId, request: &JobFetchRequest) -> Result<Bytes, Failure> {

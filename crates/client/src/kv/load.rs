@@ -97,12 +97,18 @@ impl Keyspace {
             Revision(1) => revision_min.max(Revision(now.as_micros() as u64)),
             started => started,
         };
-        let loader = Loader { keyspace: self.clone(), revision };
+        let loader = self.loader_at(revision);
         for some in self.shards(&Keys::all(), self.deadline()).await?.chunks(SHARDS_AT_ONCE) {
             try_join_all(some.iter().map(|it| loader.send(&it.start, LoadData::Pairs(Vec::new()))))
                 .await?;
         }
         Ok(loader)
+    }
+
+    /// Joins a load that [`Keyspace::loader`] has started elsewhere. Sends no request.
+    #[must_use]
+    pub fn loader_at(&self, revision: Revision) -> Loader {
+        Loader { keyspace: self.clone(), revision }
     }
 
     /// The highest revision of its shards; 1 if no key was ever written.

@@ -1,5 +1,6 @@
 //! MapReduce jobs from and to keyspaces, on nodes that share no folder.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
@@ -62,6 +63,19 @@ async fn maps_run_at_their_shards_and_read_a_snapshot() {
     assert!(pairs(&client, "out").await == expected);
     assert_eq!(client.describe_keyspace("out").await.expect("the output").shards.len(), 3);
     client.keyspace("out").put("k", "v").await.expect("it is an ordinary keyspace");
+    let reducers = job.done().await.expect("it is done");
+    let reducers: BTreeSet<_> =
+        (0..3).filter_map(|part| Some(reducers.result(Task::Reduce(part))?.node)).collect();
+    let loaded = format!("{} nodes loaded the output", reducers.len());
+    assert!(cluster.all().any(|node| cluster.node(node).said().contains(&loaded)));
+
+    // Each part ends with a key of the first one.
+    let reduce = r"cat; printf '0\t%s\n' $mapreduce_task_partition";
+    let job = Job::programs("cat", Some(reduce)).parts(3).input("keyspace:in");
+    let job = client.jobs().run(job.output("keyspace:mixed")).await.expect("it is accepted");
+    within("the job", LONG, job.done()).await.expect("it finishes");
+    let mixed = pairs(&client, "mixed").await;
+    assert_eq!((mixed.len(), &mixed[0]), (expected.len() + 2, &("0".into(), "2".into())));
     nothing_is_left(&cluster, &client).await;
 
     let args = ["job", "run", "--map=cut -c1", "--reduce=count", "--input=keyspace:in"];
@@ -167,5 +181,7 @@ async fn grpc_jobs_run_within_the_settings_of_the_node() {
         let fetch = pb::JobFetchRequest { task: task.into(), length, ..Default::default() };
         let refused = jobs.fetch(fetch).await.expect_err("it is malformed");
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+        let load = pb::JobLoadRequest { task: task.into(), ..Default::default() };
+        assert_eq!(jobs.load(load).await.expect_err("it is malformed").code(), refused.code());
     }
 }

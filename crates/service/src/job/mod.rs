@@ -27,6 +27,7 @@ use std::time::Duration;
 use atoll_client::Client;
 use atoll_cluster::job::KEYSPACE;
 
+pub(crate) use collect::load_result;
 pub(crate) use results::{read_result, results_folder};
 
 use crate::config::NodeConfig;

@@ -17,6 +17,10 @@ pub(crate) fn results_folder(data: &Path) -> PathBuf {
     data.join("jobs")
 }
 
+pub(super) fn result_path(results: &Path, (job, task, attempt): (JobId, Task, u64)) -> PathBuf {
+    results.join(job.to_string()).join(task.file_name(attempt))
+}
+
 /// Serves a fetch.
 pub(crate) fn read_result(
     results: &Path,
@@ -24,7 +28,7 @@ pub(crate) fn read_result(
     offset: u64,
     length: usize,
 ) -> io::Result<Vec<u8>> {
-    let file = File::open(results.join(job.to_string()).join(task.file_name(attempt)))?;
+    let file = File::open(result_path(results, (job, task, attempt)))?;
     if task == Task::Collect {
         // The output of a finished job is kept while its client reads it.
         file.set_modified(SystemTime::now())?;
@@ -42,7 +46,7 @@ pub(super) struct TaskResult {
 }
 
 impl TaskResult {
-    fn lost(&self, cause: &dyn std::fmt::Display) -> JobError {
+    pub(super) fn lost(&self, cause: &dyn std::fmt::Display) -> JobError {
         JobError::Damaged { path: self.path.clone(), cause: cause.to_string() }
     }
 

@@ -109,9 +109,16 @@ impl Slot {
                 collect::into_file(&self.open_inputs(), &file, &self.progress)?
             }
             Task::Collect => {
-                let name = self.job.id.hidden_keyspace(self.claim.attempt);
-                let (parts, cluster) = (self.open_inputs(), (&self.client, &self.runtime));
-                collect::into_keyspace(&parts, (&name, &self.cuts), cluster, &self.progress)?
+                let output = collect::OutputKeyspace {
+                    job: self.job.id,
+                    attempt: self.claim.attempt,
+                    parts: &self.open_inputs(),
+                    cuts: &self.cuts,
+                    client: &self.client,
+                    runtime: &self.runtime,
+                    progress: &self.progress,
+                };
+                output.fill().map(|()| PartSummary::default())?
             }
             Task::Publish => self.publish().map(|()| PartSummary::default())?,
         };

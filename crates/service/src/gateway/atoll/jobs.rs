@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::Services;
 use super::kv::{invalid, refused};
-use crate::job::read_result;
+use crate::job::{load_result, read_result};
 use crate::rpc::response::RpcResult;
 
 #[tonic::async_trait]
@@ -54,6 +54,11 @@ impl jobs_server::Jobs for Services {
             refused(Failure::new(Code::NotFound, format!("result of {task} of job {job}: {error}")))
         })?;
         Ok(Response::new(pb::JobFetchResponse { data: data.into() }))
+    }
+
+    async fn load(&self, request: Request<pb::JobLoadRequest>) -> RpcResult<pb::JobLoadResponse> {
+        let next = load_result(&self.client, &self.job_results, request.into_inner()).await;
+        Ok(Response::new(pb::JobLoadResponse { next: next.map_err(refused)? }))
     }
 }
 

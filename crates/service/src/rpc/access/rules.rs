@@ -112,7 +112,7 @@ pub(super) fn grpc_rule(path: &str) -> Option<Rule> {
         ("atoll.v1.Coordination", _) => coordination(method)?,
         ("atoll.v1.Streams", _) => streams(method)?,
         ("atoll.v1.Subjects", "Open") => Stream(USER),
-        ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch") => Unary(ROOT),
+        ("atoll.v1.Jobs", "Run" | "List" | "Cancel" | "Fetch" | "Load") => Unary(ROOT),
         ("atoll.v1.Admin", "Moves") => Stream(ROOT),
         ("atoll.v1.Admin", _) => Unary(admin(method)?),
         ("grpc.health.v1.Health", "Check" | "Watch") => Rule::Public,
