@@ -20,7 +20,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::connect::seconds;
 use super::exit::{Ended, Problem};
-use super::message::{StreamName, print};
+use super::message::{Start, StreamName, print};
 use super::output::{Printer, note};
 use super::supervised_command::{Held, SupervisedCommand, signals};
 use atoll_text::quantity;
@@ -44,15 +44,17 @@ pub(super) struct ConsumeArgs {
     /// 5 for a new consumer]
     #[arg(long, value_name = "COUNT")]
     tries: Option<u64>,
-    /// Maximum number of messages in flight [default: 1 with a command, otherwise 16]
+    /// Maximum number of messages in flight, but at least one of each partition is reserved
+    /// [default: 1 with a command, otherwise 16]
     #[arg(long, value_name = "COUNT")]
     prefetch: Option<u64>,
     /// Acknowledgement timeout, for example 10m: the command is ended and the delivery has failed
     #[arg(long, value_name = "TIME", value_parser = quantity::duration)]
     hold: Option<Duration>,
-    /// Start offset of a new consumer [default: the start of a work stream, otherwise the end]
-    #[arg(long, value_name = "OFFSET")]
-    from: Option<u64>,
+    /// Start offset of a new consumer, or with partitions a position such as 0:17,1:4 [default: the
+    /// start of a work stream, otherwise the end]
+    #[arg(long, value_name = "OFFSET", value_parser = Start::parse)]
+    from: Option<Start>,
     /// Seconds without a keepalive until this worker's messages are redelivered, at least 2
     #[arg(long, default_value_t = 15.0, value_name = "SECONDS")]
     ttl: f64,
@@ -95,9 +97,11 @@ impl ConsumeArgs {
         if let Some(hold) = self.hold {
             consumer = consumer.hold(hold);
         }
-        if let Some(offset) = self.from {
-            consumer = consumer.from(offset);
-        }
+        consumer = match self.from.clone() {
+            Some(Start::Offset(offset)) => consumer.from(offset),
+            Some(Start::Position(position)) => consumer.from_position(position),
+            None => consumer,
+        };
         let mut worker = consumer.start().await?;
         let runner = Arc::new(Runner {
             stream: self.at.shown(),
@@ -167,7 +171,7 @@ impl ConsumeArgs {
     fn print(&self, delivery: &Delivery) -> Result<(), Problem> {
         let mut printer = Printer::new();
         let (encoding, format) = (self.at.text.encoding(), self.at.data.format());
-        print(&mut printer, delivery.message(), encoding, format)?;
+        print(&mut printer, (delivery.message(), delivery.partition()), encoding, format)?;
         printer.flush()
     }
 }
@@ -180,24 +184,30 @@ fn task_result(done: Result<Result<(), Problem>, JoinError>) -> Result<(), Probl
 /// over.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Exclusive {
-    Key(Bytes),
-    Offset(u64),
+    Key(Option<u32>, Bytes),
+    Offset(Option<u32>, u64),
 }
 
 impl Exclusive {
     fn of(delivery: &Delivery) -> Self {
-        let message = delivery.message();
+        let (message, partition) = (delivery.message(), delivery.partition());
         match delivery.is_by_key() {
-            true if message.key.is_empty() => Self::Key(message.subject.clone()),
-            true => Self::Key(message.key.clone()),
-            false => Self::Offset(message.offset),
+            true if message.key.is_empty() => Self::Key(partition, message.subject.clone()),
+            true => Self::Key(partition, message.key.clone()),
+            false => Self::Offset(partition, message.offset),
         }
     }
 }
 
+/// The offset of a message, or `PARTITION:OFFSET`.
+fn place(delivery: &Delivery) -> String {
+    let partition = delivery.partition().map(|it| format!("{it}:")).unwrap_or_default();
+    format!("{partition}{}", delivery.message().offset)
+}
+
 impl Held for Delivery {
     fn shown(&self) -> String {
-        format!("message {}", self.message().offset)
+        format!("message {}", place(self))
     }
 
     fn valid_for(&self) -> Duration {
@@ -292,7 +302,7 @@ impl Runner {
             return Ok(code);
         }
         if code.is_none() {
-            let (stream, offset) = (&self.stream, delivery.message().offset);
+            let (stream, offset) = (&self.stream, place(delivery));
             note!(
                 "atoll: this worker no longer holds message {offset} of {stream}: ending its command"
             );
@@ -318,6 +328,10 @@ impl Runner {
         command.args(args).envs(self.variables.iter().cloned());
         command.env("ATOLL_STREAM", &self.stream);
         command.env("ATOLL_OFFSET", message.offset.to_string());
+        match delivery.partition() {
+            Some(partition) => command.env("ATOLL_PARTITION", partition.to_string()),
+            None => command.env_remove("ATOLL_PARTITION"),
+        };
         command.env("ATOLL_FAILURES", delivery.failures().to_string());
         for (name, value) in [("ATOLL_SUBJECT", &message.subject), ("ATOLL_KEY", &message.key)] {
             // Such a value would keep the command from starting.
@@ -330,7 +344,7 @@ impl Runner {
     }
 
     async fn settle(&self, delivery: Delivery, code: u8) -> Result<(), Problem> {
-        let (stream, offset) = (&self.stream, delivery.message().offset);
+        let (stream, offset) = (&self.stream, place(&delivery));
         let settled = match code {
             0 => delivery.ack().await,
             code => {

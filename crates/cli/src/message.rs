@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use atoll_client::{Message, Stream};
+use atoll_client::{Message, Stream, StreamPosition};
 use clap::Args;
 use serde_json::json;
 
@@ -33,11 +33,27 @@ impl StreamName {
     }
 }
 
+/// Where a reader or a new consumer starts.
+#[derive(Clone)]
+pub(super) enum Start {
+    Offset(u64),
+    Position(StreamPosition),
+}
+
+impl Start {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        match text.contains(':') {
+            true => text.parse::<StreamPosition>().map(Self::Position).map_err(|it| it.message),
+            false => text.parse::<u64>().map(Self::Offset).map_err(|error| error.to_string()),
+        }
+    }
+}
+
 /// Prints one message: only the body in table format, all fields in JSON. A terminal gets
 /// control characters escaped.
 pub(super) fn print(
     printer: &mut Printer,
-    message: &Message,
+    (message, partition): (&Message, Option<u32>),
     encoding: Encoding,
     format: Format,
 ) -> Result<(), Problem> {
@@ -51,6 +67,9 @@ pub(super) fn print(
         };
     }
     let mut object = json!({ "offset": message.offset, "appended_at_ms": message.appended_at.0 });
+    if let Some(partition) = partition {
+        object["partition"] = json!(partition);
+    }
     if message.delay_ms > 0 {
         object["delay_ms"] = json!(message.delay_ms);
     }

@@ -16,7 +16,7 @@ use super::connect::DataArgs;
 use super::consume::ConsumeArgs;
 use super::exit::{Ended, Problem};
 use super::input_lines::{LineArgs, read_stdin};
-use super::message::{StreamName, print};
+use super::message::{Start, StreamName, print};
 use super::output::{Format, Printer, note, print_line, print_lines, table};
 use super::text::{Encoding, TextArgs};
 use atoll_text::quantity;
@@ -97,6 +97,9 @@ struct CreateArgs {
     /// Append the messages published to these subjects, for example 'orders.>'
     #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
     subjects: Vec<String>,
+    /// Spread the messages over this many shards by their key, 1 to 256; limits apply to each
+    #[arg(long, value_name = "COUNT", conflicts_with = "subjects")]
+    partitions: Option<u32>,
 }
 
 #[derive(Args)]
@@ -129,7 +132,7 @@ struct PublishArgs {
     /// Deduplication id; a message with the same id within two minutes is not appended again
     #[arg(long)]
     id: Option<OsString>,
-    /// Ordering key, used by consumers with --by-key
+    /// Ordering key, used by consumers with --by-key; selects the partition
     #[arg(long)]
     key: Option<OsString>,
     /// Message subject
@@ -147,9 +150,10 @@ struct PublishArgs {
 struct ReadArgs {
     #[command(flatten)]
     at: StreamName,
-    /// Start at this offset [default: the first message]
-    #[arg(long, value_name = "OFFSET", conflicts_with = "since")]
-    from: Option<u64>,
+    /// Start at this offset, or with partitions at a position such as 0:17,1:4 [default: the first
+    /// message]
+    #[arg(long, value_name = "OFFSET", value_parser = Start::parse, conflicts_with = "since")]
+    from: Option<Start>,
     /// Start at the first message newer than this, for example 30m or 1h
     #[arg(long, value_name = "AGE", value_parser = quantity::duration)]
     since: Option<Duration>,
@@ -182,8 +186,14 @@ impl StreamArgs {
             StreamCommand::Consume(args) => return args.run().await,
             StreamCommand::Info(at) => {
                 let stream = at.stream().await?;
-                let info = stream.status().await?;
-                show(&at.shown(), &info, &stream.subjects(), at.text.encoding(), at.data.format())?;
+                let (total, partitions) = stream.status_with_partitions().await?;
+                let (subjects, encoding) = (stream.subjects(), at.text.encoding());
+                match at.data.format() {
+                    Format::Json => {
+                        print_line(info_json(&total, &partitions, &subjects, encoding))?
+                    }
+                    Format::Table => show(&at.shown(), &total, &partitions, &subjects, encoding)?,
+                }
             }
             StreamCommand::List { data, text } => {
                 let names = data.keyspace().await?.streams().await?;
@@ -221,7 +231,11 @@ impl CreateArgs {
             max_bytes: self.max_bytes,
             max_messages: self.max_messages,
         };
-        self.at.stream().await?.create_with_subjects(options, &self.subjects).await?;
+        let stream = self.at.stream().await?;
+        match self.partitions {
+            Some(count) => stream.create_with_partitions(options, count).await?,
+            None => stream.create_with_subjects(options, &self.subjects).await?,
+        }
         let text = format!("created stream {}", self.at.shown());
         self.at.data.format().print(json!({ "created": self.at.shown() }), text)
     }
@@ -286,11 +300,21 @@ impl PublishArgs {
             Some(body) => encoding.decode(body)?,
             None => read_stdin()?,
         };
-        let Appended { offset, duplicate } =
-            stream.publish(NewMessage { body, ..template }).await?;
-        let text = format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
-        self.at.data.format().print(json!({ "offset": offset, "duplicate": duplicate }), text)
+        let message = NewMessage { body, ..template };
+        let mut all = stream.publish_with_partitions(vec![message]).await?.into_iter();
+        all.try_for_each(|one| print_appended(one, self.at.data.format()))
     }
+}
+
+fn print_appended((partition, it): (Option<u32>, Appended), format: Format) -> Result<(), Problem> {
+    let Appended { offset, duplicate } = it;
+    let mut object = json!({ "offset": offset, "duplicate": duplicate });
+    let mut text = format!("offset {offset}{}", if duplicate { ", published before" } else { "" });
+    if let Some(partition) = partition {
+        object["partition"] = json!(partition);
+        text = format!("partition {partition}, {text}");
+    }
+    format.print(object, text)
 }
 
 /// Publishes in batches; the order of lines is kept.
@@ -350,9 +374,11 @@ fn rfc3339(text: &str) -> Result<SystemTime, String> {
 impl ReadArgs {
     async fn run(self) -> Result<(), Problem> {
         let mut read = self.at.stream().await?.read();
-        if let Some(offset) = self.from {
-            read = read.from(offset);
-        }
+        read = match self.from {
+            Some(Start::Offset(offset)) => read.from(offset),
+            Some(Start::Position(position)) => read.resume(position),
+            None => read,
+        };
         if let Some(age) = self.since {
             read = read.since(age);
         }
@@ -363,7 +389,7 @@ impl ReadArgs {
             read = read.follow();
         }
         let mut reader = read.start();
-        let mut skipped = 0;
+        let (mut skipped, mut stopped_at) = (0, None);
         let mut left = self.limit.unwrap_or(u64::MAX);
         while left > 0 {
             let Some(page) = reader.next_page().await else { break };
@@ -375,19 +401,31 @@ impl ReadArgs {
             }
             let mut printer = Printer::new();
             for message in page.messages {
-                print(&mut printer, &message, self.at.text.encoding(), self.at.data.format())?;
+                let (encoding, partition) = (self.at.text.encoding(), reader.partition());
+                print(&mut printer, (&message, partition), encoding, self.at.data.format())?;
                 left -= 1;
                 if left == 0 {
+                    stopped_at = partition.map(|it| (it, message.offset + 1));
                     break;
                 }
             }
             printer.flush()?;
         }
+        if let Some(position) = reader.position() {
+            let position =
+                stopped_at.into_iter().fold(position, |it, (at, next)| it.with(at, next));
+            note!("atoll: continue with --from {position}");
+        }
         Ok(())
     }
 }
 
-fn info_json(status: &StreamStatus, subjects: &[String], encoding: Encoding) -> Value {
+fn info_json(
+    status: &StreamStatus,
+    partitions: &[StreamStatus],
+    subjects: &[String],
+    encoding: Encoding,
+) -> Value {
     let info = &status.info;
     let consumer = |consumer: &atoll_client::ConsumerInfo| {
         let mut object = json!({
@@ -407,7 +445,7 @@ fn info_json(status: &StreamStatus, subjects: &[String], encoding: Encoding) -> 
         encoding.put_json(&mut object, "name", &consumer.name);
         object
     };
-    json!({
+    let mut object = json!({
         "work": info.options.retention == Retention::Work,
         "max_age_ms": info.options.max_age_ms,
         "max_bytes": info.options.max_bytes,
@@ -419,31 +457,35 @@ fn info_json(status: &StreamStatus, subjects: &[String], encoding: Encoding) -> 
         "bytes": info.bytes,
         "oldest_ms": info.oldest.map(|at| at.0),
         "consumers": info.consumers.iter().map(consumer).collect::<Vec<_>>(),
-    })
+    });
+    if !partitions.is_empty() {
+        object["partitions"] =
+            partitions.iter().map(|it| info_json(it, &[], &[], encoding)).collect();
+    }
+    object
 }
 
 fn show(
     name: &str,
     status: &StreamStatus,
+    partitions: &[StreamStatus],
     subjects: &[String],
     encoding: Encoding,
-    format: Format,
 ) -> Result<(), Problem> {
-    if format == Format::Json {
-        return print_line(info_json(status, subjects, encoding));
-    }
     let (info, count) = (&status.info, status.messages);
     let kind = match info.options.retention {
         Retention::Work => "work stream",
         Retention::Limits => "stream",
     };
     let range = match count {
+        _ if !partitions.is_empty() => format!("{} partitions", partitions.len()),
         0 => format!("next offset {}", info.next),
         _ => format!("offsets {} to {}", info.first, info.next - 1),
     };
     print_line(format!(
         "{kind} {name}: {count} messages, {} bytes of at most {}, {range}",
-        info.bytes, info.options.max_bytes
+        info.bytes,
+        info.options.max_bytes.saturating_mul(partitions.len().max(1) as u64)
     ))?;
     if let Some(oldest) = info.oldest {
         let age = (UNIX_EPOCH + Duration::from_millis(oldest.0)).elapsed().unwrap_or_default();
@@ -451,6 +493,13 @@ fn show(
     }
     if !subjects.is_empty() {
         print_line(format!("subjects: {}", subjects.join(", ")))?;
+    }
+    if !partitions.is_empty() {
+        let mut rows = table(["partition", "messages", "bytes", "first", "next"]);
+        for (at, StreamStatus { info, messages, .. }) in (0..).zip(partitions) {
+            rows.add_row([at, *messages, info.bytes, info.first, info.next].map(|n| n.to_string()));
+        }
+        print_line(rows)?;
     }
     if info.consumers.is_empty() {
         return Ok(());

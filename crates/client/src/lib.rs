@@ -123,7 +123,9 @@ pub use rpc::link::{self, NodeInfo};
 pub use rpc::options::Options;
 #[doc(hidden)]
 pub use stream::pull;
-pub use stream::{Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream};
+pub use stream::{
+    Consumer, ConsumerBuilder, Delivery, MessageReader, ReadBuilder, Stream, StreamPosition,
+};
 pub use subjects::message::{Received, SubjectMessage};
 pub use subjects::{PublishBuilder, RequestBuilder, SubscribeBuilder, Subscription};
 pub use txn::ticket::{TxnOutcome, TxnTicket};

@@ -136,7 +136,10 @@ impl Client {
     }
 
     /// A channel to the leader of the catalog; `None` if this client must plan.
-    async fn planning_node(&self, deadline: Instant) -> Result<Option<Channel>, Failure> {
+    pub(crate) async fn planning_node(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<Channel>, Failure> {
         let inner = self.inner();
         inner.locate(SYSTEM, deadline).await?;
         if inner.links.credentials().is_node()

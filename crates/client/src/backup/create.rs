@@ -120,6 +120,7 @@ async fn begin(transfer: &Backup) -> Result<(Manifest, Snapshot), BackupError> {
     for info in &keyspaces {
         let mut saved = describe(&client.catalog(), info);
         saved.streams = streams.finish(&saved.name)?;
+        saved.partitioned = streams.finish_partitioned(info.keyspace.id)?;
         saved
             .ranges
             .extend(snapshot.parts().filter(|part| part.keyspace == saved.name).map(range_of));
@@ -173,6 +174,7 @@ pub fn describe(catalog: &Catalog, info: &KeyspaceInfo) -> SavedKeyspace {
         streams: Vec::new(),
         subjects: subjects.collect(),
         leases: Vec::new(),
+        partitioned: Vec::new(),
     }
 }
 

@@ -74,7 +74,7 @@ impl From<Manifest> for Contents {
             KeyspaceContents {
                 name: saved.name.clone(),
                 keys: saved.keys(),
-                streams: streams.count(),
+                streams: streams.count() + saved.partitioned.len(),
             }
         });
         Self {

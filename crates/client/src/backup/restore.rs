@@ -12,7 +12,7 @@ use atoll_cluster::balance::KeyspacePolicy;
 use atoll_cluster::{Catalog, plan};
 
 use super::error::BackupError;
-use super::files::manifest::{Manifest, SavedKeyspace, SavedLease, SavedRange};
+use super::files::manifest::{DataFile, Manifest, SavedKeyspace, SavedLease, SavedRange};
 use super::leaderless;
 use super::transfer::{Backup, Progress, SHARDS_AT_ONCE, blocking, concurrently};
 use super::users::{MissingUsers, Users};
@@ -83,6 +83,7 @@ pub(super) async fn restore(
             expired => transfer
                 .note(format!("{}: {expired} keys have expired and are left out", saved.name)),
         }
+        fill_partitioned(transfer, saved, &keyspace, revision).await?;
         let subjects = saved.subjects.iter().cloned().map(|(name, all)| (name.0, all)).collect();
         loaded.push(LoadedKeyspace { hidden, name: saved.name.clone(), subjects });
     }
@@ -131,6 +132,9 @@ fn check_format(format: ClusterFormat, manifest: &Manifest) -> Result<(), Failur
     }
     if manifest.has_jetstream() {
         format.require(ClusterFormat::V3, JETSTREAM_FEATURE)?;
+    }
+    if manifest.has_partitions() {
+        format.require(ClusterFormat::V3, plan::partitions::FEATURE)?;
     }
     format.require(ClusterFormat::V2, "restores")
 }
@@ -193,6 +197,7 @@ fn specs(
     for (number, saved) in manifest.keyspaces.iter().enumerate() {
         let spec = spec(transfer, saved, &format!("{prefix}{number}"))?;
         shards += spec.shards.map_or(spec.split_keys.len() + 1, |count| count as usize);
+        shards += saved.partitioned.iter().map(|it| it.partitions as usize).sum::<usize>();
         names.push(saved.name.as_str());
         specs.push(spec);
     }
@@ -298,6 +303,36 @@ async fn put_expiring(
     Ok(expired)
 }
 
+/// Their records name the hidden keyspace by its id, so they are published and dropped with it.
+async fn fill_partitioned(
+    transfer: &Backup,
+    saved: &SavedKeyspace,
+    keyspace: &Keyspace,
+    revision_min: Revision,
+) -> Result<(), BackupError> {
+    for it in &saved.partitioned {
+        let record = keyspace.stream(it.stream.0.clone()).write_record(it.partitions, None).await?;
+        let partitions = transfer.client.keyspace(&record.keyspace_name());
+        load_streams(transfer, &it.streams, &partitions.loader(revision_min).await?).await?;
+    }
+    Ok(())
+}
+
+async fn load_streams(
+    transfer: &Backup,
+    files: &[DataFile],
+    loader: &Loader,
+) -> Result<(), BackupError> {
+    for file in files {
+        let mut blocks = file.open(&transfer.folder)?;
+        while let Some(block) = blocks.next_block()? {
+            loader.load(block).await?;
+            transfer.advance(blocks.block_bytes()).await;
+        }
+    }
+    Ok(())
+}
+
 /// Loads the streams, and the keys that don't expire.
 async fn load(
     transfer: &Backup,
@@ -305,13 +340,7 @@ async fn load(
     keyspace: &Keyspace,
     loader: Loader,
 ) -> Result<(), BackupError> {
-    for file in &saved.streams {
-        let mut blocks = file.open(&transfer.folder)?;
-        while let Some(block) = blocks.next_block()? {
-            loader.load(block).await?;
-            transfer.advance(blocks.block_bytes()).await;
-        }
-    }
+    load_streams(transfer, &saved.streams, &loader).await?;
     let fill = |range| fill_range(transfer.clone(), keyspace.clone(), loader.clone(), range);
     concurrently(SHARDS_AT_ONCE, saved.ranges.iter().cloned().map(fill).collect()).await?;
     check_loaded(saved, keyspace).await?;

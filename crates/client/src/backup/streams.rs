@@ -14,15 +14,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use atoll_api::pull_load::PullLoad;
+use atoll_cluster::catalog::partitions::Partitions;
 
 use super::error::BackupError;
 use super::files::blocks::{BlockWriter, failed};
-use super::files::manifest::{DataFile, PULL_FILES};
+use super::files::manifest::{DataFile, Key, PULL_FILES, SavedPartitions};
 use super::transfer::{Backup, blocking, concurrently};
 use crate::pull::{Acks, Described, Extras, PullInfo, PullOptions};
 use crate::{
-    Bytes, ClusterFormat, Code, ConsumerPosition, Failure, LoadData, Retention, Snapshot, Stream,
-    StreamInfo,
+    Bytes, ClusterFormat, Code, ConsumerPosition, Failure, KeyspaceId, LoadData, Retention,
+    Snapshot, Stream, StreamInfo,
 };
 
 /// The longest delay of writes in each round, in milliseconds. It ends with the round.
@@ -61,18 +62,18 @@ impl SavedStream {
     async fn read(stream: &Stream, format: ClusterFormat) -> Result<Self, Failure> {
         if format < ClusterFormat::V3 {
             return Ok(Self {
-                info: stream.info().await?,
+                info: stream.own_status().await?.info,
                 extras: None,
                 edits: 0,
                 pull: Vec::new(),
             });
         }
-        let (info, described) = tokio::try_join!(stream.info(), stream.describe())?;
+        let (status, described) = tokio::try_join!(stream.own_status(), stream.describe())?;
         let pull = match described.consumers {
             0 => Vec::new(),
             _ => stream.pull_consumers(Bytes::new(), u64::MAX).await?,
         };
-        Ok(Self::new(info, described, pull))
+        Ok(Self::new(status.info, described, pull))
     }
 
     fn consumers(&self) -> Vec<ConsumerPosition> {
@@ -90,7 +91,11 @@ struct MessageFile {
 
 pub(super) struct StreamBackup<'a> {
     transfer: &'a Backup,
-    keyspaces: &'a [String],
+    visible: &'a [String],
+    /// The partitioned streams of the visible keyspaces.
+    partitioned: Vec<Partitions>,
+    /// The visible keyspaces, and the hidden ones of those streams.
+    keyspaces: Vec<String>,
     files: BTreeMap<StreamId, MessageFile>,
     /// Files that were created so far.
     created: usize,
@@ -105,44 +110,84 @@ enum Pace {
 }
 
 impl<'a> StreamBackup<'a> {
-    pub(super) fn new(transfer: &'a Backup, keyspaces: &'a [String]) -> Self {
-        let (files, positions, format) = (BTreeMap::new(), Positions::new(), ClusterFormat::V2);
-        Self { transfer, keyspaces, files, created: 0, positions, format }
+    pub(super) fn new(transfer: &'a Backup, visible: &'a [String]) -> Self {
+        let (files, positions, partitioned, keyspaces) = Default::default();
+        let format = ClusterFormat::V2;
+        Self { transfer, visible, partitioned, keyspaces, files, created: 0, positions, format }
     }
 
     /// Copies the messages of all streams, and returns a snapshot of the same moment.
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, BackupError> {
-        let client = &self.transfer.client;
         let (mut pace, mut example) = (Pace::RateLimited, String::new());
+        self.refresh().await?;
         for round in 0..ROUNDS_MAX {
-            self.format = client.newest_catalog().await?.format();
-            self.copy(&self.read_positions().await?, pace).await?;
-            // The first copy may take long.
-            self.format = client.newest_catalog().await?.format();
-            pace = Pace::Unlimited;
             let delay = Duration::from_millis(DELAYS_MS[round.min(DELAYS_MS.len() - 1)]);
-            if !delay.is_zero() {
-                client.delay_writes(self.keyspaces, delay).await?;
-            }
-            let before = self.read_positions().await?;
-            let snapshot = client.snapshot(self.keyspaces).await?;
-            self.copy(&before, pace).await?;
-            self.positions = self.read_positions().await?;
-            if !delay.is_zero() {
-                client.delay_writes(self.keyspaces, Duration::ZERO).await?;
-            }
-            if before.iter().map(progress).eq(self.positions.iter().map(progress)) {
-                return Ok(snapshot);
-            }
-            let mut pairs = before.iter().zip(&self.positions);
-            if let Some(((id, _), _)) = pairs.find(|(a, b)| progress(*a) != progress(*b)) {
-                example = format!(", such as {} of {}", id.1.escape_ascii(), id.0);
+            let taken = self.round(&mut pace, delay).await;
+            // The round may have missed a new stream, or failed at a deleted one.
+            if !self.refresh().await? {
+                let (snapshot, before) = taken?;
+                if before.iter().map(progress).eq(self.positions.iter().map(progress)) {
+                    return Ok(snapshot);
+                }
+                let mut pairs = before.iter().zip(&self.positions);
+                if let Some(((id, _), _)) = pairs.find(|(a, b)| progress(*a) != progress(*b)) {
+                    example = format!(", such as {} of {}", id.1.escape_ascii(), id.0);
+                }
             }
             tokio::time::sleep(delay * PAUSE_PER_DELAY).await;
         }
         let text =
             format!("backup refused: streams changed in each of {ROUNDS_MAX} rounds{example}");
         Err(Failure::new(Code::Overloaded, text).into())
+    }
+
+    /// Returns a snapshot and the positions before it, and keeps those after it.
+    async fn round(
+        &mut self,
+        pace: &mut Pace,
+        delay: Duration,
+    ) -> Result<(Snapshot, Positions), BackupError> {
+        let client = &self.transfer.client;
+        self.copy(&self.read_positions().await?, *pace).await?;
+        // The first copy may take long.
+        self.refresh().await?;
+        *pace = Pace::Unlimited;
+        if !delay.is_zero() {
+            client.delay_writes(&self.keyspaces, delay).await?;
+        }
+        let before = self.read_positions().await?;
+        let snapshot = client.snapshot(&self.keyspaces).await?;
+        self.copy(&before, *pace).await?;
+        self.positions = self.read_positions().await?;
+        if !delay.is_zero() {
+            client.delay_writes(&self.keyspaces, Duration::ZERO).await?;
+        }
+        Ok((snapshot, before))
+    }
+
+    /// Reads the catalog. Returns whether the partitioned streams have changed.
+    async fn refresh(&mut self) -> Result<bool, Failure> {
+        let catalog = self.transfer.client.newest_catalog().await?;
+        self.format = catalog.format();
+        let ids = self.visible.iter().filter_map(|name| Some(catalog.keyspace(name)?.record.id));
+        let all: Vec<_> =
+            ids.flat_map(|id| catalog.partitioned().visible_in(id)).cloned().collect();
+        let hidden = all.iter().map(Partitions::keyspace_name);
+        self.keyspaces = self.visible.iter().cloned().chain(hidden).collect();
+        Ok(std::mem::replace(&mut self.partitioned, all) != self.partitioned)
+    }
+
+    /// Completes the files of the partitioned streams of a keyspace.
+    pub(super) fn finish_partitioned(
+        &mut self,
+        parent: KeyspaceId,
+    ) -> Result<Vec<SavedPartitions>, BackupError> {
+        let records = self.partitioned.clone().into_iter().filter(|it| it.parent == parent);
+        let save = |record: Partitions| {
+            let streams = self.finish(&record.keyspace_name())?;
+            Ok(SavedPartitions { stream: Key(record.stream), partitions: record.count, streams })
+        };
+        records.map(save).collect()
     }
 
     /// Completes the files of a keyspace: its streams, their messages, their consumers.
@@ -164,12 +209,17 @@ impl<'a> StreamBackup<'a> {
     async fn read_positions(&self) -> Result<Positions, BackupError> {
         let list = |name: &String| {
             let keyspace = self.transfer.client.keyspace(name);
-            async move { Ok((keyspace.streams().await?, keyspace)) }
+            async move { Ok((keyspace.ordinary_streams().await?, keyspace)) }
         };
         let lists = self.keyspaces.iter().map(list).collect();
         let mut requests = Vec::new();
         for (names, keyspace) in concurrently(REQUESTS_AT_ONCE, lists).await? {
-            for name in names {
+            // A creation that lost against a partitioned stream may have left an empty one.
+            let id = keyspace.id().await?;
+            let is_hidden = |name: &Bytes| {
+                self.partitioned.iter().any(|it| it.parent == id && it.stream == name)
+            };
+            for name in names.into_iter().filter(|name| !is_hidden(name)) {
                 let (keyspace, format) = (keyspace.clone(), self.format);
                 requests.push(async move {
                     match SavedStream::read(&keyspace.stream(name.clone()), format).await {

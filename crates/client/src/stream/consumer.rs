@@ -3,6 +3,9 @@
 //! A worker is attached to the client's session (a lease) in the stream's shard. A task long-polls
 //! for deliveries after the last token that it received. If the session expires, the worker's
 //! messages are redelivered to others, and the task rejoins with a new session.
+//!
+//! With partitions, the worker joins each of them in this way, and all tasks fill one queue. A
+//! response for which the queue has no bytes left is dropped and fetched again when it has.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +16,16 @@ use atoll_api::{
     Delivery as Given, DeliveryId, JoinOp, Message, StreamOp, StreamReply, Token, Worker,
 };
 use atoll_base::{Code, Failure};
+use atoll_cluster::catalog::partitions::{Partitions, token_with_partition};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use futures_util::future::{join_all, try_join_all};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::Stream;
+use super::position::StreamPosition;
 use crate::locks::{LeaseState, LockSession, SESSION_TTL, lock_session};
 use crate::rpc::call::unexpected;
 use crate::rpc::clock::millis;
@@ -30,14 +36,24 @@ const PREFETCH: u64 = 16;
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Backoff after a transient error.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// Bytes of the messages of all partitions that wait for [`Consumer::next`].
+const READ_AHEAD_BYTES_MAX: u32 = 16 << 20;
+/// Bytes of the messages of one response, about.
+const RESPONSE_BYTES: u32 = 1 << 20;
+/// How long a poll may keep bytes of the queue from other partitions.
+const RESERVED_POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most unacknowledged messages that a shard allows a worker.
+const PREFETCH_MAX: u64 = 1024;
 
 /// Configures a [`Consumer`].
+#[derive(Clone)]
 #[must_use = "call `start` to join the consumer"]
 pub struct ConsumerBuilder {
     stream: Stream,
     consumer: Bytes,
     prefetch: u64,
     from: Option<u64>,
+    position: StreamPosition,
     by_key: bool,
     tries: Option<u64>,
     hold: Option<Duration>,
@@ -52,6 +68,7 @@ impl Stream {
             consumer: name.into(),
             prefetch: PREFETCH,
             from: None,
+            position: StreamPosition::default(),
             by_key: false,
             tries: None,
             hold: None,
@@ -61,16 +78,24 @@ impl Stream {
 }
 
 impl ConsumerBuilder {
-    /// Limits the worker's unacknowledged messages: 16 by default, at most 1,024.
+    /// Limits the worker's unacknowledged messages: 16 by default, at most 1,024. Partitions share
+    /// them evenly, but each gets at least one.
     pub fn prefetch(mut self, messages: u64) -> Self {
         self.prefetch = messages;
         self
     }
 
     /// Sets the start offset of a new consumer. The default is the start of a work stream and the
-    /// end of any other stream.
+    /// end of any other stream. With partitions only 1 is allowed; see
+    /// [`ConsumerBuilder::from_position`].
     pub fn from(mut self, offset: u64) -> Self {
         self.from = Some(offset);
+        self
+    }
+
+    /// Sets the start offsets of a new consumer in the partitions that the position names.
+    pub fn from_position(mut self, position: StreamPosition) -> Self {
+        self.position = position;
         self
     }
 
@@ -108,13 +133,67 @@ impl ConsumerBuilder {
     /// `NotFound` if the stream does not exist, `PreconditionFailed` for `by_key` on a consumer
     /// created without it; otherwise as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn start(self) -> Result<Consumer, Failure> {
-        let membership = self.join().await?;
-        let (sender, receiver) = mpsc::channel(usize::try_from(self.prefetch).unwrap_or(1).max(1));
-        let (stream, consumer) = (self.stream.clone(), self.consumer.clone());
-        let current = Arc::new(std::sync::Mutex::new(Arc::clone(&membership)));
-        let poller = Poller { builder: self, current: Arc::clone(&current), sender };
-        let task = tokio::spawn(poller.run(membership));
-        Ok(Consumer { stream, consumer, receiver, current, task, has_left: false })
+        self.stream.routed(|record| self.join_parts(record)).await
+    }
+
+    async fn join_parts(&self, record: Option<Partitions>) -> Result<Consumer, Failure> {
+        let (builders, bytes_max) = match &record {
+            Some(record) => (self.divide(record)?, READ_AHEAD_BYTES_MAX as usize),
+            None if self.position == StreamPosition::default() => {
+                (vec![self.clone()], Semaphore::MAX_PERMITS)
+            }
+            None => {
+                self.stream.own_status().await?;
+                self.position.check(0, None).map(|()| (Vec::new(), 0))?
+            }
+        };
+        let messages = self.prefetch.clamp(1, PREFETCH_MAX) as usize;
+        let (sender, receiver) = mpsc::channel(messages.max(builders.len()));
+        let (sender, bytes) = (&sender, &Arc::new(Semaphore::new(bytes_max)));
+        let join = |(at, builder): (u32, Self)| async move {
+            let membership = builder.join().await?;
+            let (stream, consumer) = (builder.stream.clone(), builder.consumer.clone());
+            let current = Arc::new(std::sync::Mutex::new(Arc::clone(&membership)));
+            let (sender, bytes) = (sender.clone(), Arc::clone(bytes));
+            let poller = Poller { builder, at, current: Arc::clone(&current), sender, bytes };
+            let task = tokio::spawn(poller.run(membership));
+            Ok::<_, Failure>(Member { stream, consumer, current, task, has_left: false })
+        };
+        let members = try_join_all((0..).zip(builders).map(join)).await?;
+        let name = self.stream.name.clone();
+        Ok(Consumer {
+            name,
+            has_partitions: record.is_some(),
+            members,
+            receiver,
+            bytes: (Arc::clone(bytes), bytes_max),
+            has_failed: false,
+        })
+    }
+
+    /// A worker for each partition, with its share of the prefetch limit.
+    fn divide(&self, record: &Partitions) -> Result<Vec<Self>, Failure> {
+        self.position.check(record.count, self.from)?;
+        let (prefetch, count) = (self.prefetch, u64::from(record.count));
+        let refuse = |text: String| Err(Failure::new(Code::InvalidArgument, text));
+        if !(1..=PREFETCH_MAX).contains(&prefetch) {
+            return refuse(format!("prefetch is {prefetch}, 1 to {PREFETCH_MAX} are allowed"));
+        }
+        if prefetch < count && self.hold_ms().is_some_and(|ms| ms > 0) {
+            return refuse(format!(
+                "prefetch is {prefetch}, with a hold it must be at least {count}: a worker has a \
+                 message of each partition, and its hold runs while it waits"
+            ));
+        }
+        let one = |at: u32| Self {
+            stream: self.stream.at(record, at),
+            prefetch: (prefetch / count + u64::from(u64::from(at) < prefetch % count)).max(1),
+            from: self.position.get(at).or(self.from),
+            position: StreamPosition::default(),
+            consumer: self.consumer.clone(),
+            ..*self
+        };
+        Ok((0..record.count).map(one).collect())
     }
 
     fn hold_ms(&self) -> Option<u64> {
@@ -164,15 +243,27 @@ impl Membership {
     }
 }
 
-/// A delivery, the session that has it, and when it arrived.
-type Received = (Given, Arc<Membership>, Instant);
+/// A delivery that waits for [`Consumer::next`].
+struct Received {
+    given: Given,
+    /// The partition; 0 without partitions.
+    at: u32,
+    membership: Arc<Membership>,
+    received_at: Instant,
+    /// The bytes of its response.
+    _bytes: Arc<OwnedSemaphorePermit>,
+}
 
 type Current = Arc<std::sync::Mutex<Arc<Membership>>>;
 
 /// The task that polls for deliveries.
 struct Poller {
     builder: ConsumerBuilder,
+    /// The partition; 0 without partitions.
+    at: u32,
     current: Current,
+    /// The free bytes of the queue.
+    bytes: Arc<Semaphore>,
     sender: mpsc::Sender<Result<Received, Failure>>,
 }
 
@@ -211,6 +302,8 @@ impl Poller {
     async fn poll(&self, membership: &Arc<Membership>) -> Option<Failure> {
         let stream = &self.builder.stream;
         let mut after = Token(0);
+        // The bytes for a response that was dropped; its last token, and when it came.
+        let (mut reserved, mut dropped) = (None, None);
         loop {
             let query = StreamQuery::Deliveries {
                 stream: stream.name.clone(),
@@ -218,25 +311,41 @@ impl Poller {
                 worker: membership.worker,
                 after,
             };
-            match stream.query_until(query, Instant::now() + POLL_TIMEOUT).await {
-                Ok(StreamQueryResponse::Deliveries(all)) => {
-                    let now = Instant::now();
-                    for mut given in all {
-                        after = given.token;
-                        // Older nodes send neither of the two.
-                        given.by_key |= self.builder.by_key;
-                        if given.hold_ms == 0 {
-                            given.hold_ms = self.builder.hold_ms().unwrap_or(0);
-                        }
-                        let item = (given, Arc::clone(membership), now);
-                        if self.sender.send(Ok(item)).await.is_err() {
-                            return None;
-                        }
-                    }
-                }
+            let own: Option<OwnedSemaphorePermit> = reserved.take();
+            let timeout = if own.is_some() { RESERVED_POLL_TIMEOUT } else { POLL_TIMEOUT };
+            let all = match stream.query_until(query, Instant::now() + timeout).await {
+                Ok(StreamQueryResponse::Deliveries(all)) => all,
                 Ok(other) => return Some(unexpected("a delivery poll", &other)),
-                Err(failure) if failure.code == Code::DeadlineExceeded => {}
+                Err(failure) if failure.code == Code::DeadlineExceeded => continue,
                 Err(failure) => return Some(failure),
+            };
+            let Some(last) = all.last().map(|it| it.token) else { continue };
+            let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
+            let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;
+            let own = own.and_then(|mut it| it.split(cost as usize));
+            let free = || Arc::clone(&self.bytes).try_acquire_many_owned(cost).ok();
+            let Some(bytes) = own.or_else(free).map(Arc::new) else {
+                drop(all);
+                dropped = dropped.filter(|(token, _)| *token > after).or(Some((last, now)));
+                let wanted = Arc::clone(&self.bytes).acquire_many_owned(cost.max(RESPONSE_BYTES));
+                reserved = wanted.await.ok();
+                continue;
+            };
+            for mut given in all {
+                after = given.token;
+                // Older nodes send neither of the two.
+                given.by_key |= self.builder.by_key;
+                if given.hold_ms == 0 {
+                    given.hold_ms = self.builder.hold_ms().unwrap_or(0);
+                }
+                // The hold has been running since the first response.
+                let received_at = dropped.filter(|it| after <= it.0).map_or(now, |it| it.1);
+                let (at, membership, _bytes) =
+                    (self.at, Arc::clone(membership), Arc::clone(&bytes));
+                let item = Received { given, at, membership, received_at, _bytes };
+                if self.sender.send(Ok(item)).await.is_err() {
+                    return None;
+                }
             }
         }
     }
@@ -251,9 +360,20 @@ fn is_transient(failure: &Failure) -> bool {
 /// redelivered to other workers.
 #[must_use = "dropping it leaves the consumer"]
 pub struct Consumer {
+    name: Bytes,
+    has_partitions: bool,
+    /// By partition, or the only one.
+    members: Vec<Member>,
+    receiver: mpsc::Receiver<Result<Received, Failure>>,
+    /// The bytes of the queue that are free, and all of them.
+    bytes: (Arc<Semaphore>, usize),
+    has_failed: bool,
+}
+
+/// The worker in an ordinary stream, or in one partition. It leaves when it is dropped.
+struct Member {
     stream: Stream,
     consumer: Bytes,
-    receiver: mpsc::Receiver<Result<Received, Failure>>,
     current: Current,
     task: JoinHandle<()>,
     has_left: bool,
@@ -270,33 +390,39 @@ impl Consumer {
     /// # Errors
     /// `NotFound` when the stream was deleted.
     pub async fn next(&mut self) -> Option<Result<Delivery, Failure>> {
-        loop {
-            let (given, membership, received_at) = match self.receiver.recv().await? {
-                Ok(item) => item,
-                Err(failure) => return Some(Err(failure)),
-            };
+        while !self.has_failed {
+            let Received { given, at, membership, received_at, .. } =
+                match self.receiver.recv().await? {
+                    Ok(item) => item,
+                    Err(failure) => {
+                        self.has_failed = true;
+                        return Some(Err(failure));
+                    }
+                };
             if membership.is_expired() {
                 // The session has ended, so the message is redelivered.
                 continue;
             }
-            let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
-            let (offset, token) = (given.message.offset, given.token);
-            let id = DeliveryId { stream, consumer, offset, token };
+            let member = &self.members[at as usize];
+            let (stream, consumer) = (self.name.clone(), member.consumer.clone());
+            let (offset, token) = (given.message.offset, token_with_partition(given.token, at));
             return Some(Ok(Delivery {
-                stream: self.stream.clone(),
+                stream: member.stream.clone(),
+                partition: self.has_partitions.then_some(at),
                 given,
-                id,
+                id: DeliveryId { stream, consumer, offset, token },
                 session: Arc::clone(&membership.session),
                 received_at,
                 settled: Arc::default(),
             }));
         }
+        None
     }
 
-    fn leave_op(&self) -> StreamOp {
-        let current = self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
-        StreamOp::Leave { stream, consumer, worker: current.worker }
+    /// The bytes of the messages that wait for [`Consumer::next`]: with partitions 16 MiB at most.
+    #[must_use]
+    pub fn read_ahead_bytes(&self) -> usize {
+        self.bytes.1 - self.bytes.0.available_permits()
     }
 
     /// Leaves the consumer. On return, its unacknowledged messages are available to other workers.
@@ -304,7 +430,19 @@ impl Consumer {
     /// # Errors
     /// As [`Keyspace::put`](crate::Keyspace::put); the messages then go to others when the session
     /// ends.
-    pub async fn close(mut self) -> Result<(), Failure> {
+    pub async fn close(self) -> Result<(), Failure> {
+        join_all(self.members.into_iter().map(Member::close)).await.into_iter().collect()
+    }
+}
+
+impl Member {
+    fn leave_op(&self) -> StreamOp {
+        let current = self.current.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let (stream, consumer) = (self.stream.name.clone(), self.consumer.clone());
+        StreamOp::Leave { stream, consumer, worker: current.worker }
+    }
+
+    async fn close(mut self) -> Result<(), Failure> {
         self.task.abort();
         self.has_left = true;
         match self.stream.command(self.leave_op()).await {
@@ -314,7 +452,7 @@ impl Consumer {
     }
 }
 
-impl Drop for Consumer {
+impl Drop for Member {
     fn drop(&mut self) {
         self.task.abort();
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -329,7 +467,9 @@ impl Drop for Consumer {
 /// message is redelivered after a backoff.
 #[must_use = "an unacknowledged message is redelivered"]
 pub struct Delivery {
+    /// The ordinary stream or the partition that has the message.
     stream: Stream,
+    partition: Option<u32>,
     given: Given,
     id: DeliveryId,
     session: Arc<LockSession>,
@@ -358,7 +498,13 @@ impl Delivery {
         self.given.failures
     }
 
-    /// The id of this delivery.
+    /// The partition of the message, if its stream has partitions. Each has its own offsets.
+    #[must_use]
+    pub fn partition(&self) -> Option<u32> {
+        self.partition
+    }
+
+    /// The id of this delivery. Its token includes the partition.
     #[must_use]
     pub fn id(&self) -> &DeliveryId {
         &self.id
@@ -396,6 +542,11 @@ impl Delivery {
         tokio::time::timeout(self.hold_left(), changed).await.unwrap_or(LeaseState::Lost)
     }
 
+    /// The id in the shard of [`Delivery::keyspace`].
+    pub(crate) fn own_id(&self) -> DeliveryId {
+        DeliveryId { stream: self.stream.name.clone(), token: self.given.token, ..self.id.clone() }
+    }
+
     pub(crate) fn keyspace(&self) -> &str {
         self.stream.keyspace.name()
     }
@@ -411,7 +562,7 @@ impl Delivery {
     /// acknowledgement timeout; otherwise as [`Keyspace::put`](crate::Keyspace::put).
     pub async fn ack(self) -> Result<(), Failure> {
         self.settled.store(true, Ordering::Relaxed);
-        self.stream.command(StreamOp::Ack(self.id.clone())).await.map(drop)
+        self.stream.command(StreamOp::Ack(self.own_id())).await.map(drop)
     }
 
     /// Reports a failure. The message is redelivered after `pause`, which defaults to one second
@@ -431,7 +582,7 @@ impl Delivery {
     }
 
     fn nak_op(&self, pause: Option<Duration>) -> StreamOp {
-        StreamOp::Nak { delivery: self.id.clone(), pause_ms: pause.map(millis) }
+        StreamOp::Nak { delivery: self.own_id(), pause_ms: pause.map(millis) }
     }
 }
 

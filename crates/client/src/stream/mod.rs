@@ -1,12 +1,18 @@
 //! Durable streams: publishing, reading, and consumers that share work.
 
 mod consumer;
+mod creation;
+mod partition_reader;
+mod partitions;
+mod position;
 mod publisher;
 pub mod pull;
 pub(crate) mod queues;
+mod read_cursor;
 mod reader;
 mod subjects;
 
+use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{
     Appended, NewMessage, Op, Reply, StreamInfo, StreamOp, StreamOptions, StreamReply,
     StreamStatus, StreamUpdate, dead_letters_of, stream_home,
@@ -14,8 +20,10 @@ use atoll_api::{
 use atoll_base::{Code, Failure};
 use atoll_cluster::{RequestBody, ResponseBody, StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 pub use consumer::{Consumer, ConsumerBuilder, Delivery};
+pub use position::StreamPosition;
 pub(crate) use queues::Publishers;
 pub use reader::{MessageReader, ReadBuilder};
 
@@ -67,6 +75,16 @@ impl Keyspace {
     /// # Errors
     /// As [`Keyspace::get`].
     pub async fn streams(&self) -> Result<Vec<Bytes>, Failure> {
+        let mut all = self.ordinary_streams().await?;
+        all.extend(self.partitioned_streams().await?);
+        all.sort_unstable();
+        all.dedup();
+        Ok(all)
+    }
+
+    /// As [`Keyspace::streams`], without those that have partitions.
+    #[doc(hidden)]
+    pub async fn ordinary_streams(&self) -> Result<Vec<Bytes>, Failure> {
         let mut all = Vec::new();
         for response in self.query_shards(StreamQuery::List).await? {
             match response {
@@ -110,11 +128,12 @@ impl Stream {
     /// # Errors
     /// `AlreadyExists` if it exists with different options; otherwise as [`Keyspace::put`].
     pub async fn create(&self, options: StreamOptions) -> Result<(), Failure> {
-        self.command(StreamOp::Create { stream: self.name.clone(), options }).await.map(drop)
+        Box::pin(self.create_ordinary(options)).await
     }
 
     /// Changes the stream's limits. If it is above the new ones, a work stream refuses messages
-    /// until it is below them, and any other stream removes its oldest messages.
+    /// until it is below them, and any other stream removes its oldest messages. With partitions,
+    /// they apply to each.
     ///
     /// ```no_run
     /// # async fn example(jobs: atoll_client::Stream) -> Result<(), atoll_client::Failure> {
@@ -128,7 +147,12 @@ impl Stream {
     /// `NotFound` if the stream does not exist, `InvalidArgument` for a limit that its kind does
     /// not have, `PreconditionFailed` before cluster format 3; otherwise as [`Keyspace::put`].
     pub async fn update(&self, update: StreamUpdate) -> Result<(), Failure> {
-        self.command(StreamOp::Update { stream: self.name.clone(), update }).await.map(drop)
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            let op = |it: &Self| StreamOp::Update { stream: it.name.clone(), update };
+            partitions::each(join_all(parts.iter().map(|it| it.command(op(it)))).await).map(drop)
+        })
+        .await
     }
 
     /// Moves the stream's dead letters back to its end, oldest first and at most `limit`, and
@@ -149,22 +173,35 @@ impl Stream {
     /// when a worker has the next dead letter or before cluster format 3; otherwise as
     /// [`Keyspace::put`]. The message says how many were moved before.
     pub async fn redrive(&self, limit: Option<u64>) -> Result<u64, Failure> {
-        let before = match self.keyspace.stream(dead_letters_of(&self.home())).info().await {
-            Ok(dead) => dead.next,
+        self.routed(|record| async move {
+            let mut moved = 0;
+            for part in self.parts(record.as_ref()) {
+                match part.redrive_own(limit.unwrap_or(u64::MAX), &mut moved).await {
+                    Ok(()) => {}
+                    Err(failure) if moved == 0 => return Err(failure),
+                    Err(failure) => {
+                        let message =
+                            format!("{}; {moved} dead letters were moved", failure.message);
+                        return Err(Failure { message, ..failure });
+                    }
+                }
+            }
+            Ok(moved)
+        })
+        .await
+    }
+
+    async fn redrive_own(&self, limit: u64, moved: &mut u64) -> Result<(), Failure> {
+        let before = match self.keyspace.stream(dead_letters_of(&self.home())).own_status().await {
+            Ok(dead) => dead.info.next,
             Err(failure) if failure.code == Code::NotFound => 0,
             Err(failure) => return Err(failure),
         };
-        let mut moved = 0;
         loop {
-            let limit = limit.unwrap_or(u64::MAX).saturating_sub(moved);
-            match self.command(StreamOp::Redrive { stream: self.home(), before, limit }).await {
-                Ok(StreamReply::Published(all)) if !all.is_empty() => moved += all.len() as u64,
-                Ok(_) => return Ok(moved),
-                Err(failure) if moved == 0 => return Err(failure),
-                Err(failure) => {
-                    let message = format!("{}; {moved} dead letters were moved", failure.message);
-                    return Err(Failure { message, ..failure });
-                }
+            let limit = limit.saturating_sub(*moved);
+            match self.command(StreamOp::Redrive { stream: self.home(), before, limit }).await? {
+                StreamReply::Published(all) if !all.is_empty() => *moved += all.len() as u64,
+                _ => return Ok(()),
             }
         }
     }
@@ -174,6 +211,13 @@ impl Stream {
     /// # Errors
     /// `NotFound` if the stream does not exist; otherwise as [`Keyspace::put`].
     pub async fn delete(&self) -> Result<(), Failure> {
+        if let Some(record) = self.confirmed().await {
+            return Box::pin(self.delete_partitioned(&record)).await;
+        }
+        if self.keyspace.inner().map.load().catalog.stream_in(&self.keyspace.name).is_some() {
+            let text = format!("partition {} is deleted with its stream", self.name.escape_ascii());
+            return Err(Failure::new(Code::InvalidArgument, text));
+        }
         self.store_subjects(&[]).await?;
         self.command(StreamOp::Delete { stream: self.name.clone() }).await.map(drop)
     }
@@ -183,12 +227,27 @@ impl Stream {
     /// # Errors
     /// `NotFound` if the consumer does not exist, `PreconditionFailed` while it has workers.
     pub async fn delete_consumer(&self, consumer: impl Into<Bytes>) -> Result<(), Failure> {
-        let (stream, consumer) = (self.name.clone(), consumer.into());
-        self.command(StreamOp::DeleteConsumer { stream, consumer }).await.map(drop)
+        let consumer: &Bytes = &consumer.into();
+        self.routed(|record| async move {
+            let parts = self.parts(record.as_ref());
+            let op = |it: &Self| StreamOp::DeleteConsumer {
+                stream: it.name.clone(),
+                consumer: consumer.clone(),
+            };
+            let mut results = join_all(parts.iter().map(|it| it.command(op(it)))).await;
+            // After an interrupted join or deletion, only some partitions have it.
+            let is_missing = |it: &Result<_, _>| it.as_ref().is_err_and(partitions::is_missing);
+            if !results.iter().all(is_missing) {
+                results.retain(|it| !is_missing(it));
+            }
+            partitions::each(results).map(drop)
+        })
+        .await
     }
 
     /// Appends a message and returns once it is durable on a majority. Concurrent calls on one
-    /// client are batched in call order.
+    /// client are batched in call order. With partitions, the offset is that in
+    /// the message's partition.
     ///
     /// Cancel safe: the message of a dropped call may or may not be appended.
     ///
@@ -200,11 +259,16 @@ impl Stream {
         publisher::publish(self, message).await
     }
 
-    /// Appends up to 1,000 messages atomically, with at most 1 MiB in total.
+    /// Appends up to 1,000 messages atomically, with at most 1 MiB in total. With partitions,
+    /// it is atomic within each; if only some take their messages, the failure has `Happened::Maybe`.
     ///
     /// # Errors
     /// As [`Stream::publish`].
     pub async fn publish_all(&self, messages: Vec<NewMessage>) -> Result<Vec<Appended>, Failure> {
+        Ok(self.publish_with_partitions(messages).await?.into_iter().map(|(_, it)| it).collect())
+    }
+
+    async fn append(&self, messages: Vec<NewMessage>) -> Result<Vec<Appended>, Failure> {
         let count = messages.len();
         let op = StreamOp::Publish { stream: self.name.clone(), messages };
         match self.command(op).await? {
@@ -213,7 +277,9 @@ impl Stream {
         }
     }
 
-    /// Returns the size of the stream and the status of its consumers.
+    /// Returns the size of the stream and the status of its consumers. With partitions, sizes and
+    /// counts are sums, an offset is one more than the messages before it in all partitions, and
+    /// `unacknowledged` is empty.
     ///
     /// # Errors
     /// `NotFound` when there is no such stream, and as [`Keyspace::get`].
@@ -226,6 +292,11 @@ impl Stream {
     /// # Errors
     /// As [`Stream::info`].
     pub async fn status(&self) -> Result<StreamStatus, Failure> {
+        Ok(self.status_with_partitions().await?.0)
+    }
+
+    /// The status of an ordinary stream, also if a partitioned one has its name.
+    pub(crate) async fn own_status(&self) -> Result<StreamStatus, Failure> {
         match self.query(StreamQuery::Info { stream: self.name.clone() }).await? {
             StreamQueryResponse::Info(status) => Ok(status),
             other => Err(unexpected("a stream query", &other)),
@@ -264,4 +335,19 @@ impl Stream {
             (_, other) => Err(unexpected("a stream query", &other)),
         }
     }
+}
+
+/// Refuses a message for which the shard would refuse its whole batch.
+fn check_message(message: &NewMessage) -> Result<(), Failure> {
+    let (bytes, delay) = (message.cost(), message.delay_ms);
+    if bytes > PUBLISH_BYTES_MAX {
+        let text = format!("message has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");
+        return Err(Failure::new(Code::TooLarge, text));
+    }
+    message.check_key()?;
+    if delay > DELAY_MS_MAX {
+        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    Ok(())
 }

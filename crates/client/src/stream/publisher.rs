@@ -1,33 +1,24 @@
 //! Batches published messages. One request per stream is in flight, and messages that arrive
-//! meanwhile form the next one, which preserves their order.
+//! meanwhile form the next one, which preserves their order. The queue of a partitioned stream
+//! passes its messages on to those of the partitions, so a slow partition delays no other.
 
-use atoll_api::stream_op::{DELAY_MS_MAX, PUBLISH_BYTES_MAX};
+use std::collections::BTreeMap;
+
 use atoll_api::{Appended, NewMessage};
 use atoll_base::{Code, Failure};
+use atoll_cluster::catalog::partitions::{Partitions, partition_of};
 use tokio::sync::oneshot;
 
 use super::Stream;
-use super::queues::Name;
+use super::partitions::is_missing;
+use super::queues::{Name, Waiting};
+use crate::rpc::ids::random;
 
 /// Queues a message and waits for the result of its batch.
 pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
-    let bytes = message.cost();
-    if bytes > PUBLISH_BYTES_MAX {
-        // Reject it here, or the shard would reject the whole batch.
-        let text = format!("message has {bytes} bytes, limit is {PUBLISH_BYTES_MAX}");
-        return Err(Failure::new(Code::TooLarge, text));
-    }
-    message.check_key()?;
-    if message.delay_ms > DELAY_MS_MAX {
-        let delay = message.delay_ms;
-        let text = format!("message has a delay of {delay} ms, limit is {DELAY_MS_MAX}");
-        return Err(Failure::new(Code::InvalidArgument, text));
-    }
+    super::check_message(&message)?;
     let (sender, appended) = oneshot::channel();
-    let name = (stream.keyspace.name.clone(), stream.name.clone());
-    if stream.keyspace.client.publishers().push(&name, (message, sender)) {
-        tokio::spawn(publish_queue(stream.clone(), name));
-    }
+    enqueue(stream, (message, sender));
     let deadline = stream.keyspace.deadline();
     let late = || {
         let text = "deadline passed while the message waited to be published";
@@ -37,6 +28,13 @@ pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appe
     appended.unwrap_or_else(|_| Err(Failure::new(Code::ShuttingDown, "the client was closed")))
 }
 
+fn enqueue(stream: &Stream, waiting: Waiting) {
+    let name = (stream.keyspace.name.clone(), stream.name.clone());
+    if stream.keyspace.client.publishers().push(&name, waiting) {
+        tokio::spawn(publish_queue(stream.clone(), name));
+    }
+}
+
 async fn publish_queue(stream: Stream, name: Name) {
     let client = stream.keyspace.client.clone();
     loop {
@@ -44,11 +42,28 @@ async fn publish_queue(stream: Stream, name: Name) {
         if batch.is_empty() {
             return;
         }
-        let (messages, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let result = stream.publish_all(messages).await;
-        for (at, sender) in senders.into_iter().enumerate() {
+        if let Some(record) = stream.known() {
+            forward(&stream, &record, batch);
+            continue;
+        }
+        let result = stream.append(batch.iter().map(|it| it.0.clone()).collect()).await;
+        if result.as_ref().is_err_and(is_missing)
+            && let Some(record) = Box::pin(stream.confirmed()).await
+        {
+            forward(&stream, &record, batch);
+            continue;
+        }
+        for (at, (_, sender)) in batch.into_iter().enumerate() {
             // The caller may have been cancelled.
             let _ = sender.send(result.as_ref().map(|all| all[at]).map_err(Clone::clone));
         }
+    }
+}
+
+fn forward(stream: &Stream, record: &Partitions, batch: Vec<Waiting>) {
+    let (mut partitions, any) = (BTreeMap::new(), random());
+    for waiting in batch {
+        let at = partition_of(&waiting.0, record.count, any);
+        enqueue(partitions.entry(at).or_insert_with(|| stream.at(record, at)), waiting);
     }
 }

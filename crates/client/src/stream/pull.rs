@@ -12,6 +12,7 @@ pub use atoll_api::pull_op::*;
 pub use atoll_api::pull_query::{Described, PullInfo, Scanned, Seen, Select, TARGETS_MAX, Target};
 
 use super::Stream;
+use super::partitions::is_missing;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::{Where, unexpected};
 
@@ -46,6 +47,9 @@ impl Stream {
     /// message; `Overloaded` at a limit of consumers; `InvalidArgument` for options that the stream
     /// can't have; those that [`PullOp`] names; otherwise as [`Keyspace::put`].
     pub async fn pull_command(&self, op: PullOp) -> Result<PullReply, Failure> {
+        if self.known().is_some() && Box::pin(self.confirmed()).await.is_some() {
+            return Err(self.unsupported("JetStream's API"));
+        }
         let home = self.home();
         let dest = Where::Key { keyspace: &self.keyspace.name, key: &home };
         let op = Op::Stream(StreamOp::Pull { stream: self.name.clone(), op });
@@ -143,7 +147,11 @@ impl Stream {
     }
 
     async fn pull_query(&self, query: PullQuery) -> Result<PullResponse, Failure> {
-        match self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await? {
+        let response = self.query(StreamQuery::Pull { stream: self.name.clone(), query }).await;
+        if response.as_ref().is_err_and(is_missing) && Box::pin(self.confirmed()).await.is_some() {
+            return Err(self.unsupported("JetStream's API"));
+        }
+        match response? {
             StreamQueryResponse::Pull(response) => Ok(response),
             other => Err(unexpected("a stream query", &other)),
         }

@@ -9,7 +9,7 @@ use atoll_base::Failure;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
+pub(crate) type Waiting = (NewMessage, oneshot::Sender<Result<Appended, Failure>>);
 
 /// Keyspace and stream.
 pub(crate) type Name = (std::sync::Arc<str>, Bytes);

@@ -4,18 +4,18 @@ use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::{Message, MessagePage};
-use atoll_base::{Code, Failure};
-use atoll_cluster::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};
-use tokio::time::Instant;
+use atoll_base::Failure;
+use atoll_cluster::{MessagesQuery, ReadFrom};
 
 use super::Stream;
-use crate::rpc::call::unexpected;
+use super::partition_reader::PartitionReader;
+use super::partitions::is_missing;
+use super::position::StreamPosition;
+use super::read_cursor::ReadCursor;
 use crate::rpc::clock::millis;
 
 /// Messages in one page, at most.
 const PAGE: u64 = 1000;
-/// Duration of one long poll.
-const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Configures a [`MessageReader`].
 #[must_use = "call `start` to get the reader"]
@@ -24,7 +24,8 @@ pub struct ReadBuilder {
 }
 
 impl Stream {
-    /// Reads messages in order, by default from the oldest retained one.
+    /// Reads messages in order, by default from the oldest retained one. With partitions, pages
+    /// of the partitions take turns.
     ///
     /// ```no_run
     /// # async fn example(client: atoll_client::Client) -> Result<(), atoll_client::Failure> {
@@ -43,47 +44,58 @@ impl Stream {
             limit: PAGE,
             waits: false,
         };
-        let reader =
-            MessageReader { stream: self.clone(), query, page: VecDeque::new(), skipped: 0 };
+        let reader = MessageReader {
+            cursor: ReadCursor { stream: self.clone(), query, skipped: 0 },
+            resume: StreamPosition::default(),
+            has_started: false,
+            partitions: None,
+            page: VecDeque::new(),
+        };
         ReadBuilder { reader }
     }
 }
 
 impl ReadBuilder {
-    /// Starts at this offset.
+    /// Starts at this offset. With partitions only 1 is allowed; see [`ReadBuilder::resume`].
     pub fn from(mut self, offset: u64) -> Self {
-        self.reader.query.from = ReadFrom::Offset(offset);
+        self.reader.cursor.query.from = ReadFrom::Offset(offset);
+        self
+    }
+
+    /// Starts each partition that the position names at its offset.
+    pub fn resume(mut self, position: StreamPosition) -> Self {
+        self.reader.resume = position;
         self
     }
 
     /// Starts at the first message that is not older than `age`.
     pub fn since(mut self, age: Duration) -> Self {
-        self.reader.query.from = ReadFrom::Age(millis(age));
+        self.reader.cursor.query.from = ReadFrom::Age(millis(age));
         self
     }
 
     /// Starts at the first message appended at or after `time`, by the leaders' clocks.
     pub fn since_time(mut self, time: SystemTime) -> Self {
-        self.reader.query.from =
+        self.reader.cursor.query.from =
             ReadFrom::Time(millis(time.duration_since(UNIX_EPOCH).unwrap_or_default()));
         self
     }
 
     /// Starts after the last message.
     pub fn from_end(mut self) -> Self {
-        self.reader.query.from = ReadFrom::End;
+        self.reader.cursor.query.from = ReadFrom::End;
         self
     }
 
     /// Waits for new messages at the end of the stream.
     pub fn follow(mut self) -> Self {
-        self.reader.query.waits = true;
+        self.reader.cursor.query.waits = true;
         self
     }
 
     /// Fails if the stream was deleted and recreated; see [`StreamInfo::birth`](crate::StreamInfo).
     pub fn of_birth(mut self, birth: u64) -> Self {
-        self.reader.query.birth = Some(birth);
+        self.reader.cursor.query.birth = Some(birth);
         self
     }
 
@@ -95,10 +107,12 @@ impl ReadBuilder {
 
 /// Reads the messages of a stream in order.
 pub struct MessageReader {
-    stream: Stream,
-    query: MessagesQuery,
+    cursor: ReadCursor,
+    resume: StreamPosition,
+    /// The stream was found, so it is known whether it has partitions.
+    has_started: bool,
+    partitions: Option<PartitionReader>,
     page: VecDeque<Message>,
-    skipped: u64,
 }
 
 impl MessageReader {
@@ -131,8 +145,24 @@ impl MessageReader {
     /// As [`MessageReader::next`].
     pub async fn next_page(&mut self) -> Option<Result<(MessagePage, u64), Failure>> {
         loop {
-            match self.fetch().await {
-                Ok(Some((page, _))) if page.messages.is_empty() && !self.query.waits => {
+            if !self.has_started
+                && let Err(failure) = Box::pin(self.find_partitions()).await
+            {
+                return Some(Err(failure));
+            }
+            if let Some(partitions) = &mut self.partitions {
+                return partitions.next_page().await;
+            }
+            let fetched = self.cursor.fetch().await;
+            if !self.has_started
+                && fetched.as_ref().is_err_and(is_missing)
+                && Box::pin(self.cursor.stream.confirmed()).await.is_some()
+            {
+                continue;
+            }
+            self.has_started |= fetched.is_ok();
+            match fetched {
+                Ok(Some((page, _))) if page.messages.is_empty() && !self.cursor.query.waits => {
                     return None;
                 }
                 Ok(Some((page, resume))) if !page.messages.is_empty() => {
@@ -144,34 +174,39 @@ impl MessageReader {
         }
     }
 
+    async fn find_partitions(&mut self) -> Result<(), Failure> {
+        let stream = &self.cursor.stream;
+        if stream.known().is_none() && self.resume == StreamPosition::default() {
+            return Ok(());
+        }
+        let Some(record) = stream.confirmed().await else {
+            return stream.own_status().await.and_then(|_| self.resume.check(0, None));
+        };
+        self.partitions = Some(PartitionReader::open(&self.cursor, &record, &self.resume).await?);
+        self.has_started = true;
+        Ok(())
+    }
+
     /// The number of messages that were removed before this reader reached them.
     #[must_use]
     pub fn skipped(&self) -> u64 {
-        self.skipped
+        self.partitions.as_ref().map_or(self.cursor.skipped, PartitionReader::skipped)
     }
 
-    /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
-    async fn fetch(&mut self) -> Result<Option<(MessagePage, u64)>, Failure> {
-        let deadline = match self.query.waits {
-            true => Instant::now() + POLL_TIMEOUT,
-            false => self.stream.keyspace.deadline(),
-        };
-        let query = StreamQuery::Messages(self.query.clone());
-        match self.stream.query_until(query, deadline).await {
-            Ok(StreamQueryResponse::Messages { page, resume }) => {
-                // Gaps in a work stream are not counted: those messages were acknowledged.
-                if let ReadFrom::Offset(from @ 1..) = self.query.from {
-                    self.skipped += page.first.saturating_sub(from);
-                }
-                self.query.birth = Some(page.birth);
-                self.query.from = ReadFrom::Offset(resume);
-                Ok(Some((page, resume)))
-            }
-            // Nothing arrived.
-            Ok(StreamQueryResponse::Deliveries(none)) if none.is_empty() => Ok(None),
-            Ok(other) => Err(unexpected("a read of a stream", &other)),
-            Err(failure) if failure.code == Code::DeadlineExceeded && self.query.waits => Ok(None),
-            Err(failure) => Err(failure),
-        }
+    /// The partition of the last message or page, if the stream has partitions.
+    #[must_use]
+    pub fn partition(&self) -> Option<u32> {
+        self.partitions.as_ref().map(PartitionReader::partition)
+    }
+
+    /// Where [`ReadBuilder::resume`] continues after the last message or page. `None` before the
+    /// first read, and for a stream without partitions.
+    #[must_use]
+    pub fn position(&self) -> Option<StreamPosition> {
+        let reader = self.partitions.as_ref()?;
+        Some(match self.page.front() {
+            Some(unread) => reader.position().with(reader.partition(), unread.offset),
+            None => reader.position(),
+        })
     }
 }

@@ -75,7 +75,13 @@ impl Stream {
                 format!("dead-letter stream {} can't have subjects", self.name.escape_ascii());
             return Err(Failure::new(Code::InvalidArgument, text));
         }
-        self.info().await.map(drop)
+        self.routed(|record| async move {
+            match record {
+                Some(_) => Err(self.unsupported("a publisher to subjects")),
+                None => self.own_status().await.map(drop),
+            }
+        })
+        .await
     }
 
     /// The patterns of the subjects that feed the stream, from this client's copy of the catalog.

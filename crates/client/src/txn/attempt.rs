@@ -1,21 +1,52 @@
 //! One attempt of a transaction: divides it by shard and takes the cheapest way to commit it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply};
+use atoll_api::{Command, CommandId, GuardedOp, Op, PartKey, Reply, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, Happened, Retry, ShardId};
 use atoll_cluster::call::{Call, IdPool, moved};
+use atoll_cluster::catalog::partitions::PartitionedStreams;
 use atoll_cluster::txn::{Branch, Division, Outcome, Plan, RangeRead, is_lost_in_move};
 use atoll_cluster::{Consistency, RequestBody, ResponseBody};
 use tokio::time::Instant;
 
 use super::ticket::with_ticket;
 use crate::rpc::call::{Inner, Where, unexpected};
+use crate::rpc::ids::random;
+
+/// How long the report of a missing stream waits for the catalog.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Makes one commit attempt. If the client has already selected a branch, `selected` is whether
     /// the caller's conditions held, and the plan's conditions only validate reads.
     pub(crate) async fn attempt_plan(
+        self: &Arc<Self>,
+        plan: &Plan,
+        selected: Option<bool>,
+        user: Option<&str>,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        let steps = || plan.then.iter().chain(&plan.otherwise).map(|(_, step)| step);
+        if !steps().any(|step| matches!(step, TxnStep::Stream(_) | TxnStep::Txn(_))) {
+            return self.attempt_routed(plan, selected, user, deadline).await;
+        }
+        let known = self.map.load().catalog.partitioned().clone();
+        let routed = to_partitions(plan, &known)?;
+        let outcome = Box::pin(self.attempt_routed(&routed, selected, user, deadline)).await;
+        // A stream may be missing because this client does not know yet where it is.
+        if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
+            && (failure.code, failure.happened) == (Code::NotFound, Happened::No)
+            && self.refresh_map(deadline.min(Instant::now() + REFRESH_TIMEOUT)).await.is_ok()
+            && *self.map.load().catalog.partitioned() != known
+        {
+            return Ok(Outcome::Repeat(moved()));
+        }
+        outcome
+    }
+
+    async fn attempt_routed(
         self: &Arc<Self>,
         plan: &Plan,
         selected: Option<bool>,
@@ -136,6 +167,17 @@ impl Inner {
             Err(failure) => Err(failure.with_happened(Happened::No)),
         }
     }
+}
+
+/// The plan with its steps on partitioned streams sent to their partitions.
+fn to_partitions(plan: &Plan, streams: &PartitionedStreams) -> Result<Plan, Failure> {
+    let (mut plan, any) = (plan.clone(), random());
+    for step in plan.then.iter_mut().chain(&mut plan.otherwise) {
+        if let Some(routed) = streams.route(step, any)? {
+            *step = routed;
+        }
+    }
+    Ok(plan)
 }
 
 fn done(shard: ShardId, response: ResponseBody) -> Result<Outcome, Failure> {

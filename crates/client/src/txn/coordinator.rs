@@ -122,8 +122,13 @@ impl Client {
         if !is_current || map.catalog.format() < ClusterFormat::V2 {
             return;
         }
+        let all = map.catalog.keyspaces().map(|it| it.name.as_str());
+        let is_meant = |name: &&str| {
+            let parent = map.catalog.stream_in(name).map(|(parent, _)| parent);
+            keyspaces.iter().any(|it| it == name || Some(*it) == parent)
+        };
         let shards =
-            keyspaces.iter().flat_map(|it| map.find_range(it, b"", None).unwrap_or_default());
+            all.filter(is_meant).flat_map(|it| map.find_range(it, b"", None).unwrap_or_default());
         let resolved = |shard| self.inner().read(shard, RequestBody::AwaitResolved, deadline);
         join_all(shards.map(|it| resolved(Where::Shard(it.shard)))).await;
     }

@@ -176,7 +176,7 @@ impl Txn {
     #[must_use]
     pub fn ack(mut self, delivery: &Delivery) -> Self {
         self.acknowledged.push((self.branch, delivery.settled()));
-        let (current, ack) = (self.current, StreamStep::Ack(delivery.id().clone()));
+        let (current, ack) = (self.current, StreamStep::Ack(delivery.own_id()));
         Self { current, ..self.keyspace(delivery.keyspace()).step(TxnStep::Stream(ack)) }
     }
 

@@ -316,7 +316,7 @@ impl Transaction {
     /// Acknowledges a message when the transaction is committed. If another worker has it by then,
     /// the transaction fails with `PreconditionFailed`.
     pub fn ack(&self, delivery: &Delivery) {
-        let step = StreamStep::Ack(delivery.id().clone());
+        let step = StreamStep::Ack(delivery.own_id());
         self.with(delivery.keyspace(), |changes| changes.messages.push(step));
         self.lock().settled.push(delivery.settled());
     }

@@ -61,6 +61,11 @@ pub struct Check<'a> {
 impl Check<'_> {
     /// Checks a request. `catalog` names the keyspaces of guards.
     pub fn request(self, body: &RequestBody, catalog: &Catalog) -> Result<(), Denied> {
+        if self.rights.level() == Level::User
+            && let Some((keyspace, stream)) = catalog.stream_in(self.keyspace)
+        {
+            return Check { keyspace, ..self }.partition_request(body, stream, catalog);
+        }
         match body {
             RequestBody::Command(command) => {
                 self.op(&command.op, catalog).and_then(|()| self.attachments(&command.op))
@@ -138,6 +143,64 @@ impl Check<'_> {
                 self.op(&guarded.op, catalog)
             }
             _ => self.root().and_then(|()| self.all_keys(Action::Write)),
+        }
+    }
+
+    /// Checks a request to a partition by the permissions on its stream. A hidden keyspace has only
+    /// partitions and the leases of their workers; all else there needs `root`.
+    fn partition_request(
+        self,
+        body: &RequestBody,
+        stream: &Bytes,
+        catalog: &Catalog,
+    ) -> Result<(), Denied> {
+        match body {
+            RequestBody::Command(command) => self.partition_op(&command.op, stream, catalog),
+            RequestBody::Stream(StreamQuery::List) => self.some_key(Action::Read),
+            RequestBody::Stream(query) if query.stream().is_some() => {
+                self.stream(Action::Read, stream)
+            }
+            RequestBody::KeepAlive { .. } => self.stream(Action::Write, stream),
+            RequestBody::Status | RequestBody::Revision { .. } => Ok(()),
+            _ => self.root(),
+        }
+    }
+
+    fn partition_op(self, op: &Op, stream: &Bytes, catalog: &Catalog) -> Result<(), Denied> {
+        let steps = |txn: &TxnOp| {
+            let mut steps = txn.then.iter().chain(&txn.otherwise);
+            match txn.compares.is_empty() && steps.all(|it| matches!(it, TxnStep::Stream(_))) {
+                true => self.stream(Action::Write, stream),
+                false => self.root(),
+            }
+        };
+        match op {
+            Op::Txn(txn) => steps(txn),
+            Op::Intent(
+                IntentOp::Prepare { part, guards, .. } | IntentOp::Commit { part, guards, .. },
+            ) => self.guards(guards, catalog).and_then(|()| steps(part)),
+            Op::Intent(
+                IntentOp::Resolve { .. } | IntentOp::Outcome { .. } | IntentOp::Forget { .. },
+            ) => self.part_key(stream),
+            Op::Guarded(guarded) => {
+                self.guards(&guarded.guards, catalog)?;
+                self.partition_op(&guarded.op, stream, catalog)
+            }
+            Op::Stream(
+                StreamOp::Publish { .. }
+                | StreamOp::Ack(_)
+                | StreamOp::Nak { .. }
+                | StreamOp::Leave { .. },
+            )
+            | Op::Lease(LeaseOp::Revoke { .. }) => self.stream(Action::Write, stream),
+            Op::Stream(
+                StreamOp::Join(_)
+                | StreamOp::DeleteConsumer { .. }
+                | StreamOp::Update { .. }
+                | StreamOp::Redrive { .. },
+            )
+            | Op::Lease(LeaseOp::Grant { .. }) => self.stream(Action::ReadWrite, stream),
+            _ => self.root(),
         }
     }
 

@@ -15,8 +15,17 @@ use crate::plan::{can_split, validate_name};
 use crate::{auth, job};
 
 /// Every record's key begins with one of these.
-const PREFIXES: [&str; 8] =
-    ["auth/", "balance/", "in_sync/", "keyspace/", "meta/", "node/", "shard/", "subjects/"];
+const PREFIXES: [&str; 9] = [
+    "auth/",
+    "balance/",
+    "in_sync/",
+    "keyspace/",
+    "meta/",
+    "node/",
+    "partitions/",
+    "shard/",
+    "subjects/",
+];
 /// Puts of these records are valid whatever the other records are.
 const INDEPENDENT: [&str; 3] = ["balance/", "in_sync/", "subjects/"];
 /// The prefixes of the keyspaces that jobs and restores fill.
@@ -295,6 +304,7 @@ fn check_keyspace([before, after]: [&Catalog; 2], record: &KeyspaceRecord) -> Ch
     let shards = || after.shards_in(*id, b"", None);
     let is_new = id.0 >= next_ids(before).0;
     let is_internal = TEMPORARY.iter().any(|prefix| name.starts_with(prefix))
+        || after.partitioned.in_keyspace(*id).is_some_and(|it| it.keyspace_name() == *name)
         || name == job::KEYSPACE && !protocol.is_hashed() && shards().count() == 1;
     let why = if name.starts_with("atoll.") && !(is_new && is_internal) {
         // Backups leave such keyspaces out.

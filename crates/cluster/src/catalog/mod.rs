@@ -25,6 +25,7 @@ pub mod check;
 mod founding;
 mod in_sync;
 pub(crate) mod operation;
+pub mod partitions;
 pub(crate) mod rebalance;
 mod record;
 mod stream_subjects;
@@ -66,6 +67,7 @@ pub struct Catalog {
     keyspaces: BTreeMap<String, At<KeyspaceRecord>>,
     names: BTreeMap<KeyspaceId, String>,
     stream_subjects: StreamSubjects,
+    partitioned: partitions::PartitionedStreams,
     shards: BTreeMap<ShardId, At<ShardRecord>>,
     in_sync: BTreeMap<ShardId, InSyncRecord>,
     order: BTreeMap<KeyspaceId, BTreeMap<Bytes, ShardId>>,
@@ -136,6 +138,7 @@ impl Catalog {
         let record = Record::decode(key, value)?;
         self.balance.set(key, Some(value), revision)?;
         self.stream_subjects.put(key, value)?;
+        self.partitioned.put(key, value, revision)?;
         if key == REPORT_KEY.as_bytes() {
             self.last_check = Some(Arc::new(CheckReport::decode(value)?));
         }
@@ -199,6 +202,7 @@ impl Catalog {
         self.balance.set(key, None, revision)?;
         self.apply_auth(key, None, revision);
         self.stream_subjects.delete(key);
+        self.partitioned.delete(key);
         self.last_check.take_if(|_| key == REPORT_KEY.as_bytes());
         let key = RecordKey::parse(key)?;
         self.revision = self.revision.max(revision);
@@ -302,6 +306,20 @@ impl Catalog {
     #[must_use]
     pub fn stream_subjects(&self) -> &StreamSubjects {
         &self.stream_subjects
+    }
+
+    /// The streams that have partitions.
+    #[must_use]
+    pub fn partitioned(&self) -> &partitions::PartitionedStreams {
+        &self.partitioned
+    }
+
+    /// The visible keyspace and name of the stream whose partitions a hidden keyspace holds.
+    #[must_use]
+    pub fn stream_in(&self, hidden: &str) -> Option<(&str, &Bytes)> {
+        let id = self.keyspace(hidden).filter(|_| hidden.starts_with("atoll."))?.record.id;
+        let record = self.partitioned.in_keyspace(id)?;
+        Some((self.keyspace_name(record.parent)?, &record.stream))
     }
 
     /// Every keyspace, by name.

@@ -30,10 +30,14 @@ pub fn create_keyspace(
             format!("min-in-sync is {min_in_sync}, {replicas} replicas allow 1 to {replicas}");
         return Err(spec.refuse(why));
     }
+    set_minimum(&mut plan, min_in_sync);
+    Ok(plan)
+}
+
+pub(super) fn set_minimum(plan: &mut CreatePlan, min_in_sync: u32) {
     let defaults: Vec<TxnStep> = plan.shards.iter().filter_map(|it| first_record(it, 1)).collect();
     plan.txn.then.retain(|step| !defaults.contains(step));
     plan.txn.then.extend(plan.shards.iter().filter_map(|it| first_record(it, min_in_sync)));
-    Ok(plan)
 }
 
 /// Writes the record of a new shard, if it is a primary-backup shard. Nothing is committed yet, so

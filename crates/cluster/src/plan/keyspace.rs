@@ -1,6 +1,6 @@
 //! Creating and dropping keyspaces.
 
-use atoll_api::{TxnOp, TxnStep};
+use atoll_api::{KeyEnd, TxnOp, TxnStep};
 use atoll_base::{
     ClusterFormat, Code, Epoch, Failure, Incarnation, KeyspaceId, NodeId, Role, ShardId,
 };
@@ -8,9 +8,10 @@ use bytes::Bytes;
 
 use super::shards::{check_room, check_room_in, count_shards, is_temporary};
 use super::spec::{KeyspaceSpec, validate_name};
-use super::txn::change;
+use super::txn::{change, compare};
 use super::{delete, join, not_bootstrapped, put, unchanged};
 use crate::catalog::balance::{KeyspacePolicy, Table};
+use crate::catalog::partitions::Partitions;
 use crate::catalog::{At, Catalog, KeyspaceRecord, NextRecord, Record, RecordKey, ShardRecord};
 use crate::descriptor::{Descriptor, ReplicaMember};
 use crate::placement;
@@ -35,6 +36,15 @@ pub struct CreatePlan {
 /// `InvalidArgument` for a specification that cannot be met, `AlreadyExists`, as [`check_room`],
 /// and `NoLeader` (retry) while the catalog has no records yet.
 pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreatePlan, Failure> {
+    create_counted_as(catalog, spec, &spec.name)
+}
+
+/// Plans a keyspace whose shards count as those of the keyspace `owner`.
+pub(super) fn create_counted_as(
+    catalog: &Catalog,
+    spec: &KeyspaceSpec,
+    owner: &str,
+) -> Result<CreatePlan, Failure> {
     validate_name(&spec.name)?;
     if let Some(existing) = catalog.keyspace(&spec.name) {
         return Err(Failure::new(
@@ -52,7 +62,7 @@ pub fn create_keyspace(catalog: &Catalog, spec: &KeyspaceSpec) -> Result<CreateP
         return Err(spec.refuse("a leaderless keyspace has neither lease reads nor history"));
     }
     let starts = spec.starts()?;
-    check_room_in(catalog, &spec.name, starts.len())?;
+    check_room_in(catalog, owner, starts.len())?;
     let mut loads = placement::loads(catalog);
     let replicas = spec.replicas_on(loads.len())?;
     let places = placement::place(starts.len(), replicas as usize, catalog.balance(), &mut loads);
@@ -135,6 +145,7 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
             format!("keyspace {name} cannot be dropped: the cluster itself uses it"),
         ));
     }
+    check_no_partitions(catalog, name)?;
     let keyspace = catalog.require_keyspace(name)?;
     let key = RecordKey::Keyspace(name.to_owned());
     let mut txn = TxnOp {
@@ -143,8 +154,36 @@ pub fn drop_keyspace(catalog: &Catalog, name: &str) -> Result<TxnOp, Failure> {
         otherwise: Vec::new(),
     };
     txn.then.extend(catalog.stream_subjects().plan_drop(name));
-    drop_shards(catalog, keyspace.record.id, &mut txn);
+    drop_data(catalog, keyspace.record.id, &mut txn);
     Ok(txn)
+}
+
+fn check_no_partitions(catalog: &Catalog, name: &str) -> Result<(), Failure> {
+    let Some((parent, stream)) = catalog.stream_in(name) else { return Ok(()) };
+    let text = format!(
+        "keyspace {name} holds the partitions of stream {} of {parent}, and is deleted with it",
+        stream.escape_ascii()
+    );
+    Err(Failure::new(Code::PreconditionFailed, text))
+}
+
+/// Adds the steps that drop a keyspace's shards and partitioned streams.
+fn drop_data(catalog: &Catalog, keyspace: KeyspaceId, txn: &mut TxnOp) {
+    drop_shards(catalog, keyspace, txn);
+    for record in catalog.partitioned().iter().filter(|it| it.parent == keyspace) {
+        drop_hidden(catalog, record, txn);
+    }
+}
+
+/// Adds the steps that drop the record of a partitioned stream and its hidden keyspace.
+pub(super) fn drop_hidden(catalog: &Catalog, record: &Partitions, txn: &mut TxnOp) {
+    let key = Partitions::key(record.parent, &record.stream);
+    txn.compares.push(compare(key.clone(), Some(record.revision)));
+    txn.then.push(TxnStep::delete(key, KeyEnd::Single));
+    if let Some(hidden) = catalog.keyspace(&record.keyspace_name()) {
+        txn.then.push(delete(&RecordKey::Keyspace(hidden.record.name.clone())));
+        drop_shards(catalog, hidden.record.id, txn);
+    }
 }
 
 /// Adds the steps that mark a keyspace's shards as dropped.
@@ -172,6 +211,7 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
             let text = format!("keyspace {} can't be renamed or replaced", KEPT[0]);
             return Err(Failure::new(Code::PreconditionFailed, text));
         }
+        check_no_partitions(catalog, from).and(check_no_partitions(catalog, to))?;
         let renamed = catalog.require_keyspace(from)?;
         let replaced = catalog.keyspace(to);
         let (old, new) = (RecordKey::Keyspace(from.clone()), RecordKey::Keyspace(to.clone()));
@@ -181,7 +221,7 @@ pub fn rename_keyspaces(catalog: &Catalog, names: &[(String, String)]) -> Result
         txn.then.push(delete(&old));
         txn.then.push(put(&Record::Keyspace(record)));
         if let Some(replaced) = replaced {
-            drop_shards(catalog, replaced.record.id, &mut txn);
+            drop_data(catalog, replaced.record.id, &mut txn);
         }
     }
     let is_published = |name: &str| is_temporary(name) && names.iter().any(|it| it.0 == name);

@@ -12,6 +12,7 @@ mod keyspace;
 pub mod members;
 pub mod merge;
 pub(crate) mod operation;
+pub mod partitions;
 mod shards;
 mod spec;
 #[cfg(test)]

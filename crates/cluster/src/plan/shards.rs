@@ -195,9 +195,11 @@ pub(super) fn is_temporary(keyspace: &str) -> bool {
     TEMPORARY.iter().any(|prefix| keyspace.starts_with(prefix))
 }
 
-/// The live shards of some keyspaces.
+/// The live shards of some keyspaces, with the partitions of their streams.
 pub(super) fn count_shards(catalog: &Catalog, is_counted: impl Fn(&str) -> bool) -> usize {
-    let name = |id: KeyspaceId| catalog.keyspace_name(id);
+    let name = |id: KeyspaceId| {
+        catalog.keyspace_name(catalog.partitioned().in_keyspace(id).map_or(id, |it| it.parent))
+    };
     let counted = catalog.keyspaces().filter(|it| name(it.id).is_some_and(&is_counted));
     counted.map(|it| catalog.shards_in(it.id, b"", None).count()).sum()
 }

@@ -441,3 +441,37 @@ fn restore_needs_room_only_for_what_remains() {
     assert!(publish("b").is_ok());
     assert!(check_room(&catalog, 1806, &["c"]).is_ok() && check_room(&catalog, 1, &[]).is_err());
 }
+
+#[test]
+fn partitions_follow_their_keyspace_through_rename_and_drop() {
+    let (mut catalog, mut present) = cluster(3);
+    let mut apply = |catalog: &mut Catalog, txn: TxnOp| {
+        crate::catalog::check::check_change(catalog, &txn, &|_| Ok(true)).unwrap();
+        assert!(carry_out(catalog, &txn, &mut present));
+    };
+    let (name, hidden) = (Bytes::from("s"), "atoll.restore.1");
+    let txn = create_keyspace(&catalog, &KeyspaceSpec::new(hidden)).unwrap().txn;
+    apply(&mut catalog, txn);
+    for keyspace in ["default", hidden] {
+        let txn = partitions::create(&catalog, (keyspace, &name), 4, None).unwrap().unwrap();
+        apply(&mut catalog, txn);
+    }
+    let create = |at, count| partitions::create(&catalog, (at, &name), count, None);
+    assert_eq!(create("default", 4), Ok(None));
+    assert_eq!(create("default", 5).unwrap_err().code, Code::AlreadyExists);
+    assert!(create("default", 257).unwrap_err().message.contains("1 to 256"));
+    assert_eq!(create("system", 4).unwrap_err().code, Code::Unsupported);
+
+    let txn = rename_keyspaces(&catalog, &[(hidden.into(), "default".into())]).unwrap();
+    apply(&mut catalog, txn);
+    let [record] = catalog.partitioned().iter().collect::<Vec<_>>()[..] else { panic!("not one") };
+    assert_eq!(catalog.stream_in(&record.keyspace_name()), Some(("default", &name)));
+    for (at, shard) in (0..).zip(catalog.shards_in(record.keyspace, b"", None)) {
+        assert!(shard.contains(&record.name_of(&name, at)) && shard.members.len() == 3);
+    }
+    assert!(drop_keyspace(&catalog, &record.keyspace_name()).is_err());
+    let txn = partitions::delete(&catalog, record);
+    apply(&mut catalog, txn);
+    assert_eq!(catalog.descriptors().filter(|it| !it.dropped).count(), 2);
+    assert_eq!(catalog.partitioned().iter().count(), 0);
+}

@@ -49,6 +49,7 @@ mod operations;
 mod options;
 mod overload;
 mod packaging;
+mod partitions;
 mod passing_conditions;
 mod primary_backup;
 mod pull_consumers;

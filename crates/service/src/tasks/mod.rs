@@ -3,6 +3,7 @@
 mod auto_compaction;
 pub(crate) mod register_node;
 pub(crate) mod scrub;
+mod unfinished_streams;
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ impl Tasks {
         tasks.spawn("transaction recovery", ctx().settle_reported(client()));
         tasks.spawn("the writer of in-sync records", write_in_sync(config(), ctx(), client()));
         tasks.spawn("the stream feed task", ctx().subjects.clone().feed_streams(client()));
+        tasks.spawn("the completion of streams", unfinished_streams::run(ctx(), client()));
         tasks.spawn("the job worker", job::run(config(), ctx(), client()));
         tasks.spawn("the scrub", scrub::run(config(), ctx(), client()));
         tasks.spawn("automatic compaction", auto_compaction::run(config(), ctx()));

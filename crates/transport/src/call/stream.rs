@@ -17,6 +17,8 @@ use pb::stream_read_request::From;
 
 use super::{malformed, pull};
 
+const NO_POSITION: &str = "a call to a shard takes no position: use the service Streams";
+
 fn some(value: u64) -> Option<u64> {
     (value != 0).then_some(value)
 }
@@ -43,7 +45,9 @@ pub fn decode_stream_update(wire: &pb::StreamUpdateRequest) -> StreamUpdate {
     update
 }
 
-fn encode_options(options: StreamOptions) -> pb::StreamOptions {
+/// Encodes a stream's retention options.
+#[must_use]
+pub fn encode_stream_options(options: StreamOptions) -> pb::StreamOptions {
     pb::StreamOptions {
         work: options.retention == Retention::Work,
         max_age_ms: options.max_age_ms.unwrap_or(0),
@@ -138,6 +142,10 @@ pub(super) fn decode_command(wire: pb::StreamCommand) -> Result<StreamOp, Failur
         Command::Create(create) if !create.subjects.is_empty() => {
             return Err(malformed("a call to a shard sets no subjects: use Streams.Create"));
         }
+        Command::Create(create) if create.partitions > 0 => {
+            return Err(malformed("a call to a shard creates no partitions: use Streams.Create"));
+        }
+        Command::Join(join) if !join.position.is_empty() => return Err(malformed(NO_POSITION)),
         Command::Create(create) => StreamOp::Create {
             stream: create.stream,
             options: decode_stream_options(create.options),
@@ -185,12 +193,13 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
     let keyspace = String::new();
     let command = match op {
         StreamOp::Create { stream, options } => {
-            let options = Some(encode_options(options));
+            let options = Some(encode_stream_options(options));
             Command::Create(pb::StreamCreateRequest {
                 keyspace,
                 stream,
                 options,
                 subjects: Vec::new(),
+                partitions: 0,
             })
         }
         StreamOp::Update { stream, update } => Command::Update(pb::StreamUpdateRequest {
@@ -220,6 +229,7 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
             tries: join.tries,
             hold_ms: join.hold_ms,
             worker: encode_worker(join.worker),
+            position: String::new(),
         }),
         StreamOp::Leave { stream, consumer, worker } => {
             Command::Leave(pb::StreamLeave { stream, consumer, worker: encode_worker(worker) })
@@ -240,7 +250,11 @@ pub(super) fn encode_command(op: StreamOp) -> Option<pb::StreamCommand> {
 /// Encodes the offsets of published messages.
 #[must_use]
 pub fn encode_published(all: Vec<Appended>) -> pb::StreamPublishResponse {
-    let one = |Appended { offset, duplicate }| pb::PublishedMessage { offset, duplicate };
+    let one = |Appended { offset, duplicate }| pb::PublishedMessage {
+        offset,
+        duplicate,
+        partition: None,
+    };
     pb::StreamPublishResponse { messages: all.into_iter().map(one).collect() }
 }
 
@@ -337,12 +351,14 @@ fn encode_read(query: MessagesQuery) -> pb::StreamReadRequest {
         limit: query.limit,
         follow: query.waits,
         birth: query.birth.unwrap_or(0),
+        position: String::new(),
     }
 }
 
 pub(super) fn decode_query(wire: pb::StreamQuery) -> Result<RequestBody, Failure> {
     let query = wire.query.ok_or_else(|| malformed("stream query is not known"))?;
     Ok(RequestBody::Stream(match query {
+        Query::Messages(read) if !read.position.is_empty() => return Err(malformed(NO_POSITION)),
         Query::Messages(read) => StreamQuery::Messages(decode_read(read)),
         Query::Deliveries(wire) => StreamQuery::Deliveries {
             stream: wire.stream,
@@ -383,17 +399,19 @@ pub fn encode_messages(page: MessagePage, resume: u64) -> pb::StreamReadResponse
         next: page.next,
         birth: page.birth,
         resume,
+        partition: None,
+        position: String::new(),
     }
 }
 
 fn encode_delivery(delivery: Delivery) -> pb::StreamDelivery {
     let Delivery { token, failures, message, hold_ms, by_key } = delivery;
     let message = Some(encode_message(message));
-    pb::StreamDelivery { token: token.0, failures, message, hold_ms, by_key }
+    pb::StreamDelivery { token: token.0, failures, message, hold_ms, by_key, partition: None }
 }
 
 fn decode_delivery(wire: pb::StreamDelivery) -> Result<Delivery, Failure> {
-    let pb::StreamDelivery { token, failures, message, hold_ms, by_key } = wire;
+    let pb::StreamDelivery { token, failures, message, hold_ms, by_key, partition: _ } = wire;
     let message = decode_message(message.ok_or_else(unknown_response)?);
     Ok(Delivery { token: Token(token), failures, message, hold_ms, by_key })
 }
@@ -420,8 +438,9 @@ pub fn encode_stream_info(status: StreamStatus) -> pb::StreamInfoResponse {
     };
     pb::StreamInfoResponse {
         subjects: Vec::new(),
+        partitions: Vec::new(),
         messages: Some(messages),
-        options: Some(encode_options(info.options)),
+        options: Some(encode_stream_options(info.options)),
         first: info.first,
         next: info.next,
         bytes: info.bytes,

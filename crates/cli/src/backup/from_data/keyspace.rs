@@ -5,11 +5,14 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use atoll_base::Timestamp;
-use atoll_client::backup::files::blocks::{BlockWriter, SavedPair};
-use atoll_client::backup::files::manifest::{DataFile, Key, SavedKeyspace, SavedRange};
+use atoll_client::backup::files::blocks::{BlockWriter, SavedPair, failed};
+use atoll_client::backup::files::manifest::{
+    DataFile, Key, SavedKeyspace, SavedPartitions, SavedRange,
+};
 use atoll_client::backup::offline::{SavedStream, pair, stream_files};
 use atoll_client::{Bytes, Code, Failure, KeyEnd, KeyRange, KeyspaceInfo, LoadData, RangeQuery};
 use atoll_cluster::Catalog;
+use atoll_cluster::catalog::partitions::Partitions;
 use atoll_node::offline::{OfflineCluster, Stored};
 use atoll_state_machine::versions::ListQuery;
 use atoll_state_machine::{MachineError, StateMachine, VersionStore, stream_home};
@@ -72,6 +75,21 @@ impl<'a> KeyspaceWriter<'a> {
         streams.sort_by(|a, b| a.0.cmp(&b.0));
         saved.streams = stream_files(self.folder, &saved.name, streams)?;
         Ok(())
+    }
+
+    /// Writes the streams of the hidden keyspace of a partitioned stream, which has no keys.
+    pub(super) fn write_partitions(
+        &mut self,
+        hidden: &KeyspaceInfo,
+        record: &Partitions,
+    ) -> Result<SavedPartitions, Problem> {
+        let mut saved = SavedKeyspace { name: record.keyspace_name(), ..SavedKeyspace::default() };
+        self.write(hidden, &mut saved)?;
+        for path in saved.ranges.iter().map(|range| self.folder.join(&range.file.name)) {
+            std::fs::remove_file(&path).map_err(failed("removal", &path))?;
+        }
+        let stream = Key(record.stream.clone());
+        Ok(SavedPartitions { stream, partitions: record.count, streams: saved.streams })
     }
 
     fn write_leaderless(

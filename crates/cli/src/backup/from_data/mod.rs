@@ -91,14 +91,22 @@ fn write(
     });
     let mut writer = KeyspaceWriter::new(folder, &cluster, &catalog);
     manifest.users = Some(offline::save_users(folder, catalog.auth())?);
-    for info in keyspaces(&catalog, &cluster) {
+    let all = keyspaces(&catalog, &cluster);
+    for info in &all {
         let is_saved = !offline::is_internal(&info.keyspace.name);
         if is_saved || info.keyspace.id == KeyspaceId::SYSTEM {
-            manifest.warnings.extend(possible_loss(&info, &catalog, &cluster));
+            manifest.warnings.extend(possible_loss(info, &catalog, &cluster));
         }
         if is_saved {
-            let mut saved = offline::describe(&catalog, &info);
-            writer.write(&info, &mut saved)?;
+            let mut saved = offline::describe(&catalog, info);
+            writer.write(info, &mut saved)?;
+            for record in catalog.partitioned().visible_in(info.keyspace.id) {
+                let Some(hidden) = all.iter().find(|it| it.keyspace.id == record.keyspace) else {
+                    continue;
+                };
+                manifest.warnings.extend(possible_loss(hidden, &catalog, &cluster));
+                saved.partitioned.push(writer.write_partitions(hidden, record)?);
+            }
             manifest.keyspaces.push(saved);
         }
     }

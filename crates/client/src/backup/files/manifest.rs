@@ -59,6 +59,20 @@ pub struct SavedKeyspace {
     /// Only in a backup that is converted from a snapshot of etcd.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leases: Vec<SavedLease>,
+    /// Need version 3.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partitioned: Vec<SavedPartitions>,
+}
+
+/// A partitioned stream.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct SavedPartitions {
+    /// Its visible name.
+    pub stream: Key,
+    /// The number of partitions.
+    pub partitions: u32,
+    /// The files of its hidden keyspace, in the order in which they are loaded.
+    pub streams: Vec<DataFile>,
 }
 
 /// A lease and its keys.
@@ -203,7 +217,8 @@ impl Manifest {
     /// Marks the backup as complete.
     pub fn save_complete(&self, folder: &Path) -> Result<(), BackupError> {
         let has_expiry = self.files().any(|file| file.summary.expiring > 0);
-        let version = if self.has_jetstream() { 3 } else { 1 + u32::from(has_expiry) };
+        let is_new = self.has_jetstream() || self.has_partitions();
+        let version = if is_new { 3 } else { 1 + u32::from(has_expiry) };
         Self { version, ..self.clone() }.save_progress(folder)?;
         rename(folder, IN_PROGRESS, COMPLETE)
     }
@@ -213,6 +228,10 @@ impl Manifest {
         self.files().any(|file| file.name.starts_with(PULL_FILES))
     }
 
+    pub fn has_partitions(&self) -> bool {
+        self.keyspaces.iter().any(|keyspace| !keyspace.partitioned.is_empty())
+    }
+
     pub fn bytes(&self) -> u64 {
         self.files().map(|file| file.summary.bytes).sum()
     }
@@ -220,6 +239,8 @@ impl Manifest {
     fn files(&self) -> impl Iterator<Item = &DataFile> {
         let ranges = self.keyspaces.iter().flat_map(|keyspace| &keyspace.ranges);
         let streams = self.keyspaces.iter().flat_map(|keyspace| &keyspace.streams);
+        let partitioned = self.keyspaces.iter().flat_map(|keyspace| &keyspace.partitioned);
+        let streams = streams.chain(partitioned.flat_map(|it| &it.streams));
         ranges.map(|range| &range.file).chain(streams).chain(&self.users)
     }
 }

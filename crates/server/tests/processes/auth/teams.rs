@@ -144,3 +144,40 @@ async fn audit_log_says_what_was_tried_and_changed_at_any_log_level() {
         assert!(log.contains(text), "{text}: {log}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_have_the_permissions_of_their_stream() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let (root, options) = (enable(&cluster).await, StreamOptions::default());
+    let (app, message) = (log_in(&cluster, "app").await, atoll_client::NewMessage::default);
+    for name in ["shared/s", "secret"] {
+        assert_denied(app.stream(name).create_with_partitions(options, 2).await);
+        root.stream(name).create_with_partitions(options, 2).await.unwrap();
+        assert_denied(app.stream(name).publish(message()).await);
+        assert_denied(app.keyspace("default").txn().publish(name, message()).commit().await);
+        assert_denied(app.stream(name).consumer("c").start().await);
+        assert_denied(app.stream(name).delete().await);
+    }
+    assert_denied(app.stream("secret").info().await);
+    assert!(app.stream("shared/s").read().start().next().await.is_none());
+
+    let own = app.stream("app/s");
+    own.create_with_partitions(options, 2).await.unwrap();
+    let mut worker = own.consumer("c").start().await.unwrap();
+    own.publish(message()).await.unwrap();
+    let delivery = worker.next().await.unwrap().unwrap();
+    let txn = app.keyspace("default").txn().put("app/k", "v").publish("app/s", message());
+    txn.ack(&delivery).commit().await.unwrap();
+    worker.next().await.unwrap().unwrap().ack().await.unwrap();
+    worker.close().await.unwrap();
+    let listed = app.keyspace("default").streams().await.unwrap();
+    assert_eq!(listed, ["app/s", "app/s.dead", "shared/s"]);
+    let catalog = app.catalog();
+    for record in catalog.partitioned().iter() {
+        let hidden = app.keyspace(&record.keyspace_name());
+        assert_denied(hidden.put("app/k", "v").await);
+        assert_denied(hidden.stream("app/other").create(options).await);
+    }
+    own.delete().await.unwrap();
+}

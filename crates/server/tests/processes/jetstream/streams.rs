@@ -214,6 +214,7 @@ async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
     let nodes = Nodes::start_prepared(cluster).await;
     done(&nodes.cluster, &["stream", "create", "plain", "--subjects", "plain", "--timeout=60"])
         .await;
+    crate::auth::expect(&nodes.cluster, "stream create p --partitions=2", 3, "format 3").await;
     let mut nats = nodes.connect(1).await;
     assert!(!nats.info.contains("jetstream"), "{}", nats.info);
     assert_error(&nats.call("INFO", Value::Null).await, 10039, "cluster format 3");
@@ -223,5 +224,19 @@ async fn cluster_of_format_2_stores_plain_messages_and_refuses_the_rest() {
     for expected in [r#""seq":1}"#, "cluster format 3", r#""seq":2}"#] {
         let response = nats.next("pull").await.body;
         assert!(response.contains(expected), "{response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_with_partitions_is_refused_and_not_listed() {
+    let _turn = Turn::among_others();
+    let nodes = Nodes::start(1).await;
+    done(&nodes.cluster, &["stream", "create", "P", "--partitions=2", "--timeout=60"]).await;
+    let mut nats = nodes.connect(1).await;
+    assert_eq!(nats.must("STREAM.LIST", Value::Null).await["total"], 0);
+    assert_error(&nats.try_add_stream("P", json!({})).await, 10003, "has partitions");
+    assert_error(&nats.try_add_consumer("P.c", json!({})).await, 10003, "has partitions");
+    for call in ["STREAM.INFO.P", "STREAM.PURGE.P"] {
+        assert_error(&nats.call(call, Value::Null).await, 10003, "has partitions");
     }
 }

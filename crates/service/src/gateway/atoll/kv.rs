@@ -346,6 +346,11 @@ impl kv_server::Kv for Services {
         let id = wire.id.take().map(command_id);
         check_steps(&wire, keyspace.name()).map_err(refused)?;
         let op = decode_txn(wire).map_err(refused)?;
+        if id.is_some() && op.has_stream_steps() {
+            let (parent, catalog) = (keyspace.id().await.map_err(refused)?, self.client.catalog());
+            let what = "a transaction with a command id";
+            catalog.partitioned().check_unused(parent, &op, what).map_err(refused)?;
+        }
         if id.is_some() && has_several_keys(&op) {
             self.old_clients.on_single_shard_call(&keyspace);
         }

@@ -6,11 +6,11 @@ mod deliveries;
 use std::time::Duration;
 
 use atoll_base::{Code, Failure, Happened};
-use atoll_client::{Consumer, Delivery, Keyspace, MessageReader};
+use atoll_client::{Appended, Consumer, Delivery, Keyspace, MessageReader, StreamPosition};
 use atoll_cluster::ReadFrom;
 use atoll_transport::call::{
     decode_new_messages, decode_read, decode_stream_options, decode_stream_update, encode_message,
-    encode_published, encode_stream_info,
+    encode_stream_info,
 };
 use atoll_transport::stub::v1::streams_server;
 use atoll_wire::v1 as pb;
@@ -47,7 +47,14 @@ impl streams_server::Streams for Services {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let options = decode_stream_options(wire.options);
         let stream = keyspace.stream(wire.stream);
-        stream.create_with_subjects(options, &wire.subjects).await.map_err(refused)?;
+        let created = match wire.partitions {
+            0 => stream.create_with_subjects(options, &wire.subjects).await,
+            count if wire.subjects.is_empty() => {
+                stream.create_with_partitions(options, count).await
+            }
+            _ => return Err(invalid("subjects can't feed a stream with partitions")),
+        };
+        created.map_err(refused)?;
         Ok(Response::new(pb::StreamCreateResponse {}))
     }
 
@@ -86,14 +93,21 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamPublishResponse> {
         let (keyspace, wire) = self.unpack(request, |it| &it.keyspace);
         let messages = decode_new_messages(wire.messages);
-        let appended = keyspace.stream(wire.stream).publish_all(messages).await;
-        Ok(Response::new(encode_published(appended.map_err(refused)?)))
+        let appended = keyspace.stream(wire.stream).publish_with_partitions(messages).await;
+        let encode = |(partition, Appended { offset, duplicate })| pb::PublishedMessage {
+            offset,
+            duplicate,
+            partition,
+        };
+        let messages = appended.map_err(refused)?.into_iter().map(encode).collect();
+        Ok(Response::new(pb::StreamPublishResponse { messages }))
     }
 
     async fn read(&self, request: Request<pb::StreamReadRequest>) -> RpcResult<Self::ReadStream> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
+        let position = position(&request.get_ref().position).map_err(refused)?;
         let query = decode_read(request.into_inner());
-        let read = keyspace.stream(query.stream).read();
+        let read = keyspace.stream(query.stream).read().resume(position);
         let read = match query.from {
             ReadFrom::Offset(offset) => read.from(offset),
             ReadFrom::Age(ms) => read.since(Duration::from_millis(ms)),
@@ -114,8 +128,12 @@ impl streams_server::Streams for Services {
     ) -> RpcResult<pb::StreamInfoResponse> {
         let keyspace = keyspace_of(&self.client, &request, &request.get_ref().keyspace);
         let stream = keyspace.stream(request.into_inner().stream);
-        let info = encode_stream_info(stream.status().await.map_err(refused)?);
-        Ok(Response::new(pb::StreamInfoResponse { subjects: stream.subjects(), ..info }))
+        let (total, partitions) = stream.status_with_partitions().await.map_err(refused)?;
+        Ok(Response::new(pb::StreamInfoResponse {
+            subjects: stream.subjects(),
+            partitions: partitions.into_iter().map(encode_stream_info).collect(),
+            ..encode_stream_info(total)
+        }))
     }
 
     async fn list(
@@ -171,9 +189,17 @@ async fn send_messages(
         let resume = page.messages.get(count).map_or(resume, |unsent| unsent.offset);
         page.messages.truncate(count);
         left -= page.messages.len() as u64;
-        out.send(atoll_transport::call::encode_messages(page, resume)).await?;
+        let partition = reader.partition();
+        let position = reader.position().zip(partition).map(|(it, at)| it.with(at, resume));
+        let position = position.map(|it| it.to_string()).unwrap_or_default();
+        let page = atoll_transport::call::encode_messages(page, resume);
+        out.send(pb::StreamReadResponse { partition, position, ..page }).await?;
     }
     Ok(())
+}
+
+fn position(text: &str) -> Result<StreamPosition, Failure> {
+    if text.is_empty() { Ok(StreamPosition::default()) } else { text.parse() }
 }
 
 async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Failure> {
@@ -182,7 +208,7 @@ async fn start(keyspace: &Keyspace, join: pb::StreamJoin) -> Result<Consumer, Fa
         return Err(Failure::new(Code::InvalidArgument, text));
     }
     let mut consumer = keyspace.stream(join.stream).consumer(join.consumer);
-    consumer = consumer.prefetch(match join.prefetch {
+    consumer = consumer.from_position(position(&join.position)?).prefetch(match join.prefetch {
         0 => PREFETCH,
         prefetch => u64::from(prefetch),
     });
@@ -272,6 +298,7 @@ fn encode(delivery: &mut Delivery) -> pb::StreamConsumeResponse {
             .hold()
             .map_or(0, |hold| u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)),
         by_key: delivery.is_by_key(),
+        partition: delivery.partition(),
         message: Some(encode_message(delivery.take_message())),
     };
     pb::StreamConsumeResponse { deliveries: vec![one] }

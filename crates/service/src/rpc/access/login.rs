@@ -302,8 +302,13 @@ impl Login {
     ) -> Result<(), Failure> {
         let caller = self.caller()?;
         if caller.mode == AuthMode::On {
-            let check = Check { rights: &caller.rights, keyspace };
-            streams.retain(|name| check.stream(Action::Read, name).is_ok());
+            self.access().ctx.catalog.with(|catalog| {
+                let visible = catalog.stream_in(keyspace);
+                streams.retain(|name| {
+                    let (keyspace, name) = visible.unwrap_or((keyspace, name));
+                    Check { rights: &caller.rights, keyspace }.stream(Action::Read, name).is_ok()
+                });
+            });
         }
         Ok(())
     }

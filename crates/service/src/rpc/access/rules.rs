@@ -367,7 +367,11 @@ impl Call<'_> {
     fn ticket(&self, text: &str) -> Result<(), Denied> {
         let Ok(ticket) = text.parse::<TxnTicket>() else { return Ok(()) };
         self.catalog.with(|catalog| match catalog.keyspace_name(ticket.anchor().keyspace) {
-            Some(keyspace) => Check { keyspace, ..self.etcd }.part_key(&ticket.anchor().key),
+            Some(name) => {
+                let (keyspace, key) =
+                    catalog.stream_in(name).unwrap_or((name, &ticket.anchor().key));
+                Check { keyspace, ..self.etcd }.part_key(key)
+            }
             None => self.etcd.root(),
         })
     }

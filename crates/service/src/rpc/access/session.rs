@@ -10,7 +10,7 @@ use std::sync::Arc;
 use atoll_base::{Code, Failure, LeaseId, ShardId};
 use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
-use atoll_state_machine::{Command, KeyEnd, Op, TxnStep};
+use atoll_state_machine::{Command, KeyEnd, Op, StreamOp, TxnStep};
 use bytes::Bytes;
 
 use super::Stage;
@@ -97,6 +97,15 @@ impl SessionAccess {
             && let RequestBody::Command(Command { op, .. }) = &request.body
         {
             self.audit(op);
+        }
+        if let RequestBody::Command(Command { op: Op::Stream(op), .. }) = &request.body
+            && let StreamOp::Create { stream, .. } = op
+        {
+            // Older libraries don't know partitions, and would create a second stream of the name.
+            access.ctx.catalog.with(|it| match it.live_shard(request.shard) {
+                Some(shard) => it.partitioned().check_free(shard.keyspace, stream),
+                None => Ok(()),
+            })?;
         }
         Ok(Verdict::Allowed)
     }

@@ -70,11 +70,14 @@ impl Deliveries {
 
     /// Keeps the newest delivery of each message that is still unacknowledged.
     async fn prune(&mut self) {
-        let Ok(info) = self.stream.info().await else { return };
-        let own = info.consumers.into_iter().filter(|it| it.name == self.consumer);
-        let mut open: BTreeSet<u64> = own.flat_map(|it| it.unacknowledged).collect();
+        let Ok((total, partitions)) = self.stream.status_with_partitions().await else { return };
+        let mut open = BTreeSet::new();
+        for (partition, status) in (0..).map(Some).zip(partitions).chain([(None, total)]) {
+            let own = status.info.consumers.into_iter().filter(|it| it.name == self.consumer);
+            open.extend(own.flat_map(|it| it.unacknowledged).map(|offset| (partition, offset)));
+        }
         for (token, delivery) in std::mem::take(&mut self.by_token).into_iter().rev() {
-            if open.remove(&delivery.id().offset) {
+            if open.remove(&(delivery.partition(), delivery.id().offset)) {
                 self.by_token.insert(token, delivery);
             } else {
                 self.pruned_through = self.pruned_through.max(Some(token));

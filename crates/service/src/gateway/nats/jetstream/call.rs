@@ -43,7 +43,7 @@ impl Call<'_> {
     pub(super) async fn stream_names(&self) -> ApiResult<Vec<String>> {
         self.login.check_confirmed()?;
         self.login.check_user(AUDIT_NAME)?;
-        let mut all = self.node.keyspace.streams().await?;
+        let mut all = self.node.keyspace.ordinary_streams().await?;
         self.login.retain_readable(KEYSPACE, &mut all)?;
         let names = all.into_iter().filter_map(|it| String::from_utf8(it.into()).ok());
         Ok(names.filter(|it| is_name(it)).collect())

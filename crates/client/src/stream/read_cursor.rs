@@ -1,0 +1,50 @@
+//! A reader's place in an ordinary stream, or in one partition.
+
+use std::time::Duration;
+
+use atoll_api::MessagePage;
+use atoll_base::{Code, Failure};
+use atoll_cluster::{MessagesQuery, ReadFrom, StreamQuery, StreamQueryResponse};
+use tokio::time::Instant;
+
+use super::Stream;
+use crate::rpc::call::unexpected;
+
+/// Duration of one long poll.
+const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Clone)]
+pub(super) struct ReadCursor {
+    pub(super) stream: Stream,
+    /// Asks for the next page.
+    pub(super) query: MessagesQuery,
+    /// Messages that were removed before they were read.
+    pub(super) skipped: u64,
+}
+
+impl ReadCursor {
+    /// Fetches a page, which is empty at the end; `None` if the long poll timed out.
+    pub(super) async fn fetch(&mut self) -> Result<Option<(MessagePage, u64)>, Failure> {
+        let deadline = match self.query.waits {
+            true => Instant::now() + POLL_TIMEOUT,
+            false => self.stream.keyspace.deadline(),
+        };
+        let query = StreamQuery::Messages(self.query.clone());
+        match self.stream.query_until(query, deadline).await {
+            Ok(StreamQueryResponse::Messages { page, resume }) => {
+                // Gaps in a work stream are not counted: those messages were acknowledged.
+                if let ReadFrom::Offset(from @ 1..) = self.query.from {
+                    self.skipped += page.first.saturating_sub(from);
+                }
+                self.query.birth = Some(page.birth);
+                self.query.from = ReadFrom::Offset(resume);
+                Ok(Some((page, resume)))
+            }
+            // Nothing arrived.
+            Ok(StreamQueryResponse::Deliveries(none)) if none.is_empty() => Ok(None),
+            Ok(other) => Err(unexpected("a read of a stream", &other)),
+            Err(failure) if failure.code == Code::DeadlineExceeded && self.query.waits => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Creating and deleting partitioned streams.
+
+use atoll_api::{StreamOptions, TxnOp, is_dead_letters};
+use atoll_base::{ClusterFormat, Code, Failure, Revision};
+use bytes::Bytes;
+
+use super::keyspace::{create_counted_as, drop_hidden};
+use super::shards::is_temporary;
+use super::txn::compare;
+use super::{KeyspaceSpec, in_sync, not_bootstrapped, unchanged};
+use crate::catalog::partitions::{PARTITIONS_MAX, Partitions};
+use crate::catalog::{Catalog, KeyspaceRecord, RecordKey};
+use crate::descriptor::Protocol;
+use crate::placement;
+
+/// Names the feature in a refusal before format 3.
+pub const FEATURE: &str = "partitioned streams";
+/// Leaves room for `#255.dead` in the 256 bytes of a stream's name.
+const NAME_BYTES_MAX: usize = 247;
+
+/// Plans the hidden keyspace and the record of a stream; `None` if it has them. Without `pending`
+/// the caller loads the partitions, and the keyspace must be invisible until then.
+///
+/// # Errors
+/// `AlreadyExists` with another count, `InvalidArgument` for a bad name or count, `Unsupported` in
+/// a keyspace without streams; as [`create_keyspace`](super::create_keyspace).
+pub fn create(
+    catalog: &Catalog,
+    (keyspace, stream): (&str, &Bytes),
+    count: u32,
+    pending: Option<StreamOptions>,
+) -> Result<Option<TxnOp>, Failure> {
+    catalog.format().require(ClusterFormat::V3, FEATURE)?;
+    let parent = catalog.require_keyspace(keyspace)?;
+    check(&parent.record, stream, count)?;
+    if let Some(found) = catalog.partitioned().get(parent.record.id, stream) {
+        if found.count == count && (found.pending.is_none() || found.pending == pending) {
+            return Ok(None);
+        }
+        let (name, count) = (stream.escape_ascii(), found.count);
+        let text = format!("stream {name} already exists with other options, {count} partitions");
+        return Err(Failure::new(Code::AlreadyExists, text));
+    }
+    let record = Partitions {
+        parent: parent.record.id,
+        stream: stream.clone(),
+        keyspace: catalog.next_ids().ok_or_else(not_bootstrapped)?.record.keyspace,
+        count,
+        pending,
+        revision: Revision::ZERO,
+    };
+    let mut plan = create_counted_as(catalog, &spec(catalog, &parent.record, &record), keyspace)?;
+    let first = catalog.shards_in(record.parent, b"", None).next();
+    if let Some(set) = first.and_then(|shard| catalog.in_sync(shard.shard)) {
+        in_sync::set_minimum(&mut plan, set.min_in_sync);
+    }
+    let mut txn = plan.txn;
+    txn.compares.push(unchanged(&RecordKey::Keyspace(keyspace.into()), Some(parent.revision)));
+    txn.compares.push(compare(Partitions::key(record.parent, stream), None));
+    txn.then.push(record.put());
+    Ok(Some(txn))
+}
+
+fn check(parent: &KeyspaceRecord, stream: &Bytes, count: u32) -> Result<(), Failure> {
+    let (keyspace, bytes) = (&parent.name, stream.len());
+    let is_internal = keyspace == "system" || keyspace.starts_with("atoll.");
+    let (code, text) = if parent.protocol.is_hashed() || is_internal && !is_temporary(keyspace) {
+        (Code::Unsupported, format!("keyspace {keyspace} can't have streams"))
+    } else if !(1..=PARTITIONS_MAX).contains(&count) {
+        let text = format!("{count} partitions requested, allowed are 1 to {PARTITIONS_MAX}");
+        (Code::InvalidArgument, text)
+    } else if !(1..=NAME_BYTES_MAX).contains(&bytes) {
+        let text = format!("stream name has {bytes} bytes, with partitions 1 to {NAME_BYTES_MAX}");
+        (Code::InvalidArgument, text)
+    } else if is_dead_letters(stream) {
+        let name = stream.escape_ascii();
+        (Code::InvalidArgument, format!("stream name {name} ends in .dead, which is reserved"))
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(code, text))
+}
+
+/// One shard per partition, replicated like the visible keyspace.
+fn spec(catalog: &Catalog, parent: &KeyspaceRecord, record: &Partitions) -> KeyspaceSpec {
+    let mut replicas = parent.replicas;
+    if parent.protocol == Protocol::Raft {
+        // Its shards may have got more members since it was created.
+        let members = catalog.shards_in(parent.id, b"", None).next().map(|it| &it.members);
+        let voters = members.into_iter().flatten().filter(|it| it.role.votes()).count();
+        let voters = voters.min(placement::loads(catalog).len()) as u32;
+        replicas = replicas.max(voters.saturating_sub(1) | 1);
+    }
+    KeyspaceSpec {
+        protocol: parent.protocol,
+        replicas: Some(replicas),
+        split_keys: (1..record.count).map(|it| record.name_of(&record.stream, it)).collect(),
+        options: parent.options,
+        ..KeyspaceSpec::new(record.keyspace_name())
+    }
+}
+
+/// Plans to make a stream visible whose partitions all exist.
+#[must_use]
+pub fn publish(record: &Partitions) -> TxnOp {
+    let key = Partitions::key(record.parent, &record.stream);
+    let then = vec![Partitions { pending: None, ..record.clone() }.put()];
+    TxnOp { compares: vec![compare(key, Some(record.revision))], then, otherwise: Vec::new() }
+}
+
+/// Plans to delete a stream with all its partitions.
+#[must_use]
+pub fn delete(catalog: &Catalog, record: &Partitions) -> TxnOp {
+    let mut txn = TxnOp::default();
+    drop_hidden(catalog, record, &mut txn);
+    txn
+}
+
+/// Whether one of the stream's two keyspaces was dropped without it, as older libraries do.
+#[must_use]
+pub fn is_orphan(catalog: &Catalog, record: &Partitions) -> bool {
+    [record.parent, record.keyspace].iter().any(|id| catalog.keyspace_name(*id).is_none())
+}
