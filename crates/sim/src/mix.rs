@@ -34,6 +34,8 @@ pub(crate) struct Mix {
     pub(crate) has_raft_scratch: bool,
     /// Whether replicas are retired only at the end of the run.
     pub(crate) retires_late: bool,
+    /// Whether the stream has a partition in each shard.
+    pub(crate) has_partitions: bool,
     /// The longest pause of the operator.
     pub(crate) operator_pause: Duration,
     /// The kinds of faults that are injected in reaction to the leaderless shard's state.
@@ -86,6 +88,7 @@ impl Mix {
         shape.has_transfers =
             shape::has_transfers(seed, shape.shards + usize::from(shape.reshapes));
         shape.has_stream = shape::has_stream(seed);
+        self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);
     }
 

@@ -220,6 +220,14 @@ pub fn has_stream(seed: u64) -> bool {
     Rng::new(seed ^ STREAM_SEED).chance(1, 2)
 }
 
+const PARTITIONS_SEED: u64 = 0x51ee_b11f_0000_0034;
+
+/// Whether the stream of the run of `seed` has a partition in each shard: half of the streams.
+#[must_use]
+pub fn has_partitions(seed: u64) -> bool {
+    has_stream(seed) && Rng::new(seed ^ PARTITIONS_SEED).chance(1, 2)
+}
+
 const PULLS_SEED: u64 = 0x51ee_b11f_0000_0046;
 
 /// Whether clients use pull consumers in the run of `seed`: in a quarter of the runs.

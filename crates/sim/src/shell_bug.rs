@@ -42,11 +42,13 @@ pub enum ShellBug {
     TakeSkips,
     /// Pull consumers redeliver without a wait.
     WaitsDropped,
+    /// A message that is published again goes to another partition.
+    RetryChangesPartition,
 }
 
 impl ShellBug {
     /// Every bug.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::AckBeforeSync,
         Self::PersistLie,
         Self::VotesForgotten,
@@ -66,6 +68,7 @@ impl ShellBug {
         Self::BlindAppends,
         Self::TakeSkips,
         Self::WaitsDropped,
+        Self::RetryChangesPartition,
     ];
 
     /// The bug's name on the command line.
@@ -91,6 +94,7 @@ impl ShellBug {
             Self::BlindAppends => "blind-appends",
             Self::TakeSkips => "take-skips",
             Self::WaitsDropped => "waits-dropped",
+            Self::RetryChangesPartition => "retry-changes-partition",
         }
     }
 

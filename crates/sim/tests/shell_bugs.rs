@@ -1,6 +1,6 @@
 //! Each bug injected in the simulated driver is caught by the expected checker.
 
-use atoll_sim::shape::has_pulls;
+use atoll_sim::shape::{has_partitions, has_pulls};
 use atoll_sim::{Options, ShellBug, run};
 
 /// Seeds after which an injected bug counts as missed.
@@ -130,4 +130,9 @@ fn a_message_that_a_pull_consumer_skips_is_caught() {
 #[test]
 fn a_redelivery_within_the_wait_is_caught() {
     is_caught_among(has_pulls, ShellBug::WaitsDropped, &["pulling"]);
+}
+
+#[test]
+fn a_retry_that_changes_its_partition_is_caught() {
+    is_caught_among(has_partitions, ShellBug::RetryChangesPartition, &["streams"]);
 }

@@ -1,5 +1,6 @@
 //! Stream checker: every acknowledged message is stored once at its reported offset, and is settled
-//! exactly once, by its newest delivery.
+//! exactly once, by its newest delivery. With partitions this holds in each, and [`check_partitions`]
+//! checks SCALE-5 across them.
 //!
 //! Source: the invariants STREAM-1 to STREAM-4 of `atoll_state_machine::stream`. Tokens are drawn
 //! in the order of the log, so that deliveries can be compared without clocks.
@@ -118,6 +119,49 @@ impl Seen {
     }
 }
 
+/// One attempt to publish a message to a stream with partitions.
+#[derive(Clone, Copy, Debug)]
+pub struct Attempt {
+    /// The body, which no other attempt has.
+    pub value: Value,
+    /// The id of the message, which its retries share.
+    pub id: u64,
+    /// Its key. Each message of a key is published when the one before is acknowledged.
+    pub key: Option<u64>,
+    /// The partition and the offset in the response, also in that for a duplicate.
+    pub acknowledged: Option<(usize, u64)>,
+}
+
+/// Checks each partition, that an id or a key has one partition, and that the messages of a key are
+/// stored and delivered in order. `attempts` are in the order in which they began.
+///
+/// # Errors
+/// The first violated invariant.
+pub fn check_partitions(partitions: &[Seen], attempts: &[Attempt]) -> Result<(), Violation> {
+    partitions.iter().try_for_each(Seen::check)?;
+    let (mut homes, mut last) = (BTreeMap::new(), BTreeMap::new());
+    for Attempt { value, id, key, acknowledged } in attempts {
+        let stored = partitions.iter().position(|seen| seen.stream.contains(value));
+        let name = key.map_or(("id", *id), |key| ("key", key));
+        for at in stored.into_iter().chain(acknowledged.map(|(at, _)| at)) {
+            let home = *homes.entry(name).or_insert(at);
+            if home != at {
+                return wrong(format!("{name:?} is in partitions {home} and {at} (SCALE-5)"));
+            }
+        }
+        let (Some(key), Some((at, offset))) = (key, *acknowledged) else { continue };
+        let Some((earlier, before)) = last.insert(*key, (*id, offset)) else { continue };
+        let tokens = |of: u64| {
+            partitions[at].delivered.iter().filter(move |it| it.0 == of).map(|(_, token, _)| *token)
+        };
+        let overtakes = tokens(offset).min().is_some_and(|it| Some(it) < tokens(before).max());
+        if earlier != *id && (offset <= before || overtakes) {
+            return wrong(format!("of key {key}, {offset} does not follow {before} (SCALE-5)"));
+        }
+    }
+    Ok(())
+}
+
 fn wrong(what: String) -> Result<(), Violation> {
     Err(Violation::new("streams", what))
 }
@@ -143,6 +187,29 @@ mod tests {
             dead: vec![3],
             stream: vec![10, 20, 40],
         }
+    }
+
+    #[test]
+    fn a_key_or_id_in_two_partitions_or_out_of_order_is_found() {
+        let other = Seen {
+            published: vec![(50, Outcome::Unknown)],
+            stream: vec![50],
+            dead: vec![1],
+            ..Seen::default()
+        };
+        let mut all = [seen(), other];
+        let at = |value, id, key, acknowledged| Attempt { value, id, key, acknowledged };
+        let (first, second) = (at(10, 1, Some(7), Some((0, 1))), at(40, 2, Some(7), Some((0, 3))));
+        assert_eq!(check_partitions(&all, &[first, second, at(50, 3, None, None)]), Ok(()));
+        for broken in [
+            [second, first],
+            [first, at(50, 3, Some(7), None)],
+            [at(20, 3, None, None), at(50, 3, None, None)],
+        ] {
+            assert!(check_partitions(&all, &broken).is_err(), "{broken:?}");
+        }
+        all[0].delivered.push((3, 0, 40));
+        assert!(check_partitions(&all, &[first, second]).is_err(), "delivered out of order");
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! Simulated users of one stream: publishers, and workers of one consumer that acknowledge
-//! messages, reject them, or crash.
+//! messages, reject them, or crash. If the stream has partitions, each has two workers, and a
+//! publisher repeats each message, under its id, until it is acknowledged.
 
 use std::time::Duration;
 
 use atoll_base::{Rng, ShardId};
+use atoll_cluster::catalog::partitions::partition_of;
 use atoll_cluster::{
     MessagesQuery, ReadFrom, RequestBody, ResponseBody, StreamQuery, StreamQueryResponse,
 };
 use atoll_state_machine::{
-    Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply, StreamOp,
-    StreamOptions, StreamReply, Token, Worker, dead_letters_of,
+    Appended, Delivery, DeliveryId, JoinOp, LeaseOp, LeaseReply, Message, NewMessage, Op, Reply,
+    StreamOp, StreamOptions, StreamReply, Token, Worker, dead_letters_of,
 };
 use bytes::Bytes;
 
@@ -18,13 +20,14 @@ use super::agent::Caller;
 use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::{End, RetryingCall};
-use crate::check::streams::{Outcome, Seen};
+use crate::check::streams::{Attempt, Outcome, Seen, check_partitions};
 use crate::history::{KeyNumber, Value};
+use crate::shell_bug::ShellBug;
 use crate::value::{LISTED, encode_key};
 
 /// The first slots publish, the others work.
 const PUBLISHERS: usize = 2;
-const SLOTS: usize = 6;
+const SLOTS_MIN: usize = 6;
 /// Messages of a run: at its end all of them are settled.
 const MESSAGES_MAX: usize = 150;
 /// The timeout of one call.
@@ -36,6 +39,8 @@ const CONSUMER: Bytes = Bytes::from_static(b"c");
 pub(crate) enum Job {
     Create,
     Publish(Vec<usize>),
+    /// To a partition: the number of the message there, and of the attempt.
+    Attempt(usize, usize),
     Lease,
     Join,
     Take,
@@ -58,32 +63,39 @@ struct Member {
 
 /// The users of one stream.
 pub(crate) struct StreamUsers {
-    requests: RequestSlots<Job>,
+    requests: RequestSlots<(usize, Job)>,
     rng: Rng,
-    shard: ShardId,
-    stream: Bytes,
-    is_created: bool,
+    /// By partition; a stream without partitions has one.
+    shards: Vec<ShardId>,
+    seen: Vec<Seen>,
+    attempts: Vec<Attempt>,
+    /// By publisher: the attempt that it repeats.
+    repeats: [Option<usize>; PUBLISHERS],
+    /// The partitions that are created.
+    created: usize,
     members: Vec<Member>,
-    seen: Seen,
-    /// Every message is settled.
+    /// Every message of the partition that is checked next is settled.
     is_settled: bool,
     is_read: bool,
-    is_done: bool,
+    /// The partitions that are read to their end.
+    done: usize,
 }
 
 impl StreamUsers {
-    pub(crate) fn new(number: u32, shard: ShardId, mut rng: Rng) -> Self {
+    pub(crate) fn new(number: u32, shards: &[ShardId], mut rng: Rng) -> Self {
+        let slots = SLOTS_MIN.max(PUBLISHERS + 2 * shards.len());
         Self {
-            requests: RequestSlots::new(number, SLOTS, rng.fork()),
+            requests: RequestSlots::new(number, slots, rng.fork()),
             rng,
-            shard,
-            stream: encode_key(shard, KeyNumber(LISTED)),
-            is_created: false,
-            members: (0..SLOTS).map(|_| Member::default()).collect(),
-            seen: Seen::default(),
+            shards: shards.to_vec(),
+            seen: shards.iter().map(|_| Seen::default()).collect(),
+            attempts: Vec::new(),
+            repeats: [None; PUBLISHERS],
+            created: 0,
+            members: (0..slots).map(|_| Member::default()).collect(),
             is_settled: false,
             is_read: false,
-            is_done: false,
+            done: 0,
         }
     }
 
@@ -91,25 +103,38 @@ impl StreamUsers {
         command(Op::Stream(op))
     }
 
-    fn begin(&mut self, slot: usize, job: Job, body: RequestBody, ctx: &mut ClientContext<'_>) {
+    fn stream(&self, at: usize) -> Bytes {
+        encode_key(self.shards[at], KeyNumber(LISTED))
+    }
+
+    fn begin(
+        &mut self,
+        slot: usize,
+        job: (usize, Job),
+        body: RequestBody,
+        ctx: &mut ClientContext<'_>,
+    ) {
         ctx.record.others.0 += 1;
-        self.requests.start_call(slot, job, RetryingCall::new(self.shard, body, TIMEOUT), ctx);
+        let call = RetryingCall::new(self.shards[job.0], body, TIMEOUT);
+        self.requests.start_call(slot, job, call, ctx);
     }
 
     fn next(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
-        if self.is_done {
+        let (at, count) = (self.created, self.shards.len());
+        if self.done == count {
             return;
         }
-        if !self.is_created {
-            let (stream, options) = (self.stream.clone(), StreamOptions::default());
+        if at < count {
+            let (stream, options) = (self.stream(at), StreamOptions::default());
             let body = Self::stream_command(StreamOp::Create { stream, options });
-            return self.begin(slot, Job::Create, body, ctx);
+            return self.begin(slot, (at, Job::Create), body, ctx);
         }
+        let published: usize = self.seen.iter().map(|it| it.published.len()).sum();
+        let publishes = !ctx.record.is_closing && published < MESSAGES_MAX;
         match slot {
             0 if ctx.record.is_closing => self.look(ctx),
-            0..PUBLISHERS if !ctx.record.is_closing && self.seen.published.len() < MESSAGES_MAX => {
-                self.publish(slot, ctx);
-            }
+            0..PUBLISHERS if publishes && count > 1 => self.attempt(slot, ctx),
+            0..PUBLISHERS if publishes => self.publish(slot, ctx),
             0..PUBLISHERS => self.requests.set_timer(slot, Duration::from_millis(50), ctx),
             _ => self.work(slot, ctx),
         }
@@ -119,17 +144,41 @@ impl StreamUsers {
         let (mut messages, mut numbers) = (Vec::new(), Vec::new());
         for _ in 0..self.rng.range(1, 4) {
             let value = ctx.record.next_value();
-            numbers.push(self.seen.published.len());
-            self.seen.published.push((value, Outcome::Unknown));
+            numbers.push(self.seen[0].published.len());
+            self.seen[0].published.push((value, Outcome::Unknown));
             let body = Bytes::copy_from_slice(&value.to_be_bytes());
             messages.push(NewMessage { body, ..NewMessage::default() });
         }
-        let stream = self.stream.clone();
-        let body = Self::stream_command(StreamOp::Publish { stream, messages });
-        self.begin(slot, Job::Publish(numbers), body, ctx);
+        let body = Self::stream_command(StreamOp::Publish { stream: self.stream(0), messages });
+        self.begin(slot, (0, Job::Publish(numbers)), body, ctx);
     }
 
-    /// Checks that all messages are settled, then reads the stream.
+    /// Publishes one message to its partition. No two publishers share a key.
+    fn attempt(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let (value, number) = (ctx.record.next_value(), self.attempts.len());
+        let own_key = self.rng.below(4) * PUBLISHERS as u64 + slot as u64;
+        let new = (number as u64, self.rng.chance(2, 3).then_some(own_key));
+        let earlier = self.repeats[slot].replace(number).map(|it| self.attempts[it]);
+        let (id, key) = earlier.map_or(new, |it| (it.id, it.key));
+        let message = NewMessage {
+            id: Some(id.to_string().into()),
+            key: key.map(|key| format!("key {key}").into()).unwrap_or_default(),
+            body: Bytes::copy_from_slice(&value.to_be_bytes()),
+            ..NewMessage::default()
+        };
+        let count = self.shards.len();
+        let mut at = partition_of(&message, count as u32, self.rng.below(256)) as usize;
+        if earlier.is_some() && ctx.shell.injects(ShellBug::RetryChangesPartition) {
+            at = (at + 1) % count;
+        }
+        self.attempts.push(Attempt { value, id, key, acknowledged: None });
+        let job = Job::Attempt(self.seen[at].published.len(), number);
+        self.seen[at].published.push((value, Outcome::Unknown));
+        let op = StreamOp::Publish { stream: self.stream(at), messages: vec![message] };
+        self.begin(slot, (at, job), Self::stream_command(op), ctx);
+    }
+
+    /// For each partition, checks that all messages are settled, then reads it.
     fn look(&mut self, ctx: &mut ClientContext<'_>) {
         let read = |stream: Bytes| {
             let from = ReadFrom::Offset(1);
@@ -137,28 +186,28 @@ impl StreamUsers {
             RequestBody::Stream(StreamQuery::Messages(query))
         };
         let publishes = (0..PUBLISHERS).any(|slot| !self.requests.is_free(slot));
+        let stream = self.stream(self.done);
         let (job, body) = match (self.is_settled, self.is_read) {
             _ if publishes => {
                 return self.requests.set_timer(0, Duration::from_millis(20), ctx);
             }
-            (false, _) => {
-                let query = StreamQuery::Info { stream: self.stream.clone() };
-                (Job::Audit, RequestBody::Stream(query))
-            }
-            (true, false) => (Job::Read, read(self.stream.clone())),
-            (true, true) => (Job::ReadDead, read(dead_letters_of(&self.stream))),
+            (false, _) => (Job::Audit, RequestBody::Stream(StreamQuery::Info { stream })),
+            (true, false) => (Job::Read, read(stream)),
+            (true, true) => (Job::ReadDead, read(dead_letters_of(&stream))),
         };
-        self.begin(0, job, body, ctx);
+        self.begin(0, (self.done, job), body, ctx);
     }
 
     fn work(&mut self, slot: usize, ctx: &mut ClientContext<'_>) {
+        let at = slot % self.shards.len();
+        let stream = self.stream(at);
         let member = &mut self.members[slot];
         let Some(worker) = member.worker else {
             let ttl_ms = self.rng.range(300, 3_000);
             let grant = LeaseOp::Grant { id: None, ttl_ms, lock_delay_ms: 0 };
-            return self.begin(slot, Job::Lease, command(Op::Lease(grant)), ctx);
+            return self.begin(slot, (at, Job::Lease), command(Op::Lease(grant)), ctx);
         };
-        let (stream, consumer) = (self.stream.clone(), CONSUMER);
+        let consumer = CONSUMER;
         if !member.is_joined {
             let join = JoinOp {
                 stream,
@@ -166,17 +215,17 @@ impl StreamUsers {
                 worker,
                 prefetch: self.rng.range(1, 5),
                 from: Some(1),
-                by_key: false,
+                by_key: self.shards.len() > 1,
                 tries: Some(4),
                 hold_ms: None,
             };
             let body = Self::stream_command(StreamOp::Join(join));
-            return self.begin(slot, Job::Join, body, ctx);
+            return self.begin(slot, (at, Job::Join), body, ctx);
         }
         let Some(Delivery { token, message, .. }) = member.has.pop() else {
             let after = member.after;
             let query = StreamQuery::Deliveries { stream, consumer, worker, after };
-            return self.begin(slot, Job::Take, RequestBody::Stream(query), ctx);
+            return self.begin(slot, (at, Job::Take), RequestBody::Stream(query), ctx);
         };
         let delivery = DeliveryId { stream, consumer, offset: message.offset, token };
         // In the end all messages must be settled soon.
@@ -190,30 +239,45 @@ impl StreamUsers {
             1 | 2 => {
                 let pause_ms = Some(self.rng.below(300));
                 let body = Self::stream_command(StreamOp::Nak { delivery, pause_ms });
-                self.begin(slot, Job::Other, body, ctx);
+                self.begin(slot, (at, Job::Other), body, ctx);
             }
             _ => {
-                let number = self.seen.acknowledged.len();
+                let number = self.seen[at].acknowledged.len();
                 let (offset, token) = (message.offset, token.0);
-                self.seen.acknowledged.push((offset, token, Outcome::Unknown));
+                self.seen[at].acknowledged.push((offset, token, Outcome::Unknown));
                 let body = Self::stream_command(StreamOp::Ack(delivery));
-                self.begin(slot, Job::Ack(number), body, ctx);
+                self.begin(slot, (at, Job::Ack(number)), body, ctx);
             }
         }
     }
 
-    fn ended(&mut self, slot: usize, job: Job, end: End, ctx: &mut ClientContext<'_>) {
+    fn ended(
+        &mut self,
+        slot: usize,
+        (at, job): (usize, Job),
+        end: End,
+        ctx: &mut ClientContext<'_>,
+    ) {
         let answer = match end {
             End::Answered(body) => *body,
-            other => return self.failed(slot, job, &other),
+            other => return self.failed(slot, (at, job), &other),
         };
         match (job, answer) {
-            (Job::Create, _) => self.is_created = true,
+            (Job::Create, _) => self.created = self.created.max(at + 1),
             (Job::Publish(numbers), ResponseBody::Command(Reply::Stream(reply))) => {
                 let StreamReply::Published(all) = reply else { return };
                 for (number, appended) in numbers.into_iter().zip(all) {
-                    self.seen.published[number].1 = Outcome::Done(appended.offset);
+                    self.seen[at].published[number].1 = Outcome::Done(appended.offset);
                 }
+            }
+            (Job::Attempt(number, attempt), ResponseBody::Command(Reply::Stream(reply))) => {
+                let StreamReply::Published(all) = reply else { return };
+                let Some(&Appended { offset, duplicate }) = all.first() else { return };
+                self.seen[at].published[number].1 =
+                    if duplicate { Outcome::Refused } else { Outcome::Done(offset) };
+                self.attempts[attempt].acknowledged = Some((at, offset));
+                // Some responses are lost on their way to the application, which then retries.
+                self.repeats[slot].take_if(|_| self.rng.chance(7, 8));
             }
             (Job::Lease, ResponseBody::Command(Reply::Lease(LeaseReply::Granted { id, .. }))) => {
                 self.members[slot].worker = Some(Worker { lease: id, number: 1 });
@@ -223,12 +287,12 @@ impl StreamUsers {
                 for delivery in &all {
                     let (offset, token) = (delivery.message.offset, delivery.token);
                     let value = value_of(&delivery.message);
-                    self.seen.delivered.push((offset, token.0, value));
+                    self.seen[at].delivered.push((offset, token.0, value));
                     self.members[slot].after = token;
                 }
                 self.members[slot].has = all;
             }
-            (Job::Ack(number), _) => self.seen.acknowledged[number].2 = Outcome::Done(()),
+            (Job::Ack(number), _) => self.seen[at].acknowledged[number].2 = Outcome::Done(()),
             (Job::Audit, ResponseBody::Stream(StreamQueryResponse::Info(status))) => {
                 // Without a consumer nothing was delivered yet.
                 self.is_settled = status.info.consumers.iter().any(|consumer| {
@@ -237,27 +301,32 @@ impl StreamUsers {
                 });
             }
             (Job::Read, ResponseBody::Stream(StreamQueryResponse::Messages { page, .. })) => {
-                self.seen.stream = page.messages.iter().map(value_of).collect();
+                self.seen[at].stream = page.messages.iter().map(value_of).collect();
                 self.is_read = true;
             }
             (Job::ReadDead, ResponseBody::Stream(StreamQueryResponse::Messages { page, .. })) => {
-                self.seen.dead = page.messages.iter().map(origin_of).collect();
-                self.is_done = true;
-                ctx.record.note(self.seen.check());
+                self.seen[at].dead = page.messages.iter().map(origin_of).collect();
+                (self.done, self.is_settled, self.is_read) = (at + 1, false, false);
+                if self.done == self.shards.len() {
+                    ctx.record.note(check_partitions(&self.seen, &self.attempts));
+                }
             }
             _ => {}
         }
     }
 
-    fn failed(&mut self, slot: usize, job: Job, end: &End) {
+    fn failed(&mut self, slot: usize, (at, job): (usize, Job), end: &End) {
         let refused = matches!(end, End::Refused(_));
         match job {
             Job::Publish(numbers) if refused => {
                 for number in numbers {
-                    self.seen.published[number].1 = Outcome::Refused;
+                    self.seen[at].published[number].1 = Outcome::Refused;
                 }
             }
-            Job::Ack(number) if refused => self.seen.acknowledged[number].2 = Outcome::Refused,
+            Job::Attempt(number, _) if refused => {
+                self.seen[at].published[number].1 = Outcome::Refused
+            }
+            Job::Ack(number) if refused => self.seen[at].acknowledged[number].2 = Outcome::Refused,
             // The lease may have ended: the worker joins again.
             Job::Join | Job::Take => self.members[slot] = Member::default(),
             _ => {}
@@ -277,14 +346,15 @@ fn origin_of(message: &Message) -> u64 {
 }
 
 impl Caller for StreamUsers {
-    type Job = Job;
+    /// With its partition.
+    type Job = (usize, Job);
 
-    fn requests(&mut self) -> &mut RequestSlots<Job> {
+    fn requests(&mut self) -> &mut RequestSlots<(usize, Job)> {
         &mut self.requests
     }
 
     fn start(&mut self, ctx: &mut ClientContext<'_>) {
-        for slot in 0..SLOTS {
+        for slot in 0..self.members.len() {
             let delay = Duration::from_micros(self.rng.below(100_000));
             self.requests.set_timer(slot, delay, ctx);
         }
@@ -292,11 +362,11 @@ impl Caller for StreamUsers {
 
     /// When closing, it publishes nothing more and works until every message is settled.
     fn pending_work(&self) -> Option<String> {
-        let (shard, settled) = (self.shard, self.is_settled);
-        (!self.is_done).then(|| format!("the stream of shard {shard}: all settled: {settled}"))
+        let (shard, settled) = (self.shards.get(self.done)?, self.is_settled);
+        Some(format!("the stream of shard {shard}: all settled: {settled}"))
     }
 
-    fn settle(&mut self, outcome: SlotOutcome<Job>, ctx: &mut ClientContext<'_>) {
+    fn settle(&mut self, outcome: SlotOutcome<(usize, Job)>, ctx: &mut ClientContext<'_>) {
         match outcome {
             SlotOutcome::Open => {}
             SlotOutcome::Free(slot) => self.next(slot, ctx),

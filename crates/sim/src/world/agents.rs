@@ -86,7 +86,8 @@ impl Agents {
             others.push(Box::new(Appender::new(number(), *shard, rng.fork())));
         }
         if let Some(shard) = rng.pick(shards).filter(|_| shape.has_stream) {
-            others.push(Box::new(StreamUsers::new(number(), *shard, rng.fork())));
+            let homes = if shell.mix.has_partitions { shards } else { std::slice::from_ref(shard) };
+            others.push(Box::new(StreamUsers::new(number(), homes, rng.fork())));
         }
         if shape.has_pulls
             && let Some(shard) = rng.pick(shards)
