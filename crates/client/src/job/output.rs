@@ -2,7 +2,7 @@
 
 use atoll_base::{Code, Failure};
 use atoll_cluster::catalog::Catalog;
-use atoll_cluster::plan::{rename_keyspaces, validate_name};
+use atoll_cluster::plan::{check_room, rename_keyspaces, validate_name};
 
 use super::Jobs;
 
@@ -31,7 +31,7 @@ pub(super) fn check_output(catalog: &Catalog, name: &str) -> Result<(), Failure>
     let cause = match catalog.keyspace(name) {
         Some(_) => "exists",
         None if name.starts_with("atoll.") => "has a reserved name",
-        None => return Ok(()),
+        None => return check_room(catalog, 1, &[]),
     };
     Err(Failure::new(Code::InvalidArgument, format!("job refused: keyspace {name} {cause}")))
 }

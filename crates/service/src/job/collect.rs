@@ -18,7 +18,8 @@ use atoll_client::{
     Client, ClusterFormat, Code, Failure, JobId, JobResults, KeyValue, KeyspaceSpec, LoadData,
     Loader, NodeId, Revision,
 };
-use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress, unescape};
+use atoll_cluster::plan::check_room;
+use atoll_job::{JobError, LINE_BYTES_MAX, PartSummary, Progress, escape, unescape};
 use atoll_wire::v1::JobLoadRequest;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -69,6 +70,7 @@ impl OutputKeyspace<'_> {
         if let Some(fewer) = spec.split_at_most(self.cuts) {
             tracing::warn!(job = self.job.0, "the output of a job gets {fewer}");
         }
+        check_room(&self.client.catalog(), spec.split_keys.len() + 1, &[]).map_err(refused)?;
         self.runtime.block_on(self.client.create_keyspace(&spec)).map_err(refused)?;
         self.load(&spec.name).inspect_err(|_| {
             // The next attempt may need the room. If this fails, it is dropped when the job ends.
@@ -197,13 +199,20 @@ pub(crate) async fn load_result(
 /// The pairs of one load and the offset after them; `None` if a line has no key of the range.
 fn read_pairs(path: &Path, request: &JobLoadRequest) -> io::Result<Option<(Vec<KeyValue>, u64)>> {
     let JobLoadRequest { start, end, .. } = request;
-    let is_inside = |it: &KeyValue| it.key >= start && (end.is_empty() || it.key < end);
+    // Cuts are keys as lines have them. A key that is escaped in another way may be in two parts.
+    let is_inside = |pair: &KeyValue, line: &[u8]| {
+        let mut key = Vec::new();
+        escape(&pair.key, &mut key);
+        let is_plain =
+            line.strip_prefix(&key[..]).is_some_and(|it| matches!(it, [] | [b'\t' | b'\n', ..]));
+        is_plain && key[..] >= start[..] && (end.is_empty() || key[..] < end[..])
+    };
     let mut file = io::BufReader::new(File::open(path)?);
     let mut next = file.seek(io::SeekFrom::Start(request.offset))?;
     let (mut pairs, mut bytes, mut line) = (Vec::new(), 0, Vec::new());
     while bytes < LOAD_BYTES && read_line(&mut file, &mut line)? > 0 {
         let pair = pair(&line, Revision(request.revision).prev());
-        let Some(pair) = pair.ok().filter(is_inside) else { return Ok(None) };
+        let Some(pair) = pair.ok().filter(|it| is_inside(it, &line)) else { return Ok(None) };
         (next, bytes) = (next + line.len() as u64, bytes + pair.cost());
         pairs.push(pair);
     }
