@@ -347,7 +347,7 @@ impl<'a> View<'a> {
         let name = self.catalog.keyspace_name(shard.keyspace);
         let keyspace = name.and_then(|name| self.catalog.keyspace(name));
         let configured = keyspace.map_or(votes(shard), |it| it.record.replicas as usize);
-        if !BUILT_IN.contains(&shard.keyspace) {
+        if !self.is_built_in(shard) {
             return configured;
         }
         match self.nodes.values().filter(|it| it.is_automatic()).count() {
@@ -356,13 +356,16 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Partitions are replicated like the keyspace of their stream.
+    fn is_built_in(&self, shard: &Descriptor) -> bool {
+        let partitions = self.catalog.partitioned().in_keyspace(shard.keyspace);
+        BUILT_IN.contains(&partitions.map_or(shard.keyspace, |it| it.parent))
+    }
+
     /// Whether the shard can lose this member without a replacement.
     pub(super) fn is_spare(&self, shard: &Descriptor, node: NodeId) -> bool {
-        let needed = if BUILT_IN.contains(&shard.keyspace) {
-            BUILT_IN_VOTES
-        } else {
-            self.votes_wanted(shard)
-        };
+        let needed =
+            if self.is_built_in(shard) { BUILT_IN_VOTES } else { self.votes_wanted(shard) };
         shard.role_of(node) == Some(Role::Learner) || votes(shard) > needed
     }
 
