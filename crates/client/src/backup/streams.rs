@@ -14,7 +14,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use atoll_api::pull_load::PullLoad;
+use atoll_api::{dead_letters_of, stream_home};
 use atoll_cluster::catalog::partitions::Partitions;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use super::error::BackupError;
 use super::files::blocks::{BlockWriter, failed};
@@ -207,19 +209,31 @@ impl<'a> StreamBackup<'a> {
     }
 
     async fn read_positions(&self) -> Result<Positions, BackupError> {
+        let client = &self.transfer.client;
         let list = |name: &String| {
-            let keyspace = self.transfer.client.keyspace(name);
+            let keyspace = client.keyspace(name);
             async move { Ok((keyspace.ordinary_streams().await?, keyspace)) }
         };
-        let lists = self.keyspaces.iter().map(list).collect();
-        let mut requests = Vec::new();
-        for (names, keyspace) in concurrently(REQUESTS_AT_ONCE, lists).await? {
-            // A creation that lost against a partitioned stream may have left an empty one.
+        let mut lists =
+            concurrently(REQUESTS_AT_ONCE, self.visible.iter().map(list).collect()).await?;
+        for (names, keyspace) in &mut lists {
+            // Two concurrent creations of one name may have left an ordinary stream.
             let id = keyspace.id().await?;
-            let is_hidden = |name: &Bytes| {
-                self.partitioned.iter().any(|it| it.parent == id && it.stream == name)
-            };
-            for name in names.into_iter().filter(|name| !is_hidden(name)) {
+            for record in self.partitioned.iter().filter(|it| it.parent == id) {
+                if names.extract_if(.., |it| stream_home(it) == record.stream).count() > 0 {
+                    let name = record.stream.escape_ascii();
+                    self.transfer.note(format!("{name}: only the stream with partitions is saved"));
+                }
+            }
+        }
+        for record in &self.partitioned {
+            let names = (0..record.count).map(|at| record.name_of(&record.stream, at));
+            let names = names.flat_map(|name| [dead_letters_of(&name), name]).collect();
+            lists.push((names, client.keyspace(&record.keyspace_name())));
+        }
+        let mut requests = Vec::new();
+        for (names, keyspace) in lists {
+            for name in names {
                 let (keyspace, format) = (keyspace.clone(), self.format);
                 requests.push(async move {
                     match SavedStream::read(&keyspace.stream(name.clone()), format).await {
@@ -241,33 +255,54 @@ impl<'a> StreamBackup<'a> {
             let path = self.transfer.folder.join(outdated.name);
             std::fs::remove_file(&path).map_err(failed("removal", &path))?;
         }
+        let mut paces = Vec::new();
         for (id, SavedStream { info, edits, .. }) in positions {
-            let mut pace = pace;
-            if !self.files.contains_key(id) {
-                if *edits > 0 && info.bytes > RECOPIED_BYTES_MAX {
-                    pace = Pace::RateLimited;
-                }
+            let is_new = !self.files.contains_key(id);
+            let is_large = is_new && *edits > 0 && info.bytes > RECOPIED_BYTES_MAX;
+            paces.push(if is_large { Pace::RateLimited } else { pace });
+            if is_new {
                 self.created += 1;
                 let name = format!("messages-{}", self.created);
                 let writer = BlockWriter::create(self.transfer.folder.join(&name))?;
                 self.files.insert(id.clone(), MessageFile { name, writer, next: info.first });
             }
-            let file = self.files.get_mut(id).expect("it was inserted if it was missing");
-            let stream = self.transfer.client.keyspace(&id.0).stream(id.1.clone());
-            let mut reader = stream.read().of_birth(info.birth).from(file.next).start();
-            while file.next < info.next {
-                let (page, next) = match reader.next_page().await {
-                    None => break,
-                    // Deleted meanwhile: the next read of the positions shows it.
-                    Some(Err(failure)) if failure.code == Code::NotFound => break,
-                    Some(page) => page?,
-                };
-                let block = LoadData::Messages { stream: id.1.clone(), messages: page.messages };
-                let bytes = blocking(|| file.writer.write(&block))?;
-                file.next = next;
-                if pace == Pace::RateLimited {
-                    self.transfer.advance(bytes).await;
-                }
+        }
+        // Both maps have the same keys now. Writes may be delayed meanwhile, so this must be quick.
+        let mut copies = FuturesUnordered::new();
+        for (((id, saved), file), pace) in positions.iter().zip(self.files.values_mut()).zip(paces)
+        {
+            if copies.len() == REQUESTS_AT_ONCE {
+                copies.next().await.transpose()?;
+            }
+            copies.push(file.copy(self.transfer, id, &saved.info, pace));
+        }
+        while copies.next().await.transpose()?.is_some() {}
+        Ok(())
+    }
+}
+
+impl MessageFile {
+    async fn copy(
+        &mut self,
+        transfer: &Backup,
+        id: &StreamId,
+        info: &StreamInfo,
+        pace: Pace,
+    ) -> Result<(), BackupError> {
+        let stream = transfer.client.keyspace(&id.0).stream(id.1.clone());
+        let mut reader = stream.read().of_birth(info.birth).from(self.next).start();
+        while self.next < info.next {
+            let (page, next) = match reader.next_page().await {
+                None => break,
+                // Deleted meanwhile: the next read of the positions shows it.
+                Some(Err(failure)) if failure.code == Code::NotFound => break,
+                Some(page) => page?,
+            };
+            let block = LoadData::Messages { stream: id.1.clone(), messages: page.messages };
+            let bytes = blocking(|| self.writer.write(&block))?;
+            self.next = next;
+            if pace == Pace::RateLimited {
+                transfer.advance(bytes).await;
             }
         }
         Ok(())
