@@ -19,7 +19,7 @@ use atoll_base::{Code, Failure};
 use atoll_cluster::catalog::partitions::{Partitions, token_with_partition};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -54,6 +54,8 @@ pub struct ConsumerBuilder {
     prefetch: u64,
     from: Option<u64>,
     position: StreamPosition,
+    /// In a partition: the error if the consumer has a hold.
+    no_hold: Option<Failure>,
     by_key: bool,
     tries: Option<u64>,
     hold: Option<Duration>,
@@ -69,6 +71,7 @@ impl Stream {
             prefetch: PREFETCH,
             from: None,
             position: StreamPosition::default(),
+            no_hold: None,
             by_key: false,
             tries: None,
             hold: None,
@@ -159,7 +162,9 @@ impl ConsumerBuilder {
             let task = tokio::spawn(poller.run(membership));
             Ok::<_, Failure>(Member { stream, consumer, current, task, has_left: false })
         };
-        let members = try_join_all((0..).zip(builders).map(join)).await?;
+        let members = join_all((0..).zip(builders).map(join)).await;
+        // After a failure, those that have joined leave when they are dropped.
+        let members = members.into_iter().collect::<Result<_, _>>()?;
         let name = self.stream.name.clone();
         Ok(Consumer {
             name,
@@ -175,15 +180,19 @@ impl ConsumerBuilder {
     fn divide(&self, record: &Partitions) -> Result<Vec<Self>, Failure> {
         self.position.check(record.count, self.from)?;
         let (prefetch, count) = (self.prefetch, u64::from(record.count));
-        let refuse = |text: String| Err(Failure::new(Code::InvalidArgument, text));
         if !(1..=PREFETCH_MAX).contains(&prefetch) {
-            return refuse(format!("prefetch is {prefetch}, 1 to {PREFETCH_MAX} are allowed"));
+            let text = format!("prefetch is {prefetch}, 1 to {PREFETCH_MAX} are allowed");
+            return Err(Failure::new(Code::InvalidArgument, text));
         }
-        if prefetch < count && self.hold_ms().is_some_and(|ms| ms > 0) {
-            return refuse(format!(
+        let no_hold = (prefetch < count).then(|| {
+            let text = format!(
                 "prefetch is {prefetch}, with a hold it must be at least {count}: a worker has a \
                  message of each partition, and its hold runs while it waits"
-            ));
+            );
+            Failure::new(Code::InvalidArgument, text)
+        });
+        if let (Some(failure), Some(1..)) = (&no_hold, self.hold_ms()) {
+            return Err(failure.clone());
         }
         let one = |at: u32| Self {
             stream: self.stream.at(record, at),
@@ -191,6 +200,7 @@ impl ConsumerBuilder {
             from: self.position.get(at).or(self.from),
             position: StreamPosition::default(),
             consumer: self.consumer.clone(),
+            no_hold: no_hold.clone(),
             ..*self
         };
         Ok((0..record.count).map(one).collect())
@@ -319,6 +329,10 @@ impl Poller {
                 Err(failure) if failure.code == Code::DeadlineExceeded => continue,
                 Err(failure) => return Some(failure),
             };
+            if self.builder.no_hold.is_some() && all.iter().any(|it| it.hold_ms > 0) {
+                // Another worker has set it.
+                return self.builder.no_hold.clone();
+            }
             let Some(last) = all.last().map(|it| it.token) else { continue };
             let (now, cost) = (Instant::now(), all.iter().map(|it| it.message.cost()).sum::<u64>());
             let cost = cost.min(READ_AHEAD_BYTES_MAX.into()) as u32;
@@ -430,8 +444,15 @@ impl Consumer {
     /// # Errors
     /// As [`Keyspace::put`](crate::Keyspace::put); the messages then go to others when the session
     /// ends.
-    pub async fn close(self) -> Result<(), Failure> {
-        join_all(self.members.into_iter().map(Member::close)).await.into_iter().collect()
+    pub async fn close(mut self) -> Result<(), Failure> {
+        join_all(self.members.drain(..).map(Member::close)).await.into_iter().collect()
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        // Each of them leaves.
+        self.members.clear();
     }
 }
 

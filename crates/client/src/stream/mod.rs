@@ -211,7 +211,11 @@ impl Stream {
     /// # Errors
     /// `NotFound` if the stream does not exist; otherwise as [`Keyspace::put`].
     pub async fn delete(&self) -> Result<(), Failure> {
-        if let Some(record) = self.confirmed().await {
+        let is_visible = self.confirmed().await.is_some();
+        // A pending stream can be deleted too, but it hides no ordinary one.
+        if let Some(record) = self.record()
+            && (is_visible || self.own_status().await.as_ref().is_err_and(partitions::is_missing))
+        {
             return Box::pin(self.delete_partitioned(&record)).await;
         }
         if self.keyspace.inner().map.load().catalog.stream_in(&self.keyspace.name).is_some() {

@@ -17,6 +17,8 @@ use super::partitions::birth;
 use super::position::StreamPosition;
 use super::read_cursor::ReadCursor;
 
+/// Concurrent reads of a partition's first message.
+const OPENS_AT_ONCE: u32 = 16;
 /// Backoff after a long poll has failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -54,7 +56,11 @@ impl PartitionReader {
             cursor.query.limit = whole.query.limit;
             Ok::<_, Failure>(cursor)
         };
-        let cursors = try_join_all((0..record.count).map(open)).await?;
+        let mut cursors = Vec::new();
+        for first in (0..record.count).step_by(OPENS_AT_ONCE as usize) {
+            let some = first..record.count.min(first + OPENS_AT_ONCE);
+            cursors.extend(try_join_all(some.map(open)).await?);
+        }
         let birth = birth(record, cursors.iter().filter_map(|it| it.query.birth));
         if whole.query.birth.is_some_and(|expected| expected != birth) {
             let name = whole.stream.name.escape_ascii();

@@ -3,27 +3,29 @@
 //! A call goes by this client's copy of the catalog. If it finds no stream there, it reads the
 //! stream's record and, if the copy was outdated, runs once more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_api::stream_op::{MESSAGES_PER_PUBLISH_MAX, PUBLISH_BYTES_MAX};
 use atoll_api::{
     Appended, ConsumerInfo, NewMessage, StreamStatus, dead_letters_of, is_dead_letters,
 };
-use atoll_base::{ClusterFormat, Code, Failure, Happened};
+use atoll_base::{ClusterFormat, Code, Failure, Happened, KeyspaceId};
 use atoll_cluster::catalog::partitions::{Partitions, partition_of};
 use atoll_cluster::{StreamQuery, StreamQueryResponse};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::Instant;
 
 use super::Stream;
 use crate::kv::keyspace::Keyspace;
 use crate::rpc::call::unexpected;
 use crate::rpc::ids::random;
+use crate::rpc::keys::Keys;
 
 /// Ordinary streams work without the catalog, so a call waits for it only briefly.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Concurrent requests of a listing.
+const LISTS_AT_ONCE: usize = 64;
 
 impl Keyspace {
     /// The names of the partitioned streams that the caller may read, and of their dead letters.
@@ -31,10 +33,11 @@ impl Keyspace {
         if self.inner().map.load().catalog.format() < ClusterFormat::V3 {
             return Ok(Vec::new());
         }
-        // The cached records are used if this fails.
-        let _ =
-            self.inner().refresh_map(self.deadline().min(Instant::now() + CONFIRM_TIMEOUT)).await;
-        let (id, map) = (self.id().await?, self.inner().map.load_full());
+        let id = self.id().await?;
+        if let Err(failure) = self.confirm_records(id).await {
+            tracing::debug!(%failure, "the records of streams were not read");
+        }
+        let map = self.inner().map.load_full();
         let lists = map.catalog.partitioned().visible_in(id).map(|record| async move {
             let name = &record.stream;
             let found = match self.stream(name.clone()).at(record, 0).query(StreamQuery::List).await
@@ -48,7 +51,26 @@ impl Keyspace {
                 |it: &Bytes| if is_dead_letters(it) { dead_letters_of(name) } else { name.clone() };
             Ok(found.iter().map(visible).collect::<Vec<_>>())
         });
-        Ok(try_join_all(lists).await?.concat())
+        let (mut lists, mut all) = (lists.collect::<Vec<_>>(), Vec::new());
+        while !lists.is_empty() {
+            let some = lists.split_off(lists.len().saturating_sub(LISTS_AT_ONCE));
+            all.extend(try_join_all(some).await?.concat());
+        }
+        Ok(all)
+    }
+
+    /// Updates this client's copy of the catalog if it has other records of this keyspace's streams.
+    async fn confirm_records(&self, id: KeyspaceId) -> Result<(), Failure> {
+        let system = self.client.keyspace("system").with_timeout(CONFIRM_TIMEOUT);
+        let found =
+            system.scan(Keys::prefix(Partitions::key(id, b""))).keys_only().collect().await?;
+        let found: BTreeSet<_> = found.iter().map(|it| it.mod_revision).collect();
+        let map = self.inner().map.load_full();
+        let known = map.catalog.partitioned().iter().filter(|it| it.parent == id);
+        if found == known.map(|it| it.revision).collect::<BTreeSet<_>>() {
+            return Ok(());
+        }
+        self.inner().newest_map(self.deadline()).await
     }
 }
 
@@ -168,7 +190,8 @@ impl Stream {
 
     async fn confirm(&self) -> Result<(), Failure> {
         let (parent, inner) = (self.keyspace.id().await?, self.keyspace.inner());
-        if inner.map.load().catalog.format() < ClusterFormat::V3 {
+        let is_partition = inner.map.load().catalog.stream_in(&self.keyspace.name).is_some();
+        if is_partition || inner.map.load().catalog.format() < ClusterFormat::V3 {
             return Ok(());
         }
         let system = self.keyspace.client.keyspace("system").with_timeout(CONFIRM_TIMEOUT);

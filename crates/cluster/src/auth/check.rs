@@ -160,7 +160,7 @@ impl Check<'_> {
             RequestBody::Stream(query) if query.stream().is_some() => {
                 self.stream(Action::Read, stream)
             }
-            RequestBody::KeepAlive { .. } => self.stream(Action::Write, stream),
+            RequestBody::KeepAlive { .. } => self.stream(Action::ReadWrite, stream),
             RequestBody::Status | RequestBody::Revision { .. } => Ok(()),
             _ => self.root(),
         }
@@ -191,15 +191,16 @@ impl Check<'_> {
                 | StreamOp::Ack(_)
                 | StreamOp::Nak { .. }
                 | StreamOp::Leave { .. },
-            )
-            | Op::Lease(LeaseOp::Revoke { .. }) => self.stream(Action::Write, stream),
+            ) => self.stream(Action::Write, stream),
             Op::Stream(
                 StreamOp::Join(_)
                 | StreamOp::DeleteConsumer { .. }
                 | StreamOp::Update { .. }
                 | StreamOp::Redrive { .. },
             )
-            | Op::Lease(LeaseOp::Grant { .. }) => self.stream(Action::ReadWrite, stream),
+            | Op::Lease(LeaseOp::Grant { .. } | LeaseOp::Revoke { .. }) => {
+                self.stream(Action::ReadWrite, stream)
+            }
             _ => self.root(),
         }
     }

@@ -1,6 +1,6 @@
 //! Creating and deleting partitioned streams.
 
-use atoll_api::{StreamOptions, TxnOp, is_dead_letters};
+use atoll_api::{Retention, StreamOptions, TxnOp, is_dead_letters};
 use atoll_base::{ClusterFormat, Code, Failure, Revision};
 use bytes::Bytes;
 
@@ -17,6 +17,8 @@ use crate::placement;
 pub const FEATURE: &str = "partitioned streams";
 /// Leaves room for `#255.dead` in the 256 bytes of a stream's name.
 const NAME_BYTES_MAX: usize = 247;
+/// Records of shards, dropped ones included, beyond which no stream gets partitions.
+const SHARD_RECORDS_MAX: usize = 100_000;
 
 /// Plans the hidden keyspace and the record of a stream; `None` if it has them. Without `pending`
 /// the caller loads the partitions, and the keyspace must be invisible until then.
@@ -40,6 +42,9 @@ pub fn create(
         let (name, count) = (stream.escape_ascii(), found.count);
         let text = format!("stream {name} already exists with other options, {count} partitions");
         return Err(Failure::new(Code::AlreadyExists, text));
+    }
+    if let Some(options) = pending {
+        check_new(catalog, options, count)?;
     }
     let record = Partitions {
         parent: parent.record.id,
@@ -79,6 +84,24 @@ fn check(parent: &KeyspaceRecord, stream: &Bytes, count: u32) -> Result<(), Fail
         return Ok(());
     };
     Err(Failure::new(code, text))
+}
+
+/// The record of a dropped shard stays, and creating a stream needs only a permission on its name.
+/// So options that the partitions would refuse create nothing, and all records have a limit.
+fn check_new(catalog: &Catalog, options: StreamOptions, count: u32) -> Result<(), Failure> {
+    if options.retention == Retention::Work && options.max_age_ms.is_some() {
+        let text = "a work stream keeps messages until they are acknowledged: it has no max age";
+        return Err(Failure::new(Code::InvalidArgument, text));
+    }
+    let records = catalog.descriptors().count() + count as usize;
+    if records > SHARD_RECORDS_MAX {
+        let text = format!(
+            "the catalog would have {records} records of live and dropped shards, limit for \
+             partitions {SHARD_RECORDS_MAX}"
+        );
+        return Err(Failure::new(Code::PreconditionFailed, text));
+    }
+    Ok(())
 }
 
 /// One shard per partition, replicated like the visible keyspace.

@@ -15,7 +15,7 @@ use atoll_wire::v1 as pb;
 use pb::stream_consume_request::Request as Consume;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::auth::expect;
+use crate::auth::{expect, expect_local};
 use crate::harness::{Cluster, Turn, eventually, within};
 
 const LONG: Duration = Duration::from_secs(60);
@@ -82,7 +82,9 @@ async fn keys_keep_their_order_through_a_crash_and_transactions() {
     }
     assert_ordered(consumed, 60);
     assert_eq!(homes.values().collect::<BTreeSet<_>>().len(), 4);
-    assert_eq!(read_all(&counted).await, read_all(&clicks).await);
+    let copied = read_all(&counted).await;
+    assert!(copied.iter().all(|(at, _, body)| *at == Some(homes[&(number(body) % 10)])));
+    assert_ordered(copied.iter().map(|(.., body)| number(body)).collect(), 60);
     let status = clicks.status().await.unwrap();
     let consumer = &status.info.consumers[0];
     assert_eq!((status.messages, consumer.cursor, consumer.held, consumer.workers), (60, 61, 0, 1));
@@ -136,7 +138,7 @@ async fn commands_and_backups_use_the_visible_name() {
         ("stream read s --from=0:1,1:2 --output=json", 0, r#""partition":1"#),
         ("stream read s --from=2", 2, "give a position"),
         ("stream read plain --from=0:1", 2, "has 0 partitions"),
-        ("stream consume s --as=c --hold=1m -- true", 2, "at least 2"),
+        ("stream consume s --as=c --hold=1m --prefetch=1", 2, "at least 2"),
         ("stream consume s --as=c --tries=1 -n1 -- false", 0, "message 1:1 of s failed"),
         ("stream read s.dead", 0, "one"),
         ("stream list", 0, "plain\ns\ns.dead\n"),
@@ -149,21 +151,36 @@ async fn commands_and_backups_use_the_visible_name() {
         ("backup restore saved --replace", 0, ""),
         ("stream redrive s", 0, "1 dead letters"),
         ("stream consume s --as=c -n2", 0, "two\none\n"),
+        ("stream publish s again --key=a", 0, ""),
+        ("stream consume s --as=held --hold=1m -n0", 0, ""),
+        ("stream consume s --as=held --prefetch=1", 2, "at least 2"),
+        ("stream delete s --consumer=held", 0, ""),
+        ("stream consume s --as=c -n1", 0, "again"),
         ("stream delete s --consumer=c", 0, ""),
-        ("stream publish s three --key=a", 0, "partition 1, offset 4"),
+        ("stream publish s three --key=a", 0, "partition 1, offset 5"),
     ] {
-        expect(&cluster, line, code, text).await;
+        // The option must come before the worker's command.
+        let endpoints = format!("--endpoints={}", cluster.endpoints());
+        match line.contains(" -- ") {
+            true => expect_local(
+                &cluster,
+                &line.replace(" -- ", &format!(" {endpoints} -- ")),
+                code,
+                text,
+            ),
+            false => expect(&cluster, line, code, text).await,
+        }
     }
     assert_eq!(hidden(&client).await, 1, "the restore has replaced the partitions");
 
     cluster.kill_node(1);
     let line = format!("backup create offline --from-data {}", cluster.data(1).display());
-    crate::auth::expect_local(&cluster, &line, 0, "");
+    expect_local(&cluster, &line, 0, "");
     cluster.start_node(1);
     cluster.ready().await;
     expect(&cluster, "stream delete s", 0, "").await;
     expect(&cluster, "backup restore offline --replace", 0, "").await;
-    assert_eq!(read_all(&client.stream("s")).await, [(Some(1), 4, "three".into())]);
+    assert_eq!(read_all(&client.stream("s")).await, [(Some(1), 5, "three".into())]);
     cluster.check_sound();
 }
 

@@ -8,6 +8,7 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use atoll_base::{Code, Failure, LeaseId, ShardId};
+use atoll_client::pull::PullOp;
 use atoll_cluster::auth::{AuthMode, Check, Denied, LeaseCheck, Level, Rights};
 use atoll_cluster::{Catalog, RequestBody, ShardRequest, StreamQuery};
 use atoll_state_machine::{Command, KeyEnd, Op, StreamOp, TxnStep};
@@ -99,7 +100,8 @@ impl SessionAccess {
             self.audit(op);
         }
         if let RequestBody::Command(Command { op: Op::Stream(op), .. }) = &request.body
-            && let StreamOp::Create { stream, .. } = op
+            && let StreamOp::Create { stream, .. }
+            | StreamOp::Pull { stream, op: PullOp::Configure { creates: true, .. } } = op
         {
             // Older libraries don't know partitions, and would create a second stream of the name.
             access.ctx.catalog.with(|it| match it.live_shard(request.shard) {

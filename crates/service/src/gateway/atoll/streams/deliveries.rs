@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{Code, Failure};
-use atoll_client::{Bytes, Delivery, Stream};
+use atoll_client::{Bytes, Delivery, Stream, Token};
+use atoll_cluster::catalog::partitions::token_with_partition;
 use atoll_wire::v1 as pb;
 
 /// New entries between two comparisons.
@@ -16,8 +17,8 @@ pub(super) struct Deliveries {
     stream: Stream,
     consumer: Bytes,
     by_token: BTreeMap<u64, Delivery>,
-    /// Deliveries up to this token may have been pruned.
-    pruned_through: Option<u64>,
+    /// Deliveries up to this token may have been pruned, by partition.
+    pruned_through: BTreeMap<u32, u64>,
     prune_at: usize,
 }
 
@@ -27,7 +28,7 @@ impl Deliveries {
             stream,
             consumer,
             by_token: BTreeMap::new(),
-            pruned_through: None,
+            pruned_through: BTreeMap::new(),
             prune_at: PRUNE_EVERY,
         }
     }
@@ -44,7 +45,8 @@ impl Deliveries {
     pub(super) fn take(&mut self, ack: &pb::StreamAck) -> Result<Option<Delivery>, Failure> {
         let token = ack.token;
         let Some(id) = self.by_token.get(&token).map(Delivery::id) else {
-            if Some(token) <= self.pruned_through {
+            let tokens = |(at, last): (&u32, &u64)| token_with_partition(Token(0), *at).0..=*last;
+            if self.pruned_through.iter().map(tokens).any(|it| it.contains(&token)) {
                 return Ok(None);
             }
             let text = format!("no message is held with token {token}");
@@ -80,7 +82,9 @@ impl Deliveries {
             if open.remove(&(delivery.partition(), delivery.id().offset)) {
                 self.by_token.insert(token, delivery);
             } else {
-                self.pruned_through = self.pruned_through.max(Some(token));
+                let last =
+                    self.pruned_through.entry(delivery.partition().unwrap_or(0)).or_default();
+                *last = token.max(*last);
                 delivery.forget();
             }
         }
