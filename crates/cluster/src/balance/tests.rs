@@ -257,14 +257,23 @@ fn joined_node_gets_its_share() {
 #[test]
 fn single_node_grows_to_three_replicas() {
     let mut model = Model::new(1);
-    model.apply(|c| plan::partitions::create(c, ("default", &"s".into()), 2, None));
-    model.rounds(2);
     model.join(2);
     model.settle();
     assert_eq!(model.held_by(2), 0);
     model.join(3);
     model.settle();
     assert!(model.shards().iter().all(|d| votes(d) == 3));
+}
+
+#[test]
+fn partitions_in_default_grow_to_three_replicas() {
+    let mut model = Model::new(1);
+    model.apply(|c| plan::partitions::create(c, ("default", &"s".into()), 2, None));
+    model.rounds(2);
+    model.join(2);
+    model.join(3);
+    model.settle();
+    assert_eq!(model.shards().iter().map(votes).collect::<Vec<_>>(), [3; 4]);
 }
 
 #[test]
