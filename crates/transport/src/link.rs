@@ -1,10 +1,10 @@
 //! Links between nodes.
 //!
 //! Every node opens, to each peer, one connection for consensus and, once it has a snapshot to
-//! send, a second one, so that gigabytes of chunks never delay a heartbeat. A third one, for
-//! publish-subscribe, has an [`Outbox`](crate::outbox::Outbox) instead of a queue. A link may lose
-//! messages (a full queue, a broken connection), since every protocol above it resends; it never
-//! reorders within one connection and never blocks the sender.
+//! send, a second one, so that gigabytes of chunks never delay a heartbeat. That one closes when it
+//! is unused. A third one, for publish-subscribe, has an [`Outbox`](crate::outbox::Outbox) instead
+//! of a queue. A link may lose messages (a full queue, a broken connection), since every protocol
+//! above it resends; it never reorders within one connection and never blocks the sender.
 //!
 //! ```text
 //!  lane, log thread --send--> Queue (bounded) --written by the sender or by the owner task---.
@@ -15,9 +15,9 @@
 //!
 //! The connecting node sends the preface `ATOLL LINK 1`, CR, LF, then frames. Each frame is a
 //! `PeerFrame` with a four-byte big-endian length prefix; the first holds the hello. The receiver
-//! sends back zero bytes as keepalives, or the reason for a refusal before it closes. Links do not
-//! use gRPC: a single message would cost several times the instructions, and only one task could
-//! send (ADR 0010).
+//! sends back single bytes as keepalives, or the reason for a refusal before it closes. The byte 0
+//! asks for fast keepalives, 1 for slow ones (`partners`). Links do not use gRPC: a single message
+//! would cost several times the instructions, and only one task could send (ADR 0010).
 //!
 //! Invariants:
 //! - **LINK-1** Queues are bounded in messages and bytes. A full queue drops and counts new
@@ -27,11 +27,13 @@
 //!   founding, addressed to this node, from a known node, in a format that this build supports.
 //! - **LINK-4** A peer is alive while both directions are up: this node is connected to it and
 //!   receives frames from it. An idle sender sends empty frames, so a node that stalls with open
-//!   connections (stopped, hung, powered off) is reported down within `silence_max`.
+//!   connections (stopped, hung, powered off) is reported down within `silence_max` if it is a
+//!   partner, and `keepalive_interval` later otherwise.
 
 mod founding;
 mod foundings;
 mod outbound;
+mod partners;
 mod queue;
 mod receiver;
 mod stats;
@@ -53,9 +55,6 @@ pub use stats::{LinkStats, LinkTotals};
 pub use subjects::{PeerSubjects, SubjectSink};
 
 use crate::limits::WireLimits;
-
-/// The keepalive byte that a receiver sends back.
-const KEEPALIVE_BYTE: u8 = 0;
 
 /// The ids with which a node identifies itself to peers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,8 +78,8 @@ pub struct LinkSettings {
     pub backoff_min: Duration,
     /// The maximum delay between connection attempts.
     pub backoff_max: Duration,
-    /// A peer that sends nothing for this long is reported down. An idle link sends at least eight
-    /// keepalives in that time.
+    /// A partner that sends nothing for this long is reported down. An idle link to it sends four
+    /// to eight keepalives in that time.
     pub silence_max: Duration,
     /// Size limits and timeouts of connections.
     pub wire: WireLimits,
@@ -101,11 +100,6 @@ impl Default for LinkSettings {
 }
 
 impl LinkSettings {
-    /// Idle time after which a link sends an empty frame.
-    fn keepalive_after(&self) -> Duration {
-        (self.silence_max / 8).min(self.wire.keepalive_interval)
-    }
-
     /// Time without received bytes after which either side closes the link. The sender writes at
     /// least once per `keepalive_interval`; the receiver responds to the first bytes after each.
     fn idle_timeout(&self) -> Duration {

@@ -1,6 +1,6 @@
 //! The sending side: one owner task per connection to a peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
@@ -18,16 +18,19 @@ use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
 use super::foundings::{FOREIGN, Foundings};
+use super::partners::{KeepaliveRate, Partners};
 use super::queue::{Queue, QueueBounds, framed};
 use super::stats::{LinkStats, add};
 use super::subjects::{SubjectLink, SubjectSink};
-use super::{Identity, KEEPALIVE_BYTE, LinkSettings, PeerSink};
+use super::{Identity, LinkSettings, PeerSink};
 use crate::accept::LINK;
 use crate::shared_stream::SharedStream;
 use crate::tls::Tls;
 
 /// Maximum bytes read of a refusal's reason.
 const REFUSAL_BYTES_MAX: usize = 1 << 10;
+/// The connection for snapshot chunks closes after this long without one.
+const BULK_UNUSED_MAX: Duration = Duration::from_secs(30);
 
 /// A node to connect to.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,6 +51,7 @@ pub struct Links {
     stats: Arc<LinkStats>,
     pub(super) alive: Arc<Liveness>,
     peers: RwLock<BTreeMap<NodeId, Link>>,
+    pub(super) partners: watch::Sender<Partners>,
     format: watch::Sender<ClusterFormat>,
     foundings: watch::Sender<Foundings>,
     pub(super) subjects: OnceLock<Arc<dyn SubjectSink>>,
@@ -68,7 +72,7 @@ struct Link {
 enum Traffic {
     /// Opened at once and kept.
     Consensus(Arc<Queue>),
-    /// Opened when there is something to send.
+    /// Opened when there is something to send, and closed when unused.
     Bulk(Arc<Queue>),
     /// Opened once publish-subscribe is enabled, and kept.
     Subjects(SubjectLink),
@@ -90,11 +94,35 @@ impl Traffic {
         }
     }
 
-    /// Writes until the connection breaks.
-    async fn carry(&self, settings: &LinkSettings) -> io::Error {
+    /// Writes until the connection ends. Only that for consensus tells whether the node is alive,
+    /// so only it has fast keepalives, at the `rate` that the peer asks for.
+    async fn carry(
+        &self,
+        settings: &LinkSettings,
+        mut partners: watch::Receiver<Partners>,
+        mut rate: watch::Receiver<KeepaliveRate>,
+    ) -> LinkError {
+        let slow = settings.wire.keepalive_interval;
         match self {
-            Self::Consensus(queue) | Self::Bulk(queue) => queue.carry().await,
-            Self::Subjects(link) => link.carry(settings.keepalive_after()).await,
+            Self::Consensus(queue) => {
+                let mut writes = std::pin::pin!(queue.carry());
+                loop {
+                    let wanted = *rate.borrow_and_update();
+                    let interval = partners.borrow_and_update().keepalive_after(wanted, settings);
+                    tokio::select! {
+                        error = &mut writes => return error.into(),
+                        never = queue.keep_alive(interval) => match never {},
+                        Ok(()) = rate.changed() => {}
+                        Ok(()) = partners.changed() => {}
+                    }
+                }
+            }
+            Self::Bulk(queue) => tokio::select! {
+                error = queue.carry() => error.into(),
+                never = queue.keep_alive(slow) => match never {},
+                () = queue.detach_when_unused(BULK_UNUSED_MAX) => LinkError::Unused,
+            },
+            Self::Subjects(link) => link.carry(slow).await.into(),
         }
     }
 }
@@ -116,6 +144,7 @@ impl Links {
             stats: Arc::default(),
             alive: Arc::new(Liveness { sink, peers: Mutex::default() }),
             peers: RwLock::default(),
+            partners: watch::Sender::default(),
             format: watch::Sender::new(ClusterFormat::V1),
             foundings: watch::Sender::default(),
             subjects: OnceLock::new(),
@@ -148,6 +177,13 @@ impl Links {
     /// that builds that don't support it refuse them.
     pub fn set_format(&self, format: ClusterFormat) {
         self.format.send_if_modified(|known| std::mem::replace(known, format) != format);
+    }
+
+    /// Names the peers whose failure must be noticed within [`LinkSettings::silence_max`],
+    /// initially all. From cluster format 3 on, the others send few keepalives.
+    pub fn set_partners(&self, nodes: BTreeSet<NodeId>) {
+        let partners = Partners(Some(nodes));
+        self.partners.send_if_modified(|known| std::mem::replace(known, partners) != *known);
     }
 
     /// The founding ids. Inbound links are checked again when this node's own changes.
@@ -187,6 +223,7 @@ impl Links {
             stats: self.stats.clone(),
             addresses,
             failures: 0,
+            partners: self.partners.subscribe(),
             format: self.format.subscribe(),
             foundings: self.foundings.clone(),
             stop: self.stop.subscribe(),
@@ -230,7 +267,6 @@ impl Links {
             bytes_max: self.settings.queue_bytes_max,
             frame_bytes: self.settings.frame_bytes,
             message_bytes_max: self.settings.wire.message_bytes_max,
-            keepalive_after: self.settings.keepalive_after(),
         };
         let queue = || Arc::new(Queue::new(bounds, self.stats.clone()));
         let addresses = watch::Sender::new([peer.address.clone(), peer.address]);
@@ -332,6 +368,7 @@ struct Owner {
     addresses: watch::Receiver<PeerAddresses>,
     /// Connections that have failed; selects the address of the next one.
     failures: usize,
+    partners: watch::Receiver<Partners>,
     format: watch::Receiver<ClusterFormat>,
     foundings: watch::Sender<Foundings>,
     stop: watch::Receiver<bool>,
@@ -364,6 +401,9 @@ impl Owner {
             let began = tokio::time::Instant::now();
             let address = self.addresses.borrow_and_update()[self.failures % 2].clone();
             let Some(error) = self.connection(&address).await else { return };
+            if matches!(error, LinkError::Unused) {
+                continue;
+            }
             if !matches!(error, LinkError::Moved | LinkError::Upgraded | LinkError::Isolated) {
                 self.failures += 1;
             }
@@ -425,7 +465,9 @@ impl Owner {
             }
             Traffic::Subjects(link) => link.connected(stream.clone(), first.to_vec()),
         }
-        let on_alive = || {
+        let (rate, asked) = watch::channel(KeepaliveRate::Fast);
+        let on_alive = |wanted| {
+            rate.send_if_modified(|known| std::mem::replace(known, wanted) != wanted);
             if matches!(self.traffic, Traffic::Consensus(_)) {
                 self.alive.outbound(self.to, true);
                 self.foundings.send_if_modified(|known| known.foreign.remove(&self.to));
@@ -435,7 +477,7 @@ impl Owner {
             // Prefer the peer's reason for closing to the write error that it causes.
             biased;
             error = read_keepalives(&stream, self.settings.idle_timeout(), on_alive) => Some(error),
-            error = self.traffic.carry(&self.settings) => Some(error.into()),
+            error = self.traffic.carry(&self.settings, self.partners.clone(), asked) => Some(error),
             _ = self.addresses.changed() => Some(LinkError::Moved),
             _ = self.format.changed() => Some(LinkError::Upgraded),
             _ = self.isolated.wait_for(|isolated| *isolated) => Some(LinkError::Isolated),
@@ -492,7 +534,7 @@ async fn connect(
 pub(super) async fn read_keepalives(
     stream: &SharedStream,
     time_limit: Duration,
-    on_alive: impl Fn(),
+    on_alive: impl Fn(KeepaliveRate),
 ) -> LinkError {
     let mut refusal_bytes = Vec::new();
     let mut buffer = [0; 64];
@@ -503,10 +545,11 @@ pub(super) async fn read_keepalives(
         };
         match ready.and_then(|()| stream.try_read(&mut buffer)) {
             Ok(length @ 1..) => {
-                if buffer[..length].contains(&KEEPALIVE_BYTE) {
-                    on_alive();
+                let bytes = buffer[..length].iter().copied();
+                if let Some(rate) = bytes.clone().rev().find_map(KeepaliveRate::from_byte) {
+                    on_alive(rate);
                 }
-                let text = buffer[..length].iter().filter(|byte| **byte != KEEPALIVE_BYTE);
+                let text = bytes.filter(|byte| KeepaliveRate::from_byte(*byte).is_none());
                 refusal_bytes.extend(text.take(REFUSAL_BYTES_MAX - refusal_bytes.len()));
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -547,4 +590,6 @@ pub(super) enum LinkError {
     Upgraded,
     #[error("this node is isolated")]
     Isolated,
+    #[error("it was not used")]
+    Unused,
 }

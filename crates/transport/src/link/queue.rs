@@ -8,6 +8,7 @@
 //! one, so frames stay intact and in order.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +21,7 @@ use atoll_wire::peer_v1::PeerFrame;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use tokio::task::coop::consume_budget;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until};
 
 use super::stats::{LinkStats, add};
 use crate::shared_stream::SharedStream;
@@ -38,8 +39,6 @@ pub(super) struct QueueBounds {
     pub(super) bytes_max: usize,
     pub(super) frame_bytes: usize,
     pub(super) message_bytes_max: usize,
-    /// Idle time after which an empty frame is sent.
-    pub(super) keepalive_after: Duration,
 }
 
 /// A bounded queue for one peer, and the connection that drains it.
@@ -67,8 +66,10 @@ struct Connection {
     is_writing: bool,
     /// The unwritten remainder of the last frame.
     unsent: Bytes,
-    /// Messages were written since the last keepalive check.
-    is_used: bool,
+    /// When messages were last written, or the connection was opened.
+    used_at: Instant,
+    /// When the last keepalive was due.
+    keepalive_at: Instant,
 }
 
 /// The exclusive right to write, and the data to write.
@@ -151,7 +152,9 @@ impl Queue {
 
     /// Attaches a connection; `first` is written before any message.
     pub(super) fn connected(&self, stream: Arc<SharedStream>, first: Bytes) {
-        let connection = Connection { stream, is_writing: false, unsent: first, is_used: true };
+        let (used_at, keepalive_at) = (Instant::now(), Instant::now());
+        let connection =
+            Connection { stream, is_writing: false, unsent: first, used_at, keepalive_at };
         self.lock().connection = Some(connection);
     }
 
@@ -167,15 +170,41 @@ impl Queue {
         add(&self.stats.dropped_down, dropped);
     }
 
-    /// Writes keepalives and the data not written inline, until the connection breaks.
+    /// Sends an empty frame whenever the connection was idle for `interval`. Cancel safe: yes.
+    pub(super) async fn keep_alive(&self, interval: Duration) -> Infallible {
+        loop {
+            let (due, owner) = {
+                let mut state = self.lock();
+                (state.queue_keepalive(interval), state.owner_to_wake())
+            };
+            owner.into_iter().for_each(Waker::wake);
+            sleep_until(due).await;
+        }
+    }
+
+    /// Detaches the connection once it has carried no message for `limit`. Cancel safe: yes.
+    pub(super) async fn detach_when_unused(&self, limit: Duration) {
+        loop {
+            let due = {
+                let mut state = self.lock();
+                let is_drained = state.messages.is_empty();
+                let Some(connection) = &state.connection else { return };
+                let is_idle = is_drained && !connection.is_writing && connection.unsent.is_empty();
+                let due = if is_idle { connection.used_at } else { Instant::now() } + limit;
+                if due <= Instant::now() {
+                    state.connection = None;
+                    return;
+                }
+                due
+            };
+            sleep_until(due).await;
+        }
+    }
+
+    /// Writes the data not written inline, until the connection breaks.
     pub(super) async fn carry(&self) -> io::Error {
         loop {
-            let next_write =
-                timeout(self.bounds.keepalive_after, poll_fn(|cx| self.poll_next_write(cx))).await;
-            let Ok(PendingWrite { stream, data }) = next_write else {
-                self.lock().queue_keepalive();
-                continue;
-            };
+            let PendingWrite { stream, data } = poll_fn(|cx| self.poll_next_write(cx)).await;
             let mut frame = self.frame(data);
             while !frame.is_empty() {
                 consume_budget().await;
@@ -233,7 +262,7 @@ impl State {
         if !rest.is_empty() {
             return Some(PendingWrite { stream, data: WriteData::Rest(rest) });
         }
-        connection.is_used = true;
+        connection.used_at = Instant::now();
         let data = WriteData::Messages(self.take_frame(bounds.frame_bytes));
         Some(PendingWrite { stream, data })
     }
@@ -246,14 +275,20 @@ impl State {
         }
     }
 
-    /// Queues an empty frame if the link was idle since the last call.
-    fn queue_keepalive(&mut self) {
-        let Some(connection) = &mut self.connection else { return };
-        let is_used = std::mem::take(&mut connection.is_used);
+    /// Queues an empty frame if the link was idle for `interval`. Returns when to call again.
+    fn queue_keepalive(&mut self, interval: Duration) -> Instant {
+        let now = Instant::now();
+        let Some(connection) = &mut self.connection else { return now + interval };
+        let due = connection.used_at.max(connection.keepalive_at) + interval;
+        if now < due {
+            return due;
+        }
+        connection.keepalive_at = now;
         // Do not overwrite the remainder of another writer's frame.
-        if !is_used && !connection.is_writing && connection.unsent.is_empty() {
+        if !connection.is_writing && connection.unsent.is_empty() {
             connection.unsent = framed(&PeerFrame::default());
         }
+        now + interval
     }
 
     /// Returns the owner task's waker if data is pending and no write is in progress.

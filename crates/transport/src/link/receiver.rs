@@ -16,7 +16,7 @@ use bytes::BytesMut;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
@@ -25,9 +25,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tonic::{Request, Response, Status};
 
-use super::KEEPALIVE_BYTE;
 use super::founding::IsNew;
 use super::outbound::{Links, Liveness};
+use super::partners::{KeepaliveRate, Partners};
 use super::stats::add;
 use crate::accept::{AcceptLimits, Accepted, AcceptedProtocols, LINK, Protocol, accept};
 use crate::limits::WireLimits;
@@ -161,17 +161,27 @@ impl Receiver {
         }
         // The connection for snapshot chunks does not count for liveness.
         let mut opened = (!hello.is_bulk).then(|| Opened::new(self.links.alive.clone(), from));
+        let mut partners = self.links.partners.subscribe();
+        let mut rate = rate_of(&hello, &partners.borrow_and_update());
         let mut keepalive_at = Instant::now();
         loop {
             while let Some(frame) = frames.next()? {
                 self.take(frame, from)?;
             }
-            self.keep_alive(link, &mut keepalive_at).await?;
-            let more = match timeout(settings.silence_max, frames.read(link)).await {
-                Ok(more) => more?,
-                Err(_) => {
-                    opened.iter_mut().for_each(|it| it.count(false));
-                    timeout(settings.idle_timeout(), frames.read(link)).await??
+            self.keep_alive(link, rate, &mut keepalive_at).await?;
+            let read = async {
+                if let Ok(more) = timeout(rate.silence_max(settings), frames.read(link)).await {
+                    return Ok(more);
+                }
+                opened.iter_mut().for_each(|it| it.count(false));
+                timeout(settings.idle_timeout(), frames.read(link)).await
+            };
+            let more = tokio::select! {
+                biased;
+                more = read => more??,
+                wanted = other_rate(&hello, &mut partners, rate) => {
+                    (rate, keepalive_at) = (wanted, Instant::now());
+                    continue;
                 }
             };
             if more == 0 {
@@ -206,17 +216,22 @@ impl Receiver {
             }
             // May wait for slow subscribers, which applies backpressure to the peer.
             peer.end_batch().await;
-            self.keep_alive(link, &mut keepalive_at).await?;
+            self.keep_alive(link, KeepaliveRate::Fast, &mut keepalive_at).await?;
             if timeout(settings.idle_timeout(), frames.read(link)).await?? == 0 {
                 return Ok(());
             }
         }
     }
 
-    /// Sends a keepalive if one is due, and schedules the next.
-    async fn keep_alive(&self, link: &mut Accepted, due: &mut Instant) -> io::Result<()> {
+    /// Sends a keepalive that asks for `rate` if one is due, and schedules the next.
+    async fn keep_alive(
+        &self,
+        link: &mut Accepted,
+        rate: KeepaliveRate,
+        due: &mut Instant,
+    ) -> io::Result<()> {
         if Instant::now() >= *due {
-            link.write_all(&[KEEPALIVE_BYTE]).await?;
+            link.write_all(&[rate as u8]).await?;
             link.flush().await?;
             *due = Instant::now() + self.links.settings.wire.keepalive_interval;
         }
@@ -296,6 +311,29 @@ impl Receiver {
         }
         Ok(())
     }
+}
+
+/// The keepalives that this node needs on a link. Builds before format 3 know only fast ones.
+fn rate_of(hello: &Hello, partners: &Partners) -> KeepaliveRate {
+    match ClusterFormat(hello.format.into()) >= ClusterFormat::V3 {
+        true => partners.rate_from(NodeId(hello.from)),
+        false => KeepaliveRate::Fast,
+    }
+}
+
+/// Waits until the link needs another rate than `rate`. Cancel safe: yes.
+async fn other_rate(
+    hello: &Hello,
+    partners: &mut watch::Receiver<Partners>,
+    rate: KeepaliveRate,
+) -> KeepaliveRate {
+    while partners.changed().await.is_ok() {
+        let wanted = rate_of(hello, &partners.borrow_and_update());
+        if wanted != rate {
+            return wanted;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Splits the bytes of a link into frames.

@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
+use super::partners::{KeepaliveRate, Partners};
 use super::*;
 use crate::shared_stream::SharedStream;
 
@@ -173,13 +174,8 @@ async fn connection() -> (Arc<SharedStream>, TcpStream) {
 
 fn queue(messages_max: usize, bytes_max: usize) -> (queue::Queue, Arc<LinkStats>) {
     let stats = Arc::new(LinkStats::default());
-    let bounds = queue::QueueBounds {
-        messages_max,
-        bytes_max,
-        frame_bytes: 4000,
-        message_bytes_max: 8000,
-        keepalive_after: Duration::from_secs(60),
-    };
+    let bounds =
+        queue::QueueBounds { messages_max, bytes_max, frame_bytes: 4000, message_bytes_max: 8000 };
     (queue::Queue::new(bounds, stats.clone()), stats)
 }
 
@@ -292,7 +288,84 @@ async fn receiver_sends_keepalives_mid_frame() {
         received += stream.try_read(&mut keepalives[received..]).unwrap_or(0);
         tokio::task::yield_now().await;
     }
-    assert_eq!(keepalives, [KEEPALIVE_BYTE; 3]);
+    assert_eq!(keepalives, [KeepaliveRate::Fast as u8; 3]);
+}
+
+/// Connects to node 1 as node 2, in a cluster of this format.
+async fn connect_as_peer(node: &Node, format: u32) -> TcpStream {
+    let mut stream = TcpStream::connect(&node.address).await.unwrap();
+    stream.write_all(&[crate::accept::LINK, &hello(format, 1)].concat()).await.unwrap();
+    stream
+}
+
+#[tokio::test]
+async fn receiver_asks_only_partners_and_older_builds_for_fast_keepalives() {
+    let node = node(5, 1).await;
+    node.links.connect(Peer { node: NodeId(2), address: "127.0.0.1:1".to_owned() });
+    node.links.set_partners([NodeId(3)].into());
+    assert_eq!(connect_as_peer(&node, 2).await.read_u8().await.unwrap(), 0);
+    let mut stream = connect_as_peer(&node, 3).await;
+    assert_eq!(stream.read_u8().await.unwrap(), 1);
+    for (partner, byte) in [(2, 0), (3, 1)] {
+        node.links.set_partners([NodeId(partner)].into());
+        assert_eq!(stream.read_u8().await.unwrap(), byte);
+    }
+}
+
+#[tokio::test]
+async fn new_partner_is_watched_at_once_and_sends_fast_keepalives() {
+    // Slow keepalives never come, and their timeout never ends.
+    let hour = Duration::from_secs(3600);
+    let wire = WireLimits { keepalive_interval: hour, ..WireLimits::default() };
+    let settings = |silence_max| LinkSettings { silence_max, wire, ..LinkSettings::default() };
+    let short = Duration::from_millis(40);
+    for (silence_max, is_silent) in [(hour, true), (short, false)] {
+        let mut listens = node_set(5, 1, settings(short)).await;
+        let peer = node_set(5, 2, settings(silence_max)).await;
+        for (node, other) in [(&listens, &peer), (&peer, &listens)] {
+            node.links.set_format(atoll_base::ClusterFormat::V3);
+            node.links.set_partners([].into());
+            node.knows(other);
+        }
+        listens.wait_for_liveness(true).await;
+        listens.links.set_partners([NodeId(2)].into());
+        if is_silent {
+            listens.wait_for_liveness(false).await;
+        }
+        while !is_silent && listens.links.stats().totals().frames_received < 10 {
+            tokio::task::yield_now().await;
+        }
+        assert!(peer.links.stats().totals().frames_received <= 1, "node 2 has no partner");
+        for node in [listens, peer] {
+            node.links.stop().await;
+            node.server.abort();
+        }
+    }
+}
+
+#[test]
+fn idle_frames_of_24_nodes_are_at_most_twice_those_of_three() {
+    let settings = LinkSettings { silence_max: Duration::from_millis(500), ..Default::default() };
+    let per_second = |nodes: u64, count: u64| -> f64 {
+        let partners = Partners(Some((1..=count).map(NodeId).collect()));
+        let interval = |peer| partners.keepalive_after(partners.rate_from(NodeId(peer)), &settings);
+        (1..nodes).map(|peer| 1.0 / interval(peer).as_secs_f64()).sum()
+    };
+    for partners in 2..=6 {
+        assert!(per_second(24, partners) <= 2.0 * per_second(3, 2), "{partners} partners");
+    }
+}
+
+#[tokio::test]
+async fn unused_connection_is_detached_and_keeps_later_messages() {
+    let (queue, stats) = queue(100, 100_000);
+    let (near, mut far) = connection().await;
+    queue.connected(near, Bytes::new());
+    queue.detach_when_unused(Duration::from_millis(1)).await;
+    assert_eq!(far.read_to_end(&mut Vec::new()).await.unwrap(), 0);
+    queue.push([heartbeat(1, 2, 1)]);
+    std::future::poll_fn(|cx| queue.poll_waiting(cx)).await;
+    assert_eq!(stats.totals(), LinkTotals::default());
 }
 
 #[tokio::test]
@@ -313,11 +386,11 @@ async fn refusal_reason_survives_other_errors() {
     let (near, mut far) = connection().await;
     near.try_write(&[7; 1000]).unwrap();
     far.readable().await.unwrap();
-    far.write_all(&[KEEPALIVE_BYTE, b'n', b'o', KEEPALIVE_BYTE]).await.unwrap();
+    far.write_all(&[0, b'n', b'o', 1]).await.unwrap();
     // Closing with unread bytes causes a reset.
     drop(far);
     let received = std::cell::Cell::new(0);
-    let on_keepalive = || received.set(received.get() + 1);
+    let on_keepalive = |_| received.set(received.get() + 1);
     let ended = outbound::read_keepalives(&near, Duration::from_secs(60), on_keepalive).await;
     assert_eq!((ended.to_string().as_str(), received.get()), ("no", 1));
 }
