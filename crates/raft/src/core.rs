@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_base::{Entry, LogIndex, NodeId, Rng, Term, Time};
 
+use crate::coalesce::Coalescing;
 use crate::config::{Config, injected_bug};
 use crate::counters::Counters;
 use crate::history::History;
@@ -103,6 +104,7 @@ pub struct RaftCore {
     /// Consecutive idle heartbeat intervals.
     pub(crate) idle_beats: u32,
     pub(crate) quiesced: bool,
+    pub(crate) coalescing: Coalescing,
     /// Nodes that the driver has reported as down.
     pub(crate) down: BTreeSet<NodeId>,
     pub(crate) counters: Counters,
@@ -185,6 +187,7 @@ impl RaftCore {
             avoided: BTreeSet::new(),
             idle_beats: 0,
             quiesced: false,
+            coalescing: Coalescing::default(),
             down: BTreeSet::new(),
             counters: Counters::default(),
             primary_backup: PrimaryBackup::default(),
@@ -288,7 +291,7 @@ impl RaftCore {
                 self.on_recover_to(t, from, log_generation, to)
             }
             Body::Quiesce { commit } => self.on_quiesce(t, from, commit),
-            Body::Wake => {}
+            Body::Wake => self.on_commits_awaited(t, from),
         }
     }
 

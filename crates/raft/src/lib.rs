@@ -51,7 +51,7 @@
 //! # Map
 //! Start with `core`, which has the state and dispatches inputs, then `election`, `replication`
 //! (leader) and `following` (follower). These add further `impl` blocks, one per feature: `reads`,
-//! `change`, `transfer`, `snapshot`, `quiesce`, and for damaged replicas `log_loss`,
+//! `change`, `transfer`, `snapshot`, `quiesce`, `coalesce`, and for damaged replicas `log_loss`,
 //! `rebuild_check` and `interim`. `primary_backup` is a second mode, in which an external record
 //! replaces elections and majorities.
 //!
@@ -59,6 +59,7 @@
 //! structures. `invariants` checks one core and `group` several; `counters` feeds the metrics.
 
 mod change;
+mod coalesce;
 pub mod config;
 pub mod core;
 mod counters;

@@ -66,6 +66,6 @@ pub enum Body {
     /// The leader stops its heartbeats; `commit` is its last index. A follower with exactly that
     /// log stops its election timer; any other responds with `Wake`. Only with `Config::quiesce`.
     Quiesce { commit: LogIndex },
-    /// Wakes a quiesced replica.
+    /// Wakes a quiesced replica. A leader also stops deferring commit notices to the sender.
     Wake,
 }

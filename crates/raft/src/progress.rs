@@ -60,6 +60,8 @@ pub struct Progress {
     pub(crate) snapshot_requested: bool,
     /// The proof of leadership that its last loss of data needs.
     pub(crate) rebuild_check: Option<RebuildCheck>,
+    /// Its commit notices are not deferred before this time.
+    pub(crate) awaits_commits_until: Time,
 }
 
 impl Progress {
@@ -83,6 +85,7 @@ impl Progress {
             is_stateless: false,
             snapshot_requested: false,
             rebuild_check: None,
+            awaits_commits_until: Time::ZERO,
         }
     }
 

@@ -31,20 +31,22 @@ impl RaftCore {
 
     /// Counts idle heartbeat intervals. Returns whether there were enough to quiesce.
     pub(crate) fn should_quiesce(&mut self) -> bool {
-        let idle = self.config.quiesce && self.is_idle();
+        let idle = self.is_idle_after(self.log.last());
         self.idle_beats = if idle { self.idle_beats + 1 } else { 0 };
         self.idle_beats > IDLE_BEATS
     }
 
-    fn is_idle(&self) -> bool {
+    /// Whether the group may quiesce, and its followers were sent the commit index `announced`.
+    pub(crate) fn is_idle_after(&self, announced: LogIndex) -> bool {
         let last = self.log.last();
-        let done = self.commit == last
+        let done = self.config.quiesce
+            && self.commit == last
             && self.commit >= self.term_start
             && self.durable() == last
             && self.applied == last;
         let all_know =
             self.progress.iter().all(|(_, p)| {
-                !p.alive || (p.matched == last && p.commit_sent == last && !p.is_unconfirmed)
+                !p.alive || (p.matched == last && p.commit_sent >= announced && !p.is_unconfirmed)
             }) && !self.progress.iter().any(|(_, p)| p.is_stateless || p.recovery_target.is_some());
         let enough_alive = self.is_quorum_of(|progress| progress.alive);
         done && all_know
@@ -115,7 +117,7 @@ impl RaftCore {
             for (_, progress) in &mut self.progress {
                 progress.last_contact = t.now;
             }
-            self.heartbeat_deadline = Some(t.now.after(self.config.heartbeat_interval));
+            self.heartbeat_deadline = Some(self.next_heartbeat(t.now));
         } else {
             self.restart_election_timer(t.now);
         }

@@ -52,6 +52,7 @@ impl RaftCore {
         if self.role != CoreRole::Leader {
             return self.send(t, from, Body::ReadIndexReply { context, index: None });
         }
+        self.on_commits_awaited(t, from);
         let is_confirmed = self.is_quorum_with(from);
         self.read(t, std::iter::once(Reader::Remote { node: from, context }), is_confirmed);
     }
@@ -109,11 +110,8 @@ impl RaftCore {
         let (number, began, index) = (self.reads.round, t.now, self.commit);
         self.reads.rounds.push_back(Round { number, began, index, readers });
         for at in 0..self.progress.len() {
-            let node = self.progress[at].0;
-            if self.counts_for_quorum(node) {
-                let commit = self.commit_for(at);
-                self.progress[at].1.commit_sent = self.progress[at].1.commit_sent.max(commit);
-                self.send(t, node, Body::Heartbeat { commit, round: number });
+            if self.counts_for_quorum(self.progress[at].0) {
+                self.send_heartbeat(t, at, number);
             }
         }
         self.confirm_reads(t);

@@ -4,7 +4,7 @@
 //! itself only up to its durable index. They are pipelined within a window per follower (thesis
 //! 10.2). An entry of the leader's term commits when it is durable on a majority (thesis 3.6.2). An
 //! idle follower is notified of a new commit index at once; a busy one gets it with the next
-//! append.
+//! append. `coalesce` omits more of these messages.
 
 use atoll_base::{Entry, EntryKind, LogIndex, NodeId, Role, Term, Time};
 use bytes::Bytes;
@@ -309,16 +309,14 @@ impl RaftCore {
     }
 
     /// Sends a new commit index to a follower that has no appends in flight.
-    fn notify_commit(&mut self, t: &mut StepContext<'_>, node: NodeId) {
+    pub(crate) fn notify_commit(&mut self, t: &mut StepContext<'_>, node: NodeId) {
         let Some(at) = self.follower(node) else { return };
         let commit = self.commit_for(at);
-        let progress = &mut self.progress[at].1;
+        let progress = &self.progress[at].1;
         let flows = !progress.window.is_empty() || progress.state != SendState::Replicate;
-        if flows || progress.commit_sent >= commit {
-            return;
+        if !flows && progress.commit_sent < commit && !self.is_notice_deferred(at, t.now) {
+            self.send_heartbeat(t, at, 0);
         }
-        progress.commit_sent = commit;
-        self.send(t, node, Body::Heartbeat { commit, round: 0 });
     }
 
     /// The commit index for a heartbeat to the follower at `at`, capped at its match index.
@@ -335,7 +333,7 @@ impl RaftCore {
             self.counters.check_quorum_failures += 1;
             return self.become_follower(t, self.term, None);
         }
-        self.heartbeat_deadline = Some(t.now.after(self.config.heartbeat_interval));
+        self.heartbeat_deadline = Some(self.next_heartbeat(t.now));
         if self.config.primary_backup {
             self.maintain_set(t);
         }
@@ -345,25 +343,25 @@ impl RaftCore {
             self.transfer_by_priority(t);
         }
         self.step_down_if_removed(t);
-        if self.role != CoreRole::Leader {
-            return;
+        if self.role == CoreRole::Leader {
+            self.beat(t);
         }
-        if self.should_quiesce() {
-            return self.quiesce(t);
-        }
-        self.heartbeat(t);
     }
 
     /// Sends a heartbeat to every follower.
     pub(crate) fn heartbeat(&mut self, t: &mut StepContext<'_>) {
         let round = self.round_for_heartbeat(t.now);
         for at in 0..self.progress.len() {
-            let commit = self.commit_for(at);
-            let (node, progress) = &mut self.progress[at];
-            let node = *node;
-            progress.commit_sent = progress.commit_sent.max(commit);
-            self.send(t, node, Body::Heartbeat { commit, round });
+            self.send_heartbeat(t, at, round);
         }
+    }
+
+    pub(crate) fn send_heartbeat(&mut self, t: &mut StepContext<'_>, at: usize, round: u64) {
+        let commit = self.commit_for(at);
+        let (node, progress) = &mut self.progress[at];
+        let node = *node;
+        progress.commit_sent = progress.commit_sent.max(commit);
+        self.send(t, node, Body::Heartbeat { commit, round });
     }
 
     /// Whether the replicas for which `of` holds are enough to commit and to confirm reads.

@@ -187,6 +187,16 @@ impl RaftGroup {
         self.core.avoid_as_leaders(nodes);
     }
 
+    /// As [`RaftCore::coalesce_heartbeats`].
+    pub fn coalesce_heartbeats(&mut self) {
+        self.core.coalesce_heartbeats();
+    }
+
+    /// As [`RaftCore::defer_commit_notices`].
+    pub fn defer_commit_notices(&mut self, first: LogIndex) {
+        self.core.defer_commit_notices(first);
+    }
+
     /// The log's first entry kept.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
