@@ -4,6 +4,7 @@
 //! - [`cache`]: when a client may serve a key from its own memory.
 //! - [`leaderless`]: requests and responses of leaderless keyspaces.
 //! - [`descriptor`], [`catalog`]: cluster metadata, and a local view of it.
+//! - [`shared_map`]: the map that makes copies of that view cheap.
 //! - [`auth`]: users, roles, and the permission that each request needs.
 //! - [`plan`], [`placement`]: changes of the catalog, as transactions.
 //! - [`balance`]: which replicas move and which shards split or merge.
@@ -34,6 +35,7 @@ pub mod request;
 pub mod retry;
 pub mod routing;
 pub mod scrub;
+pub mod shared_map;
 pub mod snapshot;
 pub mod stream;
 pub mod subjects;

@@ -3,7 +3,6 @@
 //!
 //! A missing record has its default value. The format is in `docs/formats/catalog.md`.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::codec::{DecodeError, Reader, Writer};
@@ -14,6 +13,7 @@ use super::operation::Operation;
 use super::rebalance::{CopysetId, Limits, Step};
 pub(crate) use super::record::Kind;
 use super::record::{At, RECORD_VERSION, RecordError};
+use crate::shared_map::SharedMap;
 
 /// What the balancer does, and when.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -191,11 +191,11 @@ pub struct Move {
 
 /// All records of one kind by id, each with the fields of later versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Table<T>(BTreeMap<u64, At<(T, Bytes)>>);
+pub(crate) struct Table<T>(SharedMap<u64, At<(T, Bytes)>>);
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(SharedMap::default())
     }
 }
 
@@ -284,6 +284,12 @@ impl BalanceRecords {
     #[must_use]
     pub fn shard(&self, id: ShardId) -> ShardPolicy {
         self.shards.get(id.0).copied().unwrap_or_default()
+    }
+
+    /// The shards whose policy differs from that in `old`.
+    #[must_use]
+    pub fn changed_policies(&self, old: &Self) -> Vec<ShardId> {
+        self.shards.0.differences(&old.shards.0).into_iter().map(|id| ShardId(*id)).collect()
     }
 
     /// The move that a shard is in.

@@ -4,7 +4,7 @@
 //! it, and judges only what changes, so that one bad record does not block all other changes.
 //! Records of unknown kinds pass (CATALOG-4).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use atoll_api::{Compare, KeyEnd, KeyRange, Op, PutOp, StreamOp, TxnOp, TxnStep};
 use atoll_base::{ClusterFormat, Code, Failure, KeyspaceId, Revision, Role, injected_bug};
@@ -203,10 +203,15 @@ fn next_ids(catalog: &Catalog) -> (u32, u64) {
 }
 
 fn check_shards(before: &Catalog, after: &Catalog) -> Checked {
-    if let Some(id) = before.shards.keys().find(|id| after.shard(**id).is_none()) {
+    let mut concerned = after.shards.differences(&before.shards);
+    if let Some(id) = concerned.iter().find(|id| after.shard(***id).is_none()) {
         return Err(format!("the record of shard {id} can't be deleted"));
     }
-    for (&id, at) in &after.shards {
+    concerned.extend(after.in_sync.differences(&before.in_sync));
+    if after.nodes.differences(&before.nodes).into_iter().any(|id| after.node(*id).is_none()) {
+        concerned.extend(after.shards.iter().map(|(id, _)| id));
+    }
+    for (id, at) in concerned.into_iter().filter_map(|id| Some((*id, after.shard(*id)?))) {
         let (old, new) = (before.shard(id), &at.record.descriptor);
         if old != Some(at) {
             let checked = check_shard([before, after], old.map(|at| &at.record.descriptor), new);
@@ -274,22 +279,31 @@ fn check_keyspaces(before: &Catalog, after: &Catalog) -> Checked {
     if before.keyspace("system") != after.keyspace("system") {
         return Err("keyspace system can't be changed".to_owned());
     }
-    let (old, new) = (covered_keys(before), covered_keys(after));
-    for (name, at) in after.keyspaces.iter().filter(|(name, at)| before.keyspace(name) != Some(at))
-    {
-        let checked = check_keyspace([before, after], &at.record);
-        checked.map_err(|why| format!("keyspace {name}: {why}"))?;
+    let mut concerned = BTreeSet::new();
+    for name in after.keyspaces.differences(&before.keyspaces) {
+        if let Some(at) = after.keyspace(name) {
+            let checked = check_keyspace([before, after], &at.record);
+            checked.map_err(|why| format!("keyspace {name}: {why}"))?;
+        }
+        concerned
+            .extend([before, after].iter().filter_map(|it| Some(it.keyspace(name)?.record.id)));
     }
-    let named = |it: &Catalog| it.keyspaces().map(|it| it.id).collect::<BTreeSet<_>>();
-    let (was_named, is_named) = (named(before), named(after));
-    let all = vec![KeyRange::ALL];
-    for id in old.keys().chain(new.keys()).chain(&is_named) {
-        let (expected, rule) = match (was_named.contains(id), is_named.contains(id)) {
-            (true, false) => (None, "be dropped with its record"),
-            (false, true) => (Some(&all), "hold each key once"),
-            _ => (old.get(id), "hold each key once"),
+    let changed: Vec<_> = after.changed_shards(before).collect();
+    let [old, new] = [before, after]
+        .map(|it| changed.iter().filter_map(|id| it.live_shard(*id)).collect::<Vec<_>>());
+    concerned.extend(old.iter().chain(&new).map(|shard| shard.keyspace));
+    for id in &concerned {
+        let all = || covered_keys(*id, after.descriptors());
+        let (holds, rule) = match [before, after].map(|it| it.keyspaces().any(|it| it.id == *id)) {
+            [true, false] => (all().is_empty(), "be dropped with its record"),
+            [false, true] => (all() == [KeyRange::ALL], "hold each key once"),
+            // The other shards keep their keys.
+            _ => {
+                let [old, new] = [&old, &new].map(|it| covered_keys(*id, it.iter().copied()));
+                (old == new, "hold each key once")
+            }
         };
-        if new.get(id) != expected {
+        if !holds {
             let name = after.keyspace_name(*id).or(before.keyspace_name(*id));
             let name = name.map_or(id.to_string(), str::to_owned);
             return Err(format!("the shards of keyspace {name} must {rule}"));
@@ -321,13 +335,15 @@ fn check_keyspace([before, after]: [&Catalog; 2], record: &KeyspaceRecord) -> Ch
     Err(why.to_owned())
 }
 
-/// The ranges of the live shards of each keyspace, with adjacent ones joined.
-fn covered_keys(catalog: &Catalog) -> BTreeMap<KeyspaceId, Vec<KeyRange>> {
-    let mut shards: Vec<_> = catalog.descriptors().filter(|shard| !shard.dropped).collect();
+/// The ranges of the live shards of a keyspace among `shards`, with adjacent ones joined.
+fn covered_keys<'a>(
+    keyspace: KeyspaceId,
+    shards: impl Iterator<Item = &'a Descriptor>,
+) -> Vec<KeyRange> {
+    let mut shards: Vec<_> = shards.filter(|it| it.keyspace == keyspace && !it.dropped).collect();
     shards.sort_by(|a, b| a.start.cmp(&b.start));
-    let mut covered: BTreeMap<_, Vec<KeyRange>> = BTreeMap::new();
-    for shard in shards {
-        let (ranges, range) = (covered.entry(shard.keyspace).or_default(), shard.range());
+    let mut ranges: Vec<KeyRange> = Vec::new();
+    for range in shards.into_iter().map(Descriptor::range) {
         match ranges.last_mut() {
             Some(last) if last.end.as_ref() == Some(&range.start) && !range.is_empty() => {
                 last.end = range.end
@@ -335,7 +351,7 @@ fn covered_keys(catalog: &Catalog) -> BTreeMap<KeyspaceId, Vec<KeyRange>> {
             _ => ranges.push(range),
         }
     }
-    covered
+    ranges
 }
 
 #[cfg(test)]

@@ -32,8 +32,6 @@ mod stream_subjects;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use atoll_api::{Event, EventKind};
@@ -53,8 +51,10 @@ pub use stream_subjects::{StreamName, StreamSubjects};
 use crate::auth::{self, Auth};
 use crate::descriptor::{Descriptor, Protocol, ReplicaMember, ShardOptions, hash_place};
 use crate::scrub::{CheckReport, REPORT_KEY};
+use crate::shared_map::SharedMap;
 
-/// The catalog as of one revision of shard 1.
+/// The catalog as of one revision of shard 1. Copies share their unchanged records, so cloning and
+/// comparing them costs little.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
     revision: Revision,
@@ -63,14 +63,16 @@ pub struct Catalog {
     balance: balance::BalanceRecords,
     last_check: Option<Arc<CheckReport>>,
     next: Option<At<NextRecord>>,
-    nodes: BTreeMap<NodeId, At<NodeRecord>>,
-    keyspaces: BTreeMap<String, At<KeyspaceRecord>>,
-    names: BTreeMap<KeyspaceId, String>,
+    nodes: SharedMap<NodeId, At<NodeRecord>>,
+    keyspaces: SharedMap<String, At<KeyspaceRecord>>,
+    names: SharedMap<KeyspaceId, String>,
     stream_subjects: StreamSubjects,
     partitioned: partitions::PartitionedStreams,
-    shards: BTreeMap<ShardId, At<ShardRecord>>,
-    in_sync: BTreeMap<ShardId, InSyncRecord>,
-    order: BTreeMap<KeyspaceId, BTreeMap<Bytes, ShardId>>,
+    shards: SharedMap<ShardId, At<ShardRecord>>,
+    in_sync: SharedMap<ShardId, InSyncRecord>,
+    order: SharedMap<KeyspaceId, SharedMap<Bytes, ShardId>>,
+    /// The live shards that are in a split or merge.
+    resizing: SharedMap<ShardId, ()>,
 }
 
 impl Catalog {
@@ -177,21 +179,29 @@ impl Catalog {
 
     fn put_shard(&mut self, record: ShardRecord, revision: Revision) -> Vec<Descriptor> {
         let new = record.descriptor.clone();
-        if let Some(old) = self.shards.get(&new.shard) {
-            let old = &old.record.descriptor;
-            if new.epoch < old.epoch {
-                return Vec::new(); // CATALOG-1
-            }
-            let starts = self.order.entry(old.keyspace).or_default();
-            if starts.get(&old.start) == Some(&new.shard) {
-                starts.remove(&old.start);
-            }
+        if self.shard(new.shard).is_some_and(|old| new.epoch < old.record.descriptor.epoch) {
+            return Vec::new(); // CATALOG-1
         }
+        self.unindex_shard(new.shard);
         if !new.dropped {
-            self.order.entry(new.keyspace).or_default().insert(new.start.clone(), new.shard);
+            self.order.update(new.keyspace, |starts| starts.insert(new.start.clone(), new.shard));
+            if new.child.is_some() || new.merge.is_some() {
+                self.resizing.insert(new.shard, ());
+            }
         }
         self.shards.insert(new.shard, At { record, revision });
         vec![new]
+    }
+
+    /// Removes a shard from `order` and `resizing`.
+    fn unindex_shard(&mut self, id: ShardId) {
+        let Some(old) = self.shards.get(&id).map(|at| &at.record.descriptor) else { return };
+        self.resizing.remove(&id);
+        self.order.update(old.keyspace, |starts| {
+            if starts.get(&old.start) == Some(&id) {
+                starts.remove(&old.start);
+            }
+        });
     }
 
     /// Applies the deletion of a key. Deleting a shard's record changes no descriptor (CATALOG-3).
@@ -224,10 +234,8 @@ impl Catalog {
                 self.in_sync.remove(&shard);
             }
             Some(RecordKey::Shard(id)) => {
-                let old = self.shards.remove(&id).map(|s| s.record.descriptor);
-                if let Some(starts) = old.as_ref().and_then(|d| self.order.get_mut(&d.keyspace)) {
-                    starts.retain(|_, shard| *shard != id);
-                }
+                self.unindex_shard(id);
+                self.shards.remove(&id);
             }
         }
         Ok(())
@@ -359,6 +367,28 @@ impl Catalog {
         self.shards.values().map(|s| &s.record.descriptor)
     }
 
+    /// The descriptors that `old` lacks or has in another version, by id. Visits only what the two
+    /// views don't share.
+    pub fn changed_descriptors<'a>(
+        &'a self,
+        old: &'a Self,
+    ) -> impl Iterator<Item = &'a Descriptor> {
+        self.changed_shards(old).filter_map(move |id| {
+            let [new, old] = [self, old].map(|it| it.shard(id).map(|at| &at.record.descriptor));
+            new.filter(|_| new != old)
+        })
+    }
+
+    /// The shards whose records differ from those of `old`, also those that only one view has.
+    pub fn changed_shards<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = ShardId> {
+        self.shards.differences(&old.shards).into_iter().copied()
+    }
+
+    /// The live shards that are in a split or merge, by id.
+    pub(crate) fn resizing_shards(&self) -> impl Iterator<Item = &Descriptor> {
+        self.resizing.iter().filter_map(|(id, ())| self.live_shard(*id))
+    }
+
     /// The descriptor of a shard that is not dropped.
     #[must_use]
     pub fn live_shard(&self, id: ShardId) -> Option<&Descriptor> {
@@ -384,6 +414,13 @@ impl Catalog {
         newer.map(|(shard, record)| (*shard, record.clone())).collect()
     }
 
+    /// The in-sync records that `old` lacks or has in another version.
+    #[must_use]
+    pub fn changed_in_sync(&self, old: &Self) -> Vec<(ShardId, InSyncRecord)> {
+        let changed = self.in_sync.differences(&old.in_sync).into_iter();
+        changed.filter_map(|id| Some((*id, self.in_sync(*id)?.clone()))).collect()
+    }
+
     /// Returns each descriptor, followed by this view's version if that is newer.
     #[must_use]
     pub fn with_newer(&self, described: Vec<Descriptor>) -> Vec<Descriptor> {
@@ -404,8 +441,7 @@ impl Catalog {
         let starts = self.order.get(&keyspace)?;
         let place = hash_place(key);
         let at = if self.is_hashed(keyspace) { &place[..] } else { key };
-        let upto = (Bound::Unbounded, Bound::Included(at));
-        let (_, id) = starts.range::<[u8], _>(upto).next_back()?;
+        let (_, id) = starts.last_before(|start| start[..] <= *at)?;
         let descriptor = &self.shards.get(id)?.record.descriptor;
         descriptor.contains(key).then_some(descriptor)
     }
@@ -413,8 +449,7 @@ impl Catalog {
     /// The shard that holds the keys just before `key`.
     #[must_use]
     pub fn shard_before(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Descriptor> {
-        let before = (Bound::Unbounded, Bound::Excluded(key));
-        let (_, id) = self.order.get(&keyspace)?.range::<[u8], _>(before).next_back()?;
+        let (_, id) = self.order.get(&keyspace)?.last_before(|start| start[..] < *key)?;
         Some(&self.shards.get(id)?.record.descriptor)
     }
 
@@ -433,15 +468,18 @@ impl Catalog {
         start: &'a [u8],
         end: Option<&'a [u8]>,
     ) -> impl DoubleEndedIterator<Item = &'a Descriptor> {
-        let starts = self.order.get(&keyspace);
-        let ids = starts.into_iter().flat_map(|starts| starts.values());
-        ids.filter_map(|id| self.shards.get(id)).map(|s| &s.record.descriptor).filter(move |d| {
-            if d.protocol.is_hashed() {
-                return true;
-            }
-            let begins_before = end.is_none_or(|end| d.start[..] < *end);
-            let ends_after = d.end.as_ref().is_none_or(|e| e[..] > *start);
-            begins_before && ends_after
-        })
+        let is_hashed = self.is_hashed(keyspace);
+        let end = end.filter(|_| !is_hashed);
+        let starts = self.order.get(&keyspace).into_iter().flat_map(move |starts| {
+            let first = starts.last_before(|it| it[..] <= *start).filter(|_| !is_hashed);
+            starts.range(
+                move |it: &Bytes| first.is_some_and(|(first, _)| it < first),
+                move |it: &Bytes| end.is_none_or(|end| it[..] < *end),
+            )
+        });
+        let shards = starts.filter_map(|(_, id)| self.shards.get(id));
+        shards
+            .map(|at| &at.record.descriptor)
+            .filter(move |d| is_hashed || d.end.as_ref().is_none_or(|end| end[..] > *start))
     }
 }

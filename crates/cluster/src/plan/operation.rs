@@ -109,7 +109,7 @@ pub fn cancel(catalog: &Catalog, id: u64) -> Result<Option<TxnOp>, Failure> {
 #[must_use]
 pub fn unfinished(catalog: &Catalog) -> Vec<Operation> {
     let mut all: Vec<Operation> = catalog.balance().running().cloned().collect();
-    for left in catalog.descriptors().filter(|d| !d.dropped) {
+    for left in catalog.resizing_shards() {
         let Some(name) = catalog.keyspace_name(left.keyspace) else { continue };
         let (goal, right): (fn(_, _) -> Goal, _) = match (left.child, left.merge) {
             (Some(child), _) => (Goal::Split, child),
