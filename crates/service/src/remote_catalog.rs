@@ -13,7 +13,7 @@ use crate::driver::{NodeContext, Readiness};
 
 /// How long the local replica of shard 1 may lack a leader before other nodes are used.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the catalog is fetched from shard 1's leader, since the watched node may be stale.
+/// How often shard 1's leader is asked for its revision, since the watched node may be stale.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until it is aborted.

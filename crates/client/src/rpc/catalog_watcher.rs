@@ -6,6 +6,10 @@
 //!        └────────────────────────────────────────────────────────┘
 //! ```
 //!
+//! A refresh asks the leader only for its revision and for the changes that the map lacks (SCALE-4).
+//! All records are read again after a watch has failed, and when the first readable key differs:
+//! both happen when the client's rights change.
+//!
 //! Invariants:
 //! - MAP-1 The map's revision never decreases: a response from a lagging replica is dropped.
 //! - MAP-2 A read completes only the refreshes requested before it began, so that "does not exist"
@@ -14,10 +18,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{KeyEnd, RangeQuery};
+use atoll_api::{KeyEnd, RangePage, RangeQuery};
 use atoll_base::{Code, Epoch, Failure, Revision, Rng, ShardId};
 use atoll_cluster::call::is_unreachable;
-use atoll_cluster::{Catalog, Consistency, RequestBody, ResponseBody, WatchEvents, WatchSpec};
+use atoll_cluster::{
+    Catalog, Consistency, Include, RequestBody, ResponseBody, WatchEvents, WatchSpec,
+};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,6 +35,8 @@ use super::node_connection::{CallSpec, WatchItem, WatchStream};
 
 /// How long one node may take for one page of the catalog or for starting a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a refresh waits for the missing changes before it reads all records.
+const CATCH_UP_MAX: Duration = Duration::from_millis(200);
 /// Maximum backoff while no node responds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -39,18 +47,22 @@ pub(crate) struct CatalogWatcher {
     pub(crate) outcome: watch::Sender<Outcome>,
 }
 
+/// The first key that the last complete read returned; `None` if the next read must be complete.
+type FirstKey = Option<Bytes>;
+
 impl CatalogWatcher {
     /// Runs until it is aborted.
     pub(crate) async fn run(self) {
         let mut rng = Rng::new(random());
         let mut pause = Duration::from_millis(10);
+        let mut first_key = None;
         loop {
             let requested = self.inner.refreshes_requested();
-            match self.load_catalog(requested).await {
+            match self.load_catalog(requested, &mut first_key).await {
                 Ok(at) => {
                     self.report(requested, None);
                     pause = Duration::from_millis(10);
-                    self.watch(&at).await;
+                    self.watch(&at, &mut first_key).await;
                 }
                 Err(failure) => {
                     tracing::debug!(%failure, "catalog cannot be read");
@@ -65,15 +77,19 @@ impl CatalogWatcher {
 
     /// Reads the catalog. The first read is a stale one, which works without a leader and provides
     /// the node addresses. A requested refresh is linearizable.
-    async fn load_catalog(&self, requested: u64) -> Result<Arc<NodeSessions>, Failure> {
+    async fn load_catalog(
+        &self,
+        requested: u64,
+        first_key: &mut FirstKey,
+    ) -> Result<Arc<NodeSessions>, Failure> {
         let is_known = self.inner.map.load().catalog.cluster().is_some();
         if !is_known || requested == 0 {
-            let node = self.read(Consistency::Stale { max: None }).await?;
+            let node = self.read(Consistency::Stale { max: None }, first_key).await?;
             if requested == 0 {
                 return Ok(node);
             }
         }
-        self.read(Consistency::Linearizable).await
+        self.read(Consistency::Linearizable, first_key).await
     }
 
     fn report(&self, served: u64, failure: Option<Failure>) {
@@ -96,21 +112,26 @@ impl CatalogWatcher {
         candidates
     }
 
-    /// Reads the whole catalog from the first node that serves it, and returns that node.
-    async fn read(&self, consistency: Consistency) -> Result<Arc<NodeSessions>, Failure> {
+    /// Reads the catalog from the first node that serves it, and returns that node.
+    async fn read(
+        &self,
+        consistency: Consistency,
+        first_key: &mut FirstKey,
+    ) -> Result<Arc<NodeSessions>, Failure> {
         let mut last = Failure::new(Code::Unreachable, "no node is known");
         for node in self.candidates() {
             let mut node = node;
             // Follow at most one leader hint.
             for _ in 0..2 {
-                match self.read_from(&node, consistency).await {
-                    Ok(catalog) if catalog.cluster().is_none() => {
+                match self.read_from(&node, consistency, first_key).await {
+                    Ok((catalog, _)) if catalog.cluster().is_none() => {
                         let text = format!("node at {} has no catalog yet", node.address);
                         last = Failure::new(Code::NoLeader, text);
                         break;
                     }
-                    Ok(catalog) => {
-                        self.install(catalog);
+                    Ok((catalog, first)) => {
+                        let is_installed = self.install(catalog);
+                        *first_key = first.filter(|_| is_installed);
                         if consistency == Consistency::Linearizable {
                             self.prefer(&node);
                         }
@@ -148,17 +169,22 @@ impl CatalogWatcher {
         &self,
         node: &NodeSessions,
         consistency: Consistency,
-    ) -> Result<Catalog, Failure> {
-        let mut catalog = Catalog::new();
+        first_key: &FirstKey,
+    ) -> Result<(Catalog, FirstKey), Failure> {
         let mut query = RangeQuery::new(Bytes::new(), KeyEnd::ToEnd);
+        if first_key.is_some() {
+            let first = RangeQuery { limit: Some(1), keys_only: true, ..query.clone() };
+            let page = read_page(node, first, consistency).await?;
+            if page.kvs.first().map(|kv| &kv.key) == first_key.as_ref()
+                && let Some(catalog) = self.catch_up(node, page.revision).await
+            {
+                return Ok((catalog, first_key.clone()));
+            }
+        }
+        let (mut catalog, mut first_key) = (Catalog::new(), None);
         loop {
-            let body = RequestBody::Range { query: query.clone(), consistency };
-            let deadline = Instant::now() + RESPONSE_TIMEOUT;
-            let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
-            let page = match node.session().call(request).await? {
-                ResponseBody::Range { page, .. } => page,
-                other => return Err(super::call::unexpected("a range", &other)),
-            };
+            let page = read_page(node, query.clone(), consistency).await?;
+            first_key = first_key.or_else(|| Some(Bytes::copy_from_slice(&page.kvs.first()?.key)));
             for kv in &page.kvs {
                 if let Err(error) = catalog.put(&kv.key, &kv.value, kv.mod_revision) {
                     tracing::warn!(%error, "catalog record ignored");
@@ -169,30 +195,50 @@ impl CatalogWatcher {
                 Some(next) => query.start = next,
                 None => {
                     catalog.advance(page.revision);
-                    return Ok(catalog);
+                    return Ok((catalog, first_key));
                 }
             }
         }
     }
 
-    /// Installs the catalog unless it is older than the current one (MAP-1).
-    fn install(&self, catalog: Catalog) {
+    /// The map's catalog with the changes up to `revision`, if the node sends them soon.
+    async fn catch_up(&self, node: &NodeSessions, revision: Revision) -> Option<Catalog> {
+        let mut catalog = self.inner.map.load().catalog.clone();
+        if catalog.revision() >= revision {
+            return Some(catalog);
+        }
+        // Changes that this client may not read arrive as progress.
+        let mut stream = self.start_watch(node, Include::Yes)?;
+        let deadline = Instant::now() + CATCH_UP_MAX;
+        while catalog.revision() < revision {
+            match tokio::time::timeout_at(deadline, stream.next()).await.ok()? {
+                WatchItem::Started(_) => {}
+                WatchItem::Batch(batch) => apply(&mut catalog, &batch),
+                _ => return None,
+            }
+        }
+        Some(catalog)
+    }
+
+    /// Installs the catalog unless it is older than the current one (MAP-1). Returns whether it did.
+    fn install(&self, catalog: Catalog) -> bool {
         let inner = &self.inner;
         let old = inner.map.load();
         let known = old.catalog.cluster().is_some();
         if known && catalog.revision() < old.catalog.revision() {
-            return;
+            return false;
         }
         let new: ShardMap = old.next(catalog, &*inner.links, &inner.options);
         inner.map.store(Arc::new(new));
+        true
     }
 
     /// Applies catalog changes until the watch fails or a refresh is requested.
-    async fn watch(&self, node: &Arc<NodeSessions>) {
+    async fn watch(&self, node: &Arc<NodeSessions>, first_key: &mut FirstKey) {
         let mut candidates = self.candidates();
         candidates.insert(0, Arc::clone(node));
         for node in candidates {
-            let Some(mut stream) = self.start_watch(&node) else { continue };
+            let Some(mut stream) = self.start_watch(&node, Include::No) else { continue };
             loop {
                 let item = tokio::select! {
                     item = stream.next() => item,
@@ -202,10 +248,12 @@ impl CatalogWatcher {
                     WatchItem::Started(_) => {}
                     WatchItem::Batch(batch) => self.apply_events(&batch),
                     WatchItem::Lagging | WatchItem::Compacted(_) | WatchItem::Observed(_) => {
+                        *first_key = None;
                         return;
                     }
                     WatchItem::Ended(failure) => {
                         tracing::debug!(%failure, "watch of the catalog ended");
+                        *first_key = None;
                         break;
                     }
                 }
@@ -215,11 +263,11 @@ impl CatalogWatcher {
         let _ = tokio::time::timeout(PAUSE_MAX, self.inner.refresh.notified()).await;
     }
 
-    fn start_watch(&self, node: &NodeSessions) -> Option<WatchStream> {
+    fn start_watch(&self, node: &NodeSessions, progress: Include) -> Option<WatchStream> {
         let from = self.inner.map.load().catalog.revision().next();
         let spec = WatchSpec::new(Bytes::new(), KeyEnd::ToEnd, Some(from));
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let body = RequestBody::Watch(spec);
+        let body = RequestBody::Watch(WatchSpec { progress, ..spec });
         node.session()
             .watch(CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body })
             .ok()
@@ -227,17 +275,35 @@ impl CatalogWatcher {
 
     fn apply_events(&self, batch: &WatchEvents) {
         let mut catalog = self.inner.map.load().catalog.clone();
-        for event in &batch.events {
-            if let Err(error) = catalog.apply(event) {
-                tracing::warn!(%error, "catalog record ignored");
-            }
-        }
-        catalog.advance(batch.through);
+        apply(&mut catalog, batch);
         if !batch.events.is_empty() {
             self.install(catalog);
             let served = self.outcome.borrow().served;
             self.report(served, None); // wakes `wait_for_revision`
         }
+    }
+}
+
+fn apply(catalog: &mut Catalog, batch: &WatchEvents) {
+    for event in &batch.events {
+        if let Err(error) = catalog.apply(event) {
+            tracing::warn!(%error, "catalog record ignored");
+        }
+    }
+    catalog.advance(batch.through);
+}
+
+async fn read_page(
+    node: &NodeSessions,
+    query: RangeQuery,
+    consistency: Consistency,
+) -> Result<RangePage, Failure> {
+    let body = RequestBody::Range { query, consistency };
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    let request = CallSpec { shard: ShardId::SYSTEM, epoch: Epoch::ZERO, deadline, body };
+    match node.session().call(request).await? {
+        ResponseBody::Range { page, .. } => Ok(page),
+        other => Err(super::call::unexpected("a range", &other)),
     }
 }
 

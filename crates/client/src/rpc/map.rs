@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use atoll_base::{Code, Epoch, Failure, KeyspaceId, LeaseId, NodeId, ShardId};
 use atoll_cluster::leaderless::unsupported;
+use atoll_cluster::shared_map::SharedMap;
 use atoll_cluster::{Catalog, Descriptor, Protocol, routing};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -129,7 +130,7 @@ pub(crate) struct ShardMap {
     /// The configured seed addresses.
     seeds: Arc<[String]>,
     nodes: BTreeMap<NodeId, Arc<NodeSessions>>,
-    shards: BTreeMap<ShardId, Arc<ShardState>>,
+    shards: SharedMap<ShardId, Arc<ShardState>>,
 }
 
 impl ShardMap {
@@ -149,11 +150,14 @@ impl ShardMap {
                 }
             }
         }
-        let state = |d: &Descriptor| {
-            let state = self.shards.get(&d.shard).cloned().unwrap_or_default();
-            (d.shard, state)
-        };
-        let shards = catalog.descriptors().filter(|d| !d.dropped).map(state).collect();
+        let mut shards = self.shards.clone();
+        for id in catalog.changed_shards(&self.catalog) {
+            if catalog.live_shard(id).is_none() {
+                shards.remove(&id);
+            } else if shards.get(&id).is_none() {
+                shards.insert(id, Arc::default());
+            }
+        }
         Self { catalog, seeds: Arc::clone(&self.seeds), nodes, shards }
     }
 

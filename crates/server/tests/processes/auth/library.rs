@@ -42,6 +42,33 @@ async fn user_is_held_to_its_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refresh_reads_the_whole_catalog_only_after_a_change_of_rights() {
+    let _turn = Turn::among_others();
+    let cluster = Cluster::start(1, &[]).await;
+    let (root, app) = (enable(&cluster).await, log_in(&cluster, "app").await);
+    for round in ["idle", "hidden change"] {
+        // A busy host may make one refresh give up waiting for the changes.
+        eventually("a refresh keeps the records", LONG, async || {
+            let old = app.newest_catalog().await.unwrap();
+            if round != "idle" {
+                let role = format!("role{}", old.revision());
+                root.change_auth(&AuthChange::AddRole { role }).await.unwrap();
+            }
+            let written = root.newest_catalog().await.unwrap().revision();
+            let new = app.newest_catalog().await.unwrap();
+            assert!(new.revision() >= written && new.auth().roles.is_empty());
+            // Records that were read again would be at another address.
+            let [old, new] = [&old, &new].map(|it| it.shard(ShardId::SYSTEM).unwrap());
+            std::ptr::eq(old, new).then_some(()).ok_or(round.to_owned())
+        })
+        .await;
+    }
+    let grant = AuthChange::GrantRole { user: "app".into(), role: "root".into() };
+    root.change_auth(&grant).await.unwrap();
+    assert!(app.auth().await.unwrap().roles.contains_key("app"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changed_rights_apply_to_open_watches() {
     let _turn = Turn::among_others();
     let cluster = Cluster::start(1, &[]).await;
