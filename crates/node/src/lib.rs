@@ -55,6 +55,7 @@
 //! | | Raft snapshots; other modes | `snapshot`; `witness`, `quiesce` |
 //! | `records` | A replica's records in the engine | |
 
+mod activity;
 pub mod config;
 mod error_text;
 pub mod input;
@@ -63,6 +64,7 @@ mod leaderless;
 mod meter;
 pub mod offline;
 pub mod output;
+mod partners;
 mod pending_request;
 pub mod records;
 mod scrubs;

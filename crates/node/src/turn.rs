@@ -11,6 +11,7 @@ use atoll_replica::Sink;
 use atoll_state_machine::{Event, Unsettled};
 use atoll_storage::{Engine, WriteBatch};
 
+use crate::activity::Activity;
 use crate::config::LaneConfig;
 use crate::pending_request::PendingRequest;
 use crate::scrubs::Scrubs;
@@ -44,6 +45,9 @@ pub(crate) struct TurnContext {
     /// What the turn applied should be persisted without delay.
     pub(crate) wants_persist: bool,
     pub(crate) scrubs: Scrubs,
+    pub(crate) activity: Activity,
+    /// How many replicas have work in this turn.
+    pub(crate) replicas: usize,
     /// The last reported liveness of each peer.
     pub(crate) peers: BTreeMap<NodeId, bool>,
     /// The cluster format. [`ClusterFormat::require`] rejects newer features.
@@ -74,6 +78,8 @@ impl TurnContext {
             in_sync_requests: Vec::new(),
             wants_persist: false,
             scrubs: Scrubs::default(),
+            activity: Activity::default(),
+            replicas: 0,
             peers: BTreeMap::new(),
             format: ClusterFormat::V1,
             catalog_format: ClusterFormat::V1,

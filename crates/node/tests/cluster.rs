@@ -5,7 +5,8 @@ mod lanes;
 
 use std::time::Duration;
 
-use atoll_base::{ClientId, Code, Epoch, NodeId, Sequence};
+use atoll_base::{ClientId, Code, Epoch, NodeId, Sequence, ShardId};
+use atoll_cluster::plan::{self, KeyspaceSpec};
 use atoll_cluster::{
     CallerId, Consistency, Include, RequestBody, ResponseBody, ShardRequest, WatchSpec,
 };
@@ -272,4 +273,70 @@ fn write_delay_of_a_damaged_replica_leaves_no_overdue_timer() {
     cluster.run(Duration::from_secs(1));
     let next = cluster.nodes[&leader].lane.next_deadline();
     assert!(next.is_none_or(|at| at > delay_end), "{next:?}");
+}
+
+/// A cluster with 40 shards that node 1 leads.
+fn cluster_with_many_shards() -> (Cluster, Vec<ShardId>) {
+    let mut cluster = Cluster::new(3, Maintenance::default());
+    let spec = KeyspaceSpec { shards: Some(40), ..KeyspaceSpec::new("many") };
+    cluster.change(|catalog| Ok(plan::create_keyspace(catalog, &spec).ok().map(|it| it.txn)));
+    let shards: Vec<_> = (3..43).map(ShardId).collect();
+    for shard in &shards {
+        cluster.change(|catalog| plan::members::prefer(catalog, *shard, NodeId(1)));
+    }
+    cluster.run(2 * lanes::SECOND);
+    (cluster, shards)
+}
+
+/// Gives node 1 a put for each shard.
+fn put_to_each(cluster: &mut Cluster, shards: &[ShardId]) {
+    for shard in shards {
+        let key = [&cluster.descriptor(*shard).start[..], b"\0"].concat().into();
+        let put = Command::anonymous(Op::Put(PutOp { key, ..PutOp::default() }));
+        cluster.call(NodeId(1), *shard, RequestBody::Command(put));
+    }
+}
+
+#[test]
+fn busy_lane_defers_commit_notices_unless_a_follower_waits() {
+    let (mut cluster, shards) = cluster_with_many_shards();
+    let [.., watched, read, other] = shards[..] else { unreachable!() };
+    let range = cluster.descriptor(watched).range();
+    let watch = WatchSpec::new(range.start.clone(), range.key_end(), None);
+    cluster.ask(NodeId(2), watched, RequestBody::Watch(watch)).unwrap();
+    let is_current = |cluster: &Cluster, shard| {
+        let [leader, follower] = [1, 2].map(|id| cluster.nodes[&NodeId(id)].lane.applied(shard));
+        leader == follower
+    };
+    put_to_each(&mut cluster, &shards);
+    // Rounds take no time, so no heartbeat is sent.
+    while cluster.round() {}
+    assert_eq!([watched, read, other].map(|it| is_current(&cluster, it)), [true, false, false]);
+    let (key, consistency) =
+        (cluster.descriptor(read).start, Consistency::Stale { max: Some(Duration::ZERO) });
+    let id = cluster.call(NodeId(2), read, RequestBody::Get { key, at: None, consistency });
+    while cluster.round() {}
+    assert!(cluster.take_answers().iter().any(|it| it.id == id && it.body.is_ok()));
+    cluster.run(Duration::from_millis(81));
+    assert!(is_current(&cluster, other), "after two heartbeat intervals");
+    put_to_each(&mut cluster, &[other]);
+    while cluster.round() {}
+    assert!(is_current(&cluster, other), "the lane is no longer busy");
+}
+
+#[test]
+fn commands_are_gathered_only_behind_an_entry_and_in_large_turns() {
+    let (mut cluster, shards) = cluster_with_many_shards();
+    for (written, entries) in [(&shards[..], 2), (&shards[..2], 3)] {
+        let before = cluster.nodes[&NodeId(1)].lane.applied(shards[0]).unwrap();
+        cluster.take_answers();
+        for _ in 0..3 {
+            put_to_each(&mut cluster, written);
+            cluster.round();
+        }
+        // No time passes: the gathered commands follow as soon as the first entry is applied.
+        while cluster.round() {}
+        assert_eq!(cluster.take_answers().len(), 3 * written.len());
+        assert_eq!(cluster.nodes[&NodeId(1)].lane.applied(shards[0]), Some(before.plus(entries)));
+    }
 }

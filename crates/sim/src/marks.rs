@@ -38,6 +38,7 @@ pub const ALL: &[&str] = &[
     "a leader backtracked after a rejected append",
     "a leader gave up being preferred before it left",
     "a leader met damage in its own log",
+    "a leader read the whole catalog to validate a change",
     "a leader reported an abandoned transaction",
     "a leader that is no voter any more resigned",
     "a leader transferred leadership before its removal",

@@ -1,6 +1,6 @@
 //! Read-only inspection of a lane, for the simulator, status pages and tests.
 
-use atoll_base::{KeyspaceId, LogIndex, Revision, ShardId, VersionVector};
+use atoll_base::{KeyspaceId, LogIndex, NodeId, Revision, ShardId, VersionVector};
 use atoll_cluster::ReplicaStatus;
 use atoll_raft::Counters;
 use atoll_state_machine::{KeyRange, StreamInfo, StreamStatus};
@@ -60,6 +60,14 @@ impl Lane {
     pub fn conditions(&self) -> impl Iterator<Item = (ShardId, LogIndex, bool)> {
         let all = self.replicas.iter();
         all.map(|(shard, replica)| (*shard, replica.applied, !replica.is_quarantined()))
+    }
+
+    /// The members and the leader of each group whose replica here is quiesced.
+    pub fn quiesced(&self) -> impl Iterator<Item = (ShardId, Vec<NodeId>)> {
+        let cores = self.replicas.iter().map(|(shard, replica)| (*shard, replica.group.core()));
+        cores.filter(|(_, core)| core.is_quiesced()).map(|(shard, core)| {
+            (shard, core.membership().nodes().into_iter().chain(core.leader()).collect())
+        })
     }
 
     /// The key range of each replica, even if its data is incomplete.

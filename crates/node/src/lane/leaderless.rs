@@ -14,6 +14,7 @@ impl Lane {
         let shard = descriptor.shard;
         let (recovered, _) = self.log_of(shard);
         records::put_descriptor(&mut self.turn.applied, &descriptor);
+        self.leaderless.update_partners(&descriptor);
         let replica = Replica::open(descriptor, recovered, &mut self.turn);
         self.leaderless.replicas.insert(shard, replica);
         self.leaderless.touched.insert(shard);

@@ -34,6 +34,7 @@ use crate::error_text::panic_text;
 use crate::input::Input;
 use crate::leaderless::LeaderlessReplicas;
 use crate::output::{LogWrite, Output};
+use crate::partners::Partners;
 use crate::pending_request::PendingRequest;
 use crate::records::Held;
 use crate::strict::replica::{Replica, ReplicaState};
@@ -73,6 +74,10 @@ pub struct Lane {
     pub(crate) counted: Counters,
     pub(crate) full_disks: FullDisks,
     pub(crate) reporting: Reporting,
+    /// Those of `replicas`.
+    partners: Partners,
+    /// Whether `take_partners` has returned any.
+    has_named_partners: bool,
     touched: Vec<ShardId>,
     /// The replicas of the turn in progress.
     turning: Vec<ShardId>,
@@ -111,6 +116,8 @@ impl Lane {
             counted: Counters::default(),
             full_disks: FullDisks::default(),
             reporting: Reporting::default(),
+            partners: Partners::default(),
+            has_named_partners: false,
             touched: Vec::new(),
             turning: Vec::new(),
             timers: BTreeSet::new(),
@@ -162,6 +169,7 @@ impl Lane {
         let mut empty = std::mem::take(&mut self.turning);
         empty.clear();
         let turning = std::mem::replace(&mut self.touched, empty);
+        self.turn.replicas = turning.len();
         for shard in &turning {
             self.guarded(*shard, |replica, turn| {
                 replica.reconcile(turn);
@@ -231,6 +239,19 @@ impl Lane {
             self.full_disks.update_at,
             self.turn.scrubs.next_deadline(),
         ])
+    }
+
+    /// The other nodes that share a shard with this lane, at the first call and after a change.
+    /// Call it after each turn. With [`RaftSettings::quiesce`](crate::RaftSettings::quiesce), the
+    /// driver must report their failures within an election timeout (SCALE-3); those of other
+    /// peers may take longer.
+    pub fn take_partners(&mut self) -> Option<BTreeSet<NodeId>> {
+        let is_first = !std::mem::replace(&mut self.has_named_partners, true);
+        let has_changed = self.partners.take_change() | self.leaderless.partners.take_change();
+        (is_first || has_changed).then(|| {
+            let all = self.partners.nodes().chain(self.leaderless.partners.nodes());
+            all.filter(|node| *node != self.turn.config.node).collect()
+        })
     }
 
     /// The leader of `shard` according to the local replica. A witness or rebuilding replica of the
@@ -381,8 +402,12 @@ impl Lane {
     }
 
     fn on_liveness(&mut self, node: NodeId, alive: bool) {
-        self.turn.peers.insert(node, alive);
-        let shards: Vec<ShardId> = self.replicas.keys().copied().collect();
+        // Cores take unknown nodes to be up, so a new peer concerns only its own groups.
+        let is_new = self.turn.peers.insert(node, alive).is_none() && alive;
+        let is_concerned =
+            |replica: &Replica| !is_new || replica.group.core().membership().role(node).is_some();
+        let concerned = self.replicas.iter().filter(|(_, replica)| is_concerned(replica));
+        let shards: Vec<ShardId> = concerned.map(|(shard, _)| *shard).collect();
         for shard in shards {
             self.guarded(shard, |replica, turn| replica.on_peer_liveness(node, alive, turn));
         }
@@ -450,6 +475,7 @@ impl Lane {
         let Some(mut replica) = self.replicas.remove(&shard) else { return };
         replica.abandon(why.to_owned(), &mut self.turn);
         self.counted += replica.group.core().counters();
+        self.partners.remove(shard);
         if let Some(at) = replica.timer {
             self.timers.remove(&(at, shard));
         }
@@ -505,7 +531,7 @@ impl Lane {
         }
     }
 
-    /// Reschedules the replica's timer and reports a leader change.
+    /// Reschedules the replica's timer and reports changes of its leader and partners.
     fn settle(&mut self, shard: ShardId) {
         let Some(replica) = self.replicas.get_mut(&shard) else { return };
         let stays = self.touched.contains(&shard);
@@ -516,6 +542,9 @@ impl Lane {
                 self.timers.remove(&(old, shard));
             }
             self.timers.extend(wanted.map(|at| (at, shard)));
+        }
+        if let Some(partners) = replica.changed_partners() {
+            self.partners.update(shard, partners);
         }
         let leader = replica.reported_leader(self.turn.config.node);
         if self.leaders.insert(shard, leader) != Some(leader) {

@@ -34,6 +34,7 @@ use atoll_storage::{Engine, WrittenEntry};
 pub(crate) use open::create_initial;
 
 use crate::error_text::panic_text;
+use crate::partners::Partners;
 use crate::turn::TurnContext;
 use open::Phase;
 use replica::Replica;
@@ -45,6 +46,7 @@ pub(crate) struct LeaderlessReplicas {
     /// Replicas that had input in this turn.
     pub(crate) touched: BTreeSet<ShardId>,
     pub(crate) timers: BTreeSet<(Time, ShardId)>,
+    pub(crate) partners: Partners,
 }
 
 impl LeaderlessReplicas {
@@ -59,7 +61,13 @@ impl LeaderlessReplicas {
 
     /// The catalog has a newer descriptor. It takes effect when it is persisted.
     pub(crate) fn describe(&mut self, descriptor: Descriptor, turn: &mut TurnContext) {
+        self.update_partners(&descriptor);
         self.guarded(descriptor.shard, turn, |replica, _| replica.descriptor = descriptor);
+    }
+
+    pub(crate) fn update_partners(&mut self, descriptor: &Descriptor) {
+        let members = descriptor.members.iter().map(|member| member.node);
+        self.partners.update(descriptor.shard, members.collect());
     }
 
     /// Removes the replica of a dropped keyspace. False when it is not here.
@@ -69,6 +77,7 @@ impl LeaderlessReplicas {
 
     pub(crate) fn take(&mut self, shard: ShardId) -> Option<Replica> {
         self.touched.remove(&shard);
+        self.partners.remove(shard);
         self.timers.retain(|(_, s)| *s != shard);
         self.replicas.remove(&shard)
     }

@@ -43,7 +43,9 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
         while self.can_validate() {
             let change = self.writes.next_unchecked().and_then(change_of);
-            let checked = change.map_or(Ok(()), |txn| check(state_machine, &*turn.engine, txn));
+            let known = &mut self.catalog;
+            let checked =
+                change.map_or(Ok(()), |txn| check(known, state_machine, &*turn.engine, txn));
             self.writes.on_checked(checked, turn);
         }
         // A failover must not wait for a queue of changes. Alone, these would starve that queue.
@@ -53,18 +55,32 @@ impl Replica {
     }
 }
 
-fn check(state_machine: &StateMachine, engine: &dyn Engine, txn: &TxnOp) -> Result<(), Failure> {
+/// Reads the catalog only if `known` is not at the state machine's revision.
+fn check(
+    known: &mut Option<Box<Catalog>>,
+    state_machine: &StateMachine,
+    engine: &dyn Engine,
+    txn: &TxnOp,
+) -> Result<(), Failure> {
     // The loser of a conflict writes nothing.
     if txn.otherwise.is_empty() && !state_machine.check_compares(engine, &txn.compares)? {
         return Ok(());
     }
-    let mut catalog = Catalog::new();
-    for kv in read_catalog(state_machine, engine)? {
-        // Every view skips an unreadable record.
-        let _ = catalog.put(&kv.key, &kv.value, kv.mod_revision);
-    }
-    catalog.advance(state_machine.revision());
-    check_change(&catalog, txn, &|compares| state_machine.check_compares(engine, compares))
+    let catalog = match known.take().filter(|it| it.revision() == state_machine.revision()) {
+        Some(catalog) => catalog,
+        None => {
+            atoll_base::cov_mark!("a leader read the whole catalog to validate a change");
+            let mut catalog = Box::new(Catalog::new());
+            for kv in read_catalog(state_machine, engine)? {
+                // Every view skips an unreadable record.
+                let _ = catalog.put(&kv.key, &kv.value, kv.mod_revision);
+            }
+            catalog.advance(state_machine.revision());
+            catalog
+        }
+    };
+    let holds = |compares: &[_]| state_machine.check_compares(engine, compares);
+    check_change(known.insert(catalog), txn, &holds)
 }
 
 /// All records of the catalog, from the state machine of shard 1.

@@ -10,8 +10,12 @@
 //! * **QUIESCE-3** A replica that stops while its node keeps running wakes its group.
 //! * **QUIESCE-4** A request for the leader that reaches a quiesced follower wakes the group. So a
 //!   group that missed a notification recovers on demand.
+//! * **SCALE-3** A group quiesces only while the links between its members have fast keepalives:
+//!   the lane names as partners the members of the descriptor, those of the log, and the leader.
 
-use atoll_base::{Code, Failure, NodeId};
+use std::collections::BTreeSet;
+
+use atoll_base::{ClusterFormat, Code, Failure, NodeId};
 use atoll_raft::{Body, Input, Message};
 
 use super::replica::Replica;
@@ -27,6 +31,32 @@ impl Replica {
         atoll_base::cov_mark!("a follower did not quiesce under an unmonitored leader");
         self.send_wake(message.from, turn);
         true
+    }
+
+    /// The nodes whose failure this replica must learn of, if they may have changed (SCALE-3).
+    pub(crate) fn changed_partners(&mut self) -> Option<BTreeSet<NodeId>> {
+        let core = self.group.core();
+        let version = (self.descriptor.epoch, core.term(), core.membership_index(), core.leader());
+        (self.partners_version.replace(version) != Some(version)).then(|| {
+            let described = self.descriptor.members.iter().map(|member| member.node);
+            described.chain(core.membership().nodes()).chain(core.leader()).collect()
+        })
+    }
+
+    /// While it has watches, a follower asks the sender of appends not to defer commit notices.
+    pub(crate) fn await_commits(&mut self, message: &Message, turn: &mut TurnContext) {
+        if self.watches.is_empty() || turn.format < ClusterFormat::V3 {
+            return;
+        }
+        let is_known = |(term, until)| term == message.term && turn.now < until;
+        if matches!(message.body, Body::Append { .. })
+            && message.term == self.group.core().term()
+            && !self.commits_awaited.is_some_and(is_known)
+        {
+            let until = turn.now.after(turn.config.raft.election_timeout_min);
+            self.commits_awaited = Some((message.term, until));
+            self.send_wake(message.from, turn);
+        }
     }
 
     /// Passes a peer's liveness change to the core.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{
-    Code, Entry, EntryKind, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time, injected_bug,
+    ClusterFormat, Code, Entry, EntryKind, Epoch, Failure, LogIndex, NodeId, Revision, ShardId,
+    Term, Time, injected_bug,
 };
-use atoll_cluster::Descriptor;
+use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
 use atoll_replica::RaftGroup;
 use atoll_state_machine::{
@@ -70,6 +71,12 @@ pub(crate) struct Replica {
     pub(crate) incoming: Option<SnapshotReceiver>,
     /// A snapshot replaced the catalog, so the lane must emit all of it again.
     pub(crate) catalog_changed: bool,
+    /// On the leader of shard 1: the catalog that writes are validated against.
+    pub(crate) catalog: Option<Box<Catalog>>,
+    /// What `changed_partners` last derived them from.
+    pub(crate) partners_version: Option<(Epoch, Term, LogIndex, Option<NodeId>)>,
+    /// The term whose leader knows that this follower has watches, and when to tell it again.
+    pub(crate) commits_awaited: Option<(Term, Time)>,
     /// The applied index, and the last index that is durable in the engine.
     pub(crate) applied: LogIndex,
     pub(crate) persisted: LogIndex,
@@ -97,10 +104,11 @@ pub(crate) struct Replica {
 impl Replica {
     pub(crate) fn new(
         (descriptor, held): (Descriptor, Held),
-        group: RaftGroup,
+        mut group: RaftGroup,
         condition: ReplicaState,
         limits: &Limits,
     ) -> Self {
+        group.coalesce_heartbeats();
         let applied = group.core().applied();
         let revision = match &condition {
             ReplicaState::Serving(state_machine) => state_machine.revision(),
@@ -126,6 +134,9 @@ impl Replica {
             outgoing_wanted: Vec::new(),
             incoming: None,
             catalog_changed: false,
+            catalog: None,
+            partners_version: None,
+            commits_awaited: None,
             applied,
             persisted: applied,
             commit: applied,
@@ -220,6 +231,7 @@ impl Replica {
                 }
             }
             self.members.unsettle();
+            self.catalog = None;
             self.led = leads;
         }
         self.follow_transfer(turn);
@@ -234,18 +246,33 @@ impl Replica {
         if let ReplicaState::Serving(state_machine) = &self.condition {
             self.writes.set_aside(state_machine, turn.now);
         }
-        if self.writes.is_batch_due(turn.now) {
+        if self.writes.is_batch_due(turn) {
             if injected_bug!(AnsweredUnapplied) {
                 self.writes.answer_puts(self.revision().next(), turn);
             }
             let (payloads, callers) = self.writes.take_queued(turn);
             match self.propose(payloads, turn) {
-                Ok(place) => self.writes.appended(callers, place, turn.now),
+                Ok(place) => {
+                    self.writes.appended(callers, place, turn.now);
+                    self.defer_commit_notices(place.1, turn);
+                }
                 Err(failure) => self.writes.refused(callers, &failure, turn),
             }
         }
         if let Some(context) = self.reads.take_queued(turn.now) {
             self.step(Input::Read(ReadContext(context)), turn);
+        }
+    }
+
+    /// On a busy lane, saves the commit notices of clients' entries. Nodes follow the catalog, and
+    /// followers of builds before format 3 don't say that they have watches.
+    fn defer_commit_notices(&mut self, first: LogIndex, turn: &mut TurnContext) {
+        let interval = turn.config.raft.heartbeat_interval;
+        if turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval)
+            && turn.format >= ClusterFormat::V3
+            && self.shard() != ShardId::SYSTEM
+        {
+            self.group.defer_commit_notices(first);
         }
     }
 
@@ -331,6 +358,7 @@ impl Replica {
         let ReplicaState::Serving(state_machine) = &mut self.condition else { return Ok(()) };
         let engine = turn.engine.clone();
         let recoveries = state_machine.applied_term().recoveries();
+        let revision = state_machine.revision();
         let mut batch = state_machine.begin(engine.as_ref());
         for entry in entries {
             let mut replies = Vec::new();
@@ -350,6 +378,11 @@ impl Replica {
         }
         if self.descriptor.shard == ShardId::SYSTEM {
             turn.catalog.extend(events.iter().cloned());
+            if let Some(catalog) = self.catalog.as_mut().filter(|it| it.revision() == revision) {
+                // Every view skips an unreadable record.
+                events.iter().for_each(|event| drop(catalog.apply(event)));
+                catalog.advance(state_machine.revision());
+            }
         }
         self.watches.hold(events);
         if state_machine.applied_term().recoveries() > recoveries {
@@ -386,7 +419,8 @@ impl Replica {
         self.key_expiry.wake_at = self.next_key_expiry(turn);
         self.report_unsettled(turn);
         let ReplicaState::Serving(state_machine) = &self.condition else { return false };
-        let has_released = self.writes.release(state_machine, turn.now);
+        let has_released =
+            self.writes.release(state_machine, turn.now) || self.writes.has_gathered();
         self.reads.serve(self.applied, state_machine, &mut self.leases, turn);
         match self.watches.serve(state_machine, turn) {
             Ok(more) => more || has_released || self.can_validate(),

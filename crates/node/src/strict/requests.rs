@@ -33,6 +33,7 @@ impl Replica {
             return;
         }
         self.discard_if_superseded(&message, turn);
+        self.await_commits(&message, turn);
         self.step(Input::Message(message), turn);
     }
 

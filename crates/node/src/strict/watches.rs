@@ -72,6 +72,10 @@ impl Watches {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.watchers.is_empty()
+    }
+
     /// Buffers applied events until after the turn's engine write.
     pub(crate) fn hold(&mut self, events: Vec<Event>) {
         self.held.extend(events);

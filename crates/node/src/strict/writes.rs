@@ -5,6 +5,10 @@
 //! is lost before that, callers get `Indeterminate` at once and may retry with their idempotency
 //! keys.
 //!
+//! Where a turn has work for many shards, entries are small and cost more than their commands. A
+//! shard with an entry in flight then gathers commands until that is applied, for at most
+//! `GATHER_MAX`. A write to a shard without one never waits.
+//!
 //! A command that conflicts with the intent of a cross-shard transaction waits here, and is
 //! proposed first once the intent is resolved. If the intent was still unapplied in the log, the
 //! command is rejected at apply time and its caller retries.
@@ -28,6 +32,12 @@ use crate::turn::TurnContext;
 /// How long a `Forget` waits for another command, to save a log write. It holds no locks.
 const FORGET_LINGER: Duration = Duration::from_millis(5);
 
+/// How long commands wait for the entry in flight.
+const GATHER_MAX: Duration = Duration::from_millis(1);
+/// Commands are gathered in turns with work for this many replicas, until they are this many.
+const GATHER_REPLICAS_MIN: usize = 32;
+const GATHER_COMMANDS_MAX: usize = 16;
+
 /// The requests of one proposed entry.
 struct Pending {
     term: Term,
@@ -49,6 +59,10 @@ pub(crate) struct Writes {
     pub(crate) delay: WriteDelay,
     /// When `queued` is proposed even though it has only `Forget` commands.
     linger_until: Option<Time>,
+    /// When `queued` is proposed even though an entry is in flight.
+    gather_until: Option<Time>,
+    /// See `Activity::on_proposal`.
+    pub(crate) counted_in: Option<u64>,
     pending: VecDeque<Pending>,
     count: usize,
 }
@@ -98,21 +112,32 @@ impl Writes {
     }
 
     /// Whether the queued commands are proposed in this turn.
-    pub(crate) fn is_batch_due(&mut self, now: Time) -> bool {
-        let until = self.linger_until.take().unwrap_or(now.after(FORGET_LINGER));
+    pub(crate) fn is_batch_due(&mut self, turn: &TurnContext) -> bool {
+        let (now, lingered, gathered) =
+            (turn.now, self.linger_until.take(), self.gather_until.take());
         if self.queued.is_empty() {
             return false;
         }
+        if !self.pending.is_empty() && self.queued.len() < GATHER_COMMANDS_MAX {
+            let begun = (turn.replicas >= GATHER_REPLICAS_MIN).then(|| now.after(GATHER_MAX));
+            self.gather_until = gathered.or(begun).filter(|until| now < *until);
+        }
+        let until = lingered.unwrap_or(now.after(FORGET_LINGER));
         let mut ops = self.queued.iter().map(|(_, command)| &command.op);
         let lingers =
             now < until && ops.all(|op| matches!(op, Op::Intent(IntentOp::Forget { .. })));
         self.linger_until = lingers.then_some(until);
-        !lingers
+        !lingers && self.gather_until.is_none()
+    }
+
+    /// Whether commands were gathered for an entry that is applied now.
+    pub(crate) fn has_gathered(&self) -> bool {
+        self.gather_until.is_some() && self.pending.is_empty()
     }
 
     /// When commands that are held back become due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        Time::earliest([self.delay.until(), self.linger_until])
+        Time::earliest([self.delay.until(), self.linger_until, self.gather_until])
     }
 
     /// Whether a command has to wait: for a lock, or while writes are delayed. Steps of

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, Revision, ShardId};
+use atoll_base::{ClusterFormat, KeyspaceId, LaneId, NodeId, ShardId};
 use atoll_cluster::auth::Auth;
 use atoll_cluster::catalog::Founding;
 use atoll_cluster::{Catalog, Descriptor, ReplicaMember};
@@ -60,8 +60,8 @@ struct State {
     catalog: Catalog,
     /// The catalog has listed this node at some point.
     was_listed: bool,
-    /// The lanes have received the in-sync records up to this revision.
-    in_sync_sent: Revision,
+    /// The catalog whose in-sync records the lanes have received.
+    in_sync_sent: Catalog,
     /// The last `Input::CatalogSummary`.
     summary_sent: Option<(ClusterFormat, Option<KeyspaceId>)>,
     /// Descriptors that the lanes get once this node's record is marked.
@@ -140,12 +140,8 @@ impl CatalogView {
         }
         let mut state = lock(&self.state);
         if catalog.revision() > state.catalog.revision() {
-            let is_changed = |d: &&Descriptor| {
-                let known = state.catalog.shard(d.shard);
-                known.is_none_or(|known| known.record.descriptor != **d)
-            };
-            let changed = catalog.descriptors().filter(is_changed).map(|d| (d.shard, d.clone()));
-            let changed = changed.collect();
+            let changed = catalog.changed_descriptors(&state.catalog);
+            let changed = changed.map(|d| (d.shard, d.clone())).collect();
             state.catalog = catalog;
             self.notify_lanes(state, changed, links, lanes);
         }
@@ -190,8 +186,8 @@ impl CatalogView {
         if !is_unmarked {
             changed = std::mem::take(&mut state.withheld);
         }
-        let in_sync = state.catalog.in_sync_since(state.in_sync_sent);
-        state.in_sync_sent = state.catalog.revision();
+        let in_sync = state.catalog.changed_in_sync(&state.in_sync_sent);
+        state.in_sync_sent = state.catalog.clone();
         let jobs = state.catalog.keyspace(atoll_cluster::job::KEYSPACE).map(|at| at.record.id);
         // Sent under the lock, so that an older one can't follow it.
         if state.summary_sent.replace((format, jobs)) != Some((format, jobs)) {

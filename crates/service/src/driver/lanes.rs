@@ -1,22 +1,38 @@
 //! The input queues of a node's lanes.
 
-use atoll_base::{Code, Failure, LaneId, ShardId};
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+
+use atoll_base::{Code, Failure, LaneId, NodeId, ShardId};
 use atoll_cluster::{CallerId, Descriptor, ShardRequest};
 use atoll_node::Input;
 use atoll_replica::PeerMessage;
+use atoll_transport::link::Links;
 
 use super::mailbox::{Mailbox, Refused, Urgency};
+use crate::mutex::lock;
 
 /// The input queues of all lanes of a node.
 #[derive(Debug)]
 pub(crate) struct Lanes {
     boxes: Vec<Mailbox<Input>>,
+    /// The nodes that share a shard with each lane.
+    partners: Mutex<Vec<BTreeSet<NodeId>>>,
 }
 
 impl Lanes {
     /// Creates `count` queues, each for `queue_max` requests or messages.
     pub(crate) fn new(count: u16, queue_max: usize) -> Self {
-        Self { boxes: (0..count.max(1)).map(|_| Mailbox::new(queue_max)).collect() }
+        let boxes: Vec<_> = (0..count.max(1)).map(|_| Mailbox::new(queue_max)).collect();
+        Self { partners: Mutex::new(vec![BTreeSet::new(); boxes.len()]), boxes }
+    }
+
+    /// Records the partners of one lane, and gives those of all lanes to the links.
+    pub(crate) fn on_partners(&self, lane: LaneId, nodes: BTreeSet<NodeId>, links: &Links) {
+        let mut partners = lock(&self.partners);
+        partners[usize::from(lane.0)] = nodes;
+        // Under the lock, so that an older set can't follow it.
+        links.set_partners(partners.iter().flatten().copied().collect());
     }
 
     pub(crate) fn count(&self) -> u16 {
@@ -83,7 +99,7 @@ impl Lanes {
     }
 
     /// Enqueues a peer's messages. Returns how many were dropped at full queues.
-    pub(crate) fn deliver(&self, from: atoll_base::NodeId, messages: Vec<PeerMessage>) -> usize {
+    pub(crate) fn deliver(&self, from: NodeId, messages: Vec<PeerMessage>) -> usize {
         let mut dropped = 0;
         for (lane, messages) in self.split(messages, |m| m.shard) {
             let weight = messages.len();

@@ -58,6 +58,9 @@ fn run(mut lane: Lane, id: LaneId, ctx: &NodeContext) {
         let turned = Instant::now();
         observe(&ctx.metrics.lane_turn, turned - began);
         ctx.metrics.turns.inc();
+        if let Some(partners) = lane.take_partners() {
+            ctx.lanes.on_partners(id, partners, &ctx.links);
+        }
         traffic.on_responses(&output.answers, turned, wall);
         complete_usage(&mut output.answers, &traffic, ctx);
         process_output(output, id, ctx);

@@ -1,0 +1,36 @@
+//! How many shards of a lane are written at the same time.
+
+use std::time::Duration;
+
+use atoll_base::Time;
+
+/// A lane is busy from this many shards that propose within one heartbeat interval.
+const BUSY_SHARDS: usize = 16;
+
+/// Counts the shards that propose in the current heartbeat interval and in the one before.
+#[derive(Default)]
+pub(crate) struct Activity {
+    /// The number of the current interval.
+    interval: u64,
+    current: usize,
+    previous: usize,
+}
+
+impl Activity {
+    /// Counts a proposal of a shard, whose last one was in the interval `counted_in`. Returns
+    /// whether the lane is busy.
+    pub(crate) fn on_proposal(
+        &mut self,
+        counted_in: &mut Option<u64>,
+        now: Time,
+        length: Duration,
+    ) -> bool {
+        let interval = now.0 / length.as_nanos() as u64;
+        if interval != self.interval {
+            let previous = if interval == self.interval + 1 { self.current } else { 0 };
+            *self = Self { interval, current: 0, previous };
+        }
+        self.current += usize::from(counted_in.replace(interval) != Some(interval));
+        self.current.max(self.previous) >= BUSY_SHARDS
+    }
+}
