@@ -14,6 +14,7 @@ use atoll_replica::PeerMessage;
 use crate::network::{Network, Place};
 use crate::queue::EventQueue;
 use crate::trace::Trace;
+use crate::traffic::Traffic;
 
 /// Numbers the runs of a node's process, from boot to crash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -61,8 +62,8 @@ pub(crate) struct Token {
 pub(crate) enum Packet {
     /// Between nodes.
     Peer(Vec<PeerMessage>),
-    /// A keepalive between nodes, with the sender's boot count.
-    Alive(u64),
+    /// A keepalive between nodes, with the sender's boot count and whether it needs fast ones.
+    Alive { life: u64, wants_fast: bool },
     /// From a client; its deadline is relative.
     Request { request: Box<ShardRequest>, within: Duration },
     /// To a client.
@@ -79,7 +80,7 @@ impl Packet {
     fn weight(&self) -> u64 {
         match self {
             Self::Peer(messages) => messages.len() as u64,
-            Self::Alive(life) => (1 << 32) + life,
+            Self::Alive { life, .. } => (1 << 32) + life,
             Self::Request { request, .. } => (2 << 32) + request.id,
             Self::Answer(answer) => (3 << 32) + answer.id,
             Self::AskCatalog(revision) => (4 << 32) + revision.0,
@@ -94,6 +95,7 @@ pub(crate) struct Fabric {
     pub(crate) queue: EventQueue<Event>,
     pub(crate) network: Network,
     pub(crate) trace: Trace,
+    pub(crate) traffic: Traffic,
     broken: BTreeSet<CallerId>,
     last_origin: u64,
     rng: Rng,
@@ -105,6 +107,7 @@ impl Fabric {
             queue: EventQueue::default(),
             network,
             trace,
+            traffic: Traffic::default(),
             broken: BTreeSet::new(),
             last_origin: 0,
             rng,
@@ -119,6 +122,11 @@ impl Fabric {
     pub(crate) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
         let now = self.now();
         self.trace.fold(&[1, now.0, from.0, to.0, packet.weight()]);
+        match &packet {
+            Packet::Peer(messages) => self.traffic.count_frame(messages),
+            Packet::Alive { .. } => self.traffic.keepalives += 1,
+            _ => {}
+        }
         let (from, to) = (Place::Node(from), Place::Node(to));
         let [first, again] = self.network.send(now, from, to);
         if let Some(at) = again {

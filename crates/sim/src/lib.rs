@@ -6,7 +6,8 @@
 //! These are simulated: the [`network`], disks (`MemDisk`, `MemEngine`), clocks ([`clock`]),
 //! threads (virtual time in `world`) and clients (`client`). A seed decides the cluster's size,
 //! settings, [`faults`] and workload; the same seed and build give the same run, event by event
-//! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard.
+//! ([`trace`]). [`leaderless`] has runs that concentrate on such a shard, and [`scale`] runs
+//! with hundreds of nodes.
 //!
 //! # What is checked
 //!
@@ -34,11 +35,13 @@ pub mod network;
 pub mod options;
 pub mod queue;
 pub mod run;
+pub mod scale;
 pub mod script;
 pub mod shape;
 mod shell;
 pub mod shell_bug;
 pub mod trace;
+mod traffic;
 pub mod value;
 mod world;
 

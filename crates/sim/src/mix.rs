@@ -18,6 +18,8 @@ pub(crate) enum Focus {
     Any,
     /// The operator changes only the members of the leaderless shard.
     Leaderless,
+    /// Many nodes and shards, without random faults or settings (`crate::scale`).
+    Scale,
 }
 
 /// What a run has besides its [`Shape`].
@@ -59,7 +61,7 @@ impl Mix {
                 mix.is_skewed = script.is_skewed;
                 mix.leaderless = script.has_leaderless.then_some(shape.replicas);
             }
-            (None, Focus::Any) => mix.draw(options, shape, &mut rng),
+            (None, Focus::Any | Focus::Scale) => mix.draw(options, shape, &mut rng),
             (None, Focus::Leaderless) => mix.concentrate(options, shape, settings, &mut rng),
         }
         if shape.reshapes {

@@ -33,6 +33,8 @@ pub(crate) struct Shell {
     /// The newest descriptor of each shard that any node has received.
     described: BTreeMap<ShardId, Descriptor>,
     shell_bug: Option<ShellBug>,
+    /// An injected bug: nodes keep the partners that they have.
+    pub(crate) ignores_partners: bool,
     rng: Rng,
     healed: bool,
     /// The lane that takes no more turns.
@@ -58,6 +60,7 @@ impl Shell {
             described: founding.iter().map(|d| (d.shard, d.clone())).collect(),
             founding,
             shell_bug,
+            ignores_partners: false,
             rng,
             healed: false,
             stuck: None,

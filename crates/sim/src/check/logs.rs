@@ -196,7 +196,9 @@ impl Logs {
 
     /// `node` writes its term. A former leader may get its own entries back from a successor.
     pub fn at_term(&mut self, node: NodeId, shard: ShardId, term: Term) {
-        self.leading.retain(|at, led| *at != (shard, node) || *led >= term);
+        if self.leading.get(&(shard, node)).is_some_and(|led| *led < term) {
+            self.leading.remove(&(shard, node));
+        }
     }
 
     /// `node` no longer has a replica of `shard`.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_base::{InSyncRecord, NodeId, ShardId};
 use atoll_cluster::balance::{COPIES_PER_NODE_MAX, MoveReason, NodeMode, Reports};
+use atoll_cluster::catalog::NodeRecord;
 use atoll_cluster::operation::{Goal, MemberGoal, Operation, unfinished as operations};
 use atoll_cluster::{Catalog, Protocol};
 use atoll_raft::Role;
@@ -31,13 +32,18 @@ impl Placement {
         // OPERATION-1: a step changes the record of its operation.
         // A submission also ends the older operations that it replaces.
         let step = after.balance().operations().filter(is_changed).last();
-        self.check_moves(after, step).map_err(|what| Violation::new("placement", what))?;
+        self.check_moves([before, after], step)
+            .map_err(|what| Violation::new("placement", what))?;
         let checked = self.check_operations(before, after, step);
         checked.map_err(|what| Violation::new("operations", format!("{what} after {step:?}")))
     }
 
-    fn check_moves(&mut self, catalog: &Catalog, step: Option<&Operation>) -> Result<(), String> {
-        for d in catalog.descriptors().filter(|d| !d.dropped) {
+    fn check_moves(
+        &mut self,
+        [before, catalog]: [&Catalog; 2],
+        step: Option<&Operation>,
+    ) -> Result<(), String> {
+        for d in catalog.changed_descriptors(before).filter(|d| !d.dropped) {
             let is_removal = step.is_some_and(|it| match it.goal {
                 Goal::Members(_, only, MemberGoal::Remove) => only.is_none_or(|id| id == d.shard),
                 _ => false,
@@ -50,13 +56,14 @@ impl Placement {
             }
             *min = votes.min(*min);
         }
-        for node in catalog.nodes().map(|node| node.id) {
-            // A merge that a command asks for does not wait for other copies.
-            let copies = catalog.balance().moves().filter(|(shard, it)| {
-                let role = catalog.live_shard(*shard).and_then(|d| d.role_of(node));
-                (it.to, role) == (Some(node), Some(Role::Learner)) && it.reason != MoveReason::Merge
-            });
-            if copies.count() > COPIES_PER_NODE_MAX {
+        let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
+        // A merge that a command asks for does not wait for other copies.
+        let moves = catalog.balance().moves().filter(|(_, it)| it.reason != MoveReason::Merge);
+        for (shard, node) in moves.filter_map(|(shard, it)| Some((shard, it.to?))) {
+            let role = catalog.live_shard(shard).and_then(|d| d.role_of(node));
+            let copies = copies.entry(node).or_default();
+            *copies += usize::from(role == Some(Role::Learner));
+            if *copies > COPIES_PER_NODE_MAX {
                 return Err(format!("BALANCE-3: node {node} receives too many replicas"));
             }
         }
@@ -106,7 +113,8 @@ impl Placement {
                 }
             }
         }
-        for shard in after.descriptors().map(|d| d.shard).filter(|it| Some(*it) != pinned) {
+        let changed = after.balance().changed_policies(before.balance());
+        for shard in changed.into_iter().filter(|it| Some(*it) != pinned) {
             if after.balance().shard(shard).pin > before.balance().shard(shard).pin {
                 return Err(format!("shard {shard} is pinned"));
             }
@@ -153,7 +161,7 @@ pub(crate) fn in_progress(catalog: &Catalog) -> Option<String> {
 
 /// The same, or a node whose replicas don't match the catalog, or a drained one that has some.
 pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String> {
-    let mismatch = catalog.nodes().find_map(|node| {
+    let mismatch = |node: &NodeRecord| {
         let node = node.id;
         let named = catalog.descriptors().filter(|d| !d.dropped && d.role_of(node).is_some());
         let named: Vec<_> = named.map(|d| d.shard).collect();
@@ -161,8 +169,8 @@ pub(crate) fn unfinished(catalog: &Catalog, reports: &Reports) -> Option<String>
         let held = reports.get(&node).map(|it| it.replicas.keys().copied().collect());
         let is_final = held.as_ref() == Some(&named) && (may_hold || named.is_empty());
         (!is_final).then(|| format!("node {node} has {held:?} and is a member of {named:?}"))
-    });
-    in_progress(catalog).or(mismatch)
+    };
+    in_progress(catalog).or_else(|| catalog.nodes().find_map(mismatch))
 }
 
 /// Whether a voter is the only in-sync replica, or the others are too few for `min_in_sync` or to

@@ -14,13 +14,7 @@ use crate::shape::Shape;
 /// the default keyspace.
 pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
     let shell = ctx.shell;
-    let node = |n: u64| BootstrapNode {
-        id: NodeId(n),
-        client_address: format!("{n}:1"),
-        peer_address: format!("{n}:2"),
-        http_address: String::new(),
-    };
-    let nodes: Vec<BootstrapNode> = (1..=shell.shape.nodes as u64).map(node).collect();
+    let nodes = initial_nodes(shell.shape.nodes);
     let mut txn = plan::bootstrap(7, &nodes).expect("the nodes have ids and addresses");
     // Use the descriptors that the nodes were bootstrapped with.
     txn.then.retain(|step| match step {
@@ -54,6 +48,19 @@ pub(super) fn founding(ctx: &ClientContext<'_>) -> TxnOp {
 /// Plans to register a node that the catalog lacks, if there is one.
 pub(super) fn register_node(catalog: &Catalog, shape: &Shape) -> Option<TxnOp> {
     let id = (1..=shape.all_nodes() as u64).map(NodeId).find(|id| catalog.node(*id).is_none())?;
+    plan::members::put_node(catalog, &node_record(id)).ok()?
+}
+
+pub(crate) fn initial_nodes(count: usize) -> Vec<BootstrapNode> {
+    let node = |n: u64| {
+        let NodeRecord { id, client_address, peer_address, http_address, .. } =
+            node_record(NodeId(n));
+        BootstrapNode { id, client_address, peer_address, http_address }
+    };
+    (1..=count as u64).map(node).collect()
+}
+
+pub(crate) fn node_record(id: NodeId) -> NodeRecord {
     let record = NodeRecord {
         id,
         incarnation: Incarnation(1),
@@ -62,5 +69,5 @@ pub(super) fn register_node(catalog: &Catalog, shape: &Shape) -> Option<TxnOp> {
         http_address: String::new(),
         unknown: Bytes::new(),
     };
-    plan::members::put_node(catalog, &record.with_format(ClusterFormat::NEWEST)).ok()?
+    record.with_format(ClusterFormat::NEWEST)
 }

@@ -26,6 +26,7 @@ use super::jobs::command;
 use super::request_slots::{RequestSlots, SlotOutcome};
 use super::retrying_call::RetryingCall;
 use crate::check::{placement, splits};
+use crate::mix::Focus;
 
 /// Calls at once. The first slot reads the catalog.
 const SLOTS: usize = 32;
@@ -102,6 +103,14 @@ impl Controller {
     }
 
     fn on_tick(&mut self, ctx: &mut ClientContext<'_>) {
+        if ctx.shell.mix.focus == Focus::Scale {
+            // The world keeps the catalog current, as a watch does.
+            if !ctx.record.is_balancer_paused && ctx.fabric.now() >= self.next_read {
+                self.next_read = ctx.fabric.now().after(IDLE_PAUSE / 2);
+                self.on_catalog(ctx);
+            }
+            return;
+        }
         let has_moves = ctx.record.catalog.balance().moves().next().is_some();
         let is_busy = has_moves || ctx.record.is_operating() || self.operations().next().is_some();
         let is_stale = std::mem::take(&mut ctx.record.is_catalog_stale);
@@ -299,7 +308,8 @@ impl Controller {
         let actions = self.planner.plan(ctx.fabric.now(), catalog, reports);
         let acting = actions.first().map(|it| format!("the balancer does not end: {it:?}"));
         let operating = || self.operations().next().map(|it| format!("{it:?} does not end"));
-        self.unfinished = acting.or_else(operating).or(placement::unfinished(catalog, reports));
+        self.unfinished =
+            acting.or_else(operating).or_else(|| placement::unfinished(catalog, reports));
         ctx.record.is_balanced |= ctx.record.is_closing && self.unfinished.is_none();
         if actions.is_empty() && catalog.balance().moves().next().is_none() {
             self.next_round = Some(ctx.fabric.now().after(IDLE_PAUSE / 2));

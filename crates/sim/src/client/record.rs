@@ -28,6 +28,8 @@ pub(crate) struct Record {
     pub(crate) is_closing: bool,
     /// After the faults, a round of the balancer found nothing to do.
     pub(crate) is_balanced: bool,
+    /// The balancer makes no rounds.
+    pub(crate) is_balancer_paused: bool,
     /// The node that lost its log or engine, until the leaderless shard is healthy again.
     pub(crate) rebuilt: Option<NodeId>,
     /// The id of the last operation that the operator has sent.

@@ -11,6 +11,7 @@ use crate::client::controller::Controller;
 use crate::client::holder::Holder;
 use crate::client::importer::Importer;
 use crate::client::leaderless_user::LeaderlessUser;
+use crate::client::load::Load;
 use crate::client::operator::Operator;
 use crate::client::puller::Puller;
 use crate::client::range_user::{RangeUser, USERS, key_of};
@@ -24,6 +25,7 @@ use crate::shell::Shell;
 use crate::value::KEYS_END;
 
 /// All agents, in the order of their numbers.
+#[derive(Default)]
 pub(super) struct Agents {
     clients: Vec<Client>,
     /// One client per shard for the liveness probe and the final scan.
@@ -31,6 +33,7 @@ pub(super) struct Agents {
     pub(super) watchers: Vec<SimWatcher>,
     pub(super) trader: Option<Trader>,
     pub(super) leaderless_user: Option<LeaderlessUser>,
+    pub(super) load: Option<Load>,
     others: Vec<Box<dyn Agent>>,
 }
 
@@ -94,7 +97,13 @@ impl Agents {
         {
             others.push(Box::new(Puller::new(number(), *shard, rng.fork())));
         }
-        Self { clients, closers, watchers, trader, leaderless_user, others }
+        Self { clients, closers, watchers, trader, leaderless_user, load: None, others }
+    }
+
+    /// A load and the controller.
+    pub(super) fn of_large_world(rng: &mut Rng) -> Self {
+        let load = Some(Load::new(0, rng.fork()));
+        Self { load, others: vec![Box::new(Controller::new(1, rng.fork()))], ..Self::default() }
     }
 
     pub(super) fn start(&mut self, ctx: &mut ClientContext<'_>) {
@@ -121,6 +130,7 @@ impl Agents {
         let all = all.chain(self.watchers.iter_mut().map(listed));
         let all = all.chain(self.trader.iter_mut().map(listed));
         let all = all.chain(self.leaderless_user.iter_mut().map(listed));
+        let all = all.chain(self.load.iter_mut().map(listed));
         all.chain(self.others.iter_mut().map(|it| &mut **it as &mut dyn Agent))
     }
 

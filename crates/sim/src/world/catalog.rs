@@ -11,6 +11,7 @@ use atoll_storage::Engine;
 
 use super::node::SimNode;
 use crate::fabric::{Fabric, Packet};
+use crate::mix::Focus;
 use crate::shell::Shell;
 
 /// Heartbeats between two polls of a remote catalog.
@@ -68,7 +69,7 @@ impl SimNode {
     }
 
     /// Polls a peer for a newer catalog if no local replica supplies it.
-    pub(super) fn ask_catalog(&mut self, peers: &[NodeId], fabric: &mut Fabric) {
+    pub(super) fn ask_catalog(&mut self, fabric: &mut Fabric, shell: &Shell) {
         let has_leader = self.lanes().any(|lane| lane.leader(ShardId::SYSTEM).is_some());
         let Some(running) = &mut self.running else { return };
         running.beats += 1;
@@ -77,12 +78,19 @@ impl SimNode {
         // A learner does not notice its removal or a lost leader; a witness has no catalog.
         let votes = |m: &ReplicaMember| m.node == me && m.role == Role::Voter;
         let is_voter = system.is_some_and(|d| d.members.iter().any(votes));
-        if (has_leader && is_voter) || !running.beats.is_multiple_of(ASK_EVERY) {
+        let is_large = shell.mix.focus == Focus::Scale;
+        if (has_leader && is_voter) || !is_large && !running.beats.is_multiple_of(ASK_EVERY) {
             return;
         }
+        let mut peers: Vec<NodeId> = match is_large {
+            // Through random peers, a change would take seconds to reach all.
+            true => shell.members(ShardId::SYSTEM),
+            false => (1..=shell.shape.all_nodes() as u64).map(NodeId).collect(),
+        };
+        peers.retain(|peer| *peer != me);
         let revision = running.view.revision();
         let is_informed = fabric.now() >= self.uninformed_until;
-        if let Some(peer) = self.rng.pick(peers).copied().filter(|_| is_informed) {
+        if let Some(peer) = self.rng.pick(&peers).copied().filter(|_| is_informed) {
             fabric.send(me, peer, Packet::AskCatalog(revision));
         }
     }
@@ -102,11 +110,7 @@ impl SimNode {
                 fabric.send(self.id, from, Packet::Catalog(view));
             }
             Packet::Catalog(catalog) if catalog.revision() > running.view.revision() => {
-                let is_news = |d: &&Descriptor| {
-                    let known = running.view.shard(d.shard);
-                    known.is_none_or(|known| known.record.descriptor != **d)
-                };
-                let changed = catalog.descriptors().filter(is_news).cloned().collect();
+                let changed = catalog.changed_descriptors(&running.view).cloned().collect();
                 let before = (running.view.revision(), running.view.format());
                 running.view = Catalog::clone(&catalog);
                 self.notify_lanes(before, changed, fabric, shell);

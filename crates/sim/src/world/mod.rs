@@ -16,8 +16,10 @@ mod catalog;
 mod final_check;
 mod in_sync;
 mod inject;
+pub(crate) mod large;
 mod leaderless;
 mod leaderless_observer;
+mod links;
 pub(crate) mod log;
 pub(crate) mod node;
 mod notable;
@@ -122,8 +124,8 @@ impl World {
         let mut settings = lane_settings(&mut rng, options.seed);
         let script = options.script.as_deref();
         let mix = Mix::new(options, focus, &mut shape, &mut settings);
-        let (nodes, shards) = (shape.all_nodes(), shape.shards + 1);
-        let scale = Scale { nodes, shards, duration: shape.duration };
+        let scale =
+            Scale { nodes: shape.all_nodes(), shards: shape.shards + 1, duration: shape.duration };
         let schedule = match script {
             Some(script) => Schedule { faults: script.faults.clone() },
             None => mix.schedule(&mut rng, scale, &options.faults),
@@ -134,19 +136,28 @@ impl World {
         let mut fabric = Fabric::new(network, Trace::new(options.lines_max), rng.fork());
         fabric.trace_line(format_args!("{shape:?} {mix:?}"));
         fabric.trace_line(format_args!("{settings:?}"));
-        let nodes = (1..=nodes as u64)
-            .map(|id| {
-                let clock = NodeClock::random(&mut rng, shape.drift_ppm);
-                SimNode::new(NodeId(id), clock, rng.fork())
-            })
-            .collect();
+        let nodes = nodes(&shape, &mut rng);
+        let shell = Shell::new(shape, mix, settings, options.shell_bug, rng.fork());
+        let agents = Agents::new(&shell, script, &mut rng);
+        let mut world = Self::of(fabric, nodes, (shell, agents), schedule, rng);
+        world.populate();
+        world
+    }
+
+    /// A world in which nothing is scheduled yet.
+    fn of(
+        fabric: Fabric,
+        nodes: Vec<SimNode>,
+        (shell, agents): (Shell, Agents),
+        schedule: Schedule,
+        rng: Rng,
+    ) -> Self {
+        let shape = &shell.shape;
         // Damage no more logs than a group tolerates.
         let spare = shape.primary_backup.map_or(usize::MAX, |it| it.min_in_sync as usize - 1);
         let damaged_max = spare.min((shape.replicas - 1) / 2);
         let healed = Time::ZERO.after(shape.duration);
-        let shell = Shell::new(shape, mix, settings, options.shell_bug, rng.fork());
-        let agents = Agents::new(&shell, script, &mut rng);
-        let mut world = Self {
+        Self {
             fabric,
             nodes,
             shell,
@@ -166,9 +177,7 @@ impl World {
             damaged_max,
             crashes: 0,
             undecided: 0,
-        };
-        world.populate();
-        world
+        }
     }
 
     fn populate(&mut self) {
@@ -261,7 +270,7 @@ impl World {
                 it.persisted(lane, (request, batch), &mut self.fabric, &self.shell);
             }
             Event::Heartbeat { node, .. } => {
-                self.nodes[index(node)].heartbeat(self.shell.shape.all_nodes(), &mut self.fabric);
+                self.nodes[index(node)].heartbeat(&mut self.fabric, &self.shell);
             }
             Event::Gone { node, origin } => {
                 self.nodes[index(node)].on_gone(origin, &mut self.fabric);
@@ -355,6 +364,7 @@ impl World {
             let held =
                 ranges.map(|(shard, keyspace, keys)| Range { shard, keyspace, keys: keys.clone() });
             ranges::check(node.id, held.collect())?;
+            node.check_links()?;
             for lane in node.lanes() {
                 for (shard, applied, is_sound) in lane.conditions() {
                     require(is_sound, "assertions", || {
@@ -379,6 +389,11 @@ impl World {
         }
         Ok(())
     }
+}
+
+fn nodes(shape: &Shape, rng: &mut Rng) -> Vec<SimNode> {
+    let node = |id| SimNode::new(NodeId(id), NodeClock::random(rng, shape.drift_ppm), rng.fork());
+    (1..=shape.all_nodes() as u64).map(node).collect()
 }
 
 /// A node's index in the list.

@@ -17,21 +17,19 @@ use atoll_node::{Input, Lane, LaneStart, Output};
 use atoll_replica::PeerMessage;
 use atoll_storage::{Engine, Location, LogError, MemDisk, MemEngine};
 
+use super::links::{ALIVE_INTERVAL, Links};
 use super::log::{SimLog, WriteEnd};
 use super::notable::is_notable;
 use super::observer::Observer;
 use crate::check::{Violation, require};
 use crate::clock::NodeClock;
 use crate::fabric::{Event, Fabric, Life, Packet};
+use crate::mix::Focus;
 use crate::network::Place;
 use crate::shape::lane_config;
 use crate::shell::Shell;
 use crate::shell_bug::ShellBug;
 
-/// The interval between keepalives.
-const ALIVE_INTERVAL: Duration = Duration::from_millis(100);
-/// A peer that is silent for this long counts as down.
-const ALIVE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Turns in a row without input or output: beyond, a lane is spinning.
 const IDLE_TURNS_MAX: u64 = 2_000;
 /// How long a node that could not start stays down.
@@ -61,19 +59,11 @@ pub(crate) struct SimNode {
     pub(super) rng: Rng,
 }
 
-/// What a node knows of a peer.
-struct KnownPeer {
-    seen_at: Time,
-    is_alive: bool,
-    life: u64,
-}
-
 /// The volatile state of a node.
 pub(crate) struct Running {
     lanes: Vec<SimLane>,
     pub(crate) log: SimLog,
-    /// The last contact with each peer, and whether it counts as alive.
-    peers: BTreeMap<NodeId, KnownPeer>,
+    links: Links,
     clients: BTreeMap<CallerId, u32>,
     disk_full: bool,
     /// Reused between turns.
@@ -159,7 +149,8 @@ impl SimNode {
                 founding: shell.initial_descriptors(self.id),
             };
             let seed = self.rng.next_u64();
-            let config = lane_config(&shell.settings, self.id, number, shell.shape.lanes, seed);
+            let mut config = lane_config(&shell.settings, self.id, number, shell.shape.lanes, seed);
+            config.raft.quiesce |= shell.mix.focus == Focus::Scale;
             let lane = Lane::open(config, now, start).map_err(|e| cannot_start(self.id, &e))?;
             self.check_log_gaps(&lane, observer)?;
             lanes.push(SimLane {
@@ -173,7 +164,7 @@ impl SimNode {
         self.running = Some(Running {
             lanes,
             log,
-            peers: BTreeMap::new(),
+            links: Links::new(self.id, shell.shape.all_nodes()),
             clients: BTreeMap::new(),
             disk_full: false,
             output: None,
@@ -308,6 +299,10 @@ impl SimNode {
                 it.lane.next_deadline()
             )
         })?;
+        if let Some(partners) = it.lane.take_partners().filter(|_| !shell.ignores_partners) {
+            let new = running.links.on_partners(lane, partners, now);
+            self.send_keepalives(new, fabric);
+        }
         observer.output(self.id, wall, &output)?;
         self.carry_out(lane, &mut output, fabric, shell);
         if let Some(running) = &mut self.running {
@@ -384,6 +379,7 @@ impl SimNode {
         if !running.log.start() {
             return;
         }
+        fabric.traffic.syncs += 1;
         let (least, spread) = shell.shape.sync;
         let time = least + Duration::from_nanos(self.rng.below(spread.as_nanos() as u64));
         let at = self.done_at(fabric.now(), time + self.disk_stall);
@@ -454,52 +450,44 @@ impl SimNode {
     }
 
     /// Sends keepalives, and reports silent peers to the lanes.
-    pub(crate) fn heartbeat(&mut self, nodes: usize, fabric: &mut Fabric) {
+    pub(crate) fn heartbeat(&mut self, fabric: &mut Fabric, shell: &Shell) {
         let now = fabric.now();
         let at = self.done_at(now, ALIVE_INTERVAL);
         fabric.queue.at(at, Event::Heartbeat { node: self.id, life: self.life });
-        if now < self.paused_until {
+        let Some(running) = self.running.as_mut().filter(|_| now >= self.paused_until) else {
             return;
-        }
-        let mut lost = Vec::new();
-        let Some(running) = &mut self.running else { return };
-        for (peer, known) in &mut running.peers {
-            if known.is_alive && now.since(known.seen_at) > ALIVE_TIMEOUT {
-                known.is_alive = false;
-                lost.push(*peer);
-            }
-        }
+        };
+        let (lost, due) = running.links.beat(now);
         for node in lost {
             self.give_all(|| Input::PeerLiveness { node, alive: false }, fabric);
         }
-        let peers = (1..=nodes as u64).map(NodeId).filter(|peer| *peer != self.id);
-        for peer in peers.clone() {
-            fabric.send(self.id, peer, Packet::Alive(self.life.0.into()));
-        }
-        let peers: Vec<NodeId> = peers.collect();
-        self.ask_catalog(&peers, fabric);
+        self.send_keepalives(due, fabric);
+        self.ask_catalog(fabric, shell);
     }
 
-    /// Updates the liveness of `from`. A peer that has restarted is first reported as down, like a
-    /// broken connection. A new peer counts as alive only from its first keepalive: real
-    /// connections are one-way, and the outgoing one may take longer.
-    fn update_liveness(&mut self, from: NodeId, packet: &Packet, fabric: &mut Fabric) {
-        let Some(running) = &mut self.running else { return };
-        if !matches!(packet, Packet::Alive(_)) && !running.peers.contains_key(&from) {
-            return;
+    fn send_keepalives(&self, peers: Vec<NodeId>, fabric: &mut Fabric) {
+        let Some(running) = &self.running else { return };
+        for peer in peers {
+            let (life, wants_fast) = (self.life.0.into(), running.links.is_partner(peer));
+            fabric.send(self.id, peer, Packet::Alive { life, wants_fast });
         }
-        let seen_at = fabric.now();
-        let new = KnownPeer { seen_at, is_alive: false, life: 0 };
-        let known = running.peers.entry(from).or_insert(new);
-        let life = if let Packet::Alive(life) = packet { *life } else { 0 };
-        let (was_alive, is_other) = (known.is_alive, known.life > 0 && life > known.life);
-        *known = KnownPeer { seen_at, is_alive: true, life: known.life.max(life) };
-        if was_alive && is_other {
-            self.give_all(|| Input::PeerLiveness { node: from, alive: false }, fabric);
-        }
-        if !was_alive || is_other {
-            self.give_all(|| Input::PeerLiveness { node: from, alive: true }, fabric);
-        }
+    }
+
+    /// SCALE-3: this node would soon notice the failure of any member of a quiesced group.
+    pub(crate) fn check_links(&self) -> Result<(), Violation> {
+        let Some(running) = &self.running else { return Ok(()) };
+        self.lanes().flat_map(Lane::quiesced).try_for_each(|(shard, members)| {
+            let slow =
+                members.into_iter().find(|it| *it != self.id && !running.links.is_partner(*it));
+            require(slow.is_none(), "slow links", || {
+                format!("SCALE-3: shard {shard} is quiesced on node {} with {slow:?}", self.id)
+            })
+        })
+    }
+
+    /// How many nodes it shares shards with.
+    pub(crate) fn partners(&self) -> usize {
+        self.running.as_ref().map_or(0, |running| running.links.partners())
     }
 
     /// A packet from a peer arrives.
@@ -510,10 +498,14 @@ impl SimNode {
         fabric: &mut Fabric,
         shell: &mut Shell,
     ) {
-        if self.running.is_none() {
-            return;
+        let Some(running) = &mut self.running else { return };
+        let keepalive = match packet {
+            Packet::Alive { life, wants_fast } => Some((life, wants_fast)),
+            _ => None,
+        };
+        for &alive in running.links.on_packet(from, keepalive, fabric.now()) {
+            self.give_all(|| Input::PeerLiveness { node: from, alive }, fabric);
         }
-        self.update_liveness(from, &packet, fabric);
         let mut messages = match packet {
             Packet::Peer(messages) => messages,
             other => return self.on_catalog_packet(from, other, fabric, shell),
