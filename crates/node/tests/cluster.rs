@@ -302,7 +302,7 @@ fn busy_lane_defers_commit_notices_unless_a_follower_waits() {
     let (mut cluster, shards) = cluster_with_many_shards();
     let [.., watched, read, other] = shards[..] else { unreachable!() };
     let range = cluster.descriptor(watched).range();
-    let watch = WatchSpec::new(range.start.clone(), range.key_end(), None);
+    let watch = WatchSpec::new(range.start.clone(), range.key_end(), Some(atoll_base::Revision(2)));
     cluster.ask(NodeId(2), watched, RequestBody::Watch(watch)).unwrap();
     let is_current = |cluster: &Cluster, shard| {
         let [leader, follower] = [1, 2].map(|id| cluster.nodes[&NodeId(id)].lane.applied(shard));
