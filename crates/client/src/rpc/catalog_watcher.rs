@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A refresh asks the leader only for its revision and for the changes that the map lacks (SCALE-4).
-//! All records are read again after a watch has failed, and when the first readable key differs:
+//! All records are read again after a watch or read has failed, and when the first readable key differs:
 //! both happen when the client's rights change.
 //!
 //! Invariants:
@@ -66,6 +66,7 @@ impl CatalogWatcher {
                 }
                 Err(failure) => {
                     tracing::debug!(%failure, "catalog cannot be read");
+                    first_key = None;
                     self.report(requested, Some(failure));
                     let half = pause.as_millis() as u64 / 2;
                     tokio::time::sleep(Duration::from_millis(half + rng.below(half + 1))).await;
@@ -205,7 +206,8 @@ impl CatalogWatcher {
     async fn catch_up(&self, node: &NodeSessions, revision: Revision) -> Option<Catalog> {
         let mut catalog = self.inner.map.load().catalog.clone();
         if catalog.revision() >= revision {
-            return Some(catalog);
+            // A leader with an older revision has another history.
+            return (catalog.revision() == revision).then_some(catalog);
         }
         // Changes that this client may not read arrive as progress.
         let mut stream = self.start_watch(node, Include::Yes)?;
