@@ -68,7 +68,8 @@ pub struct Catalog {
     names: SharedMap<KeyspaceId, String>,
     stream_subjects: StreamSubjects,
     partitioned: partitions::PartitionedStreams,
-    shards: SharedMap<ShardId, At<ShardRecord>>,
+    /// Behind pointers, which are faster to copy and to compare.
+    shards: SharedMap<ShardId, Arc<At<ShardRecord>>>,
     in_sync: SharedMap<ShardId, InSyncRecord>,
     order: SharedMap<KeyspaceId, SharedMap<Bytes, ShardId>>,
     /// The live shards that are in a split or merge.
@@ -189,7 +190,7 @@ impl Catalog {
                 self.resizing.insert(new.shard, ());
             }
         }
-        self.shards.insert(new.shard, At { record, revision });
+        self.shards.insert(new.shard, Arc::new(At { record, revision }));
         vec![new]
     }
 
@@ -398,7 +399,7 @@ impl Catalog {
     /// One shard and the revision of its record.
     #[must_use]
     pub fn shard(&self, id: ShardId) -> Option<&At<ShardRecord>> {
-        self.shards.get(&id)
+        self.shards.get(&id).map(|at| &**at)
     }
 
     /// The primary and in-sync set of a primary-backup shard.
