@@ -14,6 +14,8 @@ pub(crate) struct Activity {
     interval: u64,
     current: usize,
     previous: usize,
+    /// See `Lane::assume_busy`.
+    pub(crate) is_assumed_busy: bool,
 }
 
 impl Activity {
@@ -28,9 +30,9 @@ impl Activity {
         let interval = now.0 / length.as_nanos() as u64;
         if interval != self.interval {
             let previous = if interval == self.interval + 1 { self.current } else { 0 };
-            *self = Self { interval, current: 0, previous };
+            *self = Self { interval, current: 0, previous, ..*self };
         }
         self.current += usize::from(counted_in.replace(interval) != Some(interval));
-        self.current.max(self.previous) >= BUSY_SHARDS
+        self.current.max(self.previous) >= BUSY_SHARDS || self.is_assumed_busy
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Coalescing {
     is_on: bool,
     beats: u32,
     /// The first and the last of the consecutive entries whose commit notices are deferred.
-    deferred: Option<(LogIndex, LogIndex)>,
+    pub(crate) deferred: Option<(LogIndex, LogIndex)>,
 }
 
 impl RaftCore {
@@ -59,9 +59,12 @@ impl RaftCore {
         let may_replace = self.may_replace_heartbeats();
         let is_replicating = self.progress.iter().any(|(_, it)| self.is_replicating(it, t.now));
         let is_deferred = self.coalescing.deferred.is_some_and(|(_, last)| last == self.log.last());
-        if may_replace && is_deferred && !is_replicating && self.is_idle_after(LogIndex::ZERO)
-            || self.should_quiesce()
-        {
+        let is_early =
+            may_replace && is_deferred && !is_replicating && self.is_idle_after(LogIndex::ZERO);
+        if is_early {
+            atoll_base::cov_mark!("a group quiesced in place of a commit notice");
+        }
+        if is_early || self.should_quiesce() {
             // A follower that refuses gets ordinary heartbeats next.
             self.coalescing.deferred = None;
             return self.quiesce(t);
@@ -90,7 +93,7 @@ impl RaftCore {
     /// Whether the follower got an append and responded within the last heartbeat interval.
     fn is_replicating(&self, progress: &Progress, now: Time) -> bool {
         progress.state == SendState::Replicate
-            && now < progress.probe_at
+            && now < progress.appended_until
             && now < progress.last_contact.after(self.config.heartbeat_interval)
             && !progress.is_unconfirmed
             && !progress.is_stateless

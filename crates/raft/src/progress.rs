@@ -60,6 +60,8 @@ pub struct Progress {
     pub(crate) snapshot_requested: bool,
     /// The proof of leadership that its last loss of data needs.
     pub(crate) rebuild_check: Option<RebuildCheck>,
+    /// Until this time, the last append that it was sent serves as a heartbeat.
+    pub(crate) appended_until: Time,
     /// Its commit notices are not deferred before this time.
     pub(crate) awaits_commits_until: Time,
 }
@@ -85,6 +87,7 @@ impl Progress {
             is_stateless: false,
             snapshot_requested: false,
             rebuild_check: None,
+            appended_until: Time::ZERO,
             awaits_commits_until: Time::ZERO,
         }
     }

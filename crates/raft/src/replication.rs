@@ -135,6 +135,7 @@ impl RaftCore {
         progress.commit_sent = progress.commit_sent.max(self.commit.min(end));
         progress.probe_at = t.now.after(self.config.heartbeat_interval);
         if progress.state == SendState::Replicate && end > prev_index {
+            progress.appended_until = progress.probe_at;
             progress.window.push(end, bytes);
             progress.next = end.next();
         }
@@ -314,8 +315,12 @@ impl RaftCore {
         let commit = self.commit_for(at);
         let progress = &self.progress[at].1;
         let flows = !progress.window.is_empty() || progress.state != SendState::Replicate;
-        if !flows && progress.commit_sent < commit && !self.is_notice_deferred(at, t.now) {
-            self.send_heartbeat(t, at, 0);
+        if flows || progress.commit_sent >= commit {
+            return;
+        }
+        match self.is_notice_deferred(at, t.now) {
+            true => atoll_base::cov_mark!("a commit notice was deferred"),
+            false => self.send_heartbeat(t, at, 0),
         }
     }
 

@@ -9,6 +9,7 @@ use crate::options::Options;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
+const BUSY_SEED: u64 = 0x51ee_b11f_0000_0034;
 
 /// What a run concentrates on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -34,6 +35,8 @@ pub(crate) struct Mix {
     pub(crate) is_skewed: bool,
     /// Whether the scratch keyspace uses Raft even if the other shards are primary-backup shards.
     pub(crate) has_raft_scratch: bool,
+    /// Whether lanes act as if many of their shards were written.
+    pub(crate) is_busy: bool,
     /// Whether replicas are retired only at the end of the run.
     pub(crate) retires_late: bool,
     /// Whether the stream has a partition in each shard.
@@ -92,6 +95,7 @@ impl Mix {
         shape.has_stream = shape::has_stream(seed);
         self.has_partitions = shape::has_partitions(seed);
         shape.has_pulls = shape::has_pulls(seed);
+        self.is_busy = Rng::new(seed ^ BUSY_SEED).chance(1, 2);
     }
 
     fn concentrate(

@@ -241,6 +241,13 @@ impl Lane {
         ])
     }
 
+    /// Defers commit notices and gathers commands as if many shards were written, so that tests
+    /// with few shards cover that.
+    #[doc(hidden)]
+    pub fn assume_busy(&mut self) {
+        self.turn.activity.is_assumed_busy = true;
+    }
+
     /// The other nodes that share a shard with this lane, at the first call and after a change.
     /// Call it after each turn. With [`RaftSettings::quiesce`](crate::RaftSettings::quiesce), the
     /// driver must report their failures within an election timeout (SCALE-3); those of other

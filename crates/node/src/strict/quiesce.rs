@@ -43,19 +43,21 @@ impl Replica {
         })
     }
 
-    /// While it has watches, a follower asks the sender of appends not to defer commit notices.
-    pub(crate) fn await_commits(&mut self, message: &Message, turn: &mut TurnContext) {
-        if self.watches.is_empty() || turn.format < ClusterFormat::V3 {
+    /// While it has watches and uncommitted entries, a follower asks its leader not to defer commit
+    /// notices.
+    pub(crate) fn await_commits(&mut self, turn: &mut TurnContext) {
+        let core = self.group.core();
+        if self.watches.is_empty() || core.is_leader() || core.commit() >= core.last_index() {
             return;
         }
-        let is_known = |(term, until)| term == message.term && turn.now < until;
-        if matches!(message.body, Body::Append { .. })
-            && message.term == self.group.core().term()
+        let is_known = |(term, until)| term == core.term() && turn.now < until;
+        if let Some(leader) = core.leader()
+            && turn.format >= ClusterFormat::V3
             && !self.commits_awaited.is_some_and(is_known)
         {
             let until = turn.now.after(turn.config.raft.election_timeout_min);
-            self.commits_awaited = Some((message.term, until));
-            self.send_wake(message.from, turn);
+            self.commits_awaited = Some((core.term(), until));
+            self.send_wake(leader, turn);
         }
     }
 

@@ -239,6 +239,7 @@ impl Replica {
 
     /// Proposes the turn's queued writes and requests a read index for its reads.
     pub(crate) fn flush(&mut self, turn: &mut TurnContext) {
+        self.await_commits(turn);
         self.propose_expiries(turn);
         self.propose_key_expiry(turn);
         self.writes.delay.end_old(turn.now);

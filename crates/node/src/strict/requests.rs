@@ -33,7 +33,6 @@ impl Replica {
             return;
         }
         self.discard_if_superseded(&message, turn);
-        self.await_commits(&message, turn);
         self.step(Input::Message(message), turn);
     }
 
@@ -506,6 +505,10 @@ impl Replica {
             return;
         }
         let ReplicaState::Serving(state_machine) = &self.condition else { return };
+        if self.shard() == ShardId::SYSTEM {
+            // A client's refresh waits for it.
+            self.watches.send_progress_now();
+        }
         turn.answers.push(caller.answer(self.watches.start(caller, spec, state_machine)));
     }
 }

@@ -76,6 +76,11 @@ impl Watches {
         self.watchers.is_empty()
     }
 
+    /// Makes the next progress notifications due.
+    pub(crate) fn send_progress_now(&mut self) {
+        self.progress_at = None;
+    }
+
     /// Buffers applied events until after the turn's engine write.
     pub(crate) fn hold(&mut self, events: Vec<Event>) {
         self.held.extend(events);

@@ -119,8 +119,12 @@ impl Writes {
             return false;
         }
         if !self.pending.is_empty() && self.queued.len() < GATHER_COMMANDS_MAX {
-            let begun = (turn.replicas >= GATHER_REPLICAS_MIN).then(|| now.after(GATHER_MAX));
+            let is_large = turn.replicas >= GATHER_REPLICAS_MIN || turn.activity.is_assumed_busy;
+            let begun = is_large.then(|| now.after(GATHER_MAX));
             self.gather_until = gathered.or(begun).filter(|until| now < *until);
+            if self.gather_until.is_some() {
+                atoll_base::cov_mark!("commands were gathered behind an entry in flight");
+            }
         }
         let until = lingered.unwrap_or(now.after(FORGET_LINGER));
         let mut ops = self.queued.iter().map(|(_, command)| &command.op);

@@ -151,7 +151,10 @@ impl SimNode {
             let seed = self.rng.next_u64();
             let mut config = lane_config(&shell.settings, self.id, number, shell.shape.lanes, seed);
             config.raft.quiesce |= shell.mix.focus == Focus::Scale;
-            let lane = Lane::open(config, now, start).map_err(|e| cannot_start(self.id, &e))?;
+            let mut lane = Lane::open(config, now, start).map_err(|e| cannot_start(self.id, &e))?;
+            if shell.mix.is_busy {
+                lane.assume_busy();
+            }
             self.check_log_gaps(&lane, observer)?;
             lanes.push(SimLane {
                 lane,
