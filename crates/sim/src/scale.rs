@@ -13,7 +13,7 @@ pub use crate::traffic::Traffic;
 use crate::world::large::LargeCluster;
 
 /// Puts per node and second while replicas move. Those phases are long.
-const MOVING_RATE: u64 = 2;
+const MOVING_RATE: u64 = 1;
 /// The time before a measurement, in which groups wake or quiesce.
 const WARM_UP: Duration = Duration::from_secs(1);
 
