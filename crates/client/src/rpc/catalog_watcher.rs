@@ -6,9 +6,9 @@
 //!        └────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! A refresh asks the leader only for its revision and for the changes that the map lacks (SCALE-4).
-//! All records are read again after a watch or read has failed, and when the first readable key differs:
-//! both happen when the client's rights change.
+//! A refresh asks the leader only for its revision and for the changes that the map lacks
+//! (SCALE-4). All records are read again after a watch or read has failed, and when the first
+//! readable key differs: both happen when the client's rights change.
 //!
 //! Invariants:
 //! - MAP-1 The map's revision never decreases: a response from a lagging replica is dropped.
@@ -222,7 +222,7 @@ impl CatalogWatcher {
         Some(catalog)
     }
 
-    /// Installs the catalog unless it is older than the current one (MAP-1). Returns whether it did.
+    /// Installs the catalog unless it is older than the current one (MAP-1). True if it did.
     fn install(&self, catalog: Catalog) -> bool {
         let inner = &self.inner;
         let old = inner.map.load();

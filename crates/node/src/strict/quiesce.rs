@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_base::{ClusterFormat, Code, Failure, NodeId};
+use atoll_base::{ClusterFormat, Code, Failure, LogIndex, NodeId, ShardId};
 use atoll_raft::{Body, Input, Message};
 
 use super::replica::Replica;
@@ -41,6 +41,18 @@ impl Replica {
             let described = self.descriptor.members.iter().map(|member| member.node);
             described.chain(core.membership().nodes()).chain(core.leader()).collect()
         })
+    }
+
+    /// On a busy lane, saves the commit notices of clients' entries. Nodes follow the catalog, and
+    /// followers of builds before format 3 don't say that they have watches.
+    pub(crate) fn defer_commit_notices(&mut self, first: LogIndex, turn: &mut TurnContext) {
+        let interval = turn.config.raft.heartbeat_interval;
+        if turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval)
+            && turn.format >= ClusterFormat::V3
+            && self.shard() != ShardId::SYSTEM
+        {
+            self.group.defer_commit_notices(first);
+        }
     }
 
     /// While it has watches and uncommitted entries, a follower asks its leader not to defer commit

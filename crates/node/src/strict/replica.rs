@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_base::{
-    ClusterFormat, Code, Entry, EntryKind, Epoch, Failure, LogIndex, NodeId, Revision, ShardId,
-    Term, Time, injected_bug,
+    Code, Entry, EntryKind, Epoch, Failure, LogIndex, NodeId, Revision, ShardId, Term, Time,
+    injected_bug,
 };
 use atoll_cluster::{Catalog, Descriptor};
 use atoll_raft::{CoreRole, Input, LogLoss, Output, ProposalOutcome, ReadContext, Role};
@@ -262,18 +262,6 @@ impl Replica {
         }
         if let Some(context) = self.reads.take_queued(turn.now) {
             self.step(Input::Read(ReadContext(context)), turn);
-        }
-    }
-
-    /// On a busy lane, saves the commit notices of clients' entries. Nodes follow the catalog, and
-    /// followers of builds before format 3 don't say that they have watches.
-    fn defer_commit_notices(&mut self, first: LogIndex, turn: &mut TurnContext) {
-        let interval = turn.config.raft.heartbeat_interval;
-        if turn.activity.on_proposal(&mut self.writes.counted_in, turn.now, interval)
-            && turn.format >= ClusterFormat::V3
-            && self.shard() != ShardId::SYSTEM
-        {
-            self.group.defer_commit_notices(first);
         }
     }
 
