@@ -37,6 +37,7 @@ class Message(NamedTuple):
     time: float
     subject: bytes
     headers: list[tuple[bytes, bytes]]
+    partition: int | None
 
 
 class Published(NamedTuple):

@@ -110,10 +110,14 @@ impl Source {
             }
             Self::Messages(reader) => {
                 let next = reader.next().await.transpose()?;
-                next.map(|it| Output::new((message(it), reader.skipped())))
+                let position = reader.position().map(|it| it.to_string());
+                next.map(|it| {
+                    Output::new((message(it, reader.partition()), reader.skipped(), position))
+                })
             }
             Self::Consumer(consumer) => consumer.next().await.transpose()?.map(|mut delivery| {
-                let (message, failures) = (message(delivery.take_message()), delivery.failures());
+                let (message, failures) =
+                    (message(delivery.take_message(), delivery.partition()), delivery.failures());
                 Output::new((message, failures, Delivery::new(&owner, delivery)))
             }),
             Self::Subscription(subscription) => Some(match subscription.next().await? {

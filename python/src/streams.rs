@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use atoll_client::{Bytes, Failure, Header, Message, NewMessage, Retention, StreamOptions};
+use atoll_client::{
+    Bytes, Failure, Header, Message, NewMessage, Retention, StreamOptions, StreamPosition,
+};
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::call::Call;
@@ -28,17 +31,36 @@ pub(crate) struct CreateOptions {
     max_bytes: Option<u64>,
     max_messages: Option<u64>,
     subjects: Vec<String>,
+    partitions: Option<u32>,
 }
 
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub(crate) struct ConsumeOptions {
     prefetch: u64,
-    start: Option<u64>,
+    start: Option<Start>,
     by_key: bool,
     tries: Option<u64>,
     hold: Option<Seconds>,
     ttl: Seconds,
+}
+
+/// Where to begin: an offset, or the text of a position.
+pub(crate) enum Start {
+    Offset(u64),
+    Position(StreamPosition),
+}
+
+impl FromPyObject<'_, '_> for Start {
+    type Error = PyErr;
+
+    fn extract(value: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        match value.extract::<&str>().map(str::parse::<StreamPosition>) {
+            Ok(Ok(position)) => Ok(Self::Position(position)),
+            Ok(Err(error)) => Err(PyValueError::new_err(error.to_string())),
+            Err(_) => value.extract().map(Self::Offset),
+        }
+    }
 }
 
 impl FromPyObject<'_, '_> for Publish {
@@ -59,8 +81,11 @@ impl FromPyObject<'_, '_> for Publish {
 }
 
 /// The fields of `atoll.Message`.
-pub(crate) fn message(it: Message) -> (Bytes, Bytes, u64, f64, Bytes, Vec<Header>) {
-    (it.body, it.key, it.offset, it.appended_at.0 as f64 / 1e3, it.subject, it.headers)
+pub(crate) fn message(
+    it: Message,
+    partition: Option<u32>,
+) -> (Bytes, Bytes, u64, f64, Bytes, Vec<Header>, Option<u32>) {
+    (it.body, it.key, it.offset, it.appended_at.0 as f64 / 1e3, it.subject, it.headers, partition)
 }
 
 #[pymethods]
@@ -72,7 +97,15 @@ impl Stream {
             max_bytes: given.max_bytes.unwrap_or(StreamOptions::default().max_bytes),
             max_messages: given.max_messages,
         };
-        self.0.call(|it| async move { it.create_with_subjects(options, &given.subjects).await })
+        if given.partitions.is_some() && !given.subjects.is_empty() {
+            return Err(PyValueError::new_err("a stream has subjects or partitions, not both"));
+        }
+        self.0.call(|it| async move {
+            match given.partitions {
+                Some(count) => it.create_with_partitions(options, count).await,
+                None => it.create_with_subjects(options, &given.subjects).await,
+            }
+        })
     }
 
     fn delete(&self) -> PyResult<Call> {
@@ -93,8 +126,11 @@ impl Stream {
         self.0.call(|it| async move { it.redrive(limit).await })
     }
 
-    fn read(&self, start: Option<u64>, follow: bool) -> PyResult<Cursor> {
-        let read = set(self.0.get()?.read(), start, |it, offset| it.from(offset));
+    fn read(&self, start: Option<Start>, follow: bool) -> PyResult<Cursor> {
+        let read = set(self.0.get()?.read(), start, |it, start| match start {
+            Start::Offset(offset) => it.from(offset),
+            Start::Position(position) => it.resume(position),
+        });
         let read = if follow { read.follow() } else { read };
         Ok(Cursor::new(&self.0, Source::Messages(read.start())))
     }
@@ -104,7 +140,10 @@ impl Stream {
         let owner = self.0.with(());
         self.0.call(|stream| async move {
             let worker = stream.consumer(name).prefetch(prefetch).ttl(ttl.0);
-            let worker = set(worker, start, |it, offset| it.from(offset));
+            let worker = set(worker, start, |it, start| match start {
+                Start::Offset(offset) => it.from(offset),
+                Start::Position(position) => it.from_position(position),
+            });
             let worker = set(worker, tries, |it, tries| it.tries(tries));
             let worker = set(worker, hold, |it, hold| it.hold(hold.0));
             let worker = if by_key { worker.by_key() } else { worker };

@@ -129,6 +129,21 @@ def test_reader_counts_removed_messages(keys):
     assert (reader.next().offset, reader.skipped) == (5, 3)
 
 
+def test_partitions_keep_the_order_of_a_key(db, keys):
+    clicks = keys.stream("clicks")
+    clicks.create(partitions=3)
+    db.transaction(lambda tx: [tx.publish(clicks, str(n), key=f"user-{n % 6}") for n in range(24)])
+    reader = clicks.read()
+    messages = [reader.next() for _ in range(10)] + list(clicks.read(reader.position))
+    assert len({message.partition for message in messages}) > 1
+    for user in range(6):
+        assert [int(it.body) for it in messages if it.key == b"user-%d" % user] == list(range(user, 24, 6))
+    with clicks.consume("counter", start=1) as worker:
+        job = worker.next()
+        db.transaction(lambda tx: tx.ack(job))
+        assert job.message in messages
+
+
 def test_subjects(db, name):
     with db.subscribe(f"{name}.*") as requests, ThreadPoolExecutor(1) as threads:
         response = threads.submit(db.request, f"{name}.echo", "ping", headers={"a": "b"})

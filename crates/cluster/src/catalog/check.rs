@@ -28,8 +28,8 @@ const PREFIXES: [&str; 9] = [
 ];
 /// Puts of these records are valid whatever the other records are.
 const INDEPENDENT: [&str; 3] = ["balance/", "in_sync/", "subjects/"];
-/// The prefixes of the keyspaces that jobs and restores fill.
-pub(crate) const TEMPORARY: [&str; 2] = ["atoll.job.", "atoll.restore."];
+/// The prefixes of the keyspaces that jobs, other loaders such as Spark, and restores fill.
+pub(crate) const TEMPORARY: [&str; 3] = ["atoll.job.", "atoll.load.", "atoll.restore."];
 const USE_COMMANDS: &str =
     "keyspace system holds the catalog; change it with atoll keyspace, cluster, user or role";
 
