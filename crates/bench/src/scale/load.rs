@@ -35,7 +35,8 @@ impl Load<'_> {
     }
 }
 
-/// Runs loads side by side, with the frames of a tick spread evenly. Fails if a call fails.
+/// Runs loads side by side, with the frames of a tick spread evenly. Falls behind rather than
+/// have more than one tick's calls in flight. Fails if a call fails.
 pub(super) async fn run(loads: &[Load<'_>], tick: Duration, ticks: u32) -> Result<()> {
     let mut frames = BTreeMap::<_, Vec<u64>>::new();
     for (at, load) in loads.iter().enumerate() {
@@ -44,6 +45,7 @@ pub(super) async fn run(loads: &[Load<'_>], tick: Duration, ticks: u32) -> Resul
         }
     }
     ensure!(!frames.is_empty(), "the load has no shard");
+    let calls_max = loads.iter().map(|load| load.count(1)).sum::<f64>() as usize;
     let (mut due, mut rng, mut calls) = (Instant::now(), Rng::new(1), JoinSet::new());
     for ((_, at), first_keys) in (0..ticks).flat_map(|_| &frames) {
         let load = &loads[*at];
@@ -60,6 +62,11 @@ pub(super) async fn run(loads: &[Load<'_>], tick: Duration, ticks: u32) -> Resul
         due += tick / frames.len() as u32;
         sleep_until(due).await;
         while let Some(result) = calls.try_join_next() {
+            result??;
+        }
+        while calls.len() > calls_max
+            && let Some(result) = calls.join_next().await
+        {
             result??;
         }
     }

@@ -44,7 +44,7 @@ pub(crate) struct ScaleArgs {
           value_parser = clap::value_parser!(u16).range(3..=200))]
     nodes: Vec<u16>,
     /// Calls per second and node.
-    #[arg(long, value_delimiter = ',', default_value = "640,1920",
+    #[arg(long, value_delimiter = ',', default_value = "640,1280",
           value_parser = clap::value_parser!(u64).range(80..=100_000))]
     rates: Vec<u64>,
     /// A file for the plot of the speed-up, as SVG.
@@ -139,7 +139,8 @@ impl Bench<'_> {
             cluster.fill(KEYSPACE, &shards, &self.value).await?;
             for (((call, _), rate), line) in cells.clone().zip(&mut series) {
                 print!("  {}: ", line.name);
-                line.points.push((nodes, self.speed_up([&cluster, &three], call, rate).await?));
+                let gain = self.speed_up([&cluster, &three], call, rate).await?;
+                line.points.extend(gain.map(|gain| (nodes, gain)));
             }
         }
         if let Some(path) = &self.args.plot {
@@ -148,8 +149,14 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Prints and returns the capacity of the first cluster as a multiple of the second's.
-    async fn speed_up(&self, clusters: [&Cluster; 2], call: Call, rate: u64) -> Result<f64> {
+    /// Prints and returns the capacity of the first cluster as a multiple of the second's;
+    /// `None` if the machine was saturated.
+    async fn speed_up(
+        &self,
+        clusters: [&Cluster; 2],
+        call: Call,
+        rate: u64,
+    ) -> Result<Option<f64>> {
         let calls = (rate as f64 * TICK.as_secs_f64()) as u64 / SHARDS_PER_NODE;
         let (ticks, mut runs) = (self.ticks(TICK), Vec::new());
         for _ in 0..REPEATS {
@@ -171,7 +178,7 @@ impl Bench<'_> {
             usage.busiest() / usage.mean(),
             doubt(&usage),
         );
-        Ok(gain)
+        Ok((usage.machine_share <= MACHINE_SHARE_MAX).then_some(gain))
     }
 
     /// Two clusters of three get the same rate in the same seconds, on 192 shards and on 3.
@@ -183,7 +190,7 @@ impl Bench<'_> {
             cluster.create(KEYSPACE, count).await?;
             shards.push(cluster.settle(KEYSPACE).await?);
         }
-        for tick in [50, 10].map(Duration::from_millis) {
+        for tick in [50, 15].map(Duration::from_millis) {
             let (ticks, mut runs) = (self.ticks(tick), Vec::new());
             let load =
                 |at: usize| self.load(&clusters[at], &shards[at], Call::Put, 192 / COUNTS[at]);
