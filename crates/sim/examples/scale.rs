@@ -1,8 +1,9 @@
 //! Counts what a put costs in large clusters: `cargo run --profile sim -p atoll-sim --example scale
-//! -- [sizes=3,6,12,24,48] [nodes=200] [shards=10000] [zones=10] [rate=100] [seed=1]`.
+//! -- [sizes=3,6,12,24,48] [nodes=200] [shards=9998] [zones=10] [rate=100] [seed=1]`.
 //!
 //! The first table has clusters of `sizes` nodes with eight shards per node. In the second, one
 //! grows to `nodes` and loses a zone. `sizes=` and `nodes=0` leave a table out.
+//! With those of `system` and `default`, 9,998 shards are the most that a cluster can have.
 
 use std::process::ExitCode;
 
@@ -19,7 +20,7 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Result<(), String> {
-    let (mut sizes, mut options) = (vec![3, 6, 12, 24, 48], ScaleOptions::new(200, 10_000));
+    let (mut sizes, mut options) = (vec![3, 6, 12, 24, 48], ScaleOptions::new(200, 9_998));
     for arg in std::env::args().skip(1) {
         let number = |text: &str| text.parse::<usize>().map_err(|error| format!("{arg}: {error}"));
         match arg.split_once('=').unwrap_or_default() {
