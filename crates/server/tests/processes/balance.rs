@@ -8,6 +8,7 @@ use atoll_transport::stub::v1::admin_client::AdminClient;
 use atoll_wire::v1 as pb;
 
 use crate::harness::{Cluster, Load, Process, Turn, done, eventually, leader, within};
+use crate::quiet::sum;
 
 const HISTORY: &str = "--history-revisions=100000000";
 const LONG: Duration = Duration::from_secs(90);
@@ -80,6 +81,39 @@ async fn all_protocols_move_to_new_nodes() {
     cluster.check_sound();
     (1..=3).for_each(|old| cluster.kill_node(old));
     check_values(&keyspaces).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_rate_delays_snapshots_and_metrics_show_the_move() {
+    let _turn = Turn::among_others();
+    let mut cluster =
+        Cluster::start(1, &["--log-keep-entries=1", "--persist-interval=100ms"]).await;
+    let client = cluster.client(Duration::from_secs(30)).await;
+    done(&cluster, &["cluster", "balance", "off", "--move-rate=256KiB"]).await;
+    fill(&client, "default", 80, 100_000).await;
+    eventually("the log is compacted", LONG, async || {
+        client.keyspace("default").put("k", "v").await.map_err(|f| f.to_string())?;
+        let replicas = client.replicas_of(NodeId(1)).await.map_err(|f| f.to_string())?;
+        (replicas[1].first_index.0 > 2).then_some(()).ok_or(format!("{replicas:?}"))
+    })
+    .await;
+    cluster.join_node(&client).await;
+    client.drain(NodeId(1)).start().await.expect("the drain starts");
+    let reaches = async |node, metric, least| {
+        let probe = async || match sum(&cluster, &[node], metric)? {
+            value if value >= least => Ok(()),
+            value => Err(value.to_string()),
+        };
+        eventually(metric, LONG, probe).await;
+    };
+    reaches(1, "atoll_snapshots_delayed", 1).await;
+    reaches(1, "atoll_moves_outgoing", 1).await;
+    reaches(2, "atoll_moves_incoming", 1).await;
+    done(&cluster, &["cluster", "balance", "--move-rate=0"]).await;
+    client.drain(NodeId(1)).wait(LONG).run().await.expect("the drain ends");
+    reaches(1, "atoll_snapshot_sent_bytes_total", 8_000_000).await;
+    reaches(2, "atoll_moves_total", 1).await;
+    assert_eq!(count(&client, "default").await, 81);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

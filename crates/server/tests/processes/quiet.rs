@@ -16,7 +16,7 @@ const DEFAULT: ShardId = ShardId(2);
 const INITIAL_SHARDS: u64 = 2;
 
 /// The sum of a metric over some nodes.
-fn sum(cluster: &Cluster, nodes: &[usize], metric: &str) -> Result<u64, String> {
+pub(crate) fn sum(cluster: &Cluster, nodes: &[usize], metric: &str) -> Result<u64, String> {
     let mut sum = 0;
     for node in nodes {
         let (_, text) = http_get(&cluster.http_address(*node), "/metrics")?;
