@@ -63,7 +63,7 @@ class Stream:
         return await run(self._native.redrive(limit))
 
     def read(self, start: int | str | None = None, *, follow: bool = False) -> "Reader":
-        """Returns the messages from `start` on: an offset, or a reader's `position`. With `follow` it waits for new ones."""
+        """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages."""
         return Reader(self._native.read(start, follow))
 
     def consume(

@@ -26,6 +26,7 @@ class Stream:
         max_bytes: int | None = None,
         max_messages: int | None = None,
         subjects: Sequence[str] = (),
+        partitions: int | None = None,
     ) -> None:
         """Creates the stream, unless it exists with these options.
 
@@ -33,9 +34,10 @@ class Stream:
             work: Keeps a message until it is acknowledged, and refuses new ones at the limits. Otherwise the oldest
                 are removed.
             subjects: Patterns of the subjects whose messages are appended.
+            partitions: Spreads the messages over so many shards. Those of one key stay in order.
         """
         limits = {"max_age": max_age, "max_bytes": max_bytes, "max_messages": max_messages}
-        run(self._native.create({"work": work, "subjects": subjects, **limits}))
+        run(self._native.create({"work": work, "subjects": subjects, "partitions": partitions, **limits}))
 
     def delete(self) -> None:
         """Deletes the stream with its messages and consumers."""
@@ -61,8 +63,8 @@ class Stream:
         """Moves dead letters back into the stream, and returns their number."""
         return run(self._native.redrive(limit))
 
-    def read(self, start: int | None = None, *, follow: bool = False) -> "Reader":
-        """Returns the messages from the offset `start` on. With `follow` it waits for new ones."""
+    def read(self, start: int | str | None = None, *, follow: bool = False) -> "Reader":
+        """Reads from `start`: an offset, or a reader's `position`. With `follow` it waits for new messages."""
         return Reader(self._native.read(start, follow))
 
     def consume(
@@ -70,7 +72,7 @@ class Stream:
         consumer: Data,
         *,
         prefetch: int = 16,
-        start: int | None = None,
+        start: int | str | None = None,
         by_key: bool = False,
         tries: int | None = None,
         hold: Seconds | None = None,
@@ -80,7 +82,7 @@ class Stream:
 
         Args:
             prefetch: The most unacknowledged messages of this worker.
-            start: The first offset of a new consumer; by default the start of a work stream and the end of others.
+            start: Where a new consumer begins, as for `read`; by default a work stream's start and another's end.
             by_key: Messages of one key are processed one at a time, in order.
             tries: The failures after which a message becomes a dead letter: 5 by default, 0 for no limit.
             hold: The time after which an unacknowledged message counts as failed.
@@ -95,9 +97,11 @@ class Reader(Feed[Message]):
 
     Attributes:
         skipped: The number of messages that were removed before they were read. The logger "atoll" warns of them.
+        position: With partitions: where a new reader continues after the last message.
     """
 
     skipped = 0
+    position: str | None = None
 
     def next(self, timeout: Seconds | None = None) -> Message | None:
         if (item := run(self._cursor.next(timeout))) is None:
@@ -105,6 +109,7 @@ class Reader(Feed[Message]):
         if item[1] > self.skipped:
             logging.getLogger("atoll").warning("%s messages were removed before they were read", item[1] - self.skipped)
             self.skipped = item[1]
+        self.position = item[2]
         return Message(*item[0])
 
 
