@@ -10,6 +10,13 @@ pub(crate) fn command(root: &Path, args: &[&str]) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
     command.current_dir(root).args(args).stdin(Stdio::null());
+    // `cargo run` sets these for xtask. The build script of `ring` reruns when they differ, so each
+    // change between `cargo x` and plain cargo would compile most crates again.
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
     command
 }
 
