@@ -486,6 +486,8 @@ impl State {
                 state: if shard.leader == node { "leader" } else { "follower" },
                 ..ReplicaStatus::default()
             })),
+            // The balancer goes by counts then.
+            RequestBody::Scrub(_) => Err(Failure::new(Code::Unsupported, "no usage is measured")),
             other => panic!("not offered by the fake: {other:?}"),
         }
     }
