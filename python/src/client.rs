@@ -84,7 +84,7 @@ impl Client {
     fn rename_keyspace(&self, old: String, new: String, replace: bool) -> PyResult<Call> {
         self.0.call(|client| async move {
             match replace {
-                true => client.rename_keyspaces(&[(old, new)]).await,
+                true => client.replace_keyspace(&old, &new).await,
                 false => client.rename_keyspace(&old, &new).await,
             }
         })

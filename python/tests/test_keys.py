@@ -113,11 +113,19 @@ def test_snapshot_is_resumed_by_another_client(cluster, db, keys):
 
 def test_rename_replaces_only_on_request(db, keys):
     db.create_keyspace(other := keys.name + "-new").put("a", "new")
+    db.keyspace(other).stream("log").create(subjects=[other])
     with pytest.raises(atoll.AlreadyExists):
         db.rename_keyspace(other, keys.name)
     db.rename_keyspace(other, keys.name, replace=True)
-    db.rename_keyspace(keys.name, other)
-    assert db.keyspace(other).get("a") == b"new" and keys.name not in db.keyspaces()
+    db.rename_keyspace(keys.name, last := keys.name + "-last")
+    assert db.keyspace(last).get("a") == b"new" and keys.name not in db.keyspaces()
+    log = db.keyspace(last).stream("log").read(follow=True)
+    for _ in range(100):
+        # Nodes learn of the new name a moment later.
+        db.publish(other, "its subject has moved too")
+        if message := log.next(timeout=0.2):
+            break
+    assert message.subject == other.encode()
 
 
 def test_jobs(db, keys, tmp_path):

@@ -38,16 +38,25 @@ pub struct LoadedKeyspace {
 }
 
 impl Client {
-    /// Renames a keyspace, unless the new name is in use.
+    /// Renames a keyspace with the subjects of its streams, unless the new name is in use.
     ///
     /// # Errors
     /// `AlreadyExists`; otherwise as [`Client::rename_keyspaces`].
     pub async fn rename_keyspace(&self, old: &str, new: &str) -> Result<(), Failure> {
         let plan = |catalog: &Catalog| match catalog.keyspace(new) {
             Some(_) => Err(Failure::new(Code::AlreadyExists, format!("keyspace {new} exists"))),
-            None => plan::rename_keyspaces(catalog, &[(old.into(), new.into())]).map(Some),
+            None => rename(catalog, old, new).map(Some),
         };
         self.change_if_needed(plan, self.default_deadline()).await
+    }
+
+    /// As [`Client::rename_keyspace`], but drops a keyspace that has the new name, with its data.
+    ///
+    /// # Errors
+    /// As [`Client::rename_keyspaces`].
+    pub async fn replace_keyspace(&self, old: &str, new: &str) -> Result<(), Failure> {
+        self.await_resolved(&[new]).await;
+        self.change_if_needed(|it| rename(it, old, new).map(Some), self.default_deadline()).await
     }
 
     /// As [`Client::rename_keyspaces`], and replaces the subjects of their streams in the same
@@ -59,6 +68,19 @@ impl Client {
         let plan = |catalog: &Catalog| publish(catalog, loaded).map(Some);
         self.change_if_needed(plan, self.default_deadline()).await
     }
+}
+
+fn rename(catalog: &Catalog, old: &str, new: &str) -> Result<TxnOp, Failure> {
+    let current = catalog.stream_subjects();
+    let (mut subjects, mut removals) = (BTreeMap::new(), Vec::new());
+    for (stream, patterns) in current.iter().filter(|(stream, _)| stream.0 == old) {
+        subjects.insert(stream.1.clone(), patterns.iter().map(ToString::to_string).collect());
+        removals.extend(current.plan(stream, &[])?);
+    }
+    let mut txn =
+        publish(catalog, &[LoadedKeyspace { hidden: old.into(), name: new.into(), subjects }])?;
+    txn.then.extend(removals);
+    Ok(txn)
 }
 
 /// Plans the transaction of [`Client::publish_keyspaces`].
