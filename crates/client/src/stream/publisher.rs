@@ -17,6 +17,20 @@ use crate::rpc::ids::random;
 /// Queues a message and waits for the result of its batch.
 pub(super) async fn publish(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
     super::check_message(&message)?;
+    let Some(known) = stream.known() else { return send(stream, message).await };
+    match send(stream, message.clone()).await {
+        // The stream was created again or restored, with other partitions.
+        Err(failure)
+            if is_missing(&failure)
+                && Box::pin(stream.confirmed()).await.as_ref() != Some(&known) =>
+        {
+            send(stream, message).await
+        }
+        result => result,
+    }
+}
+
+async fn send(stream: &Stream, message: NewMessage) -> Result<Appended, Failure> {
     let (sender, appended) = oneshot::channel();
     enqueue(stream, (message, sender));
     let deadline = stream.keyspace.deadline();
