@@ -49,6 +49,7 @@ impl Cursor {
     fn next(&self, timeout: Option<Seconds>) -> PyResult<Call> {
         let owner = self.0.with(());
         self.0.call(|shared| async move {
+            let _reader = Reader(&shared);
             let next = async {
                 match &mut *shared.source.lock().await {
                     Some(source) => source.next(owner).await,
@@ -77,6 +78,19 @@ impl Cursor {
 
     fn close(&self) -> PyResult<Call> {
         self.0.call(|shared| async move { shared.close().await })
+    }
+}
+
+/// Completes a `close` that was left to a reader, if that reader is cancelled.
+struct Reader<'a>(&'a Shared);
+
+impl Drop for Reader<'_> {
+    fn drop(&mut self) {
+        if *self.0.is_closed.borrow()
+            && let Ok(mut source) = self.0.source.try_lock()
+        {
+            *source = None;
+        }
     }
 }
 

@@ -56,6 +56,24 @@ def test_cancelled_reads_lose_no_event(cluster, keys):
     asyncio.run(main())
 
 
+def test_worker_that_is_closed_while_its_task_is_cancelled_leaves(cluster, keys):
+    jobs = keys.stream("jobs")
+    jobs.create(work=True)
+    jobs.publish("kept")
+
+    async def main():
+        mine = (await atoll.aio.connect(cluster.endpoints)).keyspace(keys.name)
+        worker = await mine.stream("jobs").consume("mailer", ttl=600)
+        job, waiting = await worker.next(), asyncio.create_task(worker.next())
+        await mine.get("any")
+        waiting.cancel()
+        await worker.close()
+        return job
+
+    job = asyncio.run(main())
+    assert jobs.consume("mailer").next(timeout=30).body == job.body
+
+
 def test_client_outlives_its_event_loop(cluster, keys):
     async def connect():
         return await atoll.aio.connect(cluster.endpoints)
