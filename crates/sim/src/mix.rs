@@ -9,7 +9,7 @@ use crate::options::Options;
 use crate::shape::{self, LaneSettings, PrimaryBackupShape, Shape};
 
 const MIX_SEED: u64 = 0x51ee_b11f_0000_0031;
-const BUSY_SEED: u64 = 0x51ee_b11f_0000_0034;
+const BUSY_SEED: u64 = 0x51ee_b11f_0000_0047;
 
 /// What a run concentrates on.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
