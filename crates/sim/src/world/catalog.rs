@@ -14,6 +14,8 @@ use crate::fabric::{Fabric, Packet};
 use crate::mix::Focus;
 use crate::shell::Shell;
 
+/// In a large cluster, the heartbeats for which a node polls the same peer.
+const BEATS_PER_PEER: u64 = 10;
 /// Heartbeats between two polls of a remote catalog.
 const ASK_EVERY: u64 = 3;
 
@@ -88,6 +90,10 @@ impl SimNode {
             false => (1..=shell.shape.all_nodes() as u64).map(NodeId).collect(),
         };
         peers.retain(|peer| *peer != me);
+        if is_large && !peers.is_empty() {
+            // Only the catalogs of one peer share memory, which makes them quick to compare.
+            peers = vec![peers[(running.beats / BEATS_PER_PEER) as usize % peers.len()]];
+        }
         let revision = running.view.revision();
         let is_informed = fabric.now() >= self.uninformed_until;
         if let Some(peer) = self.rng.pick(&peers).copied().filter(|_| is_informed) {
