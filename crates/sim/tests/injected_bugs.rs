@@ -158,7 +158,8 @@ fn expiry_index_that_is_not_split_is_caught() {
     is_caught_by_script(
         "keys_expire.txt",
         InjectedBug::ExpiryNotSplit,
-        &["machine invariants", "assertions"],
+        // A replica that applies an expiry from the wrong index logs EXPIRY-2.
+        &["machine invariants", "assertions", "error lines"],
     );
 }
 
